@@ -5,19 +5,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
+use menzil_backup::{Archive, Uploader, commit_all};
 use menzil_base::log;
 use menzil_ingest::Ingest;
 use menzil_journal::backup::{BackupError, Next};
 use menzil_model::text_of;
 use menzil_node::access::Identity;
 use menzil_node::driver::Node;
-use menzil_node::operations::catch_up;
 use menzil_node::users::Tag;
 use tokio::sync::{Semaphore, mpsc};
 
 /// The backups under way.
 pub struct Backups {
     seats: Arc<Semaphore>,
+    /// Taken while the continuous backup runs.
+    uploading: Arc<Semaphore>,
     is_finishing: AtomicBool,
     /// The state of the continuous backup.
     pub monitor: Arc<menzil_backup::Monitor>,
@@ -27,15 +29,48 @@ impl Backups {
     pub(crate) fn new() -> Self {
         Self {
             seats: Arc::new(Semaphore::new(SEATS.into())),
+            uploading: Arc::new(Semaphore::new(1)),
             is_finishing: AtomicBool::new(false),
             monitor: Arc::default(),
         }
     }
 
+    /// Starts the continuous backup, which [`Backups::finish`] ends.
+    pub fn upload(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        ingest: &Arc<Ingest>,
+        archive: Archive,
+    ) -> io::Result<()> {
+        Uploader::announce(&archive, &self.monitor);
+        let (backups, node, ingest) = (Arc::clone(self), Arc::clone(node), Arc::clone(ingest));
+        let seat = Arc::clone(&self.uploading).try_acquire_owned();
+        let upload = move || {
+            let uploader = Uploader {
+                node: &node,
+                ingest: &ingest,
+                archive: &archive,
+                monitor: &backups.monitor,
+                is_finishing: &backups.is_finishing,
+            };
+            uploader.run();
+            drop(seat);
+        };
+        thread::Builder::new()
+            .name("backup-log".to_owned())
+            .spawn(upload)
+            .map(drop)
+    }
+
     /// Once clients are served no more: those that follow get the rest, a bounded time long.
     pub async fn finish(&self) {
         self.is_finishing.store(true, Ordering::Release);
-        let all = self.seats.acquire_many(SEATS.into());
+        let all = async {
+            tokio::join!(
+                self.seats.acquire_many(SEATS.into()),
+                self.uploading.acquire()
+            )
+        };
         if tokio::time::timeout(FINISH_MAX, all).await.is_err() {
             log::warn("timed out waiting for a backup during shutdown", &[]);
         }
@@ -123,13 +158,7 @@ fn send(
             .map_err(|_| io::Error::other("the client disconnected or stopped reading"))
     };
     // A publisher without confirms, or a request over HTTP, may be ahead of its commit.
-    let commit_all = || {
-        (node.shards.all()).for_each(|shard| _ = node.log.sync_blocking(&shard.marks));
-        if let Some(cluster) = &node.cluster {
-            catch_up::sync_replicas(node, cluster);
-        }
-    };
-    commit_all();
+    commit_all(node);
     let mut sender = node.journal.backup()?;
     let collections = ingest.map(|ingest| menzil_ingest::backup::Sender::start(ingest, &post));
     let mut collections = collections.transpose()?;
@@ -151,7 +180,7 @@ fn send(
         round()?;
         thread::sleep(BETWEEN_ROUNDS);
     }
-    commit_all();
+    commit_all(node);
     round()?;
     // That the reader hung up proves that nothing is left in our buffers, and only a write sees it.
     let end = sender.finish();

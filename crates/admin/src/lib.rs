@@ -17,5 +17,6 @@ mod links;
 mod metrics;
 mod policies;
 pub mod salvage;
+pub mod standby;
 mod stats;
 mod stream_lag;

@@ -1,7 +1,46 @@
 //! Continuous backups into an object store, and restores from them (ADR 0041).
+//!
+//! ```text
+//! journal, collections ─ upload ─► base + log objects ─ mirror ─► backup directory ─ assembly ─► data directory
+//! ```
+//!
+//! `docs/internals/backup-format.md` describes the objects. Invariant: an object never changes, no
+//! two processes write different contents under one key, and a base's manifest is written last.
 
 #![expect(missing_docs, reason = "internal crate")]
 
+mod archive;
+mod assembly;
+mod builder;
+mod envelope;
+mod error;
+mod format;
+mod identity;
+mod listing;
+mod mirror;
+mod names;
+mod parallel;
+mod replicas;
+mod restore;
+mod retention;
+mod single;
+mod standby;
 mod status;
+mod survey;
+mod target;
+mod upload;
 
+pub use archive::{Archive, is_archive};
+pub use assembly::{Prepare, Restored};
+pub use error::Error;
+pub use format::time_text;
+pub use identity::forget_identity;
+pub use listing::list;
+pub use menzil_journal::backup::Until;
+pub use mirror::Progress;
+pub use restore::{Restore, Selection};
+pub use single::upload_stream;
+pub use standby::{Standby, StandbyStatus};
 pub use status::{LAG_SECONDS_MAX, Monitor, Status};
+pub use target::{is_promoted, needs_restore};
+pub use upload::{Uploader, commit_all};

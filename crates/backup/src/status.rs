@@ -1,6 +1,9 @@
 //! The state of a server's continuous backup, for metrics, health checks and findings.
 
+use std::sync::Weak;
+
 use menzil_base::clock::system_ms;
+use menzil_node::driver::Node;
 use parking_lot::Mutex;
 
 /// The lag above which the backup counts as behind.
@@ -32,22 +35,34 @@ impl Status {
     /// The age of the oldest record that is not in the store; 0 if there is none.
     pub fn lag_seconds(&self) -> f64 {
         let since = self.behind_since_ms;
-        let lag_ms = since.map_or(0, |since| system_ms().saturating_sub(since));
+        let lag_ms = since.map_or(0, |since| system_ms().saturating_sub(since).max(1));
         std::time::Duration::from_millis(lag_ms).as_secs_f64()
     }
 }
 
 /// The status, shared between the backup's threads and its readers.
-#[derive(Debug, Default)]
-pub struct Monitor(Mutex<Option<Status>>);
+#[derive(Default)]
+pub struct Monitor {
+    status: Mutex<Option<Status>>,
+    /// The last batch in the store, and the last time at which the journal had no later one.
+    pub(crate) uploaded: Mutex<Option<(Weak<Node>, u64, u64)>>,
+}
 
 impl Monitor {
     /// `None` unless `backup_url` is set.
     pub fn status(&self) -> Option<Status> {
-        self.0.lock().clone()
+        // A commit counts at once, although the uploader notices it only later.
+        let uploaded = self.uploaded.lock().clone();
+        let mut status = self.status.lock().clone()?;
+        if let Some((node, batch, time_ms)) = uploaded
+            && (node.upgrade()).is_some_and(|node| node.journal.last_batch() > batch)
+        {
+            status.behind_since_ms.get_or_insert(time_ms);
+        }
+        Some(status)
     }
 
     pub fn update(&self, change: impl FnOnce(&mut Status)) {
-        change(self.0.lock().get_or_insert_default());
+        change(self.status.lock().get_or_insert_default());
     }
 }

@@ -3,16 +3,18 @@
 //! Every complete entry counts, because a node learns of a commit only later. An entry that was
 //! never committed holds requests that got no answer, and those may take effect.
 
-use menzil_core::Shard;
+use menzil_core::{Shard, ShardSettings};
 use menzil_journal::{Disk, Journal};
-use menzil_model::{Class, Fact, ShardId};
+use menzil_model::{Class, Fact, Name, ShardId};
 
+use crate::checkpoint::{header, write_checkpoint_fact};
 use crate::entry::Summary;
 use crate::group::{GroupId, Members, NodeId};
 use crate::offsets::Offsets;
 use crate::record::{Record, Start, Vote};
 use crate::recovery::Recovered;
 use crate::replica::Stored;
+use crate::snapshot::{Incoming, Outgoing, RecordCopy};
 use crate::state::State;
 
 /// One replica of each group, with its whole log applied.
@@ -20,11 +22,15 @@ pub struct Offline {
     replicas: Vec<Stored>,
     /// Shards whose replica a snapshot has replaced.
     replaced: Vec<ShardId>,
+    last_shard: u32,
 }
 
 impl Offline {
     pub fn new(recovered: Recovered) -> Result<Self, String> {
         let mut all: Vec<Stored> = (recovered.replicas.into_iter().map(|one| one.0)).collect();
+        let shards = all.iter().map(|one| one.shard);
+        let shards = shards.chain(recovered.singles.iter().map(|(shard, _)| *shard));
+        let last_shard = shards.chain(recovered.vacant.into_keys()).max();
         all.sort_by_key(|one| (one.group, std::cmp::Reverse(one.applied.point.index)));
         let (mut replicas, mut replaced) = (Vec::<Stored>::new(), Vec::new());
         for mut stored in all {
@@ -35,7 +41,56 @@ impl Offline {
                 replicas.push(stored);
             }
         }
-        Ok(Self { replicas, replaced })
+        Ok(Self {
+            replicas,
+            replaced,
+            last_shard: last_shard.map_or(0, |shard| shard.0),
+        })
+    }
+
+    /// Writes another node's replica of a group into `journal`, in place of this node's. Returns the
+    /// name of its virtual host. Finish the journal afterwards, and open it again to use the replica.
+    pub fn import<D: Disk>(
+        &mut self,
+        journal: &Journal<D>,
+        (other, other_journal): (&Self, &Journal<D>),
+        group: GroupId,
+    ) -> Result<Option<Name>, String> {
+        let Some(stored) = other.replicas.iter().find(|one| one.group == group) else {
+            return Ok(None);
+        };
+        let mut start = Start {
+            group,
+            vote: Vote::default().at_least(stored.vote.term.max(stored.applied.point.term)),
+            point: stored.applied.point.clone(),
+            offsets: stored.slots.offsets.clone(),
+        };
+        let mut payload = header(&Record::Start(start.clone()));
+        let mut push = |fact: &Fact| write_checkpoint_fact(fact, &mut payload);
+        let name = match &stored.state {
+            State::Shard(shard) => {
+                shard.freeze().write(&mut push);
+                Some(shard.name().clone())
+            }
+            State::Catalog(table) => {
+                table.facts().iter().for_each(push);
+                None
+            }
+        };
+        let settings = ShardSettings::default();
+        let mut outgoing = Outgoing::of_checkpoint(&payload, (stored.shard, 0), &settings)?;
+        self.last_shard += 1;
+        let mut incoming = Incoming::new(ShardId(self.last_shard), settings);
+        while let Some(piece) = outgoing.next_piece(other_journal, &mut |_| RecordCopy::Unknown)? {
+            incoming.take(journal, &piece)?;
+        }
+        start.offsets = Offsets::default();
+        write(journal, incoming.shard, &Record::Start(start));
+        let own = self.replicas.extract_if(.., |one| one.group == group);
+        for shard in own.map(|one| one.shard).chain(self.replaced.drain(..)) {
+            write(journal, shard, &Record::Retired(None));
+        }
+        Ok(name)
     }
 
     /// In ascending order.

@@ -79,8 +79,15 @@ impl Outgoing {
         settings: &ShardSettings,
     ) -> Result<Self, String> {
         let stored = (journal.read_checkpoint(shard)).map_err(|error| error.to_string())?;
-        let payload = stored.unwrap_or_default().1;
-        let (Some(Record::Start(start)), facts) = split(&payload)? else {
+        Self::of_checkpoint(&stored.unwrap_or_default().1, (shard, term), settings)
+    }
+
+    pub(crate) fn of_checkpoint(
+        payload: &[u8],
+        (shard, term): (ShardId, u64),
+        settings: &ShardSettings,
+    ) -> Result<Self, String> {
+        let (Some(Record::Start(start)), facts) = split(payload)? else {
             return Err("the replica has no checkpoint yet".to_owned());
         };
         let mut state = State::new(start.group, settings);

@@ -14,6 +14,8 @@
 mod backlogs;
 mod copies;
 mod frame;
+#[doc(hidden)]
+pub mod parts;
 mod receiver;
 mod restore;
 mod saved;
@@ -21,6 +23,8 @@ mod sender;
 mod staging;
 
 pub use receiver::Receiver;
+#[doc(hidden)]
+pub use restore::move_file;
 pub use restore::{finish_restore, restore};
 pub use saved::Saved;
 pub use sender::Sender;

@@ -8,6 +8,9 @@
 //! ```text
 //! Journal::backup → Sender ── chunks ──► Receiver → backup directory ── restore ──► data directory
 //! ```
+//!
+//! A continuous backup reads the same files through a `Base` and a `Tail`, and a download writes
+//! them into a backup directory.
 
 mod chunk;
 mod manifest;
@@ -15,13 +18,21 @@ mod receiver;
 mod restore;
 mod sender;
 mod span;
+mod tail;
+mod whole;
 
 use std::{fmt, io};
 
+#[doc(hidden)]
+pub use chunk::{Chunk, is_file_name};
 pub use receiver::Receiver;
 pub use restore::{restore, restore_with};
 pub use sender::{Next, Sender};
 pub use span::{Span, Until, span};
+#[doc(hidden)]
+pub use tail::{Base, Extent, Mark, Step, Tail};
+#[doc(hidden)]
+pub use whole::{restore_whole, seal};
 
 pub use crate::format::names::MANIFEST;
 

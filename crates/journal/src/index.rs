@@ -409,10 +409,12 @@ impl<F> LocationIndex<F> {
 
     /// Removes and returns the files that no shard's checkpoint and no running backup needs.
     pub(crate) fn take_unneeded_files(&mut self) -> Vec<FileEntry<F>> {
-        let is_dead = |entry: &&FileEntry<F>| {
-            entry.is_unneeded_by_all_shards() && !self.pins.is_pinned(entry)
-        };
-        let dead = self.files.values().filter(is_dead);
+        let files = self.files.values();
+        let unneeded: Vec<_> = files
+            .filter(|one| one.is_unneeded_by_all_shards())
+            .collect();
+        self.pins.revoke_pins_above_limit(&unneeded);
+        let dead = unneeded.iter().filter(|entry| !self.pins.is_pinned(entry));
         let dead: Vec<u64> = dead.map(|entry| entry.segment.id).collect();
         dead.into_iter().filter_map(|id| self.remove(id)).collect()
     }

@@ -1,5 +1,7 @@
 //! `menzil backup` and `menzil restore`.
 
+mod archive;
+
 use std::fmt::{Display, Write as _};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,9 +18,11 @@ use serde_json::Value;
 
 use crate::{Failure, journal, print};
 
+pub(crate) use archive::{Access, with_directory};
+
 #[derive(Debug, Args)]
 pub(crate) struct BackupArguments {
-    /// Backup directory; must be new or empty
+    /// s3://BUCKET/PREFIX, or a new or empty directory
     #[arg(value_name = "BACKUP")]
     folder: PathBuf,
     /// Keep copying new writes until stopped, so that the backup can
@@ -28,6 +32,9 @@ pub(crate) struct BackupArguments {
     /// Proceed if this cluster node lacks some virtual hosts
     #[arg(long)]
     partial: bool,
+    /// Encrypt with the 64 hexadecimal digits in this file
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
     #[command(flatten)]
     server: Target,
 }
@@ -38,11 +45,11 @@ pub(crate) struct BackupArguments {
                         Every restore covers all virtual hosts."
 )]
 pub(crate) struct RestoreArguments {
-    /// Backup directory; it is not modified
+    /// s3://BUCKET/PREFIX, or a backup directory; it is not modified
     #[arg(value_name = "BACKUP")]
     folder: PathBuf,
     /// Data directory to create; new or empty
-    #[arg(long, value_name = "DIR", required_unless_present = "list")]
+    #[arg(long, value_name = "DIR", required_unless_present_any = ["list", "verify"])]
     data_dir: Option<PathBuf>,
     /// Restore to a time, as in 2026-12-31T09:59:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
@@ -56,6 +63,24 @@ pub(crate) struct RestoreArguments {
     /// List the available times and positions
     #[arg(long, conflicts_with_all = ["data_dir", "to_time", "to_position"])]
     list: bool,
+    /// Check the backup without restoring it
+    #[arg(long, conflicts_with_all = ["data_dir", "list"])]
+    verify: bool,
+    /// Restore what is complete of a damaged backup
+    #[arg(long, conflicts_with_all = ["list", "verify"])]
+    partial: bool,
+    #[command(flatten)]
+    access: Access,
+}
+
+impl RestoreArguments {
+    fn until(&self) -> Until {
+        match (self.to_time, self.to_position) {
+            (Some(seconds), _) => Until::Time(seconds),
+            (None, Some(position)) => Until::Position(position),
+            (None, None) => self.before.map_or(Until::End, Until::Before),
+        }
+    }
 }
 
 pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
@@ -63,12 +88,20 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         folder,
         follow,
         partial,
+        key_file,
         server,
     } = arguments;
+    let archive = archive::destination(folder, key_file.as_deref(), *follow)?;
     let client = server
         .client(Duration::from_mins(1))
         .map_err(Failure::new)?;
-    if client.folder().is_some_and(|data| lies_in(folder, data)) {
+    let directory = archive
+        .as_ref()
+        .map_or(Some(folder.as_path()), |one| one.directory());
+    if directory
+        .zip(client.folder())
+        .is_some_and(|(folder, data)| lies_in(folder, data))
+    {
         return Err(failed(
             folder,
             "a backup inside the server's data directory would be lost with it; choose a directory outside",
@@ -84,13 +117,16 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
             )));
         }
         // Otherwise the check of the finished backup names them.
-        if *follow {
+        if *follow || archive.is_some() {
             print(&format!("warning: {lack}\n"));
         }
     }
     let mut stream = client
         .stream(&format!("backup?follow={follow}&collections=true"))
         .map_err(Failure::new)?;
+    if let Some(archive) = archive {
+        return archive::backup(&archive, &client, &mut stream, &cluster);
+    }
     let disk = OsDisk::new(folder).map_err(|error| failed(folder, error))?;
     let mut receiver = Receiver::new(&disk).map_err(|error| failed(folder, error))?;
     let mut documents = collections::Receiver::new(folder);
@@ -174,9 +210,16 @@ fn lies_in(folder: &Path, other: &Path) -> bool {
 
 pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     let folder = &arguments.folder;
+    if menzil_backup::is_archive(folder) {
+        return archive::restore(arguments);
+    }
+    arguments.access.refuse_for(folder)?;
     let source = OsDisk::to_read(folder).map_err(|error| failed(folder, error))?;
     let Some(data_dir) = &arguments.data_dir else {
         let span = backup::span(&source).map_err(|error| failed(folder, error))?;
+        if arguments.verify {
+            return journal::check(folder);
+        }
         print(&format!(
             "{} can be restored to{}\n",
             folder.display(),
@@ -184,11 +227,7 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         ));
         return Ok(());
     };
-    let until = match (arguments.to_time, arguments.to_position) {
-        (Some(seconds), _) => Until::Time(seconds),
-        (None, Some(position)) => Until::Position(position),
-        (None, None) => arguments.before.map_or(Until::End, Until::Before),
-    };
+    let until = arguments.until();
     let logs = Logs::read(&source).unwrap_or_default();
     if logs.is_replicated() && arguments.to_position.is_some() {
         return Err(failed(
@@ -231,13 +270,17 @@ pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         print(&format!("warning: {warning}\n"));
     }
     if logs.is_replicated() {
-        print(&format!(
-            "this is a cluster's backup: before you start the server, run `menzil cluster init \
-             --data-dir {} --cluster ADDR`\n",
-            data_dir.display()
-        ));
+        print_cluster_step(data_dir);
     }
     journal::check(data_dir)
+}
+
+fn print_cluster_step(data_dir: &Path) {
+    print(&format!(
+        "this is a cluster's backup: before you start the server, run `menzil cluster init \
+         --data-dir {} --cluster ADDR`\n",
+        data_dir.display()
+    ));
 }
 
 fn choices(backup: &OsDisk, span: &Span) -> String {
@@ -275,7 +318,7 @@ fn time(seconds: u32) -> impl Display {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.into()))
 }
 
-fn parse_time(text: &str) -> Result<u32, &'static str> {
+pub(crate) fn parse_time(text: &str) -> Result<u32, &'static str> {
     let seconds = || {
         let since = humantime::parse_rfc3339(text)
             .ok()?

@@ -137,6 +137,9 @@ pub(crate) struct ServerArguments {
     /// Join with a token of `menzil cluster token`
     #[arg(long, value_name = "TOKEN")]
     pub(crate) join: Option<String>,
+    /// Follow a backup until `menzil ctl promote`
+    #[arg(long, value_name = "URL")]
+    pub(crate) standby: Option<String>,
     /// error, warn, info or debug
     #[arg(long, value_name = "LEVEL")]
     pub(crate) log_level: Option<String>,
@@ -232,8 +235,13 @@ pub(crate) struct RouteArguments {
 pub(crate) enum JournalCommand {
     /// Report corrupt or missing data; changes nothing
     Verify {
-        /// Data directory
+        /// Data directory, or a backup's directory or URL
         dir: PathBuf,
+        #[command(flatten)]
+        access: crate::backup::Access,
+        /// In a continuous backup, read the part up to this time
+        #[arg(long, value_name = "TIME", value_parser = crate::backup::parse_time)]
+        to_time: Option<u32>,
     },
     /// Count files and records, and how many are still needed
     Stats {
@@ -242,8 +250,13 @@ pub(crate) enum JournalCommand {
     },
     /// Print one line per record, without message bodies
     Dump {
-        /// Data directory
+        /// Data directory, or a backup's directory or URL
         dir: PathBuf,
+        #[command(flatten)]
+        access: crate::backup::Access,
+        /// In a continuous backup, read the part up to this time
+        #[arg(long, value_name = "TIME", value_parser = crate::backup::parse_time)]
+        to_time: Option<u32>,
     },
     /// Quarantine corrupt records and report lost data
     ///

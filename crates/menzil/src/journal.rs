@@ -15,6 +15,7 @@ use menzil_journal::{Dumped, OpenError, OsDisk, Report};
 use menzil_model::Position;
 use menzil_model::wire::Reader;
 
+use crate::backup::with_directory;
 use crate::cli::JournalCommand;
 use crate::{Failure, print};
 use fact_line::fact_line;
@@ -26,20 +27,30 @@ use needed::Needed;
 
 pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
     match command {
-        JournalCommand::Verify { dir } => check(dir),
+        JournalCommand::Verify {
+            dir,
+            access,
+            to_time,
+        } => with_directory(dir, access, *to_time, check),
         JournalCommand::Stats { dir } => {
             print(&stats::stats(&disk(dir)?).map_err(|error| failed(dir, &error))?);
             Ok(())
         }
         JournalCommand::Repair { dir } => repair(dir, &disk(dir)?),
-        JournalCommand::Dump { dir } => {
-            let (disk, mut names) = (disk(dir)?, Names::default());
-            // The dump reports what makes this fail.
-            let logs = Logs::read(&disk).unwrap_or_default();
-            menzil_journal::dump(&disk, &mut |dumped| print(&line(dumped, &mut names, &logs)))
-                .map_err(|error| failed(dir, &error))
-        }
+        JournalCommand::Dump {
+            dir,
+            access,
+            to_time,
+        } => with_directory(dir, access, *to_time, dump),
     }
+}
+
+fn dump(dir: &Path) -> Result<(), Failure> {
+    let (disk, mut names) = (disk(dir)?, Names::default());
+    // The dump reports what makes this fail.
+    let logs = Logs::read(&disk).unwrap_or_default();
+    menzil_journal::dump(&disk, &mut |dumped| print(&line(dumped, &mut names, &logs)))
+        .map_err(|error| failed(dir, &error))
 }
 
 /// Reads everything, and says what is damaged or missing.
@@ -95,6 +106,8 @@ fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
         lost = needed.names().lost(disk, &before);
         refusals = before.refusals;
     }
+    menzil_backup::forget_identity(dir)
+        .map_err(|error| Failure::new(format!("{}: {error}", dir.display())))?;
     let mut summaries = Vec::new();
     let repaired = menzil_journal::repair_with(disk, &mut |shard| {
         let salvaged = menzil_server::salvage(dir, shard)?;

@@ -34,7 +34,16 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         let message = format!("{} {}", notice.key, notice.what).replace(char::is_control, " ");
         report(&message, &[("source", &notice.place)]);
     }
-    let server = match Server::start(settings) {
+    let data_dir = settings.data_dir.clone();
+    let standing_by = |metrics: Option<SocketAddr>| {
+        let metrics = metrics.map_or_else(|| "off".to_owned(), |address| address.to_string());
+        let version = env!("CARGO_PKG_VERSION");
+        print(&format!(
+            "menzil standby data={} metrics={metrics} version={version}\n",
+            data_dir.display()
+        ));
+    };
+    let server = match Server::start_or_stand_by(settings, &standing_by) {
         Err(error) if error.is_stop() => {
             menzil_server::log::warn(&error.to_string(), &[]);
             return Ok(());
@@ -85,6 +94,7 @@ pub(crate) fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
         ("definitions", &arguments.definitions),
         ("cluster", &arguments.cluster),
         ("cluster_join", &arguments.join),
+        ("standby", &arguments.standby),
         ("log_level", &arguments.log_level),
         ("log_format", &arguments.log_format),
     ];

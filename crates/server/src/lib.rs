@@ -3,6 +3,7 @@
 //! This crate joins the protocols and the management API to a node, and re-exports the stable
 //! interface of the crates below it.
 
+mod backup;
 mod bind;
 mod listener;
 mod listeners;
@@ -12,6 +13,7 @@ pub mod refounding;
 mod reload;
 mod server;
 mod signals;
+mod standby;
 
 pub use menzil_admin::http::stats_socket;
 pub use menzil_admin::salvage::{Salvaged, salvage};

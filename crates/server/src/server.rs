@@ -22,18 +22,19 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 use crate::listeners::Listeners;
-use crate::member;
 use crate::reload::reload;
 use crate::signals::Signals;
+use crate::{backup, member, standby};
 
 /// Why a server did not start.
 #[derive(Debug)]
 pub struct StartError(String);
 
 impl StartError {
-    /// Whether a signal stopped the server while it waited for the other nodes of a cluster.
+    /// Whether a signal stopped the server while it was a standby, or waited for the other nodes of a
+    /// cluster.
     pub fn is_stop(&self) -> bool {
-        self.0 == member::STOPPED
+        self.0 == member::STOPPED || self.0 == standby::STOPPED
     }
 }
 
@@ -67,13 +68,27 @@ pub struct Server {
     signals: Option<Signals>,
     /// What a member imports once its cluster is available.
     definitions: Option<Parsed>,
+    archive: Option<menzil_backup::Archive>,
+    /// Whether `restore_if_empty` found no backup.
+    started_empty: bool,
 }
 
 impl Server {
     /// Binds the listeners, recovers the data directory and starts the threads. No client is served
     /// before [`Server::run`]. A port that is in use leaves no partly created directory.
     pub fn start(settings: Settings) -> Result<Self, StartError> {
+        Self::start_or_stand_by(settings, &|_| ())
+    }
+
+    /// As [`Server::start`]. `standing_by` is called, with the address of the metrics, once a standby
+    /// waits for its promotion.
+    #[doc(hidden)]
+    pub fn start_or_stand_by(
+        settings: Settings,
+        standing_by: &dyn Fn(Option<SocketAddr>),
+    ) -> Result<Self, StartError> {
         let mut startup = Startup::new(settings).map_err(StartError)?;
+        let archive = backup::open(&startup.settings).map_err(StartError)?;
         let settings = &startup.settings;
         let mut definitions = at_start::read(settings, &startup.users).map_err(StartError)?;
         // A wrong `ingest_url` must leave no data directory.
@@ -85,13 +100,23 @@ impl Server {
             .thread_name("menzil")
             .build()
             .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
+        let mut signals = None;
+        if !settings.standby.is_empty() {
+            (runtime.block_on(standby::run(settings, &mut signals, standing_by)))
+                .map_err(StartError)?;
+            // The files that the settings name may have changed meanwhile.
+            startup = Startup::new(startup.settings).map_err(StartError)?;
+            definitions = at_start::read(&startup.settings, &startup.users).map_err(StartError)?;
+        }
+        let settings = &startup.settings;
         let listeners = runtime
             .block_on(Listeners::bind(settings))
             .map_err(StartError)?;
         warn_about(settings, &listeners);
         warn_about_platform();
+        let started_empty =
+            backup::restore_if_empty(settings, archive.as_ref()).map_err(StartError)?;
         crate::refounding::complete(settings).map_err(StartError)?;
-        let mut signals = None;
         let peers = match member::connect(settings, &runtime, &mut signals) {
             Ok(peers) => peers,
             Err(why) => {
@@ -134,6 +159,8 @@ impl Server {
             threads,
             signals,
             definitions: of_cluster,
+            archive,
+            started_empty,
         })
     }
 
@@ -149,6 +176,8 @@ impl Server {
             threads,
             signals,
             definitions,
+            archive,
+            started_empty,
         } = self;
         let socket = runtime.block_on(async {
             let mut stop = signals.map_or_else(Signals::new, Ok).map_err(StartError)?;
@@ -164,6 +193,11 @@ impl Server {
                 definitions,
             )));
             let admin = Admin::new(&node, &ingest, &links);
+            if let Some(archive) = archive {
+                (admin.backups.monitor).update(|status| status.started_empty = started_empty);
+                (admin.backups.upload(&node, &ingest, archive))
+                    .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
+            }
             tasks.push(tokio::spawn(admin.clone().sample_history()));
             let api = http::router(&admin);
             let path = statistics.as_ref().map(http::Socket::path);

@@ -14,7 +14,7 @@ use menzil_model::wire::{Reader, Writer};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
 use serde::{Deserialize, Serialize};
 
-pub(super) const MAGIC: [u8; 4] = *b"mDc1";
+const MAGIC: [u8; 4] = *b"mDc1";
 
 /// More than a page that ends with the largest row of SQLite.
 const BODY_BYTES_MAX: u32 = 1 << 30;
@@ -118,6 +118,21 @@ impl Frame {
             &body,
         ]
         .concat())
+    }
+
+    /// Passes on the frames at the start of a stream, and returns the rest.
+    pub(super) fn read_leading<'a, R: Read>(
+        stream: &'a mut R,
+        each: &mut dyn FnMut(&Self) -> io::Result<()>,
+    ) -> io::Result<impl Read + use<'a, R>> {
+        loop {
+            let mut magic = [0; 4];
+            stream.read_exact(&mut magic)?;
+            if magic != MAGIC {
+                return Ok(io::Cursor::new(magic).chain(stream));
+            }
+            each(&Self::read(&mut magic.as_slice().chain(&mut *stream))?)?;
+        }
     }
 
     pub(super) fn read(source: &mut dyn Read) -> io::Result<Self> {

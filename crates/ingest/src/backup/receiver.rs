@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::frame::{Frame, MAGIC};
+use super::frame::Frame;
 use super::{DOCUMENTS, INDEXES, RULES};
 use crate::sqlite_directory;
 
@@ -32,14 +32,7 @@ impl Receiver {
 
     /// Stores the frames that precede a round of the journal, and returns the rest of the stream.
     pub fn round<'a, R: Read>(&mut self, stream: &'a mut R) -> io::Result<impl Read + use<'a, R>> {
-        loop {
-            let mut magic = [0; 4];
-            stream.read_exact(&mut magic)?;
-            if magic != MAGIC {
-                return Ok(io::Cursor::new(magic).chain(stream));
-            }
-            self.write(&Frame::read(&mut magic.as_slice().chain(&mut *stream))?)?;
-        }
+        Frame::read_leading(stream, &mut |frame| self.write(frame))
     }
 
     /// The size of the documents that were copied.

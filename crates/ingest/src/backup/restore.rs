@@ -10,7 +10,7 @@ use menzil_documents::series::{Rewind, Series};
 use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::{Error, query};
 use menzil_journal::OsDisk;
-use menzil_model::{CollectionName, Name, QueueId, ShardId};
+use menzil_model::{CollectionName, Name, QueueId, ShardId, text_of};
 use menzil_node::changes;
 use menzil_node::driver::Node;
 
@@ -66,6 +66,31 @@ pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::R
     create(&directory.join(RESTORED))?;
     sync_directory(&directory)?;
     Ok(warnings)
+}
+
+/// Replaces the collections of a virtual host in the restored directory `to` by those in `from`.
+pub fn move_file(from: &Path, to: &Path, vhost: &Name) -> io::Result<()> {
+    let name = Store::sqlite_file_name(&text_of(vhost.as_bytes()));
+    let (source, directory) = (sqlite_directory(from).join(&name), sqlite_directory(to));
+    let store = Store::sqlite_with_inventory(&directory).map_err(io::Error::other)?;
+    if directory.join(&name).exists() {
+        (store.remove_file(&name, &|| true)).map_err(io::Error::other)?;
+    }
+    if !source.exists() {
+        return Ok(());
+    }
+    if !directory.exists() {
+        create_directory(&directory)?;
+    }
+    for suffix in ["", "-wal"] {
+        let name = format!("{name}{suffix}");
+        if source.with_file_name(&name).exists() {
+            fs::rename(source.with_file_name(&name), directory.join(name))?;
+        }
+    }
+    sync_directory(&directory)?;
+    let listed = store.closed_file(&name).map_or(Ok(()), |file| file.list());
+    listed.map_err(io::Error::other)
 }
 
 /// Call it at every start, before [`crate::Ingest::run`].

@@ -34,6 +34,8 @@ pub struct Sender<'a> {
     rules: Vec<RuleChange>,
     /// When the rules were last read.
     rules_read_ms: u64,
+    /// Whether it continues a log, whose last indexes and rules are unknown.
+    is_follower: bool,
 }
 
 /// A virtual host that this node leads or follows.
@@ -43,14 +45,37 @@ struct Source {
 }
 
 impl<'a> Sender<'a> {
-    /// Sends all documents and indexes. Call it after `Journal::backup`, and before the first round.
-    pub fn start(ingest: &'a Ingest, post: &Post<'_>) -> io::Result<Self> {
-        let mut sender = Self {
+    /// A sender of only the indexes and rules from now on, each change once.
+    #[doc(hidden)]
+    pub fn follow(ingest: &'a Ingest) -> Self {
+        let clock = &ingest.node.clock;
+        Self {
             ingest,
             changes: Vec::new(),
             paths: BTreeMap::new(),
             rules: Vec::new(),
+            rules_read_ms: clock.by_calendar(clock.now_ms()),
+            is_follower: true,
+        }
+    }
+
+    /// False if a restore need not look for documents in the journal.
+    #[doc(hidden)]
+    pub fn has_collections(&self) -> bool {
+        let Ingest { node, store, .. } = self.ingest;
+        !store.is_sqlite()
+            || store.has_listed_files()
+            || !node.settings.ingest.is_empty()
+            || !node.settings.ingest_rules.is_empty()
+            || node.catalog.read().ingest_rules.iter().len() > 0
+    }
+
+    /// Sends all documents and indexes. Call it after `Journal::backup`, and before the first round.
+    pub fn start(ingest: &'a Ingest, post: &Post<'_>) -> io::Result<Self> {
+        let mut sender = Self {
             rules_read_ms: 0,
+            is_follower: false,
+            ..Self::follow(ingest)
         };
         sender.send_rules(post)?;
         let (mut snapshots, mut damage) = (0, Vec::new());
@@ -84,7 +109,11 @@ impl<'a> Sender<'a> {
         if self.changes.len() == before {
             return Ok(());
         }
-        post(Frame::Indexes(self.changes.clone()).encode()?)
+        post(Frame::Indexes(self.changes.clone()).encode()?)?;
+        if self.is_follower {
+            self.changes.clear();
+        }
+        Ok(())
     }
 
     /// A restore makes documents from the journal's messages, and needs the rules that shaped them.
@@ -108,7 +137,7 @@ impl<'a> Sender<'a> {
                 );
                 let is_change = match self.rules.iter().rfind(|change| change.key == key) {
                     Some(last) => last.rules != rules,
-                    None => rules.iter().any(IngestRule::describes_readings),
+                    None => self.is_follower || rules.iter().any(IngestRule::describes_readings),
                 };
                 let since_ms = self.rules_read_ms;
                 self.rules.extend(is_change.then_some(RuleChange {
@@ -224,7 +253,10 @@ impl<'a> Sender<'a> {
         for collection in collections {
             let key = Key::new(shard.id, &shard.name, &collection.name);
             let paths = collection.indexes;
-            if self.paths.get(&key).map_or(&[][..], Vec::as_slice) != paths {
+            let known = self.paths.get(&key);
+            if known.map_or(self.is_follower || !paths.is_empty(), |known| {
+                *known != paths
+            }) {
                 self.paths.insert(key.clone(), paths.clone());
                 self.changes.push(Indexes { key, seen, paths });
             }

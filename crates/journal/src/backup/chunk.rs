@@ -19,12 +19,17 @@ use crate::layout::{to_u32, to_usize, u32_at, u64_at};
 pub(super) const DATA_BYTES_MAX: u64 = 1 << 20;
 pub(super) const FINISHED: u64 = 1;
 
+/// A part of a file, or the end of a round.
 #[derive(Debug, Default)]
-pub(super) struct Chunk {
-    pub(super) name: String,
-    pub(super) length: u64,
-    pub(super) offset: u64,
-    pub(super) data: Vec<u8>,
+pub struct Chunk {
+    /// The file's name; empty at the end of a round.
+    pub name: String,
+    /// The file's length.
+    pub length: u64,
+    /// The place of `data` in the file.
+    pub offset: u64,
+    /// At most 1 MiB.
+    pub data: Vec<u8>,
 }
 
 impl Chunk {
@@ -41,7 +46,8 @@ impl Chunk {
         .concat()
     }
 
-    pub(super) fn read(source: &mut dyn Read) -> Result<Self, BackupError> {
+    /// Reads the next chunk of a stream.
+    pub fn read(source: &mut dyn Read) -> Result<Self, BackupError> {
         let mut header = [0; 28];
         source.read_exact(&mut header)?;
         let mut part = |at, most| {
@@ -62,6 +68,13 @@ impl Chunk {
             offset: u64_at(&header, 20).unwrap_or_default(),
         })
     }
+}
+
+/// Whether a backup directory can have a journal file of this name.
+pub fn is_file_name(name: &str) -> bool {
+    name == FORMAT
+        || is_data_file_name(name)
+        || matches!(FileName::parse(name), FileName::Sidecar(_))
 }
 
 fn is_data_file_name(name: &str) -> bool {

@@ -54,12 +54,20 @@ pub fn restore_with<D: Disk>(
             copy(&FileName::Segment(segment_file.segment.id).to_string())?;
         }
     }
+    finish(target, complete)?;
+    Ok(cut.map(|cut| cut.seconds).filter(|seconds| *seconds > 0))
+}
+
+/// Turns the restored files into a data directory.
+pub(super) fn finish<D: Disk>(
+    target: &D,
+    complete: &mut dyn FnMut() -> io::Result<()>,
+) -> Result<(), BackupError> {
     complete()?;
     target.sync_folder()?;
     write_inventory(target)?;
     target.remove(MANIFEST)?;
-    target.sync_folder()?;
-    Ok(cut.map(|cut| cut.seconds).filter(|seconds| *seconds > 0))
+    Ok(target.sync_folder()?)
 }
 
 /// Copies the last segment up to the restore point. The log continues in this segment, so the rest

@@ -4,18 +4,17 @@
 //! Invariant: no commit waits for a backup's reads.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::Arc;
 
 use super::BackupError;
 use super::chunk::{Chunk, DATA_BYTES_MAX, FINISHED};
+use super::tail::Extent;
 use crate::disk::{Disk, DiskFile};
 use crate::format::checkpoint_file;
 use crate::format::names::{FORMAT, FileName};
 use crate::format::version::{FORMAT_WITHOUT_INVENTORY, format_file_content};
 use crate::index::pins;
 use crate::index::{FileEntry, FileKind};
-use crate::journal::preparer::file_name;
 use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 use crate::layout::to_usize;
 
@@ -24,7 +23,7 @@ use crate::layout::to_usize;
 pub struct Sender<'a, D: Disk> {
     journal: &'a Journal<D>,
     pin: u64,
-    extents: VecDeque<UnsentFileRange<D::File>>,
+    pub(super) extents: VecDeque<Extent<D::File>>,
     has_sent_format: bool,
     is_in_round: bool,
     /// The end of the log when the current or most recent round (incremental transfer) began.
@@ -39,17 +38,6 @@ pub enum Next {
     /// The last bytes of a round, which complete the backup. Reading again starts a new round with
     /// the data committed since.
     Last(Vec<u8>),
-}
-
-/// A byte range of a file that is still to be sent.
-#[derive(Debug)]
-struct UnsentFileRange<F> {
-    name: String,
-    file: Arc<F>,
-    length: u64,
-    range: Range<u64>,
-    /// While this range is sent, segments from this batch number on must not be reused.
-    floor: u64,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -77,8 +65,9 @@ impl<D: Disk> Journal<D> {
                 Arc::new(self.disk.open(&source.to_string())?),
             );
             let length = file.len()?;
-            extents.push_back(UnsentFileRange {
+            extents.push_back(Extent {
                 name,
+                salt: 0,
                 file,
                 length,
                 range: 0..length,
@@ -89,7 +78,7 @@ impl<D: Disk> Journal<D> {
         let cold = locations
             .file_entries()
             .filter(|entry| entry.kind == FileKind::Cold);
-        extents.extend(cold.map(|entry| UnsentFileRange::from_file(entry, 0, 0)));
+        extents.extend(cold.map(|entry| Extent::of(entry, 0, 0)));
         Ok(Sender {
             journal: self,
             pin: locations.pins.add_pin(),
@@ -164,8 +153,7 @@ impl<D: Disk> Sender<'_, D> {
                 0
             };
             if start < offset {
-                self.extents
-                    .push_back(UnsentFileRange::from_file(entry, start, floor));
+                self.extents.push_back(Extent::of(entry, start, floor));
             }
             self.end = LogEnd {
                 floor,
@@ -189,17 +177,7 @@ impl<D: Disk> Drop for Sender<'_, D> {
     }
 }
 
-impl<F: DiskFile> UnsentFileRange<F> {
-    fn from_file(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
-        Self {
-            name: file_name(entry.segment.id, entry.kind).to_string(),
-            file: Arc::clone(&entry.segment.file),
-            length: entry.segment.length,
-            range: start..entry.contents.end,
-            floor,
-        }
-    }
-
+impl<F: DiskFile> Extent<F> {
     fn read_next_chunk(&mut self) -> std::io::Result<Chunk> {
         let offset = self.range.start;
         self.range.start = self.range.end.min(offset + DATA_BYTES_MAX);

@@ -5,42 +5,76 @@
 
 use std::collections::BTreeMap;
 
+use menzil_model::ShardId;
+
 use crate::index::{FileEntry, FileKind};
 
 #[derive(Debug, Default)]
 pub(crate) struct BackupSegmentPins {
-    /// For each backup, the number of the first batch of the oldest segment that it needs.
-    floors: BTreeMap<u64, u64>,
+    pins: BTreeMap<u64, Pin>,
     last_id: u64,
+    /// The shards that began with a checkpoint from another node since the journal was opened, with
+    /// its index. That state is not in the log.
+    pub(crate) imports: BTreeMap<ShardId, u64>,
+}
+
+/// The segments that one backup needs, by the numbers of their first batches.
+#[derive(Debug)]
+pub(crate) struct Pin {
+    floor: u64,
+    pub(crate) ceiling: u64,
+    /// The pin is revoked when it keeps more than this from being freed.
+    pub(crate) bytes_max: u64,
 }
 
 impl BackupSegmentPins {
     /// Protects all segments from reuse for a new backup, and returns the id of that pin.
     pub(crate) fn add_pin(&mut self) -> u64 {
         self.last_id += 1;
-        self.floors.insert(self.last_id, 0);
+        let pin = Pin {
+            floor: 0,
+            ceiling: u64::MAX,
+            bytes_max: u64::MAX,
+        };
+        self.pins.insert(self.last_id, pin);
         self.last_id
     }
 
+    /// `None` if the pin was revoked.
+    pub(crate) fn get_mut(&mut self, pin: u64) -> Option<&mut Pin> {
+        self.pins.get_mut(&pin)
+    }
+
     /// Lets the segments before batch number `floor` be reused, because the backup has copied them.
-    /// Returns false if the backup's protection was revoked because the disk was full.
+    /// Returns false if the pin was revoked.
     pub(crate) fn advance_pin(&mut self, pin: u64, floor: u64) -> bool {
-        self.floors.get_mut(&pin).map(|own| *own = floor).is_some()
+        self.get_mut(pin).map(|own| own.floor = floor).is_some()
     }
 
     pub(crate) fn remove(&mut self, pin: u64) {
-        self.floors.remove(&pin);
+        self.pins.remove(&pin);
     }
 
     pub(crate) fn is_pinned<F>(&self, entry: &FileEntry<F>) -> bool {
-        self.floors
-            .values()
-            .any(|floor| segment_starts_at_or_after(*floor, entry))
+        self.pins.values().any(|pin| pin.covers(entry))
     }
 
     pub(crate) fn revoke_pins_on_file<F>(&mut self, entry: &FileEntry<F>) {
-        self.floors
-            .retain(|_, floor| !segment_starts_at_or_after(*floor, entry));
+        self.pins.retain(|_, pin| !pin.covers(entry));
+    }
+
+    /// Revokes the pins that keep too much of these files, which no shard needs.
+    pub(crate) fn revoke_pins_above_limit<F>(&mut self, unneeded: &[&FileEntry<F>]) {
+        self.pins.retain(|_, pin| {
+            let kept = unneeded.iter().filter(|entry| pin.covers(entry));
+            kept.map(|entry| entry.segment.length).sum::<u64>() <= pin.bytes_max
+        });
+    }
+}
+
+impl Pin {
+    fn covers<F>(&self, entry: &FileEntry<F>) -> bool {
+        segment_starts_at_or_after(self.floor, entry) && entry.contents.first_number <= self.ceiling
     }
 }
 

@@ -119,6 +119,10 @@ impl<D: Disk> Journal<D> {
     /// anything is appended or imported.
     pub fn begin_after(&self, shard: ShardId, index: u64) {
         debug_assert_eq!(self.appended(shard), 0, "the shard is unused");
+        write_lock(&self.locations)
+            .pins
+            .imports
+            .insert(shard, index);
         self.marks.set_recovered_index(shard, index);
     }
 

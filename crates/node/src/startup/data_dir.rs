@@ -48,7 +48,7 @@ fn open_disk(path: &Path) -> Result<OsDisk, String> {
     if path.join(menzil_journal::backup::MANIFEST).exists() {
         return Err(error(
             &"it is a backup or an interrupted restore: create a data directory from the \
-                 backup with `menzil restore`",
+                 backup with `menzil restore`; if it is a standby's, add --standby URL",
         ));
     }
     if let Some(foreign) = foreign_file(path) {

@@ -18,7 +18,7 @@ use crate::http::{Peer, Service};
 
 /// The listening socket.
 pub struct Socket {
-    listener: UnixListener,
+    pub(crate) listener: UnixListener,
     path: PathBuf,
 }
 

@@ -1,0 +1,170 @@
+//! The HTTP interface of a standby, which has no node and no users.
+//!
+//! Invariant: only the socket in the data directory can promote it; a port serves only metrics.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::response::{IntoResponse as _, Response};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use menzil_backup::{Restored, Standby, time_text};
+use serde_json::json;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::task::JoinSet;
+
+use crate::http::Socket;
+
+const CONNECTIONS_MAX: usize = 64;
+const PATIENCE: Duration = Duration::from_secs(10);
+const METRICS_TYPE: [(&str, &str); 1] = [("content-type", "text/plain; version=0.0.4")];
+
+/// A request for a promotion, which receives the outcome.
+pub type Promotion = oneshot::Sender<Result<Restored, String>>;
+
+#[derive(Clone)]
+enum Access {
+    Owner(mpsc::Sender<Promotion>),
+    Metrics(Arc<str>),
+}
+
+/// Answers commands until the future is dropped.
+pub async fn serve_socket(
+    socket: Socket,
+    standby: Arc<Standby>,
+    promotions: mpsc::Sender<Promotion>,
+) {
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+        let access = Access::Owner(promotions.clone());
+        let stream = socket
+            .listener
+            .accept()
+            .await
+            .ok()
+            .map(|(stream, _)| stream);
+        spawn(stream, slot, &standby, access).await;
+    }
+}
+
+/// Answers scrapes at `path` until the future is dropped.
+pub async fn serve_metrics(ports: Vec<TcpListener>, standby: Arc<Standby>, path: Arc<str>) {
+    let mut tasks = JoinSet::new();
+    for port in ports {
+        let (standby, path) = (Arc::clone(&standby), Arc::clone(&path));
+        tasks.spawn(async move {
+            let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+            while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+                let stream = port.accept().await.ok().map(|(stream, _)| stream);
+                spawn(stream, slot, &standby, Access::Metrics(Arc::clone(&path))).await;
+            }
+        });
+    }
+    tasks.join_all().await;
+}
+
+/// Serves one request, so that no connection outlives the standby.
+async fn spawn<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    stream: Option<S>,
+    slot: OwnedSemaphorePermit,
+    standby: &Arc<Standby>,
+    access: Access,
+) {
+    let Some(stream) = stream else {
+        return tokio::time::sleep(PATIENCE / 100).await;
+    };
+    let standby = Arc::clone(standby);
+    let service = service_fn(move |request| answer(request, Arc::clone(&standby), access.clone()));
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(PATIENCE)
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(stream), service);
+    tokio::spawn(async move {
+        // A failure concerns only the client.
+        let _ = connection.await;
+        drop(slot);
+    });
+}
+
+async fn answer(
+    request: Request<Incoming>,
+    standby: Arc<Standby>,
+    access: Access,
+) -> Result<Response, Infallible> {
+    let (method, path, status) = (
+        request.method().clone(),
+        request.uri().path().to_owned(),
+        standby.status(),
+    );
+    Ok(match (access, method, path.as_str()) {
+        (Access::Metrics(own), Method::GET, _) if *own == *path => {
+            let text = format!(
+                "# HELP menzil_standby_lag_seconds Time since the standby last had everything in the backup\n\
+                 # TYPE menzil_standby_lag_seconds gauge\nmenzil_standby_lag_seconds {:.3}\n\
+                 # HELP menzil_standby_ready Whether the standby can be promoted\n\
+                 # TYPE menzil_standby_ready gauge\nmenzil_standby_ready {}\n",
+                status.lag.as_secs_f64(),
+                u8::from(status.is_ready)
+            );
+            (METRICS_TYPE, text).into_response()
+        }
+        // A scrape that fails would count as a server that is down.
+        (Access::Metrics(own), Method::GET, _) if path.starts_with(&*own) => {
+            (METRICS_TYPE, "").into_response()
+        }
+        (Access::Owner(_), Method::GET, "/api/standby") => axum::Json(json!({
+            "url": status.url,
+            "backup": status.backup,
+            "is_ready": status.is_ready,
+            "lag_seconds": (status.lag.as_secs_f64() * 1000.0).round() / 1000.0,
+            "restored_until": status.time_ms.map(time_text),
+            "error": status.error,
+        }))
+        .into_response(),
+        (Access::Owner(promotions), Method::POST, "/api/standby/promote") => {
+            promote(&promotions).await
+        }
+        _ => refusal(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this server is a standby, and serves nothing until `menzil ctl promote`",
+        ),
+    })
+}
+
+async fn promote(promotions: &mpsc::Sender<Promotion>) -> Response {
+    let (promotion, outcome) = oneshot::channel();
+    // If it is not received, the outcome is an error.
+    let _ = promotions.send(promotion).await;
+    match outcome.await {
+        Ok(Ok(restored)) => {
+            let time = time_text(restored.time_ms);
+            axum::Json(json!({"restored_until": time, "warnings": restored.warnings}))
+                .into_response()
+        }
+        Ok(Err(why)) => refusal(StatusCode::CONFLICT, &why),
+        Err(_) => refusal(
+            StatusCode::CONFLICT,
+            "the standby has been promoted or is stopping",
+        ),
+    }
+}
+
+fn refusal(status: StatusCode, reason: &str) -> Response {
+    let error = status
+        .canonical_reason()
+        .unwrap_or_default()
+        .to_lowercase()
+        .replace(' ', "_");
+    (
+        status,
+        axum::Json(json!({"error": error, "reason": reason})),
+    )
+        .into_response()
+}

@@ -1,0 +1,204 @@
+//! A store with its key: reads, writes and lists the objects of backups.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use menzil_journal::backup::MANIFEST;
+use menzil_objects::{ErrorKind, Store};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::envelope::Envelope;
+use crate::error::Error;
+use crate::format::{LogEntry, Manifest, VERSION};
+use crate::names::{self, BaseName, LogName};
+
+/// Enough for the manifest of several terabytes.
+const OBJECT_BYTES_MAX: u64 = 256 << 20;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct Archive {
+    store: Store,
+    pub(crate) envelope: Envelope,
+    /// The requests that were answered, which shows that the store is alive.
+    answers: Arc<AtomicU64>,
+}
+
+/// Whether the location is a URL, or a directory that `backup_url` has filled.
+pub fn is_archive(location: &Path) -> bool {
+    if location.to_string_lossy().contains("://") {
+        return true;
+    }
+    let entries = std::fs::read_dir(location).into_iter().flatten().flatten();
+    let mut names = entries.map(|entry| entry.file_name());
+    !location.join(MANIFEST).exists()
+        && !location.join("format").exists()
+        && names.any(|name| name.to_str().is_some_and(names::is_id))
+}
+
+impl Archive {
+    /// Makes no request. An empty `key_file` means no encryption.
+    pub fn open(location: &str, key_file: &Path) -> Result<Self, Error> {
+        Ok(Self {
+            store: Store::open(location)?,
+            envelope: Envelope::read(key_file)?,
+            answers: Arc::default(),
+        })
+    }
+
+    /// The same, but it repeats a request for some seconds if the store is unavailable.
+    #[must_use]
+    pub fn with_retries(&self) -> Self {
+        Self {
+            store: self.store.clone().with_retries(5),
+            ..self.clone()
+        }
+    }
+
+    /// `None` for a bucket.
+    pub fn directory(&self) -> Option<&Path> {
+        self.store.directory()
+    }
+
+    pub(crate) fn answers(&self) -> u64 {
+        self.answers.load(Ordering::Relaxed)
+    }
+
+    /// Uploads an object that [`Envelope::seal`] has made.
+    pub(crate) fn put_sealed(&self, key: &str, object: &[u8]) -> Result<(), Error> {
+        Ok(self.store.put(key, object)?)
+    }
+
+    /// Turns `body` into the object, and uploads it.
+    pub(crate) fn put(&self, key: &str, body: &mut Vec<u8>) -> Result<(), Error> {
+        self.envelope.seal(key, body)?;
+        self.put_sealed(key, body)
+    }
+
+    /// Downloads and verifies an object.
+    pub(crate) fn get(&self, key: &str, body: &mut Vec<u8>) -> Result<(), Error> {
+        let Err(error) = self.store.get(key, OBJECT_BYTES_MAX, body) else {
+            self.answers.fetch_add(1, Ordering::Relaxed);
+            return self.envelope.open(key, body);
+        };
+        let what = match error.kind {
+            ErrorKind::Missing => "is missing",
+            ErrorKind::TooLarge => "is altered",
+            ErrorKind::Unavailable | ErrorKind::Refused => return Err(error.into()),
+        };
+        let key = key.to_owned();
+        Err(Error::Damaged { key, what })
+    }
+
+    pub(crate) fn delete(&self, key: &str) -> Result<(), Error> {
+        Ok(self.store.delete(key)?)
+    }
+
+    pub(crate) fn manifest(&self, id: &str, base: &BaseName) -> Result<Manifest, Error> {
+        let (key, mut body) = (base.key(id), Vec::new());
+        self.get(&key, &mut body)?;
+        decode(&key, &body)
+    }
+
+    /// Leaves the bytes of the entry's pieces in `body`.
+    pub(crate) fn log(
+        &self,
+        id: &str,
+        log: &LogName,
+        body: &mut Vec<u8>,
+    ) -> Result<LogEntry, Error> {
+        let key = log.key(id);
+        self.get(&key, body)?;
+        let (rest, length) = body.split_last_chunk().ok_or_else(|| unreadable(&key))?;
+        let start = rest
+            .len()
+            .saturating_sub(u32::from_be_bytes(*length) as usize);
+        let entry = decode(&key, rest.get(start..).unwrap_or_default())?;
+        body.truncate(start);
+        Ok(entry)
+    }
+
+    /// The writers.
+    pub(crate) fn ids(&self) -> Result<Vec<String>, Error> {
+        let mut ids = self.store.directories()?;
+        self.answers.fetch_add(1, Ordering::Relaxed);
+        ids.retain(|id| names::is_id(id));
+        Ok(ids)
+    }
+
+    /// The bases after that one, oldest first.
+    pub(crate) fn bases(&self, id: &str, after: Option<&BaseName>) -> Result<Vec<BaseName>, Error> {
+        let (after, mut bases) = (after.map(|base| base.key(id)), Vec::new());
+        self.list((id, "base"), &after.unwrap_or_default(), &mut |key, _| {
+            bases.extend(BaseName::parse(id, key));
+            true
+        })?;
+        Ok(bases)
+    }
+
+    /// Passes the log objects from that place on, with their sizes, while `each` returns true.
+    pub(crate) fn logs(
+        &self,
+        id: &str,
+        from: (u64, u64),
+        each: &mut dyn FnMut(LogName, u64) -> bool,
+    ) -> Result<(), Error> {
+        self.list((id, "log"), &LogName::stem(id, from), &mut |key, bytes| {
+            LogName::parse(id, key).is_none_or(|log| each(log, bytes))
+        })
+    }
+
+    /// The names of the blocks that bases with these numbers have uploaded.
+    pub(crate) fn blocks(
+        &self,
+        id: &str,
+        bases: std::ops::RangeInclusive<u64>,
+    ) -> Result<Vec<String>, Error> {
+        let after = names::block_key(id, &names::block_name(*bases.start(), ""));
+        let (prefix, mut blocks) = (names::block_key(id, ""), Vec::new());
+        self.list((id, "block"), &after, &mut |key, _| {
+            let name = key.strip_prefix(&prefix).unwrap_or_default();
+            let base = names::parse_block(name).map(|(base, _)| base);
+            blocks.extend((base.filter(|base| bases.contains(base))).map(|_| name.to_owned()));
+            base.is_none_or(|base| base <= *bases.end())
+        })?;
+        Ok(blocks)
+    }
+
+    fn list(
+        &self,
+        (id, kind): (&str, &str),
+        after: &str,
+        each: &mut dyn FnMut(&str, u64) -> bool,
+    ) -> Result<(), Error> {
+        self.store.list(&format!("{id}/{kind}/"), after, each)?;
+        self.answers.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+impl fmt::Display for Archive {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.store.fmt(f)
+    }
+}
+
+fn decode<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, Error> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        version: u32,
+    }
+    let is_known = serde_json::from_slice(json).is_ok_and(|one: Versioned| one.version == VERSION);
+    let decoded = is_known.then(|| serde_json::from_slice(json).ok());
+    decoded.flatten().ok_or_else(|| unreadable(key))
+}
+
+/// For an object that is intact.
+pub(crate) fn unreadable(key: &str) -> Error {
+    Error::Other(format!(
+        "this release cannot read object {key}: use the release of Menzil that wrote it"
+    ))
+}

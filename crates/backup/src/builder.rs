@@ -1,0 +1,220 @@
+//! Cuts the files of a base into blocks, and uploads those that the store lacks.
+//!
+//! Invariant: a base reuses only blocks of the base just before it, and those of an interrupted
+//! attempt at itself. Retention relies on that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use menzil_ingest::backup::parts::{DOCUMENTS, Part};
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::format::{Block, DATA_BYTES_MAX, Manifest, Piece, State, VERSION};
+use crate::names::{BaseName, block_key, block_name, parse_block};
+
+/// Smaller pieces share a block of about 1 MiB.
+const OWN_BLOCK_BYTES_MIN: usize = 256 << 10;
+const SHARED_BLOCK_BYTES: usize = 1 << 20;
+/// Room for an object's trailer, so that its buffer does not have to grow.
+pub(crate) const SPARE_BYTES: usize = 4096;
+
+pub(crate) struct Builder<'a> {
+    archive: &'a Archive,
+    id: &'a str,
+    number: u64,
+    /// Called with the size of each block, or 0 if the store has it. Its error ends the base.
+    report: &'a dyn Fn(u64) -> Result<(), Error>,
+    /// The names of the blocks in the store, by hash, and by their only piece if that has a salt.
+    by_hash: BTreeMap<String, String>,
+    by_piece: BTreeMap<Piece, String>,
+    blocks: Vec<Block>,
+    /// The piece that is being collected, and its bytes.
+    current: Piece,
+    bytes: Vec<u8>,
+    shared: (Vec<Piece>, Vec<u8>),
+    documents_end: u64,
+    is_in_rows: bool,
+    changes: Vec<String>,
+    pub(crate) damage: Vec<String>,
+}
+
+impl<'a> Builder<'a> {
+    pub(crate) fn new(
+        archive: &'a Archive,
+        (id, number): (&'a str, u64),
+        report: &'a dyn Fn(u64) -> Result<(), Error>,
+    ) -> Self {
+        Self {
+            archive,
+            id,
+            number,
+            report,
+            by_hash: BTreeMap::new(),
+            by_piece: BTreeMap::new(),
+            blocks: Vec::new(),
+            current: Piece::default(),
+            bytes: Vec::with_capacity(DATA_BYTES_MAX + SPARE_BYTES),
+            shared: Default::default(),
+            documents_end: 0,
+            is_in_rows: false,
+            changes: Vec::new(),
+            damage: Vec::new(),
+        }
+    }
+
+    /// Learns which blocks need no upload. If `checks`, those of `previous` count only if they are
+    /// still in the store.
+    pub(crate) fn reuse(&mut self, previous: &[Block], checks: bool) -> Result<(), Error> {
+        let first = if checks { 0 } else { self.number };
+        let listed = self.archive.blocks(self.id, first..=self.number)?;
+        let listed: BTreeSet<String> = listed.into_iter().collect();
+        let previous = previous.iter();
+        let previous: Vec<_> =
+            (previous.filter(|one| !checks || listed.contains(&one.name))).collect();
+        let is_own =
+            |name: &&String| parse_block(name).is_some_and(|(base, _)| base == self.number);
+        let own: Vec<_> = listed.iter().filter(is_own).collect();
+        for name in previous.iter().map(|block| &block.name).chain(own) {
+            let hash = parse_block(name).map(|(_, hash)| hash.to_owned());
+            self.by_hash.extend(hash.map(|hash| (hash, name.clone())));
+        }
+        for block in previous {
+            if let [piece @ Piece { salt: 1.., .. }] = block.pieces.as_slice() {
+                self.by_piece.insert(piece.clone(), block.name.clone());
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a piece of at most [`DATA_BYTES_MAX`]. `read` appends its bytes, if they are needed.
+    pub(crate) fn add_lazily(
+        &mut self,
+        piece: Piece,
+        read: impl FnOnce(&mut Vec<u8>) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        self.end_piece()?;
+        if let Some(name) = self.by_piece.get(&piece).cloned() {
+            let pieces = vec![piece];
+            self.blocks.push(Block { name, pieces });
+            return Ok(());
+        }
+        self.current = piece;
+        read(&mut self.bytes)?;
+        self.end_piece()
+    }
+
+    /// Adds bytes of a file. `start` gives their place; its size is ignored.
+    pub(crate) fn add(&mut self, start: Piece, mut data: &[u8]) -> Result<(), Error> {
+        let end = self.current.offset + self.bytes.len() as u64;
+        if start.file != self.current.file || start.offset != end {
+            self.end_piece()?;
+            self.current = start;
+        }
+        while let Some((part, rest)) = data.split_at_checked(DATA_BYTES_MAX - self.bytes.len()) {
+            self.bytes.extend_from_slice(part);
+            self.end_piece()?;
+            data = rest;
+        }
+        self.bytes.extend_from_slice(data);
+        Ok(())
+    }
+
+    /// Adds a whole file.
+    pub(crate) fn add_file(&mut self, (file, data): (String, Vec<u8>)) -> Result<(), Error> {
+        let start = Piece {
+            file,
+            ..Piece::default()
+        };
+        self.add(start, &data)
+    }
+
+    /// Adds a frame of the collections. Each collection's rows begin a block, so their blocks stay
+    /// the same when another collection changes.
+    pub(crate) fn add_frame(&mut self, frame: &[u8]) -> Result<(), Error> {
+        let part = Part::of(frame)?;
+        let is_rows = matches!(part, Part::Rows);
+        match part {
+            Part::Change(change) => {
+                self.changes.push(change);
+                return Ok(());
+            }
+            Part::End(damage) => self.damage = damage,
+            Part::Rows | Part::Other => {}
+        }
+        if std::mem::replace(&mut self.is_in_rows, is_rows) != is_rows {
+            self.end_piece()?;
+        }
+        let start = Piece {
+            file: DOCUMENTS.to_owned(),
+            offset: self.documents_end,
+            ..Piece::default()
+        };
+        self.documents_end += frame.len() as u64;
+        self.add(start, frame)
+    }
+
+    /// Uploads the rest, and then the manifest.
+    pub(crate) fn finish(
+        mut self,
+        name: &BaseName,
+        state: State,
+        vhosts: BTreeMap<u32, String>,
+    ) -> Result<Manifest, Error> {
+        self.end_piece()?;
+        self.end_shared_block()?;
+        let manifest = Manifest {
+            version: VERSION,
+            state,
+            blocks: self.blocks,
+            changes: self.changes,
+            damage: self.damage,
+            vhosts,
+        };
+        let mut body = serde_json::to_vec(&manifest)?;
+        self.archive.put(&name.key(self.id), &mut body)?;
+        // The base is complete, even if it is no longer wanted.
+        let _ = (self.report)(body.len() as u64);
+        Ok(manifest)
+    }
+
+    fn end_piece(&mut self) -> Result<(), Error> {
+        let piece = Piece {
+            bytes: self.bytes.len() as u64,
+            ..self.current.clone()
+        };
+        self.current.offset = piece.end();
+        let mut bytes = std::mem::take(&mut self.bytes);
+        if bytes.len() >= OWN_BLOCK_BYTES_MIN {
+            self.store(vec![piece], &mut bytes)?;
+        } else if !bytes.is_empty() {
+            self.shared.0.push(piece);
+            self.shared.1.extend_from_slice(&bytes);
+        }
+        bytes.clear();
+        self.bytes = bytes;
+        if self.shared.1.len() >= SHARED_BLOCK_BYTES {
+            self.end_shared_block()?;
+        }
+        Ok(())
+    }
+
+    fn end_shared_block(&mut self) -> Result<(), Error> {
+        match std::mem::take(&mut self.shared) {
+            (pieces, _) if pieces.is_empty() => Ok(()),
+            (pieces, mut bytes) => self.store(pieces, &mut bytes),
+        }
+    }
+
+    fn store(&mut self, pieces: Vec<Piece>, bytes: &mut Vec<u8>) -> Result<(), Error> {
+        let hash = self.archive.envelope.content_name(bytes);
+        let (name, uploaded) = if let Some(name) = self.by_hash.get(&hash) {
+            (name.clone(), 0)
+        } else {
+            let name = block_name(self.number, &hash);
+            self.archive.put(&block_key(self.id, &name), bytes)?;
+            (name, bytes.len() as u64)
+        };
+        self.blocks.push(Block { name, pieces });
+        (self.report)(uploaded)
+    }
+}

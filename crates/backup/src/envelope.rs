@@ -1,0 +1,229 @@
+//! The trailer that protects an object, and the key of an encrypted backup.
+//!
+//! ```text
+//! plain      := body │ CRC-64/NVME of (object key ‖ body) 8 │ "mOp1"
+//! encrypted  := AES-256-GCM(body) │ tag 16 │ salt 32 │ fingerprint 8 │ "mOe1"
+//! ```
+//! Invariant: both cover the object's key, so no object can stand in for another. With a key, a
+//! plain object is refused.
+
+use std::fmt::Write as _;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::Path;
+
+use menzil_base::text_file::Text;
+use ring::{aead, hkdf, hmac};
+
+use crate::error::Error;
+
+const PLAIN: &[u8] = b"mOp1";
+const ENCRYPTED: &[u8] = b"mOe1";
+const SALT_BYTES: usize = 32;
+const KEY_FILE_BYTES_MAX: u64 = 4096;
+const DAMAGED: &str = "is truncated or altered";
+
+/// Seals and opens objects, with or without a key.
+#[derive(Clone, Default)]
+pub(crate) struct Envelope(Option<[u8; 32]>);
+
+impl Envelope {
+    /// An empty path means no encryption.
+    pub(crate) fn read(key_file: &Path) -> Result<Self, Error> {
+        if key_file.as_os_str().is_empty() {
+            return Ok(Self(None));
+        }
+        let failed = |why: &dyn std::fmt::Display| {
+            Error::Other(format!(
+                "cannot read the key file {}: {why}; it must contain 64 hexadecimal digits, as \
+                 `openssl rand -hex 32` prints them",
+                key_file.display()
+            ))
+        };
+        let mut bytes = Vec::new();
+        File::open(key_file)
+            .and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes))
+            .map_err(|error| failed(&error))?;
+        let key = parse_key(Text::decode(&bytes).lossy().trim());
+        (key.map(|key| Self(Some(key)))).ok_or_else(|| failed(&"it has other contents"))
+    }
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Tells keys apart without revealing them. Empty without a key.
+    pub(crate) fn fingerprint(&self) -> String {
+        (self.0.as_ref()).map_or_else(String::new, |key| hex(&fingerprint(key)))
+    }
+
+    /// The name of a block with these contents. With a key, it reveals nothing about them.
+    pub(crate) fn content_name(&self, body: &[u8]) -> String {
+        let secret = (self.0.as_ref()).map_or([0; 32], |key| derive(key, &[], b"menzil names 1"));
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA512, &secret), body);
+        hex(tag.as_ref().get(..16).unwrap_or_default())
+    }
+
+    pub(crate) fn seal(&self, name: &str, body: &mut Vec<u8>) -> Result<(), Error> {
+        let Some(key) = &self.0 else {
+            let checksum = checksum(name, body);
+            body.extend_from_slice(&[&checksum[..], PLAIN].concat());
+            return Ok(());
+        };
+        let failed = || Error::Other(format!("cannot encrypt object {name}"));
+        let mut salt = [0; SALT_BYTES];
+        getrandom::fill(&mut salt).map_err(|_| failed())?;
+        let cipher = cipher(key, &salt).ok_or_else(failed)?;
+        (cipher.seal_in_place_append_tag(nonce(), aead::Aad::from(name), body))
+            .map_err(|_| failed())?;
+        body.extend_from_slice(&[&salt[..], &fingerprint(key), ENCRYPTED].concat());
+        Ok(())
+    }
+
+    /// Verifies an object, and leaves its body.
+    pub(crate) fn open(&self, name: &str, object: &mut Vec<u8>) -> Result<(), Error> {
+        let damaged = || Error::Damaged {
+            key: name.to_owned(),
+            what: DAMAGED,
+        };
+        let refused = |why: &str| Err(Error::Other(format!("object {name} {why}")));
+        match (take::<4>(object).as_ref().map(<[u8; 4]>::as_slice), &self.0) {
+            (Some(PLAIN), None) => {
+                let is_intact = take(object).is_some_and(|sum| sum == checksum(name, object));
+                is_intact.then_some(()).ok_or_else(damaged)
+            }
+            (Some(ENCRYPTED), Some(key)) => {
+                let (print, salt) = (take(object).zip(take(object))).ok_or_else(damaged)?;
+                let cipher = cipher(key, &salt).ok_or_else(damaged)?;
+                let opened = cipher.open_in_place(nonce(), aead::Aad::from(name), object);
+                match (opened.map(|body| body.len()), print == fingerprint(key)) {
+                    (Ok(length), true) => {
+                        object.truncate(length);
+                        Ok(())
+                    }
+                    (Err(_), false) => refused(
+                        "was encrypted with another key: use the key file that the server had",
+                    ),
+                    _ => Err(damaged()),
+                }
+            }
+            (Some(ENCRYPTED), None) => {
+                refused("is encrypted: name its key file with --key-file or backup_key_file")
+            }
+            (Some(PLAIN), Some(_)) => refused(
+                "is not encrypted, so the key cannot vouch for it: if the backup was taken without \
+                 a key, restore it without one",
+            ),
+            _ => Err(damaged()),
+        }
+    }
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+fn parse_key(text: &str) -> Option<[u8; 32]> {
+    let digits = text
+        .chars()
+        .map(|digit| u8::try_from(digit.to_digit(16)?).ok());
+    let digits: [u8; 64] = digits.collect::<Option<Vec<_>>>()?.try_into().ok()?;
+    let pairs = digits.as_chunks().0.iter();
+    let bytes: Vec<u8> = pairs.map(|[high, low]| high << 4 | low).collect();
+    bytes.try_into().ok()
+}
+
+/// Removes the last bytes.
+fn take<const N: usize>(object: &mut Vec<u8>) -> Option<[u8; N]> {
+    let last = *object.last_chunk()?;
+    object.truncate(object.len() - N);
+    Some(last)
+}
+
+fn checksum(name: &str, body: &[u8]) -> [u8; 8] {
+    let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc64Nvme);
+    digest.update(name.as_bytes());
+    digest.update(body);
+    digest.finalize().to_be_bytes()
+}
+
+/// HKDF-SHA256.
+fn derive(key: &[u8; 32], salt: &[u8], info: &[u8]) -> [u8; 32] {
+    let (secret, mut derived) = (
+        hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(key),
+        [0; 32],
+    );
+    let filled = (secret.expand(&[info], hkdf::HKDF_SHA256)).and_then(|out| out.fill(&mut derived));
+    assert!(filled.is_ok(), "HKDF gives one hash length");
+    derived
+}
+
+fn fingerprint(key: &[u8; 32]) -> [u8; 8] {
+    let derived = derive(key, &[], b"menzil fingerprint 1");
+    derived.first_chunk().copied().unwrap_or_default()
+}
+
+fn cipher(key: &[u8; 32], salt: &[u8; SALT_BYTES]) -> Option<aead::LessSafeKey> {
+    let key = aead::UnboundKey::new(&aead::AES_256_GCM, &derive(key, salt, b"menzil object 1"));
+    key.ok().map(aead::LessSafeKey::new)
+}
+
+/// Each object has a key of its own.
+fn nonce() -> aead::Nonce {
+    aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sealed(envelope: &Envelope) -> Vec<u8> {
+        let mut object = b"a secret body".to_vec();
+        envelope.seal("a/b", &mut object).unwrap();
+        object
+    }
+
+    #[test]
+    fn every_change_of_an_object_or_its_key_is_detected() {
+        for envelope in [Envelope(None), Envelope(Some([7; 32]))] {
+            let object = sealed(&envelope);
+            let mut intact = object.clone();
+            envelope.open("a/b", &mut intact).unwrap();
+            assert_eq!(intact, b"a secret body");
+            assert!(envelope.open("a/c", &mut object.clone()).is_err());
+            for at in 0..object.len() {
+                let mut altered = object.clone();
+                altered[at] ^= 1;
+                for mut damaged in [altered, object[..at].to_vec()] {
+                    let opened = envelope.open("a/b", &mut damaged);
+                    assert!(matches!(opened, Err(Error::Damaged { .. })), "byte {at}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_wrong_key_is_not_reported_as_damage() {
+        let all = [None, Some([7; 32]), Some([8; 32])];
+        for (sealer, opener) in all.iter().flat_map(|one| all.map(|other| (*one, other))) {
+            let opened = Envelope(opener).open("a/b", &mut sealed(&Envelope(sealer)));
+            assert_eq!(matches!(opened, Err(Error::Other(_))), sealer != opener);
+        }
+    }
+
+    #[test]
+    fn a_key_has_exactly_64_digits() {
+        assert_eq!(parse_key(&"aB".repeat(32)), Some([0xab; 32]));
+        for text in [
+            "ab".repeat(31),
+            "ab".repeat(33),
+            "+b".repeat(32),
+            "é".repeat(32),
+        ] {
+            assert_eq!(parse_key(&text), None, "{text}");
+        }
+    }
+}

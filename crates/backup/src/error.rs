@@ -1,0 +1,70 @@
+//! Why a backup or a restore failed.
+
+use std::path::Path;
+use std::{fmt, io};
+
+use menzil_journal::backup::BackupError;
+
+/// Its text has no secrets.
+#[derive(Clone, Debug)]
+pub enum Error {
+    /// An object is missing, truncated or altered. Other objects may still be of use.
+    Damaged {
+        key: String,
+        what: &'static str,
+    },
+    /// The backup does not cover the restore point.
+    Outside,
+    /// The log cannot be continued, because the journal no longer has all of it.
+    Overtaken,
+    Other(String),
+}
+
+impl Error {
+    /// For `map_err` on an operation on that path.
+    pub(crate) fn at<E: fmt::Display>(path: &Path) -> impl Fn(E) -> Self {
+        move |error| Self::Other(format!("{}: {error}", path.display()))
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Damaged { key, what } => write!(f, "object {key} {what}"),
+            Self::Outside => f.write_str("the restore point is outside the range of the backup"),
+            Self::Overtaken => f.write_str(
+                "the journal reclaimed segments that were not uploaded yet, or received a snapshot",
+            ),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<menzil_objects::Error> for Error {
+    fn from(error: menzil_objects::Error) -> Self {
+        Self::Other(error.to_string())
+    }
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        Self::Other(error.to_string())
+    }
+}
+
+impl From<serde_json::Error> for Error {
+    fn from(error: serde_json::Error) -> Self {
+        Self::Other(error.to_string())
+    }
+}
+
+impl From<BackupError> for Error {
+    fn from(error: BackupError) -> Self {
+        if matches!(error, BackupError::Overtaken) {
+            return Self::Overtaken;
+        }
+        Self::Other(error.to_string())
+    }
+}

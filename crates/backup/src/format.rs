@@ -1,0 +1,125 @@
+//! The contents of objects.
+//!
+//! ```text
+//! block     := the bytes of its pieces
+//! manifest  := JSON
+//! log       := the bytes of its pieces │ JSON │ length of the JSON 4
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
+
+use menzil_journal::backup::Mark;
+use serde::{Deserialize, Serialize};
+
+/// The most data in one object.
+pub(crate) const DATA_BYTES_MAX: usize = 8 << 20;
+/// A release that changes the meaning of an object raises it. New fields do not.
+pub(crate) const VERSION: u32 = 1;
+
+/// A base.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) version: u32,
+    pub(crate) state: State,
+    pub(crate) blocks: Vec<Block>,
+    /// See [`menzil_ingest::backup::parts::Part::Change`].
+    pub(crate) changes: Vec<String>,
+    /// The server's files of collections that were missing or damaged.
+    pub(crate) damage: Vec<String>,
+    /// By shard.
+    pub(crate) vhosts: BTreeMap<u32, String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Block {
+    pub(crate) name: String,
+    pub(crate) pieces: Vec<Piece>,
+}
+
+/// The description at the end of a log object.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct LogEntry {
+    pub(crate) version: u32,
+    /// The last complete state. An object that ends within a batch repeats the previous one.
+    pub(crate) state: State,
+    pub(crate) pieces: Vec<Piece>,
+    pub(crate) changes: Vec<String>,
+}
+
+/// A byte range of a file of a backup directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Piece {
+    pub(crate) file: String,
+    /// Not 0 if it identifies the file's contents together with its name.
+    pub(crate) salt: u64,
+    /// The file's length, if that can exceed its data.
+    pub(crate) length: u64,
+    pub(crate) offset: u64,
+    pub(crate) bytes: u64,
+}
+
+/// A point to which a backup can be restored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct State {
+    /// It has everything that the node committed before this time, in milliseconds since 1970.
+    pub(crate) time_ms: u64,
+    #[serde(with = "MarkFields")]
+    pub(crate) mark: Mark,
+    pub(crate) node: String,
+    /// Whether `menzil backup` took it, so that it has no log.
+    pub(crate) is_single: bool,
+    pub(crate) is_member: bool,
+    pub(crate) has_collections: bool,
+    /// Absent in a single backup, which is never merged.
+    pub(crate) cluster: Option<ClusterState>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClusterState {
+    pub(crate) id: String,
+    /// This node's number.
+    pub(crate) member: u64,
+    /// As in this node's catalog.
+    pub(crate) members: BTreeSet<u64>,
+    /// The virtual hosts of that catalog, by group.
+    pub(crate) groups: BTreeMap<u64, String>,
+    /// The term and index of the last entry of each of this node's replicas, by group.
+    pub(crate) replicas: BTreeMap<u64, (u64, u64)>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Mark")]
+struct MarkFields {
+    segment: u64,
+    floor: u64,
+    offset: u64,
+    batch: u64,
+    checksum: u32,
+    ends: BTreeMap<u32, u64>,
+    open: BTreeSet<u32>,
+}
+
+impl Manifest {
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = &Piece> {
+        self.blocks.iter().flat_map(|block| &block.pieces)
+    }
+}
+
+impl Block {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.pieces.iter().map(|piece| piece.bytes).sum()
+    }
+}
+
+impl Piece {
+    pub(crate) fn end(&self) -> u64 {
+        self.offset.saturating_add(self.bytes)
+    }
+}
+
+/// A time in milliseconds since 1970, rounded down, as `--to-time` takes it.
+pub fn time_text(time_ms: u64) -> String {
+    let seconds = (time_ms / 1000).min(u32::MAX.into());
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
+}

@@ -1,0 +1,91 @@
+//! The file `backup-writer`, which says which objects of the store belong to a data directory.
+//!
+//! Invariant: a copy of the directory, another key or another cluster gives a new writer, and a run
+//! is in the file before it writes an object.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::names::{is_id, new_id};
+use crate::target::write_json;
+
+const FILE: &str = "backup-writer";
+const RUNS_MAX: usize = 8;
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Identity {
+    pub(crate) id: String,
+    /// What the ID is bound to.
+    owner: String,
+    /// The last processes that may have written objects, oldest first.
+    runs: Vec<u64>,
+    /// Stored during an outage, so that a restart does not hide the lag.
+    pub(crate) behind_since_ms: Option<u64>,
+    #[serde(skip)]
+    path: PathBuf,
+}
+
+/// Makes the next start begin a new backup, and keep the old one. Call it before a repair, after
+/// which the journal no longer continues that backup.
+pub fn forget_identity(data_dir: &Path) -> io::Result<()> {
+    match fs::remove_file(data_dir.join(FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| fs::File::open(data_dir)?.sync_all()),
+    }
+}
+
+impl Identity {
+    /// `owner` names the key and the cluster member. Nothing is written.
+    pub(crate) fn load(data_dir: &Path, owner: &str) -> Self {
+        let (path, owner) = (data_dir.join(FILE), format!("{}-{owner}", stamp(data_dir)));
+        let stored = fs::read(&path).ok();
+        let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        match stored.filter(|one| one.owner == owner && is_id(&one.id)) {
+            Some(stored) => Self { path, ..stored },
+            None => Self {
+                id: new_id(),
+                owner,
+                path,
+                ..Self::default()
+            },
+        }
+    }
+
+    pub(crate) fn has_run(&self, run: u64) -> bool {
+        self.runs.contains(&run)
+    }
+
+    /// Leaves the writer's objects to another server.
+    pub(crate) fn renew(&mut self) {
+        (self.id, self.runs) = (new_id(), Vec::new());
+    }
+
+    /// Stores this process's run. `last` wrote the newest object, and must not be forgotten.
+    pub(crate) fn begin(&mut self, run: u64, last: Option<u64>) -> Result<(), Error> {
+        self.runs.retain(|one| *one != run && Some(*one) != last);
+        self.runs.extend(last.into_iter().chain([run]));
+        self.runs.drain(..self.runs.len().saturating_sub(RUNS_MAX));
+        self.store()
+    }
+
+    pub(crate) fn store(&self) -> Result<(), Error> {
+        write_json(&self.path, self)
+    }
+}
+
+/// When the directory's lock file was created. A copy of the file has another time.
+fn stamp(data_dir: &Path) -> u128 {
+    let Ok(metadata) = fs::metadata(data_dir.join("lock")) else {
+        return 0;
+    };
+    let created = (metadata.created().ok()).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    // Not every file system records the time.
+    (created.map(|time| time.as_nanos()).filter(|time| *time > 0))
+        .unwrap_or_else(|| metadata.ino().into())
+}

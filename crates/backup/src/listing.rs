@@ -1,0 +1,93 @@
+//! Describes the backups in a store, for `menzil restore --list`.
+
+use menzil_journal::backup::Until;
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::format::time_text;
+use crate::names::BaseName;
+use crate::survey::{Writer, end_ms, log_from, survey};
+
+/// Lines for each backup, newest first; none if the store has no backup.
+pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
+    let writers = survey(archive, &archive.ids()?)?;
+    let mut readable = writers.iter().filter(|writer| writer.state.is_ok());
+    if let Some(Err(error)) = writers
+        .first()
+        .filter(|one| one.time_ms > 0)
+        .map(|one| &one.state)
+        && readable.next().is_none()
+    {
+        return Err(Error::Other(format!("{archive}: {error}")));
+    }
+    let mut lines = Vec::new();
+    for writer in &writers {
+        lines.push(writer.title());
+        match &writer.state {
+            _ if writer.bases.is_empty() => {
+                lines.push("  nothing, because its first upload was not finished".to_owned());
+            }
+            Err(error) => lines.push(format!("  unknown: {error}")),
+            Ok(state) => {
+                lines.push("  the end of the backup".to_owned());
+                let generations = writer.bases.chunk_by(|a, b| a.generation == b.generation);
+                for bases in generations.filter(|_| !state.is_single) {
+                    match ranges(archive, writer, bases, &mut lines) {
+                        Err(error @ Error::Damaged { .. }) => lines.push(format!("  {error}")),
+                        listed => listed?,
+                    }
+                }
+            }
+        }
+    }
+    Ok(lines)
+}
+
+/// Adds the times and positions of one generation.
+fn ranges(
+    archive: &Archive,
+    writer: &Writer,
+    bases: &[BaseName],
+    lines: &mut Vec<String>,
+) -> Result<(), Error> {
+    let (Some(first), Some(last), id) = (bases.first(), bases.last(), &writer.id) else {
+        return Ok(());
+    };
+    let logs = log_from(archive, id, (last.generation, last.first_log), Until::End)?;
+    let (from_ms, to_ms) = (
+        first.time_ms + 1000,
+        end_ms(last, &logs).next_multiple_of(1000),
+    );
+    lines.push(format!(
+        "  --to-time {} to {}",
+        time_text(from_ms),
+        time_text(to_ms)
+    ));
+    let (starts, newest) = (
+        archive.manifest(id, first)?.state.mark.ends,
+        archive.manifest(id, last)?,
+    );
+    let end = match logs.last() {
+        Some((log, _)) => archive.log(id, log, &mut Vec::new())?.state,
+        None => newest.state,
+    };
+    let option = if end.is_member {
+        "--before"
+    } else {
+        "--to-position"
+    };
+    for (shard, last) in end.mark.ends {
+        let first = starts.get(&shard).map_or(1, |start| start + 1);
+        let name = newest
+            .vhosts
+            .get(&shard)
+            .map(|name| format!(" (virtual host {name:?})"));
+        let name = name.unwrap_or_default();
+        if first <= last {
+            lines.push(format!(
+                "  {option} {shard}:{first} to {shard}:{last}{name}"
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,292 @@
+//! Downloads a base and its log into a backup directory.
+//!
+//! Invariant: the files are complete and durable up to the mirror's state. Later bytes may be
+//! there too, and are never restored.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use menzil_ingest::backup::parts::{self, DOCUMENTS};
+use menzil_journal::OsDisk;
+use menzil_journal::backup::{self, Until};
+use parking_lot::RwLock;
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::archive::{Archive, unreadable};
+use crate::error::Error;
+use crate::format::{Block, Manifest, Piece, State};
+use crate::names::{BaseName, LogName, block_key};
+use crate::parallel;
+use crate::survey::Logs;
+use crate::target::{create_directory, remove_directory, sync_directory};
+
+/// Each has a buffer of one object.
+const THREADS: usize = 4;
+const THREADS_FOR_SMALL_OBJECTS: usize = 16;
+const SMALL_OBJECT_BYTES: u64 = 1 << 20;
+
+/// How far a download is, in bytes. The total grows as its objects become known.
+#[derive(Debug, Default)]
+pub struct Progress {
+    pub total: AtomicU64,
+    pub done: AtomicU64,
+    /// Held for reading while a download changes a file, and true while none may.
+    pub(crate) is_frozen: RwLock<bool>,
+}
+
+/// A writer's objects, as far as they have been downloaded.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Mirror {
+    pub(crate) id: String,
+    pub(crate) base: BaseName,
+    pub(crate) next_log: u64,
+    pub(crate) state: State,
+    changes: Vec<String>,
+    /// Each file's salt, and the end of its data.
+    files: BTreeMap<String, (u64, u64)>,
+}
+
+pub(crate) struct Download<'a> {
+    pub(crate) archive: &'a Archive,
+    /// The parent of the mirrors' directories. With `None`, the objects are only verified.
+    pub(crate) root: Option<&'a Path>,
+    pub(crate) progress: &'a Progress,
+}
+
+impl Progress {
+    /// Changes files, unless a promotion is using them.
+    pub(crate) fn change<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
+        let is_frozen = self.is_frozen.read();
+        if *is_frozen {
+            return Err(Error::Other("the standby is being promoted".to_owned()));
+        }
+        work()
+    }
+}
+
+impl Mirror {
+    pub(crate) fn directory(&self, root: &Path) -> PathBuf {
+        root.join(format!("{}-{}", self.id, self.base.number))
+    }
+
+    /// Makes the directory a backup that ends at the mirror's state.
+    pub(crate) fn seal(&self, root: &Path) -> Result<OsDisk, Error> {
+        let directory = self.directory(root);
+        let disk = OsDisk::new(&directory).map_err(Error::at(&directory))?;
+        if self.files.contains_key(DOCUMENTS) {
+            parts::write_changes(&directory, &self.changes).map_err(Error::at(&directory))?;
+        }
+        backup::seal(&disk, &self.state.mark).map_err(Error::at(&directory))?;
+        Ok(disk)
+    }
+
+    fn has(&self, piece: &Piece) -> bool {
+        let file = self.files.get(&piece.file);
+        file.is_some_and(|(salt, end)| *salt == piece.salt && *end >= piece.end())
+    }
+
+    /// Returns false if the piece does not continue its file.
+    fn add(&mut self, piece: &Piece) -> bool {
+        let (salt, end) = (self.files.entry(piece.file.clone())).or_insert((piece.salt, 0));
+        let fits = *salt == piece.salt && piece.offset <= *end;
+        if fits {
+            *end = piece.end().max(*end);
+        }
+        fits
+    }
+}
+
+impl Download<'_> {
+    /// Downloads a base into a new directory. It links the files that `previous` has of it.
+    pub(crate) fn base(
+        &self,
+        (id, name): (&str, &BaseName),
+        manifest: &Manifest,
+        previous: Option<&Mirror>,
+    ) -> Result<Mirror, Error> {
+        let mut mirror = Mirror {
+            id: id.to_owned(),
+            base: *name,
+            next_log: name.first_log,
+            state: manifest.state.clone(),
+            changes: manifest.changes.clone(),
+            files: BTreeMap::new(),
+        };
+        let directory = self.root.map(|root| mirror.directory(root));
+        if let Some(directory) = &directory {
+            let prepare = || self.prepare(directory, manifest, previous);
+            mirror.files = (self.progress).change(|| prepare().map_err(Error::at(directory)))?;
+        }
+        let is_needed = |block: &&Block| !block.pieces.iter().all(|piece| mirror.has(piece));
+        let blocks: Vec<&Block> = manifest.blocks.iter().filter(is_needed).collect();
+        self.expect(blocks.iter().map(|block| block.bytes()));
+        let fetch = |block: &&Block, bytes: &mut Vec<u8>| {
+            let key = block_key(id, &block.name);
+            self.archive.get(&key, bytes)?;
+            self.write(directory.as_deref(), &key, &block.pieces, bytes)?;
+            (self.progress.done).fetch_add(block.bytes(), Ordering::Relaxed);
+            Ok(())
+        };
+        parallel::in_order(&blocks, THREADS, fetch, |_, ()| Ok(true))?;
+        let mut pieces: Vec<&Piece> = manifest.pieces().collect();
+        pieces.sort();
+        if !pieces.iter().all(|piece| mirror.add(piece)) {
+            return Err(unreadable(&name.key(id)));
+        }
+        let files = blocks.iter().flat_map(|block| &block.pieces);
+        self.sync(
+            directory.as_deref(),
+            &files.map(|one| one.file.clone()).collect(),
+        )?;
+        Ok(mirror)
+    }
+
+    /// Continues a mirror with these objects, until it has the record that `until` names. After an
+    /// error it is at the last complete state.
+    pub(crate) fn log(&self, mirror: &mut Mirror, logs: &Logs, until: Until) -> Result<(), Error> {
+        let (id, mut written) = (mirror.id.clone(), BTreeSet::new());
+        let directory = self.root.map(|root| mirror.directory(root));
+        let fetch = |(log, size): &(LogName, u64), bytes: &mut Vec<u8>| {
+            let entry = self.archive.log(&id, log, bytes)?;
+            self.write(directory.as_deref(), &log.key(&id), &entry.pieces, bytes)?;
+            self.progress.done.fetch_add(*size, Ordering::Relaxed);
+            Ok(entry)
+        };
+        let threads = if logs.iter().all(|(_, size)| *size < SMALL_OBJECT_BYTES) {
+            THREADS_FOR_SMALL_OBJECTS
+        } else {
+            THREADS
+        };
+        let mut next = mirror.clone();
+        let followed = parallel::in_order(logs, threads, fetch, |(log, _), entry| {
+            if log.number != next.next_log {
+                let key = LogName::stem(&id, (log.generation, next.next_log));
+                let (key, what) = (format!("{key}-*"), "is missing");
+                return Err(Error::Damaged { key, what });
+            }
+            if !entry.pieces.iter().all(|piece| next.add(piece)) {
+                let (key, what) = (log.key(&id), "does not continue the log");
+                return Err(Error::Damaged { key, what });
+            }
+            written.extend(entry.pieces.into_iter().map(|piece| piece.file));
+            next.next_log += 1;
+            next.changes.extend(entry.changes);
+            let has_collections = next.state.has_collections || entry.state.has_collections;
+            // The first objects may end before the base does.
+            if entry.state.mark.batch >= next.state.mark.batch {
+                let time_ms = entry.state.time_ms.max(next.state.time_ms);
+                next.state = State {
+                    time_ms,
+                    ..entry.state
+                };
+            }
+            next.state.has_collections = has_collections;
+            let (Until::Position(last) | Until::Before(last)) = until else {
+                return Ok(true);
+            };
+            Ok(next.state.mark.ends.get(&last.shard.0) < Some(&last.index))
+        });
+        self.sync(directory.as_deref(), &written)?;
+        *mirror = next;
+        followed
+    }
+
+    pub(crate) fn expect(&self, sizes: impl Iterator<Item = u64>) {
+        self.progress
+            .total
+            .fetch_add(sizes.sum(), Ordering::Relaxed);
+    }
+
+    /// Creates a mirror's directory, and returns the files that it has linked.
+    fn prepare(
+        &self,
+        directory: &Path,
+        manifest: &Manifest,
+        previous: Option<&Mirror>,
+    ) -> io::Result<BTreeMap<String, (u64, u64)>> {
+        remove_directory(directory)?;
+        create_directory(directory)?;
+        if manifest.pieces().any(|piece| piece.file == DOCUMENTS) {
+            create_directory(&menzil_ingest::sqlite_directory(directory))?;
+        }
+        let mut linked = BTreeMap::new();
+        let Some((previous, root)) = previous.zip(self.root) else {
+            return Ok(linked);
+        };
+        for piece in manifest
+            .pieces()
+            .filter(|one| one.salt != 0 && one.offset == 0)
+        {
+            if let Some(file) = previous
+                .files
+                .get(&piece.file)
+                .filter(|one| one.0 == piece.salt)
+                && let source = previous.directory(root).join(&piece.file)
+                && fs::hard_link(source, directory.join(&piece.file)).is_ok()
+            {
+                linked.insert(piece.file.clone(), *file);
+            }
+        }
+        Ok(linked)
+    }
+
+    fn write(
+        &self,
+        directory: Option<&Path>,
+        key: &str,
+        pieces: &[Piece],
+        mut bytes: &[u8],
+    ) -> Result<(), Error> {
+        for piece in pieces {
+            let is_known = piece.file == DOCUMENTS || backup::is_file_name(&piece.file);
+            let size = usize::try_from(piece.bytes).ok().filter(|_| is_known);
+            let data = size.and_then(|size| bytes.split_off(..size));
+            let data = data.ok_or_else(|| unreadable(key))?;
+            if let Some(path) = directory.map(|directory| directory.join(&piece.file)) {
+                (self.progress)
+                    .change(|| write_piece(&path, piece, data).map_err(Error::at(&path)))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn sync(&self, directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), Error> {
+        let Some(directory) = directory.filter(|_| !files.is_empty()) else {
+            return Ok(());
+        };
+        let sync = || {
+            for file in files {
+                File::open(directory.join(file))?.sync_data()?;
+            }
+            if files.contains(DOCUMENTS) {
+                sync_directory(&menzil_ingest::sqlite_directory(directory))?;
+            }
+            sync_directory(directory)
+        };
+        sync().map_err(Error::at(directory))
+    }
+}
+
+fn write_piece(path: &Path, piece: &Piece, data: &[u8]) -> io::Result<()> {
+    let mut options = File::options();
+    let file = (options.write(true).create(true).truncate(false).mode(0o600)).open(path)?;
+    // A server reuses its segments, and must not have to allocate space in them.
+    if file.metadata()?.len() < piece.length {
+        match fallocate(&file, FallocateFlags::empty(), 0, piece.length) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => file.set_len(piece.length)?,
+            allocated => allocated?,
+        }
+    }
+    file.write_all_at(data, piece.offset)?;
+    // The disk then works while other threads download.
+    if piece.bytes >= SMALL_OBJECT_BYTES {
+        file.sync_data()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,149 @@
+//! The keys of a writer's objects. They sort in the order in which they were written.
+//!
+//! ```text
+//! ID/base/NUMBER-GENERATION-FIRST_LOG-TIME-RUN
+//! ID/block/NUMBER-HASH
+//! ID/log/GENERATION-THOUSANDS/REST-TIME-RUN
+//! ```
+//! Invariant: only a key of exactly these forms is ours.
+
+use menzil_base::entropy::entropy;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BaseName {
+    pub(crate) number: u64,
+    /// A generation is a log without a break.
+    pub(crate) generation: u64,
+    /// The base has everything before this object of its generation's log.
+    pub(crate) first_log: u64,
+    pub(crate) time_ms: u64,
+    /// A random number of the process.
+    pub(crate) run: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LogName {
+    pub(crate) generation: u64,
+    pub(crate) number: u64,
+    /// See [`crate::format::State::time_ms`].
+    pub(crate) time_ms: u64,
+    pub(crate) run: u64,
+}
+
+impl BaseName {
+    pub(crate) fn key(&self, id: &str) -> String {
+        format!(
+            "{id}/base/{:010}-{:08}-{:012}-{:013}-{:010}",
+            self.number, self.generation, self.first_log, self.time_ms, self.run
+        )
+    }
+
+    pub(crate) fn parse(id: &str, key: &str) -> Option<Self> {
+        let [number, generation, first_log, time_ms, run] = numbers(id, key)?;
+        let name = Self {
+            number,
+            generation,
+            first_log,
+            time_ms,
+            run,
+        };
+        (name.key(id) == key).then_some(name)
+    }
+}
+
+impl LogName {
+    /// The beginning of the keys with that place. It sorts just before them.
+    pub(crate) fn stem(id: &str, (generation, number): (u64, u64)) -> String {
+        let (thousands, rest) = (number / 1000, number % 1000);
+        format!("{id}/log/{generation:08}-{thousands:09}/{rest:03}")
+    }
+
+    pub(crate) fn place(&self) -> (u64, u64) {
+        (self.generation, self.number)
+    }
+
+    pub(crate) fn key(&self, id: &str) -> String {
+        let stem = Self::stem(id, self.place());
+        format!("{stem}-{:013}-{:010}", self.time_ms, self.run)
+    }
+
+    pub(crate) fn parse(id: &str, key: &str) -> Option<Self> {
+        let [generation, thousands, rest, time_ms, run] = numbers(id, key)?;
+        let name = Self {
+            generation,
+            number: thousands.checked_mul(1000)?.checked_add(rest)?,
+            time_ms,
+            run,
+        };
+        (name.key(id) == key).then_some(name)
+    }
+}
+
+/// The name of a block that the base with this number uploads.
+pub(crate) fn block_name(base: u64, hash: &str) -> String {
+    format!("{base:010}-{hash}")
+}
+
+pub(crate) fn block_key(id: &str, name: &str) -> String {
+    format!("{id}/block/{name}")
+}
+
+/// The base's number and the hash, of a block's name.
+pub(crate) fn parse_block(name: &str) -> Option<(u64, &str)> {
+    let (base, hash) = name.split_once('-')?;
+    let base = base.parse().ok()?;
+    (is_hex(hash, 32) && block_name(base, hash) == name).then_some((base, hash))
+}
+
+pub(crate) fn new_id() -> String {
+    format!("{:016x}", entropy() >> 64)
+}
+
+pub(crate) fn new_run() -> u64 {
+    u64::try_from(entropy() % 10_000_000_000).unwrap_or_default()
+}
+
+pub(crate) fn is_id(text: &str) -> bool {
+    is_hex(text, 16)
+}
+
+fn is_hex(text: &str, digits: usize) -> bool {
+    text.len() == digits && (text.bytes()).all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+fn numbers<const N: usize>(id: &str, key: &str) -> Option<[u64; N]> {
+    let parts = key.strip_prefix(id)?.split(['/', '-']).skip(2);
+    let numbers: Option<Vec<u64>> = parts.map(|part| part.parse().ok()).collect();
+    numbers?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_sort_in_log_order_and_only_exact_ones_are_ours() {
+        let places = [(1, 0), (1, 999), (1, 1000), (1, 20_000), (2, 0), (10, 0)];
+        let names = places.map(|(generation, number)| LogName {
+            generation,
+            number,
+            time_ms: 5,
+            run: 9,
+        });
+        let keys = names.map(|name| name.key("id"));
+        assert!(keys.is_sorted());
+        for (name, key) in names.iter().zip(&keys) {
+            assert_eq!(LogName::parse("id", key), Some(*name));
+            assert!(LogName::stem("id", name.place()) < *key);
+            assert_eq!(BaseName::parse("id", key), None);
+            for other in [
+                format!("{key}.bak"),
+                format!("{key}0"),
+                key.replace("/log", "/old"),
+            ] {
+                assert_eq!(LogName::parse("id", &other), None, "{other}");
+            }
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Deletes a writer's objects that no restore within the retention period needs.
+//!
+//! The oldest base that stays is the newest one from before that period. Invariant: nothing is
+//! deleted unless that base is complete, and a base is unlisted before its objects are deleted.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::names::{BaseName, block_key};
+
+/// The most keys of log objects in memory.
+const PAGE: usize = 10_000;
+
+/// `bases` are the writer's, oldest first. Returns how many of them have expired.
+pub(crate) fn expired(bases: &[BaseName], cutoff_ms: u64) -> usize {
+    let old = bases.iter().take_while(|base| base.time_ms <= cutoff_ms);
+    old.count().saturating_sub(1)
+}
+
+/// Deletes the bases `expired`, and everything else that is older than `kept` and not part of it.
+pub(crate) fn delete_before(
+    archive: &Archive,
+    id: &str,
+    (expired, kept): (&[BaseName], &BaseName),
+    is_cancelled: &AtomicBool,
+) -> Result<(), Error> {
+    let delete = |key: String| {
+        if is_cancelled.load(Ordering::Relaxed) {
+            return Err(Error::Overtaken);
+        }
+        archive.delete(&key)
+    };
+    let manifest = archive.manifest(id, kept)?;
+    if !expired.is_empty() && !manifest.damage.is_empty() {
+        return Err(Error::Other(format!(
+            "older bases are kept, because a newer one lacks documents: {}",
+            manifest.damage.join("; ")
+        )));
+    }
+    let needed: BTreeSet<String> = manifest.blocks.into_iter().map(|one| one.name).collect();
+    let listed = BTreeSet::from_iter(archive.blocks(id, 0..=kept.number)?);
+    if let Some(name) = needed.difference(&listed).next() {
+        let (key, what) = (block_key(id, name), "is missing, so older bases are kept");
+        return Err(Error::Damaged { key, what });
+    }
+    expired.iter().try_for_each(|base| delete(base.key(id)))?;
+    (listed.difference(&needed)).try_for_each(|name| delete(block_key(id, name)))?;
+    // The last object before the base stays, because it may be the end of the log.
+    let (mut from, end) = ((0, 0), (kept.generation, kept.first_log.saturating_sub(1)));
+    loop {
+        let mut logs = Vec::new();
+        archive.logs(id, from, &mut |log, _| {
+            logs.extend((log.place() < end).then_some(log));
+            log.place() < end && logs.len() < PAGE
+        })?;
+        logs.iter().try_for_each(|log| delete(log.key(id)))?;
+        match logs.get(PAGE - 1) {
+            Some(last) => from = last.place(),
+            None => return Ok(()),
+        }
+    }
+}

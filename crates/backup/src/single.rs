@@ -1,0 +1,75 @@
+//! Stores the stream of `menzil backup` as a new writer with one base and no log.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::sync::atomic::Ordering;
+
+use menzil_base::clock::system_ms;
+use menzil_ingest::backup::parts;
+use menzil_journal::backup::{BackupError, Chunk, Mark};
+
+use crate::archive::Archive;
+use crate::builder::Builder;
+use crate::error::Error;
+use crate::format::{Piece, State};
+use crate::mirror::Progress;
+use crate::names::{BaseName, new_id, new_run};
+
+/// Returns the backup's ID, and the server's files of collections that are missing or damaged.
+pub fn upload_stream(
+    archive: &Archive,
+    stream: &mut impl Read,
+    (node, is_member): (&str, bool),
+    progress: &Progress,
+) -> Result<(String, Vec<String>), Error> {
+    let (id, time_ms) = (new_id(), system_ms());
+    let report = |bytes| {
+        progress.done.fetch_add(bytes, Ordering::Relaxed);
+        Ok(())
+    };
+    let mut builder = Builder::new(archive, (&id, 1), &report);
+    let mut add = |frame: &[u8]| builder.add_frame(frame).map_err(io::Error::other);
+    let mut journal = parts::read_frames(stream, &mut add).map_err(|error| ended(error.into()))?;
+    let mut mark = Mark::default();
+    loop {
+        let chunk = Chunk::read(&mut journal).map_err(ended)?;
+        mark.pass(&chunk);
+        if chunk.name.is_empty() {
+            break;
+        }
+        let start = Piece {
+            file: chunk.name,
+            length: chunk.length,
+            offset: chunk.offset,
+            ..Piece::default()
+        };
+        builder.add(start, &chunk.data)?;
+    }
+    let name = BaseName {
+        number: 1,
+        generation: 1,
+        first_log: 0,
+        time_ms,
+        run: new_run(),
+    };
+    let state = State {
+        time_ms,
+        mark,
+        node: node.to_owned(),
+        is_single: true,
+        is_member,
+        has_collections: true,
+        cluster: None,
+    };
+    let damage = builder.finish(&name, state, BTreeMap::new())?.damage;
+    Ok((id, damage))
+}
+
+fn ended(error: BackupError) -> Error {
+    if matches!(&error, BackupError::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof) {
+        let why =
+            "the server stopped or aborted the backup (see its log); the backup is incomplete";
+        return Error::Other(why.to_owned());
+    }
+    error.into()
+}

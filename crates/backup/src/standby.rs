@@ -1,0 +1,426 @@
+//! Keeps mirrors of a backup up to date, and turns them into a data directory on request.
+//!
+//! Invariant: the stored list of mirrors names only complete and durable ones, so a promotion needs
+//! no answer from the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use menzil_base::clock::system_ms;
+use menzil_base::log;
+use menzil_journal::backup::Until;
+use parking_lot::{Condvar, Mutex};
+use serde::{Deserialize, Serialize};
+
+use crate::archive::Archive;
+use crate::assembly::{Assembly, Prepare, Restored};
+use crate::error::Error;
+use crate::format::time_text;
+use crate::mirror::{Download, Mirror, Progress};
+use crate::names::BaseName;
+use crate::replicas::{newest_catalog, plan};
+use crate::survey::{Writer, log_from, survey};
+use crate::target::{FOLLOWING, PROMOTED, Target, write_json};
+
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// How often it looks for new bases and writers.
+const SURVEY_EVERY: Duration = Duration::from_secs(5);
+/// How long a promotion waits for a silent store: at all, and for objects that are known to exist.
+const PATIENCE: Duration = Duration::from_secs(1);
+const DOWNLOAD_PATIENCE: Duration = Duration::from_secs(10);
+/// A backup that is newer than this probably has a server that still runs.
+const RECENT_MS: u64 = 3000;
+
+pub struct Standby {
+    archive: Archive,
+    target: Target,
+    /// The setting `standby_from`.
+    from: Option<String>,
+    /// Whether it has the address that a cluster's first member needs.
+    can_found: bool,
+    progress: Progress,
+    shared: Mutex<Shared>,
+    changed: Condvar,
+}
+
+pub struct StandbyStatus {
+    pub url: String,
+    /// The ID of the writer or cluster; empty until there is one.
+    pub backup: String,
+    pub is_ready: bool,
+    /// The time since it last knew that it had everything in the store.
+    pub lag: Duration,
+    /// The time of its data, in milliseconds since 1970.
+    pub time_ms: Option<u64>,
+    pub error: Option<String>,
+}
+
+struct Shared {
+    stored: Stored,
+    current_at: Instant,
+    error: Option<String>,
+    /// The numbers of the last round that a promotion asked for, and of the last that has ended.
+    requested: u64,
+    answered: u64,
+    is_stopped: bool,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Stored {
+    url: String,
+    /// See [`Writer::source`].
+    source: String,
+    mirrors: BTreeMap<String, Mirror>,
+    /// The writers of other servers that were there when it began.
+    ignored: BTreeSet<String>,
+}
+
+impl Standby {
+    /// Takes an empty data directory, or that of an earlier standby. Makes no request.
+    pub fn open(
+        archive: Archive,
+        data_dir: &Path,
+        from: &str,
+        can_found: bool,
+    ) -> Result<Self, Error> {
+        let target = Target::claim(data_dir, FOLLOWING)?;
+        let stored = fs::read(stored_path(&target)).unwrap_or_default();
+        let stored: Stored = serde_json::from_slice(&stored).unwrap_or_default();
+        let is_other = |stored: &Stored| {
+            let is_named =
+                from.is_empty() || from == stored.source || stored.mirrors.contains_key(from);
+            !stored.mirrors.is_empty() && (stored.url != archive.to_string() || !is_named)
+        };
+        if is_other(&stored) {
+            return Err(Error::at(data_dir)(format!(
+                "it has a copy of backup {} in {}: to follow another one, use an empty directory",
+                stored.source, stored.url
+            )));
+        }
+        let shared = Shared {
+            stored,
+            current_at: Instant::now(),
+            error: None,
+            requested: 0,
+            answered: 0,
+            is_stopped: false,
+        };
+        Ok(Self {
+            archive,
+            target,
+            from: (!from.is_empty()).then(|| from.to_owned()),
+            can_found,
+            progress: Progress::default(),
+            shared: Mutex::new(shared),
+            changed: Condvar::new(),
+        })
+    }
+
+    pub fn status(&self) -> StandbyStatus {
+        let shared = self.shared.lock();
+        let mirrors = shared.stored.mirrors.values();
+        StandbyStatus {
+            url: self.archive.to_string(),
+            backup: shared.stored.source.clone(),
+            is_ready: self.check_ready(&shared.stored).is_ok(),
+            lag: shared.current_at.elapsed(),
+            time_ms: mirrors.map(|mirror| mirror.state.time_ms).max(),
+            error: shared.error.clone(),
+        }
+    }
+
+    /// Follows the backup until it is promoted or stopped.
+    pub fn follow(&self) {
+        let (mut surveyed_at, mut shared) = (None::<Instant>, self.shared.lock());
+        while !shared.is_stopped {
+            let (request, began, mut stored) =
+                (shared.requested, Instant::now(), shared.stored.clone());
+            let is_last = request > shared.answered;
+            let surveys = is_last
+                || shared.error.is_some()
+                || surveyed_at.is_none_or(|at| at.elapsed() >= SURVEY_EVERY);
+            drop(shared);
+            surveyed_at = surveys.then_some(began).or(surveyed_at);
+            let round = self.round(&mut stored, surveys, is_last);
+            (self.progress.total).store(
+                self.progress.done.load(Ordering::Relaxed),
+                Ordering::Relaxed,
+            );
+            let is_frozen = *self.progress.is_frozen.read();
+            shared = self.shared.lock();
+            let error = round.err().map(|error| error.to_string());
+            match &error {
+                Some(why) if shared.error != error && !is_frozen => {
+                    log::warn("the standby cannot follow the backup", &[("why", why)]);
+                }
+                Some(_) => {}
+                None => shared.current_at = began,
+            }
+            (shared.error, shared.answered) = (error, request);
+            self.changed.notify_all();
+            if shared.requested == request && !shared.is_stopped {
+                self.changed.wait_for(&mut shared, POLL_EVERY);
+            }
+        }
+    }
+
+    pub fn stop(&self) {
+        self.shared.lock().is_stopped = true;
+        self.changed.notify_all();
+    }
+
+    /// Fetches the last objects if the store answers, and makes the directory a server's. After an
+    /// error it is still a standby's. Call it on one thread at a time.
+    pub fn promote(&self, prepare: Prepare<'_>) -> Result<Restored, Error> {
+        let failure = self.catch_up();
+        *self.progress.is_frozen.write() = true;
+        let stored = self.shared.lock().stored.clone();
+        let installed = (self.check_ready(&stored)).and_then(|()| self.install(&stored, prepare));
+        let mut restored = installed.inspect_err(|_| *self.progress.is_frozen.write() = false)?;
+        self.stop();
+        let time = time_text(restored.time_ms);
+        let lack =
+            |why| format!("the backup may have data after {time}, which is not restored: {why}");
+        restored.warnings.extend(failure.map(lack));
+        if system_ms() < restored.time_ms + RECENT_MS {
+            let risk =
+                "the original server wrote to the backup just now: make sure that it is stopped";
+            restored.warnings.push(risk.to_owned());
+        }
+        Ok(restored)
+    }
+
+    /// Returns why the mirrors may lack something.
+    fn catch_up(&self) -> Option<String> {
+        let mut shared = self.shared.lock();
+        shared.requested += 1;
+        self.changed.notify_all();
+        let (mut answers, mut heard_at) = (self.archive.answers(), Instant::now());
+        while shared.answered < shared.requested {
+            self.changed.wait_for(&mut shared, PATIENCE / 20);
+            if std::mem::replace(&mut answers, self.archive.answers()) != answers {
+                heard_at = Instant::now();
+            }
+            let Progress { total, done, .. } = &self.progress;
+            let is_downloading = done.load(Ordering::Relaxed) < total.load(Ordering::Relaxed);
+            let patience = if is_downloading {
+                DOWNLOAD_PATIENCE
+            } else {
+                PATIENCE
+            };
+            if heard_at.elapsed() > patience {
+                return Some(format!("{} does not answer", self.archive));
+            }
+        }
+        shared.error.clone()
+    }
+
+    fn check_ready(&self, stored: &Stored) -> Result<(), Error> {
+        let mut mirrors = stored.mirrors.values();
+        let why = if stored.mirrors.is_empty() {
+            "the standby has no complete copy of a backup yet: see `menzil ctl standby_status`"
+        } else if !self.can_found && mirrors.any(|mirror| mirror.state.is_member) {
+            "the backup is of a cluster: restart the standby with --cluster HOST:PORT, the address \
+             that it will have as the first member of a new cluster"
+        } else {
+            return Ok(());
+        };
+        Err(Error::Other(why.to_owned()))
+    }
+
+    fn install(&self, stored: &Stored, prepare: Prepare<'_>) -> Result<Restored, Error> {
+        let mirrors: Vec<&Mirror> = stored.mirrors.values().collect();
+        let states = mirrors.iter().filter_map(|one| one.state.cluster.as_ref());
+        let plan = plan(&states.collect::<Vec<_>>(), None);
+        let mirror = |at: usize| mirrors.get(at).copied().ok_or(Error::Outside);
+        let mut assembly = Assembly::new(&self.target, mirror(plan.primary)?, Until::End)?;
+        for (at, groups) in &plan.imports {
+            assembly.import(mirror(*at)?, Until::End, groups)?;
+        }
+        let lost =
+            |name| format!("no member's backup has virtual host {name:?}, which starts empty");
+        assembly
+            .restored
+            .warnings
+            .extend(plan.lost.iter().map(lost));
+        File::create(assembly.directory.join(PROMOTED)).map_err(Error::at(&assembly.directory))?;
+        assembly.install(prepare)
+    }
+
+    /// One failing member does not keep the others from being followed.
+    fn round(&self, stored: &mut Stored, surveys: bool, is_last: bool) -> Result<(), Error> {
+        let mut outcome = Ok(());
+        for mirror in stored.mirrors.clone().into_values() {
+            outcome = outcome.and(self.update(stored, mirror, surveys, is_last));
+        }
+        if surveys {
+            outcome = outcome.and(self.add_writers(stored));
+        }
+        outcome.and_then(|()| self.check_ready(stored))
+    }
+
+    fn update(
+        &self,
+        stored: &mut Stored,
+        mut mirror: Mirror,
+        surveys: bool,
+        is_last: bool,
+    ) -> Result<(), Error> {
+        let before = mirror.next_log;
+        let followed = self.follow_log(&mut mirror);
+        if mirror.next_log > before {
+            self.store(stored, mirror.clone())?;
+        }
+        if !surveys || matches!(followed, Err(Error::Other(_))) {
+            return followed;
+        }
+        let Some(base) = self.archive.bases(&mirror.id, Some(&mirror.base))?.pop() else {
+            return followed;
+        };
+        // A newer base shortens the start, but not by as much as its download takes.
+        let has_all =
+            base.generation == mirror.base.generation && base.first_log <= mirror.next_log;
+        if is_last && has_all && followed.is_ok() {
+            return Ok(());
+        }
+        self.begin(stored, (&mirror.id, &base), Some(&mirror))
+    }
+
+    /// Downloads a base with its log. It replaces `previous` only once it is as far.
+    fn begin(
+        &self,
+        stored: &mut Stored,
+        (id, base): (&str, &BaseName),
+        previous: Option<&Mirror>,
+    ) -> Result<(), Error> {
+        let manifest = self.archive.manifest(id, base)?;
+        let mut mirror = self.download().base((id, base), &manifest, previous)?;
+        let followed = self.follow_log(&mut mirror);
+        if previous.is_none_or(|previous| previous.state.mark.batch <= mirror.state.mark.batch) {
+            self.store(stored, mirror)?;
+        }
+        let kept = stored
+            .mirrors
+            .values()
+            .map(|one| one.directory(&self.target.work));
+        let kept: Vec<_> = kept.collect();
+        self.progress.change(|| self.target.clear_work(&kept))?;
+        followed
+    }
+
+    fn follow_log(&self, mirror: &mut Mirror) -> Result<(), Error> {
+        let from = (mirror.base.generation, mirror.next_log);
+        let logs = log_from(&self.archive, &mirror.id, from, Until::End)?;
+        self.download().expect(logs.iter().map(|(_, bytes)| *bytes));
+        self.download().log(mirror, &logs, Until::End)
+    }
+
+    /// Chooses the backup, and later adds the new members of its cluster.
+    fn add_writers(&self, stored: &mut Stored) -> Result<(), Error> {
+        let mut ids = self.archive.ids()?;
+        ids.retain(|id| !stored.mirrors.contains_key(id) && !stored.ignored.contains(id));
+        let mut writers = survey(&self.archive, &ids)?;
+        writers.retain(|writer| !writer.bases.is_empty());
+        let is_first = stored.mirrors.is_empty();
+        if is_first {
+            (stored.url, stored.source) = (self.archive.to_string(), self.choose(&writers)?);
+        }
+        let (own, others): (Vec<_>, Vec<_>) =
+            (writers.iter()).partition(|writer| writer.source() == stored.source);
+        let mirrored = stored
+            .mirrors
+            .values()
+            .filter_map(|one| one.state.cluster.as_ref());
+        let states: Vec<_> = mirrored
+            .chain(own.iter().filter_map(|one| one.cluster()))
+            .collect();
+        let members = newest_catalog(&states).map(|state| state.members.clone());
+        let mut outcome = Ok(());
+        for writer in others {
+            // An unreadable one may be a member's.
+            match &writer.state {
+                Ok(state) if is_first || state.is_single || self.from.is_some() => {
+                    stored.ignored.insert(writer.id.clone());
+                }
+                Err(_) if is_first || self.from.is_some() => {}
+                Ok(_) | Err(_) => outcome = outcome.and(self.check_newcomer(stored, writer)),
+            }
+        }
+        for writer in own {
+            let member = writer.cluster().zip(members.as_ref());
+            if let Some(base) = writer.bases.last()
+                && member.is_none_or(|(state, members)| members.contains(&state.member))
+            {
+                outcome = outcome.and(self.begin(stored, (&writer.id, base), None));
+            }
+        }
+        self.shared
+            .lock()
+            .stored
+            .ignored
+            .clone_from(&stored.ignored);
+        outcome
+    }
+
+    fn choose(&self, writers: &[Writer]) -> Result<String, Error> {
+        let is_wanted = |one: &&Writer| match &self.from {
+            Some(id) => *id == one.id || id == one.source(),
+            None => !one.state.as_ref().is_ok_and(|state| state.is_single),
+        };
+        let Some(writer) = writers.iter().find(is_wanted) else {
+            let id = self.from.as_ref().map(|id| format!(" {id:?}"));
+            return Err(Error::Other(format!(
+                "{} has no complete continuous backup{}: check backup_url on the server",
+                self.archive,
+                id.unwrap_or_default()
+            )));
+        };
+        writer.state.as_ref().map_err(Error::clone)?;
+        log::info(
+            "the standby has chosen a backup",
+            &[("backup", &writer.title())],
+        );
+        Ok(writer.source().to_owned())
+    }
+
+    /// A server that was restored or repaired continues in a new backup. Only a person can tell it
+    /// from another server.
+    fn check_newcomer(&self, stored: &Stored, writer: &Writer) -> Result<(), Error> {
+        if (stored.mirrors.values()).any(|mirror| mirror.state.time_ms >= writer.time_ms) {
+            return Ok(());
+        }
+        Err(Error::Other(format!(
+            "{} has the newer {}. If that server has replaced the original one, start the standby \
+             with an empty directory; otherwise set standby_from to {}",
+            self.archive,
+            writer.title(),
+            stored.source
+        )))
+    }
+
+    fn store(&self, stored: &mut Stored, mirror: Mirror) -> Result<(), Error> {
+        let mut next = stored.clone();
+        next.mirrors.insert(mirror.id.clone(), mirror);
+        self.progress.change(|| {
+            write_json(&stored_path(&self.target), &next)?;
+            stored.clone_from(&next);
+            self.shared.lock().stored = next;
+            Ok(())
+        })
+    }
+
+    fn download(&self) -> Download<'_> {
+        Download {
+            archive: &self.archive,
+            root: Some(&self.target.work),
+            progress: &self.progress,
+        }
+    }
+}
+
+fn stored_path(target: &Target) -> PathBuf {
+    target.work.join("mirrors")
+}

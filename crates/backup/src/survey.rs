@@ -1,0 +1,241 @@
+//! Finds the writers in a store, and the objects that lead to a restore point.
+
+use menzil_journal::backup::Until;
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::format::{ClusterState, State, time_text};
+use crate::names::{BaseName, LogName};
+use crate::parallel;
+
+/// How many damaged objects are passed in the search for a writer's last state.
+const DAMAGED_OBJECTS_MAX: usize = 16;
+
+/// Log objects with their sizes.
+pub(crate) type Logs = Vec<(LogName, u64)>;
+
+/// The objects of one data directory.
+pub(crate) struct Writer {
+    pub(crate) id: String,
+    /// Oldest first.
+    pub(crate) bases: Vec<BaseName>,
+    /// The end of what can be restored; 0 without a base.
+    pub(crate) time_ms: u64,
+    /// The newest object's time. It is later while a base is incomplete.
+    pub(crate) written_ms: u64,
+    /// At or shortly before `time_ms`.
+    pub(crate) state: Result<State, Error>,
+}
+
+/// The writers with these IDs, newest first.
+pub(crate) fn survey(archive: &Archive, ids: &[String]) -> Result<Vec<Writer>, Error> {
+    let mut writers = Vec::new();
+    let read = |id: &String, _: &mut Vec<u8>| Writer::read(archive, id);
+    parallel::in_order(ids, 8, read, |_, writer| {
+        writers.push(writer);
+        Ok(true)
+    })?;
+    // Some stores list a directory whose objects have been deleted.
+    writers.retain(|writer| writer.time_ms.max(writer.written_ms) > 0);
+    writers.sort_by_key(|writer| std::cmp::Reverse(writer.time_ms));
+    Ok(writers)
+}
+
+/// A generation's log from that place on, up to the first object that reaches `until`.
+pub(crate) fn log_from(
+    archive: &Archive,
+    id: &str,
+    from: (u64, u64),
+    until: Until,
+) -> Result<Logs, Error> {
+    let mut logs = Logs::new();
+    archive.logs(id, from, &mut |log, bytes| {
+        let is_reached = |(last, _): &(LogName, u64)| {
+            last.number < log.number && limit_ms(until).is_some_and(|time| last.time_ms >= time)
+        };
+        let is_wanted = log.generation == from.0 && !logs.last().is_some_and(is_reached);
+        logs.extend(is_wanted.then_some((log, bytes)));
+        is_wanted
+    })?;
+    Ok(without_forks(logs))
+}
+
+/// Where two runs have continued one log, keeps the one that wrote last.
+pub(crate) fn without_forks(mut logs: Logs) -> Logs {
+    let fork = |logs: &Logs| {
+        logs.windows(2).find_map(|pair| match pair {
+            [(one, _), (other, _)] if one.place() == other.place() => Some((*one, *other)),
+            _ => None,
+        })
+    };
+    while let Some((one, other)) = fork(&logs) {
+        let own = |run| logs.iter().filter(move |(log, _)| log.run == run);
+        let end = |run| own(run).map(|(log, _)| (log.time_ms, log.number)).max();
+        let loser = if end(one.run) > end(other.run) {
+            other
+        } else {
+            one
+        };
+        let is_lost = |log: &LogName| log.run == loser.run && log.place() >= loser.place();
+        logs.retain(|(log, _)| !is_lost(log));
+    }
+    logs
+}
+
+pub(crate) fn limit_ms(until: Until) -> Option<u64> {
+    if let Until::Time(seconds) = until {
+        return Some(u64::from(seconds) * 1000);
+    }
+    None
+}
+
+/// The time of the last state of a base with its log.
+pub(crate) fn end_ms(base: &BaseName, logs: &Logs) -> u64 {
+    (logs.last()).map_or(base.time_ms, |(log, _)| log.time_ms.max(base.time_ms))
+}
+
+impl Writer {
+    fn read(archive: &Archive, id: &str) -> Result<Self, Error> {
+        let bases = archive.bases(id, None)?;
+        let from = (bases.last()).map_or((0, 0), |base| (base.generation, base.first_log));
+        let (mut logs, mut written_ms) = (Logs::new(), 0);
+        archive.logs(id, from, &mut |log, bytes| {
+            written_ms = log.time_ms.max(written_ms);
+            logs.extend((log.generation == from.0).then_some((log, bytes)));
+            true
+        })?;
+        let logs = without_forks(logs);
+        Ok(Self {
+            id: id.to_owned(),
+            time_ms: bases.last().map_or(0, |base| end_ms(base, &logs)),
+            written_ms,
+            state: last_state(archive, id, &bases, &logs),
+            bases,
+        })
+    }
+
+    pub(crate) fn cluster(&self) -> Option<&ClusterState> {
+        self.state.as_ref().ok()?.cluster.as_ref()
+    }
+
+    /// The ID of its cluster, or else its own.
+    pub(crate) fn source(&self) -> &str {
+        self.cluster().map_or(&self.id, |cluster| &cluster.id)
+    }
+
+    /// Such as `backup 3f2a… of menzil@host, until 2026-12-31T09:59:00Z`.
+    pub(crate) fn title(&self) -> String {
+        let state = self.state.as_ref().ok();
+        let node = state.map(|state| format!(" of {}", state.node.replace(char::is_control, " ")));
+        let cluster = self.cluster().map(|one| format!(" in cluster {}", one.id));
+        let end = (self.time_ms > 0).then(|| format!(", until {}", time_text(self.time_ms)));
+        let details: String = [node, cluster, end].into_iter().flatten().collect();
+        format!("backup {}{details}", self.id)
+    }
+
+    /// The bases from which `until` may be reached, of which the last is the best.
+    pub(crate) fn bases_for(&self, archive: &Archive, until: Until) -> Result<&[BaseName], Error> {
+        let count = match until {
+            Until::End => self.bases.len(),
+            Until::Time(_) => {
+                let is_earlier = |base: &&BaseName| Some(base.time_ms) < limit_ms(until);
+                self.bases.iter().take_while(is_earlier).count()
+            }
+            Until::Position(position) | Until::Before(position) => {
+                let mut failure = None;
+                let count = self.bases.partition_point(|base| {
+                    let manifest = archive.manifest(&self.id, base);
+                    let ends = manifest.map(|manifest| manifest.state.mark.ends);
+                    // An earlier base does as well as a damaged one.
+                    let ends = ends.map_err(|error| failure = Some(error));
+                    ends.is_ok_and(|ends| ends.get(&position.shard.0) < Some(&position.index))
+                });
+                if let Some(error @ Error::Other(_)) = failure {
+                    return Err(error);
+                }
+                count.max(1)
+            }
+        };
+        Ok(self.bases.get(..count).unwrap_or_default())
+    }
+
+    /// Its replicas at a time, including those that came or went around it, and whether the backup
+    /// reaches that time. `None` if it begins later.
+    pub(crate) fn cluster_at(
+        &self,
+        archive: &Archive,
+        until: Until,
+    ) -> Result<Option<(ClusterState, bool)>, Error> {
+        if until == Until::End {
+            return Ok(self.cluster().map(|cluster| (cluster.clone(), true)));
+        }
+        let bases = self.bases_for(archive, until)?;
+        let Some(base) = bases.last() else {
+            return Ok(None);
+        };
+        let mut logs = log_from(archive, &self.id, (base.generation, base.first_log), until)?;
+        let is_reached = reaches(base, &logs, until);
+        let after = last_state(archive, &self.id, bases, &logs)?.cluster;
+        logs.retain(|(log, _)| Some(log.time_ms) < limit_ms(until));
+        let before = last_state(archive, &self.id, bases, &logs)?.cluster;
+        Ok(before.zip(after).map(|(mut all, after)| {
+            all.members.extend(after.members);
+            all.groups.extend(after.groups);
+            all.replicas.extend(after.replicas);
+            (all, is_reached)
+        }))
+    }
+}
+
+/// Whether a base with its log reaches a time, to within the second that times are given in.
+pub(crate) fn reaches(base: &BaseName, logs: &Logs, until: Until) -> bool {
+    limit_ms(until).is_none_or(|time| time <= end_ms(base, logs).next_multiple_of(1000))
+}
+
+fn last_state(
+    archive: &Archive,
+    id: &str,
+    bases: &[BaseName],
+    logs: &Logs,
+) -> Result<State, Error> {
+    let of_logs = logs.iter().rev().take(DAMAGED_OBJECTS_MAX);
+    let of_logs = of_logs.map(|(log, _)| Ok(archive.log(id, log, &mut Vec::new())?.state));
+    let of_bases = bases.iter().rev().take(DAMAGED_OBJECTS_MAX);
+    let of_bases = of_bases.map(|base| Ok(archive.manifest(id, base)?.state));
+    let mut first = None;
+    for state in of_logs.chain(of_bases) {
+        match state {
+            Err(error @ Error::Damaged { .. }) => first = first.or(Some(error)),
+            state => return state,
+        }
+    }
+    Err(first.unwrap_or_else(|| Error::Other(format!("{id}/base/ has no manifest"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_a_fork_only_the_run_that_wrote_last_counts() {
+        let log = |(number, time_ms, run)| {
+            let name = LogName {
+                generation: 1,
+                number,
+                time_ms,
+                run,
+            };
+            (name, 1)
+        };
+        let all = [
+            (0, 1, 7),
+            (1, 2, 7),
+            (1, 3, 8),
+            (2, 4, 7),
+            (2, 9, 8),
+            (3, 5, 7),
+        ];
+        let kept = [(0, 1, 7), (1, 3, 8), (2, 9, 8)];
+        assert_eq!(without_forks(all.map(log).to_vec()), kept.map(log));
+    }
+}

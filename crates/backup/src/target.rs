@@ -1,0 +1,178 @@
+//! The data directory that a restore or a standby fills.
+//!
+//! Everything is prepared in a subdirectory. Invariant: a marker keeps servers from starting until
+//! the files are in place, and only a directory with that marker is ever cleared.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use menzil_journal::OsDisk;
+use menzil_journal::backup::{BackupError, MANIFEST};
+use serde::Serialize;
+
+use crate::error::Error;
+
+/// The contents of the marker.
+pub(crate) const RESTORING: &str = "unfinished restore\n";
+pub(crate) const FOLLOWING: &str = "standby\n";
+pub(crate) const PROMOTED: &str = "standby-promoted";
+const WORK: &str = ".restore";
+const LOCK: &str = "lock";
+
+pub(crate) struct Target {
+    path: PathBuf,
+    /// For downloads.
+    pub(crate) work: PathBuf,
+    _lock: File,
+}
+
+/// Whether a data directory has no journal, or only part of one from an interrupted restore.
+pub fn needs_restore(data_dir: &Path) -> bool {
+    match fs::read(data_dir.join(MANIFEST)) {
+        Ok(marker) => marker == RESTORING.as_bytes(),
+        Err(_) => matches!(first_file(data_dir), Ok(None)),
+    }
+}
+
+/// Whether a standby has become a normal server in this directory. If so, what it has left is
+/// deleted.
+pub fn is_promoted(data_dir: &Path) -> bool {
+    let is_promoted = data_dir.join(PROMOTED).exists() && !data_dir.join(MANIFEST).exists();
+    if is_promoted {
+        // It only takes space.
+        let _ = remove_directory(&data_dir.join(WORK));
+    }
+    is_promoted
+}
+
+impl Target {
+    /// Takes an empty directory, or one that has the same marker.
+    pub(crate) fn claim(path: &Path, marker: &str) -> Result<Self, Error> {
+        let is_ours = || fs::read(path.join(MANIFEST)).is_ok_and(|one| one == marker.as_bytes());
+        let check = || match first_file(path).map_err(Error::at(path))? {
+            Some(name) if !is_ours() => Err(Error::at(path)(BackupError::NotEmpty(name))),
+            Some(_) | None => Ok(()),
+        };
+        check()?;
+        let work = path.join(WORK);
+        let lock = OsDisk::new(path)
+            .and_then(|_| create_directory(&work))
+            .and_then(|()| File::create(work.join(LOCK)))
+            .map_err(Error::at(path))?;
+        if lock.try_lock().is_err() {
+            return Err(Error::at(path)("another restore or standby is using it"));
+        }
+        // Another restore may have finished meanwhile.
+        check()?;
+        let temporary = work.join(MANIFEST);
+        let marked = write_file(&temporary, &path.join(MANIFEST), marker.as_bytes());
+        marked.map_err(Error::at(path))?;
+        Ok(Self {
+            path: path.to_owned(),
+            work,
+            _lock: lock,
+        })
+    }
+
+    /// Deletes the downloads, except for those directories.
+    pub(crate) fn clear_work(&self, kept: &[PathBuf]) -> Result<(), Error> {
+        let clear = || {
+            for entry in fs::read_dir(&self.work)? {
+                let path = entry?.path();
+                if path.is_dir() && !kept.contains(&path) {
+                    remove_directory(&path)?;
+                }
+            }
+            io::Result::Ok(())
+        };
+        clear().map_err(Error::at(&self.work))
+    }
+
+    /// Moves the files of a complete data directory into place.
+    pub(crate) fn install(&self, staged: &Path) -> Result<(), Error> {
+        let install = || {
+            self.remove_earlier_files()?;
+            for name in names(staged)? {
+                fs::rename(staged.join(&name), self.path.join(name))?;
+            }
+            sync_directory(&self.path)?;
+            fs::remove_file(self.path.join(MANIFEST))?;
+            sync_directory(&self.path)
+        };
+        install().map_err(Error::at(&self.path))
+    }
+
+    /// Call it after [`Target::install`].
+    pub(crate) fn remove_work(&self) -> Result<(), Error> {
+        remove_directory(&self.work).map_err(Error::at(&self.work))
+    }
+
+    /// Those of an installation that was interrupted.
+    fn remove_earlier_files(&self) -> io::Result<()> {
+        for name in names(&self.path)? {
+            let path = self.path.join(&name);
+            match name.as_str() {
+                "cluster" | "collections" => remove_directory(&path)?,
+                _ if name.starts_with("collections-") || menzil_journal::is_own_name(&name) => {
+                    fs::remove_file(path)?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A file that an empty data directory does not have.
+fn first_file(path: &Path) -> io::Result<Option<String>> {
+    let counts = |name: &String| {
+        name != "lost+found"
+            && name != LOCK
+            && !name.starts_with('.')
+            && !name.starts_with("menzil")
+    };
+    match names(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        names => Ok(names?.into_iter().find(counts)),
+    }
+}
+
+fn names(directory: &Path) -> io::Result<Vec<String>> {
+    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into());
+    fs::read_dir(directory)?.map(name).collect()
+}
+
+pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
+    let written = write_file(
+        &path.with_extension("tmp"),
+        path,
+        &serde_json::to_vec(value)?,
+    );
+    written.map_err(Error::at(path))
+}
+
+fn write_file(temporary: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut options = File::options();
+    let mut file = (options.write(true).create(true).truncate(true).mode(0o600)).open(temporary)?;
+    file.write_all(bytes)?;
+    file.sync_data()?;
+    fs::rename(temporary, path)?;
+    sync_directory(&Path::new(".").join(path).with_file_name("."))
+}
+
+pub(crate) fn create_directory(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+pub(crate) fn remove_directory(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}

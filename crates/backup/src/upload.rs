@@ -1,0 +1,150 @@
+//! The thread that backs a server up continuously.
+//!
+//! It uploads the log itself, and starts a second thread for each base and for retention.
+//! Invariant: no commit waits for either, and the journal keeps only a limited amount for them.
+
+mod base;
+mod jobs;
+mod log;
+mod observe;
+mod reporter;
+mod resume;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use menzil_ingest::Ingest;
+use menzil_journal::OsDisk;
+use menzil_node::driver::Node;
+use menzil_node::operations::catch_up;
+
+use crate::archive::Archive;
+use crate::error::Error;
+use crate::identity::Identity;
+use crate::names::new_run;
+use crate::status::Monitor;
+use jobs::Jobs;
+use log::Log;
+use reporter::Reporter;
+
+const POLL_EVERY: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The most that the journal keeps for the log alone. Beyond it, a new base is the quicker way.
+const LOG_BYTES_MAX: u64 = 1 << 30;
+
+type Tail<'a> = menzil_journal::backup::Tail<'a, OsDisk>;
+
+pub struct Uploader<'a> {
+    pub node: &'a Arc<Node>,
+    pub ingest: &'a Ingest,
+    pub archive: &'a Archive,
+    pub monitor: &'a Monitor,
+    /// Set when no client is served any more.
+    pub is_finishing: &'a AtomicBool,
+}
+
+/// Blocks until everything that has been appended is on this node's disk.
+pub fn commit_all(node: &Node) {
+    (node.shards.all()).for_each(|shard| _ = node.log.sync_blocking(&shard.marks));
+    if let Some(cluster) = &node.cluster {
+        catch_up::sync_replicas(node, cluster);
+    }
+}
+
+impl Uploader<'_> {
+    /// Sets the first status, so that the backup never looks turned off.
+    pub fn announce(archive: &Archive, monitor: &Monitor) {
+        monitor.update(|status| {
+            status.url = archive.to_string();
+            status.is_encrypted = archive.envelope.is_encrypted();
+            status.behind_since_ms = Some(menzil_base::clock::system_ms());
+        });
+    }
+
+    /// Returns once the server is finishing, and the store has everything or has failed.
+    pub fn run(&self) {
+        let mut tail = self.node.journal.tail();
+        let member = self.node.cluster.as_ref().map(|cluster| cluster.me());
+        let owner = format!(
+            "{}-{}",
+            self.archive.envelope.fingerprint(),
+            member.unwrap_or(0)
+        );
+        let identity = Identity::load(&self.node.settings.data_dir, &owner);
+        let (mut reporter, run) = (Reporter::new(self, identity), new_run());
+        for failures in 0.. {
+            let is_last = self.is_finishing();
+            tail.limit(self.room().min(LOG_BYTES_MAX));
+            let followed = resume::connect(self, &mut tail, &mut reporter, run)
+                .and_then(|(log, jobs)| self.follow(log, jobs, &mut tail, &mut reporter));
+            match followed {
+                Ok(()) => break,
+                // The next connection decides how the backup continues.
+                Err(Error::Overtaken) if !is_last => thread::sleep(POLL_EVERY),
+                Err(error) => {
+                    reporter.fail(&error);
+                    if is_last {
+                        break;
+                    }
+                    self.pause(failures);
+                }
+            }
+        }
+        // The last checkpoint must not free segments that the next start has yet to upload.
+        std::mem::forget(tail);
+    }
+
+    fn follow<'a>(
+        &'a self,
+        mut log: Log<'a>,
+        mut jobs: Jobs,
+        tail: &mut Tail<'_>,
+        reporter: &mut Reporter<'_>,
+    ) -> Result<(), Error> {
+        let is_cancelled = AtomicBool::new(false);
+        thread::scope(|scope| {
+            let (mut running, mut is_committed) = (None, false);
+            let mut follow = || loop {
+                if self.is_finishing() && !std::mem::replace(&mut is_committed, true) {
+                    commit_all(self.node);
+                }
+                let is_current = log.advance(tail, reporter, &mut jobs, is_committed)?;
+                jobs.advance(self, (scope, &mut running, &is_cancelled), &log, reporter)?;
+                if is_committed && is_current && jobs.may_finish() {
+                    return Ok(());
+                }
+                if is_current || !log.is_due(tail) {
+                    thread::sleep(if is_committed {
+                        POLL_EVERY / 10
+                    } else {
+                        POLL_EVERY
+                    });
+                }
+            };
+            let followed = follow();
+            is_cancelled.store(true, Ordering::Relaxed);
+            followed
+        })
+    }
+
+    fn is_finishing(&self) -> bool {
+        self.is_finishing.load(Ordering::Acquire)
+    }
+
+    /// What one pin may keep: a quarter of the disk space that is left before the alarm.
+    fn room(&self) -> u64 {
+        let reading = self.node.alarms.reading();
+        let free = self.node.journal.free_bytes().unwrap_or(reading.disk_free);
+        free.saturating_sub(reading.disk_free_limit) / 4
+    }
+
+    /// Waits after a failure, unless the server is finishing.
+    fn pause(&self, failures: u32) {
+        let until = Instant::now() + (POLL_EVERY * (1 << failures.min(8))).min(PAUSE_MAX);
+        while Instant::now() < until && !self.is_finishing() {
+            thread::sleep(POLL_EVERY / 2);
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Decides when a base is taken and when retention runs. One of them runs at a time, beside the log.
+//!
+//! Invariant: only an upload makes either due, so an idle server makes no requests.
+
+use std::sync::atomic::AtomicBool;
+use std::thread::{Builder, Scope, ScopedJoinHandle};
+use std::time::{Duration, Instant};
+
+use menzil_base::clock::system_ms;
+use menzil_base::log;
+
+use super::Uploader;
+use super::base::BaseUpload;
+use super::log::Log;
+use super::reporter::Reporter;
+use crate::error::Error;
+use crate::format::Manifest;
+use crate::names::BaseName;
+use crate::retention;
+
+/// A restore replays at most about this much log, in at most this many objects.
+const LOG_BYTES: u64 = 512 << 20;
+const LOG_OBJECTS: u64 = 10_000;
+const AGE_MS_MAX: u64 = 24 * 3600 * 1000;
+const CHECK_BLOCKS_EVERY: Duration = Duration::from_hours(1);
+const RETRY_MAX: Duration = Duration::from_mins(1);
+
+pub(super) struct Jobs {
+    /// The writer's, oldest first.
+    bases: Vec<BaseName>,
+    generation: u64,
+    /// The size of the log since the newest base began.
+    log_bytes: u64,
+    /// What that base had to read whether it had changed or not.
+    reread_bytes: u64,
+    /// When it ended.
+    based_ms: u64,
+    is_base_due: bool,
+    failures: u32,
+    retry_at: Instant,
+    blocks_checked_at: Option<Instant>,
+    is_retention_due: bool,
+    /// The oldest base when retention last ran to its end.
+    retained: Option<BaseName>,
+}
+
+pub(super) enum Outcome {
+    Base(Result<(BaseName, Box<Manifest>), Error>),
+    /// With the oldest base that is left.
+    Retention(BaseName, Result<(), Error>),
+}
+
+type Running<'scope> = Option<ScopedJoinHandle<'scope, Outcome>>;
+
+impl Jobs {
+    pub(super) fn new(bases: Vec<BaseName>, generation: u64, log_bytes: u64) -> Self {
+        Self {
+            based_ms: bases.last().map_or(0, |base| base.time_ms),
+            bases,
+            generation,
+            log_bytes,
+            reread_bytes: 0,
+            is_base_due: false,
+            failures: 0,
+            retry_at: Instant::now(),
+            blocks_checked_at: None,
+            is_retention_due: false,
+            retained: None,
+        }
+    }
+
+    /// Whether the log can be restored.
+    pub(super) fn has_base(&self) -> bool {
+        (self.bases.last()).is_some_and(|base| base.generation == self.generation)
+    }
+
+    /// Whether a stop need not wait for a base.
+    pub(super) fn may_finish(&self) -> bool {
+        self.has_base() || self.failures > 0
+    }
+
+    /// The log has grown, and now has this many objects.
+    pub(super) fn count(&mut self, uploader: &Uploader<'_>, objects: u64, bytes: u64) {
+        self.log_bytes += bytes;
+        let first_log = self.bases.last().map_or(0, |base| base.first_log);
+        let age_ms_max = (retention_ms(uploader) / 4).min(AGE_MS_MAX);
+        self.is_base_due |= self.log_bytes >= LOG_BYTES.max(2 * self.reread_bytes)
+            || objects >= first_log + LOG_OBJECTS
+            || system_ms() >= self.based_ms + age_ms_max;
+        self.is_retention_due = true;
+    }
+
+    /// Takes the outcome of a job that has ended, and starts the next one that is due.
+    pub(super) fn advance<'scope, 'env>(
+        &mut self,
+        uploader: &'env Uploader<'env>,
+        (scope, running, is_cancelled): (
+            &'scope Scope<'scope, 'env>,
+            &mut Running<'scope>,
+            &'env AtomicBool,
+        ),
+        log: &Log<'_>,
+        reporter: &mut Reporter<'_>,
+    ) -> Result<(), Error> {
+        if let Some(job) = running.take_if(|job| job.is_finished()) {
+            let panicked =
+                |_| Error::Other("a thread failed: this is a bug, please report it".into());
+            self.end(uploader, job.join().map_err(panicked)?, reporter);
+        }
+        if running.is_some() {
+            return Ok(());
+        }
+        let (thread, id) = (
+            Builder::new().name("backup-base".to_owned()),
+            log.id.clone(),
+        );
+        let is_wanted = !self.has_base() || self.is_base_due && !uploader.is_finishing();
+        let expired = retention::expired(
+            &self.bases,
+            system_ms().saturating_sub(retention_ms(uploader)),
+        );
+        if std::mem::take(&mut self.is_retention_due)
+            && self.has_base()
+            && let Some((expired, [kept, ..])) = self.bases.split_at_checked(expired)
+            && self.retained != Some(*kept)
+        {
+            let (expired, kept) = (expired.to_vec(), *kept);
+            *running = Some(thread.spawn_scoped(scope, move || {
+                let deleted = retention::delete_before(
+                    uploader.archive,
+                    &id,
+                    (&expired, &kept),
+                    is_cancelled,
+                );
+                Outcome::Retention(kept, deleted)
+            })?);
+        } else if is_wanted && Instant::now() >= self.retry_at {
+            // On this thread, so that the base has every segment that the log has yet to upload.
+            let base = uploader.node.journal.base()?;
+            let upload = self.begin_base(uploader, log, is_cancelled);
+            *running = Some(thread.spawn_scoped(scope, move || {
+                Outcome::Base(
+                    upload
+                        .run(base)
+                        .map(|(name, manifest)| (name, manifest.into())),
+                )
+            })?);
+        }
+        Ok(())
+    }
+
+    fn begin_base<'a>(
+        &mut self,
+        uploader: &'a Uploader<'a>,
+        log: &Log<'_>,
+        is_cancelled: &'a AtomicBool,
+    ) -> BaseUpload<'a> {
+        let previous = self.bases.last().copied();
+        self.log_bytes = 0;
+        BaseUpload {
+            uploader,
+            id: log.id.clone(),
+            name: BaseName {
+                number: previous.map_or(1, |base| base.number + 1),
+                generation: self.generation,
+                first_log: log.place.1,
+                time_ms: 0,
+                run: log.run,
+            },
+            state: log.state.clone(),
+            previous,
+            checks: (self.blocks_checked_at).is_none_or(|at| at.elapsed() >= CHECK_BLOCKS_EVERY),
+            is_optional: self.has_base(),
+            is_cancelled,
+        }
+    }
+
+    fn end(&mut self, uploader: &Uploader<'_>, outcome: Outcome, reporter: &mut Reporter<'_>) {
+        match outcome {
+            Outcome::Base(Ok((name, manifest))) => {
+                log::debug("backup base uploaded", &[("number", &name.number)]);
+                let reread = manifest.pieces().filter(|piece| piece.salt == 0);
+                self.reread_bytes = reread.map(|piece| piece.bytes).sum();
+                self.bases.push(name);
+                (self.based_ms, self.failures) = (system_ms(), 0);
+                (self.is_base_due, self.is_retention_due) = (false, true);
+                self.blocks_checked_at
+                    .take_if(|at| at.elapsed() >= CHECK_BLOCKS_EVERY);
+                self.blocks_checked_at.get_or_insert_with(Instant::now);
+                reporter.end_base(None);
+            }
+            Outcome::Base(Err(error)) => {
+                let pause =
+                    (Duration::from_millis(500) * (1 << self.failures.min(8))).min(RETRY_MAX);
+                let pause = if self.has_base() {
+                    pause
+                } else {
+                    pause.min(RETRY_MAX / 12)
+                };
+                (self.retry_at, self.failures) = (Instant::now() + pause, self.failures + 1);
+                reporter.end_base(Some(&error));
+            }
+            Outcome::Retention(kept, deleted) => {
+                let error = deleted.err().map(|error| error.to_string());
+                if let Some(why) = &error {
+                    log::warn(
+                        "cannot delete expired objects of the backup",
+                        &[("why", why)],
+                    );
+                } else {
+                    self.bases.retain(|base| base.number >= kept.number);
+                }
+                // After a failure too, so that it is repeated only when the next base expires.
+                self.retained = Some(kept);
+                uploader
+                    .monitor
+                    .update(|status| status.retention_error = error);
+            }
+        }
+    }
+}
+
+fn retention_ms(uploader: &Uploader<'_>) -> u64 {
+    uploader
+        .node
+        .settings
+        .backup_retention_seconds
+        .saturating_mul(1000)
+}

@@ -1,0 +1,78 @@
+//! What an object says about the node, besides its journal.
+
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use menzil_cluster::GroupId;
+use menzil_journal::backup::Mark;
+use menzil_model::{Position, text_of};
+use menzil_node::driver::Node;
+
+use crate::format::ClusterState;
+
+const SYNC_PATIENCE: Duration = Duration::from_millis(50);
+
+/// A member's replicas as they are in memory, each with the last record of its shard.
+pub(super) struct Observed(ClusterState, BTreeMap<u64, Position>);
+
+impl Observed {
+    /// `None` for a single node. It waits a moment for the entries to reach the disk.
+    pub(super) fn take(node: &Node) -> Option<Self> {
+        let cluster = node.cluster.as_ref()?;
+        let catalog = node.catalog.read();
+        let groups = catalog.groups.iter();
+        let mut state = ClusterState {
+            id: cluster.peers.credentials().cluster_id().to_owned(),
+            member: cluster.me(),
+            members: catalog.members.iter().map(|(_, one)| one.peer.id).collect(),
+            groups: (groups.map(|([name], group)| (group.id, text_of(name.as_bytes())))).collect(),
+            replicas: BTreeMap::new(),
+        };
+        drop(catalog);
+        let (groups, mut records) = (cluster.engine().groups(), BTreeMap::new());
+        for group in groups {
+            let engine = cluster.engine();
+            if let Some((end, place)) = engine.log_end(group).zip(engine.locate(group, 0)) {
+                let index = node.journal.appended(place.shard);
+                state.replicas.insert(group.0, (end.term, end.index));
+                records.insert(group.0, Position { index, ..place });
+            }
+        }
+        let deadline = Instant::now() + SYNC_PATIENCE;
+        let is_synced = |last: &Position| node.journal.committed(last.shard) >= last.index;
+        while !records.values().all(is_synced) && Instant::now() < deadline {
+            thread::sleep(SYNC_PATIENCE / 25);
+        }
+        Some(Self(state, records))
+    }
+
+    /// The state of a backup that ends at `mark`. A replica whose last entry is later counts as it
+    /// did before.
+    pub(super) fn at(&self, mark: &Mark, before: Option<&ClusterState>) -> ClusterState {
+        let mut state = self.0.clone();
+        for (group, last) in &self.1 {
+            if mark.ends.get(&last.shard.0) < Some(&last.index) {
+                let earlier = before.and_then(|before| before.replicas.get(group));
+                state
+                    .replicas
+                    .insert(*group, earlier.copied().unwrap_or_default());
+            }
+        }
+        state
+    }
+}
+
+/// The names of the virtual hosts, by shard.
+pub(super) fn vhosts(node: &Node) -> BTreeMap<u32, String> {
+    let Some(cluster) = &node.cluster else {
+        let shards = node.shards.all();
+        return (shards.map(|shard| (shard.id.0, text_of(shard.name.as_bytes())))).collect();
+    };
+    let catalog = node.catalog.read();
+    let replicas = catalog.groups.iter().filter_map(|([name], group)| {
+        let place = cluster.engine().locate(GroupId(group.id), 0)?;
+        Some((place.shard.0, text_of(name.as_bytes())))
+    });
+    replicas.collect()
+}

@@ -1,0 +1,101 @@
+//! Keeps the status and the log messages of a continuous backup up to date.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use menzil_base::clock::system_ms;
+use menzil_base::log;
+
+use super::Uploader;
+use crate::error::Error;
+use crate::identity::Identity;
+
+/// A longer lag is stored, so that it survives a restart.
+const STORED_LAG_MS: u64 = 10_000;
+const REPEAT_WARNING_EVERY: Duration = Duration::from_mins(1);
+
+pub(super) struct Reporter<'a> {
+    uploader: &'a Uploader<'a>,
+    pub(super) identity: Identity,
+    /// The time of the oldest record that the log lacks.
+    pub(super) log_behind_ms: Option<u64>,
+    /// Set while the log has no base, so that nothing from that time on can be restored.
+    pub(super) base_behind_ms: Option<u64>,
+    log_error: Option<String>,
+    base_error: Option<String>,
+    warned_at: Option<Instant>,
+}
+
+impl<'a> Reporter<'a> {
+    pub(super) fn new(uploader: &'a Uploader<'a>, identity: Identity) -> Self {
+        let mut reporter = Self {
+            uploader,
+            log_behind_ms: identity.behind_since_ms.or_else(|| Some(system_ms())),
+            base_behind_ms: None,
+            identity,
+            log_error: None,
+            base_error: None,
+            warned_at: None,
+        };
+        reporter.publish();
+        reporter
+    }
+
+    /// The store has the log through that batch, and the journal had nothing later at that time.
+    pub(super) fn reach(&mut self, batch: u64, time_ms: u64) {
+        self.log_behind_ms = None;
+        let node = Arc::downgrade(self.uploader.node);
+        *self.uploader.monitor.uploaded.lock() = Some((node, batch, time_ms));
+        self.publish();
+    }
+
+    /// The log cannot be uploaded.
+    pub(super) fn fail(&mut self, error: &Error) {
+        self.log_behind_ms.get_or_insert_with(system_ms);
+        self.log_error = Some(self.warn(error));
+        self.publish();
+    }
+
+    pub(super) fn recover(&mut self) {
+        self.log_error = None;
+        self.publish();
+    }
+
+    pub(super) fn end_base(&mut self, error: Option<&Error>) {
+        self.base_behind_ms = error.and(self.base_behind_ms);
+        self.base_error = error.map(|error| self.warn(error));
+        self.publish();
+    }
+
+    pub(super) fn publish(&mut self) {
+        let since = self
+            .log_behind_ms
+            .into_iter()
+            .chain(self.base_behind_ms)
+            .min();
+        let error = self.log_error.as_ref().or(self.base_error.as_ref());
+        if error.is_none() && self.warned_at.take().is_some() {
+            log::info("the backup continues", &[]);
+        }
+        self.uploader.monitor.update(|status| {
+            (status.behind_since_ms, status.error) = (since, error.cloned());
+        });
+        let lasting = since.filter(|since| error.is_some() || since + STORED_LAG_MS < system_ms());
+        let stored = &mut self.identity.behind_since_ms;
+        if lasting.is_some() != stored.is_some() {
+            *stored = lasting;
+            // Without it, the lag counts from the next start.
+            let _ = self.identity.store();
+        }
+    }
+
+    fn warn(&mut self, error: &Error) -> String {
+        let why = error.to_string();
+        self.uploader.monitor.update(|status| status.failures += 1);
+        if (self.warned_at).is_none_or(|at| at.elapsed() >= REPEAT_WARNING_EVERY) {
+            self.warned_at = Some(Instant::now());
+            log::warn("the backup failed; it will be retried", &[("why", &why)]);
+        }
+        why
+    }
+}

@@ -1,0 +1,67 @@
+//! The collections' frames in an object store. Documents belong to a base. Changes of indexes and
+//! rules are also in the log, and a restore merges them.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::Path;
+
+use super::frame::{Frame, damaged};
+use super::{INDEXES, RULES};
+use crate::sqlite_directory;
+
+/// The path of the documents in a backup directory.
+pub const DOCUMENTS: &str = "collections/documents";
+
+/// The place of an encoded frame.
+pub enum Part {
+    /// In [`DOCUMENTS`]. Its bytes stay the same while the documents do.
+    Rows,
+    /// In [`DOCUMENTS`].
+    Other,
+    /// The last frame of [`DOCUMENTS`], with the server's files that are missing or damaged.
+    End(Vec<String>),
+    /// For [`write_changes`].
+    Change(String),
+}
+
+impl Part {
+    pub fn of(mut frame: &[u8]) -> io::Result<Self> {
+        if frame.get(12) == Some(&0) {
+            return Ok(Self::Rows);
+        }
+        Ok(match Frame::read(&mut frame)? {
+            Frame::End { damage, .. } => Self::End(damage),
+            change @ (Frame::Indexes(_) | Frame::Rules(_)) => {
+                Self::Change(serde_json::to_string(&change)?)
+            }
+            Frame::Rows(_) | Frame::Series(_) | Frame::Snapshot(_) => Self::Other,
+        })
+    }
+}
+
+/// Passes on the verified frames at the start of a backup stream, and returns the rest.
+pub fn read_frames<'a, R: Read>(
+    stream: &'a mut R,
+    each: &mut dyn FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<impl Read + use<'a, R>> {
+    Frame::read_leading(stream, &mut |frame| each(&frame.encode()?))
+}
+
+/// Writes the indexes and rules of a backup directory, from changes in any order.
+pub fn write_changes(backup: &Path, changes: &[String]) -> io::Result<()> {
+    let (mut indexes, mut rules) = (Vec::new(), Vec::new());
+    for change in changes {
+        match serde_json::from_str(change)? {
+            Frame::Indexes(more) => indexes.extend(more),
+            Frame::Rules(more) => rules.extend(more),
+            Frame::Rows(_) | Frame::Series(_) | Frame::Snapshot(_) | Frame::End { .. } => {
+                return Err(damaged("a change of indexes or rules is invalid"));
+            }
+        }
+    }
+    indexes.sort_by_key(|change| change.seen);
+    rules.sort_by_key(|change| change.since_ms);
+    let directory = sqlite_directory(backup);
+    fs::write(directory.join(INDEXES), Frame::Indexes(indexes).encode()?)?;
+    fs::write(directory.join(RULES), Frame::Rules(rules).encode()?)
+}

@@ -1,0 +1,389 @@
+//! Reads a journal for a continuous backup: a [`Tail`] follows the log, and a [`Base`] has the files
+//! of one moment.
+//!
+//! Invariant: the bytes of a segment before a [`Mark`] never change, so a base and the log may
+//! overlap. A tail fails rather than pass anything that the log alone does not explain.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::BackupError;
+use super::chunk::Chunk;
+use crate::disk::direct::AlignedBuffer;
+use crate::disk::{Disk, DiskFile, read_all};
+use crate::format::batch::BatchHeader;
+use crate::format::checkpoint_file;
+use crate::format::names::FileName;
+use crate::index::{FileEntry, LocationIndex, pins, sidecar};
+use crate::journal::preparer::file_name;
+use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
+use crate::layout::{PAGE, SECTOR, checksum, to_usize};
+
+const READ_BYTES: u64 = 1 << 20;
+/// More than the padding of a batch.
+const CHECKSUM_BYTES: u64 = 16 << 10;
+
+/// A place in the log, after a committed batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Mark {
+    /// The segment's number; 0 if the log is empty.
+    pub segment: u64,
+    /// The number of the segment's first batch.
+    pub floor: u64,
+    /// Where the next batch begins.
+    pub offset: u64,
+    /// The number of the last batch.
+    pub batch: u64,
+    /// Of the last bytes. It tells two copies of a directory apart that have diverged.
+    pub checksum: u32,
+    /// The last record of each shard.
+    pub ends: BTreeMap<u32, u64>,
+    /// The shards that have records in the segment.
+    pub open: BTreeSet<u32>,
+}
+
+/// A byte range of a file.
+#[derive(Debug)]
+pub struct Extent<F> {
+    /// The file's name.
+    pub name: String,
+    /// Together with the name, it identifies the contents of a segment or cold file.
+    pub salt: u64,
+    /// The file's length.
+    pub length: u64,
+    /// The bytes to copy.
+    pub range: Range<u64>,
+    pub(super) file: Arc<F>,
+    /// While this range is read, segments from this batch number on must not be reused.
+    pub(super) floor: u64,
+}
+
+/// The new batches of one segment.
+#[derive(Debug)]
+pub struct Step<F> {
+    /// Their bytes.
+    pub extent: Extent<F>,
+    /// Their end.
+    pub mark: Mark,
+}
+
+/// Follows the log, and keeps the segments that it has not passed from being reused.
+pub struct Tail<'a, D: Disk> {
+    journal: &'a Journal<D>,
+    pin: u64,
+    mark: Mark,
+    buffer: AlignedBuffer,
+}
+
+/// The files that a restore starts from.
+pub struct Base<'a, D: Disk> {
+    /// Reads the extents.
+    pub tail: Tail<'a, D>,
+    checkpoints: VecDeque<Extent<D::File>>,
+    cold: Vec<Extent<D::File>>,
+}
+
+impl<D: Disk> Journal<D> {
+    /// A tail at the end of the log. Until it moves, it keeps all segments.
+    #[doc(hidden)]
+    pub fn tail(&self) -> Tail<'_, D> {
+        let checkpoints = lock_mutex(&self.checkpoints);
+        let mut locations = write_lock(&self.locations);
+        let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
+        ends.extend(checkpoints.iter().map(|(shard, index)| (shard.0, *index)));
+        for (shard, run) in (locations.file_entries()).flat_map(|entry| &entry.contents.runs) {
+            let end = ends.entry(shard.0).or_default();
+            *end = run.last.max(*end);
+        }
+        let last = segments_from(&locations, 0).max_by_key(|entry| entry.contents.first_number);
+        let mark = Mark {
+            ends,
+            ..last.map(Mark::after).unwrap_or_default()
+        };
+        Tail {
+            journal: self,
+            pin: locations.pins.add_pin(),
+            mark,
+            buffer: AlignedBuffer::new(to_usize(READ_BYTES + 2 * PAGE)),
+        }
+    }
+
+    /// Starts a base that includes at least everything committed so far.
+    #[doc(hidden)]
+    pub fn base(&self) -> Result<Base<'_, D>, BackupError> {
+        let tail = self.tail();
+        let files = std::mem::take(&mut self.backup()?.extents).into_iter();
+        let is_cold = |one: &Extent<_>| matches!(FileName::parse(&one.name), FileName::Cold(_));
+        let (cold, checkpoints): (Vec<_>, _) = files.partition(is_cold);
+        Ok(Base {
+            tail,
+            checkpoints: checkpoints.into(),
+            cold,
+        })
+    }
+
+    /// The number of the last committed batch.
+    #[doc(hidden)]
+    pub fn last_batch(&self) -> u64 {
+        let locations = read_lock(&self.locations);
+        let numbers = segments_from(&locations, 0).map(|entry| entry.contents.last_number);
+        numbers.max().unwrap_or(0)
+    }
+}
+
+impl<D: Disk> Tail<'_, D> {
+    /// Its place.
+    pub fn mark(&self) -> &Mark {
+        &self.mark
+    }
+
+    /// Moves it to a mark of an earlier tail. Returns false if this journal's log is shorter, or has
+    /// other contents there.
+    pub fn resume(&mut self, mark: Mark) -> io::Result<bool> {
+        let locations = read_lock(&self.journal.locations);
+        let entry = locations.file_entry(mark.segment);
+        let extent = entry.map(|entry| Extent::of(entry, 0, mark.floor));
+        drop(locations);
+        let is_ours = match extent {
+            Some(extent) => {
+                mark.offset <= extent.range.end
+                    && self.checksum(&extent, mark.offset)? == mark.checksum
+            }
+            None => mark.batch <= self.journal.last_batch(),
+        };
+        if is_ours {
+            self.mark = mark;
+        }
+        Ok(is_ours)
+    }
+
+    /// Lets the journal overtake it rather than keep more than this for it.
+    pub fn limit(&self, bytes_max: u64) {
+        if let Some(pin) = write_lock(&self.journal.locations).pins.get_mut(self.pin) {
+            pin.bytes_max = bytes_max;
+        }
+    }
+
+    /// The size of the log after its place.
+    pub fn bytes_behind(&self) -> u64 {
+        let locations = read_lock(&self.journal.locations);
+        let due = segments_from(&locations, self.mark.floor);
+        due.map(|entry| (entry.contents.end).saturating_sub(self.mark.start_in(entry)))
+            .sum()
+    }
+
+    /// The committed batches that follow its place in one segment; `None` at the end of the log.
+    /// [`BackupError::Overtaken`] means that the log cannot be continued from here.
+    pub fn next_step(&mut self) -> Result<Option<Step<D::File>>, BackupError> {
+        let locations = read_lock(&self.journal.locations);
+        let due = segments_from(&locations, self.mark.floor)
+            .filter(|entry| self.mark.start_in(entry) < entry.contents.end);
+        let Some(entry) = due.min_by_key(|entry| entry.contents.first_number) else {
+            return Ok(None);
+        };
+        let mut mark = (self.mark.follow(entry, &locations)).ok_or(BackupError::Overtaken)?;
+        let extent = Extent::of(entry, self.mark.start_in(entry), mark.floor);
+        drop(locations);
+        mark.checksum = self.checksum(&extent, mark.offset)?;
+        Ok(Some(Step { extent, mark }))
+    }
+
+    /// Moves it to the end of a step that has been copied.
+    pub fn pass(&mut self, mark: Mark) {
+        // If the pin was revoked, the next read fails.
+        let _ = self.release_before(mark.floor);
+        self.mark = mark;
+    }
+
+    /// When the first batch after its place was written, in seconds since 1970.
+    pub fn next_seconds(&mut self) -> Result<Option<u32>, BackupError> {
+        let Some(Step { extent, mark }) = self.next_step()? else {
+            return Ok(None);
+        };
+        let offset = extent.range.start.max(SECTOR);
+        let header = read_pages(&mut self.buffer, &extent, offset..offset + SECTOR)?;
+        let batch = BatchHeader::decode_from_slice(header, offset, mark.segment, Some(extent.salt));
+        Ok(Some(batch.map_or(0, |batch| batch.seconds)))
+    }
+
+    /// Appends a part of an extent to `out`. Read the segments in order, because this releases the
+    /// earlier ones.
+    pub fn read(
+        &mut self,
+        extent: &Extent<D::File>,
+        range: Range<u64>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), BackupError> {
+        for start in range.clone().step_by(to_usize(READ_BYTES)) {
+            let part = start..range.end.min(start + READ_BYTES);
+            out.extend_from_slice(read_pages(&mut self.buffer, extent, part)?);
+        }
+        // Check after the read: if the segment is still pinned, it was not reused meanwhile.
+        self.release_before(extent.floor)
+    }
+
+    fn release_before(&self, floor: u64) -> Result<(), BackupError> {
+        let mut locations = write_lock(&self.journal.locations);
+        let is_valid = locations.pins.advance_pin(self.pin, floor);
+        is_valid.then_some(()).ok_or(BackupError::Overtaken)
+    }
+
+    fn checksum(&mut self, extent: &Extent<D::File>, end: u64) -> io::Result<u32> {
+        let range = end.saturating_sub(CHECKSUM_BYTES)..end;
+        read_pages(&mut self.buffer, extent, range).map(checksum)
+    }
+}
+
+impl<D: Disk> Drop for Tail<'_, D> {
+    fn drop(&mut self) {
+        write_lock(&self.journal.locations).pins.remove(self.pin);
+    }
+}
+
+impl<D: Disk> Base<'_, D> {
+    /// The name and contents of the next checkpoint.
+    pub fn next_checkpoint(&mut self) -> io::Result<Option<(String, Vec<u8>)>> {
+        let Some(Extent { name, file, .. }) = self.checkpoints.pop_front() else {
+            return Ok(None);
+        };
+        // The file of a replaced checkpoint can be reused as a reserve.
+        let bytes = read_all(&*file)?;
+        let position = FileName::parse(&name).checkpoint_position();
+        match position.and_then(|(shard, index)| checkpoint_file::decode(&bytes, shard, index)) {
+            Some(_) => Ok(Some((name, bytes))),
+            None => Err(io::Error::other(format!(
+                "{name} is damaged or was replaced"
+            ))),
+        }
+    }
+
+    /// Ends the base at the last commit. Returns its cold files, and its segments in log order.
+    pub fn close(&mut self) -> Result<Vec<Extent<D::File>>, BackupError> {
+        let (last, tail) = (self.tail.journal.last_batch(), &mut self.tail);
+        while tail.mark.batch < last {
+            tail.mark = tail.next_step()?.ok_or(BackupError::Overtaken)?.mark;
+        }
+        let mut locations = write_lock(&tail.journal.locations);
+        let pin = locations.pins.get_mut(tail.pin);
+        pin.ok_or(BackupError::Overtaken)?.ceiling = tail.mark.floor;
+        let mut segments: Vec<_> = segments_from(&locations, 0)
+            .map(|entry| Extent::of(entry, 0, entry.contents.first_number))
+            .filter(|extent| extent.floor <= tail.mark.floor)
+            .collect();
+        drop(locations);
+        segments.sort_by_key(|extent| extent.floor);
+        if let Some(extent) = segments.last_mut() {
+            extent.range.end = tail.mark.offset;
+            tail.mark.checksum = tail.checksum(extent, tail.mark.offset)?;
+        }
+        Ok(self.cold.drain(..).chain(segments).collect())
+    }
+
+    /// The name and contents of a file's sidecar, which saves a start from reading the file. The
+    /// last segment must have none.
+    pub fn sidecar(&self, extent: &Extent<D::File>) -> Option<(String, Vec<u8>)> {
+        let (FileName::Segment(id) | FileName::Cold(id)) = FileName::parse(&extent.name) else {
+            return None;
+        };
+        let locations = read_lock(&self.tail.journal.locations);
+        let entry = (locations.file_entry(id)).filter(|_| id != self.tail.mark.segment)?;
+        let bytes = sidecar::encode(id, extent.salt, &entry.contents);
+        Some((FileName::Sidecar(id).to_string(), bytes))
+    }
+}
+
+impl Mark {
+    /// The end of a segment, without the checksum and the shards' ends.
+    fn after<F>(entry: &FileEntry<F>) -> Self {
+        Self {
+            segment: entry.segment.id,
+            floor: entry.contents.first_number,
+            offset: entry.contents.end,
+            batch: entry.contents.last_number,
+            open: entry.contents.runs.keys().map(|shard| shard.0).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Where the bytes after the mark begin in a segment that is not before it.
+    fn start_in<F>(&self, entry: &FileEntry<F>) -> u64 {
+        if entry.segment.id == self.segment {
+            self.offset
+        } else {
+            0
+        }
+    }
+
+    /// The end of that segment, if its batches and each shard's records continue those so far.
+    fn follow<F>(&self, entry: &FileEntry<F>, locations: &LocationIndex<F>) -> Option<Self> {
+        let is_same = entry.segment.id == self.segment;
+        (is_same || entry.contents.first_number == self.batch + 1).then_some(())?;
+        let mut ends = self.ends.clone();
+        // An import is complete only once its shard has a record, which must begin a new base.
+        for (shard, index) in &locations.pins.imports {
+            if ends.get(&shard.0) == Some(index) {
+                ends.remove(&shard.0);
+            }
+        }
+        for (shard, run) in &entry.contents.runs {
+            let end = ends.insert(shard.0, run.last).unwrap_or(0);
+            (is_same && self.open.contains(&shard.0) || run.first == end + 1).then_some(())?;
+        }
+        Some(Self {
+            ends,
+            ..Self::after(entry)
+        })
+    }
+
+    /// Moves it to the end of a chunk of a backup stream. That suffices for a restore, not for a tail.
+    pub fn pass(&mut self, chunk: &Chunk) {
+        if chunk.name.is_empty() {
+            self.batch = chunk.offset;
+        } else if let FileName::Segment(id) = FileName::parse(&chunk.name) {
+            (self.segment, self.offset) = (id, chunk.offset + chunk.data.len() as u64);
+        }
+    }
+
+    /// The name of its segment's file.
+    pub(super) fn file_name(&self) -> String {
+        FileName::Segment(self.segment).to_string()
+    }
+}
+
+impl<F> Extent<F> {
+    pub(super) fn of(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
+        Self {
+            name: file_name(entry.segment.id, entry.kind).to_string(),
+            salt: entry.segment.salt,
+            file: Arc::clone(&entry.segment.file),
+            length: entry.segment.length,
+            range: start..entry.contents.end,
+            floor,
+        }
+    }
+}
+
+fn segments_from<F>(
+    locations: &LocationIndex<F>,
+    floor: u64,
+) -> impl Iterator<Item = &FileEntry<F>> {
+    let entries = locations.file_entries();
+    entries.filter(move |entry| pins::segment_starts_at_or_after(floor, entry))
+}
+
+/// Reads at most [`READ_BYTES`] past the page cache, whose pages the next commit would have to drop.
+fn read_pages<'a, F: DiskFile>(
+    buffer: &'a mut AlignedBuffer,
+    extent: &Extent<F>,
+    range: Range<u64>,
+) -> io::Result<&'a [u8]> {
+    let start = range.start - range.start % PAGE;
+    let end = range.end.next_multiple_of(PAGE).min(extent.length);
+    let pages = (buffer.bytes_mut()).get_mut(..to_usize(end.saturating_sub(start)));
+    let pages = pages.ok_or(io::ErrorKind::InvalidInput)?;
+    extent.file.read_sectors_at(pages, start)?;
+    let wanted = pages.get(to_usize(range.start - start)..to_usize(range.end - start));
+    wanted.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+}

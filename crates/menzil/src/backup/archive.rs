@@ -1,0 +1,247 @@
+//! The commands on a backup in a bucket, or in the directory that `backup_url` names.
+
+use std::io::{Read, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use menzil_backup::{Archive, Error, Progress, Restore, Selection, Until, time_text};
+use menzil_ctl::Client;
+use serde_json::Value;
+
+use super::{RestoreArguments, failed, print_cluster_step};
+use crate::{Failure, print};
+
+const REDRAW_EVERY: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Args)]
+pub(crate) struct Access {
+    /// File with the key of an encrypted backup
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// The backup with this ID instead of the newest
+    #[arg(long, value_name = "ID")]
+    from: Option<String>,
+}
+
+impl Access {
+    /// A plain backup directory has neither a key nor several backups.
+    pub(super) fn refuse_for(&self, directory: &Path) -> Result<(), Failure> {
+        if self.key_file.is_none() && self.from.is_none() || !directory.exists() {
+            return Ok(());
+        }
+        Err(failed(
+            directory,
+            "it is not an encrypted or continuous backup: omit --key-file and --from",
+        ))
+    }
+
+    fn select(&self, restore: &Restore<'_>) -> Result<Selection, Error> {
+        restore
+            .select(self.from.as_deref())?
+            .ok_or_else(|| no_backup(restore.archive))
+    }
+}
+
+/// `None` if the backup goes into a plain directory.
+pub(super) fn destination(
+    location: &Path,
+    key_file: Option<&Path>,
+    follows: bool,
+) -> Result<Option<Archive>, Failure> {
+    if key_file.is_none() && !menzil_backup::is_archive(location) {
+        return Ok(None);
+    }
+    if follows {
+        let why = "--follow writes only to a plain directory: set backup_url on the server instead";
+        return Err(Failure::usage(why));
+    }
+    open(location, key_file).map(Some)
+}
+
+/// Uploads a server's backup stream, and reads the objects back.
+pub(super) fn backup(
+    archive: &Archive,
+    client: &Client,
+    stream: &mut impl Read,
+    cluster: &Value,
+) -> Result<(), Failure> {
+    if let Some(directory) = archive.directory() {
+        menzil_journal::OsDisk::new(directory).map_err(|error| failed(directory, error))?;
+    }
+    let overview = client.get(&["overview"]).unwrap_or_default();
+    let node = overview
+        .get("node")
+        .and_then(Value::as_str)
+        .unwrap_or("a server");
+    let is_member = cluster.get("enabled") == Some(&Value::Bool(true));
+    let uploaded = with_bar("{bytes} uploaded", |progress, _| {
+        let (id, damage) =
+            menzil_backup::upload_stream(archive, stream, (node, is_member), progress)?;
+        Ok((id, damage, progress.done.load(Ordering::Relaxed)))
+    });
+    let (id, damage, bytes) = uploaded.map_err(Failure::new)?;
+    print(&format!("{archive}: {bytes} bytes copied as backup {id}\n"));
+    let access = Access {
+        key_file: None,
+        from: Some(id),
+    };
+    run(archive, (Until::End, false), &|_| (), |restore| {
+        restore.verify(&access.select(restore)?)
+    })?;
+    if !damage.is_empty() {
+        return Err(Failure::new(format!(
+            "{archive}: the backup may lack documents, because on the server {}. Everything else can be restored",
+            damage.join(", and ")
+        )));
+    }
+    print("no damage was found\n");
+    Ok(())
+}
+
+pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
+    let access = &arguments.access;
+    let archive = open(&arguments.folder, access.key_file.as_deref())?;
+    if arguments.list {
+        print(&format!(
+            "{archive} can be restored to\n{}\n",
+            choices(&archive)?
+        ));
+        return Ok(());
+    }
+    let (goal, note) = ((arguments.until(), arguments.partial), |line: &str| {
+        print(&format!("{line}\n"))
+    });
+    let Some(data_dir) = &arguments.data_dir else {
+        run(&archive, goal, &note, |restore| {
+            restore.verify(&access.select(restore)?)
+        })?;
+        print("no damage was found\n");
+        return Ok(());
+    };
+    let mark = |directory: &Path| {
+        menzil_server::refounding::mark_restored(directory).map_err(|why| why.to_string())
+    };
+    let restored = run(&archive, goal, &note, |restore| {
+        restore.into_directory(&access.select(restore)?, data_dir, &mark)
+    })?;
+    print(&format!(
+        "{}: restored; the last write was at {}\n",
+        data_dir.display(),
+        time_text(restored.time_ms)
+    ));
+    for warning in &restored.warnings {
+        print(&format!("warning: {warning}\n"));
+    }
+    if restored.is_member {
+        print_cluster_step(data_dir);
+    }
+    Ok(())
+}
+
+/// Runs `work` on a directory, or on a temporary download of a backup.
+pub(crate) fn with_directory(
+    location: &Path,
+    access: &Access,
+    to_time: Option<u32>,
+    work: fn(&Path) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    if !menzil_backup::is_archive(location) {
+        access.refuse_for(location)?;
+        if to_time.is_some() {
+            return Err(failed(
+                location,
+                "it is not a continuous backup: omit --to-time",
+            ));
+        }
+        return work(location);
+    }
+    let archive = open(location, access.key_file.as_deref())?;
+    let parent = tempfile::tempdir().map_err(|error| failed(&std::env::temp_dir(), error))?;
+    let note = |line: &str| drop(writeln!(std::io::stderr(), "{line}"));
+    let goal = (to_time.map_or(Until::End, Until::Time), false);
+    work(&run(&archive, goal, &note, |restore| {
+        restore.into_backup(&access.select(restore)?, parent.path())
+    })?)
+}
+
+fn open(location: &Path, key_file: Option<&Path>) -> Result<Archive, Failure> {
+    let archive = Archive::open(
+        &location.to_string_lossy(),
+        key_file.unwrap_or_else(|| Path::new("")),
+    );
+    Ok(archive.map_err(Failure::new)?.with_retries())
+}
+
+fn run<T>(
+    archive: &Archive,
+    (until, is_partial): (Until, bool),
+    note: &dyn Fn(&str),
+    work: impl FnOnce(&Restore<'_>) -> Result<T, Error>,
+) -> Result<T, Failure> {
+    let done = with_bar(
+        "{wide_bar} {bytes}/{total_bytes}, {eta} left",
+        |progress, bar| {
+            let note = &|line: &str| bar.suspend(|| note(line));
+            work(&Restore {
+                archive,
+                until,
+                is_partial,
+                progress,
+                note,
+            })
+        },
+    );
+    match done {
+        Err(Error::Outside) => Err(Failure::new(format!(
+            "{archive} can only be restored to\n{}",
+            choices(archive)?
+        ))),
+        done => done.map_err(Failure::new),
+    }
+}
+
+fn choices(archive: &Archive) -> Result<String, Failure> {
+    let lines = menzil_backup::list(archive).map_err(Failure::new)?;
+    if lines.is_empty() {
+        return Err(Failure::new(no_backup(archive)));
+    }
+    Ok(format!(
+        "{}\nA restore takes the first backup, with the other members of its cluster, unless\n--from names another. --before excludes the record at a position.",
+        lines.join("\n")
+    ))
+}
+
+fn no_backup(archive: &Archive) -> Error {
+    Error::Other(format!(
+        "{archive} has no complete backup: check the bucket and the prefix"
+    ))
+}
+
+/// The bar is drawn only on a terminal.
+fn with_bar<T>(
+    template: &str,
+    work: impl FnOnce(&Progress, &ProgressBar) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let (progress, bar) = (&Progress::default(), &ProgressBar::new(0));
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style);
+    }
+    let (running, ended) = mpsc::channel::<()>();
+    let done = thread::scope(|scope| {
+        scope.spawn(move || {
+            while ended.recv_timeout(REDRAW_EVERY) == Err(RecvTimeoutError::Timeout) {
+                bar.set_length(progress.total.load(Ordering::Relaxed));
+                bar.set_position(progress.done.load(Ordering::Relaxed));
+            }
+        });
+        let _running = running;
+        work(progress, bar)
+    });
+    bar.finish_and_clear();
+    done
+}

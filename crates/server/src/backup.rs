@@ -1,0 +1,102 @@
+//! Opens `backup_url` at the start, and restores from it if the data directory is empty.
+//!
+//! Invariant: a server starts empty only if the store has answered that it has no backup.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use menzil_backup::{Archive, Progress, Restore, Until, needs_restore, time_text};
+use menzil_base::config::Settings;
+use menzil_base::log;
+
+/// `None` without `backup_url`. It makes no request.
+pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
+    if settings.backup_url.is_empty() {
+        return Ok(None);
+    }
+    let archive = Archive::open(&settings.backup_url, &settings.backup_key_file)
+        .map_err(|error| format!("backup_url: {error}"))?;
+    let data_dir = std::path::absolute(&settings.data_dir).unwrap_or_default();
+    let is_inside =
+        |path: &Path| std::path::absolute(path).is_ok_and(|path| path.starts_with(&data_dir));
+    if is_inside(&settings.backup_key_file) {
+        log::warn(
+            "backup_key_file is in the data directory and would be lost with it: keep a copy elsewhere",
+            &[],
+        );
+    }
+    match archive.directory() {
+        Some(directory) if is_inside(directory) => {
+            return Err(format!(
+                "backup_url: {archive} is inside the data directory and would be lost with it: choose a directory outside"
+            ));
+        }
+        // With `restore_if_empty`, a missing directory may be a volume that is not mounted.
+        Some(directory) if !settings.restore_if_empty => {
+            // The backup reports a directory that it cannot use.
+            let _ = DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(directory);
+        }
+        Some(_) | None => {}
+    }
+    Ok(Some(archive))
+}
+
+/// Returns true if the server starts empty because there is no backup.
+pub(crate) fn restore_if_empty(
+    settings: &Settings,
+    archive: Option<&Archive>,
+) -> Result<bool, String> {
+    let data_dir = &settings.data_dir;
+    if settings.restore_if_empty
+        && crate::refounding::is_member(data_dir)
+        && data_dir.join("cluster").exists()
+    {
+        let why = "restore_if_empty cannot be used in a cluster, because a restore founds a new one: remove it";
+        return Err(why.to_owned());
+    }
+    let Some(archive) = archive.filter(|_| settings.restore_if_empty && needs_restore(data_dir))
+    else {
+        return Ok(false);
+    };
+    let restore = Restore {
+        archive: &archive.with_retries(),
+        until: Until::End,
+        is_partial: false,
+        progress: &Progress::default(),
+        note: &|text| match text.strip_prefix("warning: ") {
+            Some(warning) => log::warn("restoring", &[("what", &warning)]),
+            None => log::info("restoring", &[("what", &text)]),
+        },
+    };
+    let failed = |why: &dyn std::fmt::Display| {
+        format!(
+            "restore_if_empty: {why}; the server does not start empty: correct that, or run \
+             `menzil restore {archive} --data-dir {}`",
+            data_dir.display()
+        )
+    };
+    let Some(selection) = restore.select(None).map_err(|error| failed(&error))? else {
+        log::warn(
+            "restore_if_empty found no backup; starting empty",
+            &[("url", &archive.to_string())],
+        );
+        return Ok(true);
+    };
+    if selection.is_member() {
+        return Err(failed(&"the newest backup is of a cluster"));
+    }
+    let restored = restore.into_directory(&selection, data_dir, &|_| Ok(()));
+    let restored = restored.map_err(|error| failed(&error))?;
+    for warning in &restored.warnings {
+        log::warn("restoring", &[("what", warning)]);
+    }
+    log::info(
+        "data directory restored",
+        &[("until", &time_text(restored.time_ms))],
+    );
+    Ok(false)
+}

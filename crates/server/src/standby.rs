@@ -1,0 +1,113 @@
+//! Runs a standby until it is promoted. The server then starts as on any restored directory.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::thread;
+
+use menzil_admin::http::Socket;
+use menzil_admin::standby::{serve_metrics, serve_socket};
+use menzil_backup::{Archive, Restored, Standby, is_promoted, time_text};
+use menzil_base::config::{Protocol, Settings};
+use menzil_base::log;
+use menzil_base::systemd::notify;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use crate::bind::bind;
+use crate::signals::Signals;
+
+/// The error of a start that a signal has ended.
+pub(crate) const STOPPED: &str = "the standby has stopped";
+
+/// Returns once the data directory is a server's. `ready` receives the address of its metrics.
+pub(crate) async fn run(
+    settings: &Settings,
+    signals: &mut Option<Signals>,
+    ready: &dyn Fn(Option<SocketAddr>),
+) -> Result<(), String> {
+    let data_dir = settings.data_dir.clone();
+    if is_promoted(&data_dir) {
+        log::warn(
+            "this standby has been promoted, and starts as a normal server: remove the setting standby",
+            &[],
+        );
+        return Ok(());
+    }
+    let standby = Archive::open(&settings.standby, &settings.backup_key_file)
+        .and_then(|archive| {
+            Standby::open(
+                archive,
+                &data_dir,
+                &settings.standby_from,
+                !settings.cluster.is_empty(),
+            )
+        })
+        .map_err(|error| format!("standby: {error}"))?;
+    let (standby, stop) = (Arc::new(standby), signals.insert(Signals::new()?));
+    let (mut tasks, (sender, mut promotions)) = (JoinSet::new(), mpsc::channel(1));
+    // It has no users, and so no login for metrics.
+    let listeners = settings.listeners()?.into_iter();
+    let mut ports = Vec::new();
+    for one in listeners
+        .filter(|one| one.protocol == Protocol::Metrics && !one.is_tls && !settings.metrics_login)
+    {
+        ports.extend(bind(&one).await?);
+    }
+    let address = ports.first().and_then(|port| port.local_addr().ok());
+    let socket = Socket::bind(&data_dir).ok_or("a standby needs its control socket")?;
+    socket.link_at(&settings.socket_link);
+    let path = socket.path();
+    tasks.spawn(serve_socket(socket, Arc::clone(&standby), sender));
+    let metrics = tokio::spawn(serve_metrics(
+        ports,
+        Arc::clone(&standby),
+        settings.metrics_path.as_str().into(),
+    ));
+    let follower = Arc::clone(&standby);
+    (thread::Builder::new().name("standby".to_owned()))
+        .spawn(move || follower.follow())
+        .map_err(|error| format!("cannot start threads: {error}"))?;
+    ready(address);
+    notify("READY=1");
+    let outcome = loop {
+        let promotion = tokio::select! {
+            Some(promotion) = promotions.recv() => promotion,
+            _ = stop.next(|| ()) => break Err(STOPPED.to_owned()),
+        };
+        let promoted = promote(&standby, &settings.cluster);
+        let is_promoted = promoted.is_ok();
+        // The promotion holds even if the command has gone.
+        let _ = promotion.send(promoted);
+        if is_promoted {
+            // It deletes the mirrors.
+            let _ = thread::Builder::new().spawn(move || menzil_backup::is_promoted(&data_dir));
+            break Ok(());
+        }
+    };
+    standby.stop();
+    metrics.abort();
+    let _ = metrics.await;
+    tasks.shutdown().await;
+    let _ = Socket::remove(&path);
+    outcome
+}
+
+/// Blocks the thread. `address` is this node's, if the backup is of a cluster.
+fn promote(standby: &Standby, address: &str) -> Result<Restored, String> {
+    let found = |directory: &Path| {
+        crate::refounding::mark_restored(directory).map_err(|error| error.to_string())?;
+        crate::member::init(directory, address)
+    };
+    let restored = standby.promote(&found).map_err(|error| error.to_string());
+    let restored =
+        restored.inspect_err(|why| log::warn("the promotion failed", &[("why", why)]))?;
+    for warning in &restored.warnings {
+        log::warn("check the promoted standby", &[("what", warning)]);
+    }
+    log::info(
+        "standby promoted",
+        &[("until", &time_text(restored.time_ms))],
+    );
+    Ok(restored)
+}
