@@ -104,7 +104,7 @@ async fn answer(
         standby.status(),
     );
     Ok(match (access, method, path.as_str()) {
-        (Access::Metrics(own), Method::GET, _) if *own == *path => {
+        (Access::Metrics(own), Method::GET, _) if *own == *path || path == "/metrics" => {
             let text = format!(
                 "# HELP menzil_standby_lag_seconds Time since the standby last had everything in the backup\n\
                  # TYPE menzil_standby_lag_seconds gauge\nmenzil_standby_lag_seconds {:.3}\n\
@@ -116,7 +116,7 @@ async fn answer(
             (METRICS_TYPE, text).into_response()
         }
         // A scrape that fails would count as a server that is down.
-        (Access::Metrics(own), Method::GET, _) if path.starts_with(&*own) => {
+        (Access::Metrics(_), Method::GET, _) if path.ends_with("/detailed") => {
             (METRICS_TYPE, "").into_response()
         }
         (Access::Owner(_), Method::GET, "/api/standby") => axum::Json(json!({

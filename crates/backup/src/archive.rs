@@ -29,7 +29,8 @@ pub struct Archive {
 
 /// Whether the location is a URL, or a directory that `backup_url` has filled.
 pub fn is_archive(location: &Path) -> bool {
-    if location.to_string_lossy().contains("://") {
+    let text = location.to_string_lossy();
+    if text.contains("://") || text.starts_with("s3:") && !location.exists() {
         return true;
     }
     let entries = std::fs::read_dir(location).into_iter().flatten().flatten();
@@ -198,7 +199,6 @@ fn decode<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, Error> {
 
 /// For an object that is intact.
 pub(crate) fn unreadable(key: &str) -> Error {
-    Error::Other(format!(
-        "this release cannot read object {key}: use the release of Menzil that wrote it"
+    Error::Unreadable(format!("this release cannot read object {key}: use the release of Menzil that wrote it"
     ))
 }

@@ -13,7 +13,7 @@ use crate::format::{Block, DATA_BYTES_MAX, Manifest, Piece, State, VERSION};
 use crate::names::{BaseName, block_key, block_name, parse_block};
 
 /// Smaller pieces share a block of about 1 MiB.
-const OWN_BLOCK_BYTES_MIN: usize = 256 << 10;
+const OWN_BLOCK_BYTES_MIN: usize = 32 << 10;
 const SHARED_BLOCK_BYTES: usize = 1 << 20;
 /// Room for an object's trailer, so that its buffer does not have to grow.
 pub(crate) const SPARE_BYTES: usize = 4096;

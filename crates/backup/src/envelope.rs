@@ -86,7 +86,7 @@ impl Envelope {
             key: name.to_owned(),
             what: DAMAGED,
         };
-        let refused = |why: &str| Err(Error::Other(format!("object {name} {why}")));
+        let refused = |why: &str| Err(Error::Unreadable(format!("object {name} {why}")));
         match (take::<4>(object).as_ref().map(<[u8; 4]>::as_slice), &self.0) {
             (Some(PLAIN), None) => {
                 let is_intact = take(object).is_some_and(|sum| sum == checksum(name, object));
@@ -210,7 +210,7 @@ mod tests {
         let all = [None, Some([7; 32]), Some([8; 32])];
         for (sealer, opener) in all.iter().flat_map(|one| all.map(|other| (*one, other))) {
             let opened = Envelope(opener).open("a/b", &mut sealed(&Envelope(sealer)));
-            assert_eq!(matches!(opened, Err(Error::Other(_))), sealer != opener);
+            assert_eq!(matches!(opened, Err(Error::Unreadable(_))), sealer != opener);
         }
     }
 

@@ -13,6 +13,8 @@ pub enum Error {
         key: String,
         what: &'static str,
     },
+    /// A backup needs another key or release, or has no base. Other backups may still be of use.
+    Unreadable(String),
     /// The backup does not cover the restore point.
     Outside,
     /// The log cannot be continued, because the journal no longer has all of it.
@@ -35,7 +37,7 @@ impl fmt::Display for Error {
             Self::Overtaken => f.write_str(
                 "the journal reclaimed segments that were not uploaded yet, or received a snapshot",
             ),
-            Self::Other(text) => f.write_str(text),
+            Self::Unreadable(text) | Self::Other(text) => f.write_str(text),
         }
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct Identity {
     owner: String,
     /// The last processes that may have written objects, oldest first.
     runs: Vec<u64>,
+    /// Whether a base has been uploaded, so that a store without one has lost it.
+    pub(crate) has_base: bool,
     /// Stored during an outage, so that a restart does not hide the lag.
     pub(crate) behind_since_ms: Option<u64>,
     #[serde(skip)]
@@ -63,7 +65,7 @@ impl Identity {
 
     /// Leaves the writer's objects to another server.
     pub(crate) fn renew(&mut self) {
-        (self.id, self.runs) = (new_id(), Vec::new());
+        (self.id, self.runs, self.has_base) = (new_id(), Vec::new(), false);
     }
 
     /// Stores this process's run. `last` wrote the newest object, and must not be forgotten.

@@ -72,7 +72,7 @@ impl Progress {
 
 impl Mirror {
     pub(crate) fn directory(&self, root: &Path) -> PathBuf {
-        root.join(format!("{}-{}", self.id, self.base.number))
+        root.join(format!("{}-{}-{}", self.id, self.base.number, self.base.time_ms))
     }
 
     /// Makes the directory a backup that ends at the mirror's state.

@@ -19,11 +19,11 @@ pub(crate) fn expired(bases: &[BaseName], cutoff_ms: u64) -> usize {
     old.count().saturating_sub(1)
 }
 
-/// Deletes the bases `expired`, and everything else that is older than `kept` and not part of it.
+/// Deletes everything that is older than `kept` and not part of it.
 pub(crate) fn delete_before(
     archive: &Archive,
     id: &str,
-    (expired, kept): (&[BaseName], &BaseName),
+    kept: &BaseName,
     is_cancelled: &AtomicBool,
 ) -> Result<(), Error> {
     let delete = |key: String| {
@@ -32,7 +32,12 @@ pub(crate) fn delete_before(
         }
         archive.delete(&key)
     };
-    let manifest = archive.manifest(id, kept)?;
+    let (bases, mut manifest) = (archive.bases(id, None)?, archive.manifest(id, kept)?);
+    let expired: Vec<_> = bases.iter().filter(|base| base.number < kept.number).collect();
+    // An upload that seemed to fail can have left a second manifest, which later bases continue.
+    for twin in bases.iter().filter(|base| base.number == kept.number && *base != kept) {
+        manifest.blocks.extend(archive.manifest(id, twin)?.blocks);
+    }
     if !expired.is_empty() && !manifest.damage.is_empty() {
         return Err(Error::Other(format!(
             "older bases are kept, because a newer one lacks documents: {}",

@@ -278,15 +278,26 @@ impl Standby {
             return followed;
         }
         let Some(base) = self.archive.bases(&mirror.id, Some(&mirror.base))?.pop() else {
-            return followed;
+ return followed.and_then(|()| self.check_generation(&mirror));
         };
         // A newer base shortens the start, but not by as much as its download takes.
         let has_all =
             base.generation == mirror.base.generation && base.first_log <= mirror.next_log;
         if is_last && has_all && followed.is_ok() {
-            return Ok(());
+            return self.check_generation(&mirror);
         }
         self.begin(stored, (&mirror.id, &base), Some(&mirror))
+    }
+
+    /// Fails if the log has a break, and no base after it.
+    fn check_generation(&self, mirror: &Mirror) -> Result<(), Error> {
+        let mut is_last = true;
+        self.archive.logs(&mirror.id, (mirror.base.generation + 1, 0), &mut |_, _| {
+            is_last = false;
+            false
+        })?;
+        let lack = || Error::Other(format!("backup {} needs a new base, whose upload is not finished", mirror.id));
+        is_last.then_some(()).ok_or_else(lack)
     }
 
     /// Downloads a base with its log. It replaces `previous` only once it is as far.

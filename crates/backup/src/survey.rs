@@ -105,11 +105,16 @@ impl Writer {
             true
         })?;
         let logs = without_forks(logs);
+        let state = match last_state(archive, id, &bases, &logs) {
+            // It may be the member with the newest data.
+            Err(error @ Error::Other(_)) => return Err(error),
+            state => state,
+        };
         Ok(Self {
             id: id.to_owned(),
             time_ms: bases.last().map_or(0, |base| end_ms(base, &logs)),
             written_ms,
-            state: last_state(archive, id, &bases, &logs),
+            state,
             bases,
         })
     }
@@ -150,7 +155,7 @@ impl Writer {
                     let ends = ends.map_err(|error| failure = Some(error));
                     ends.is_ok_and(|ends| ends.get(&position.shard.0) < Some(&position.index))
                 });
-                if let Some(error @ Error::Other(_)) = failure {
+                if let Some(error @ (Error::Other(_) | Error::Unreadable(_))) = failure {
                     return Err(error);
                 }
                 count.max(1)
@@ -209,7 +214,7 @@ fn last_state(
             state => return state,
         }
     }
-    Err(first.unwrap_or_else(|| Error::Other(format!("{id}/base/ has no manifest"))))
+    Err(first.unwrap_or_else(|| Error::Unreadable(format!("{id}/base/ has no manifest"))))
 }
 
 #[cfg(test)]

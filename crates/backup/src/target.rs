@@ -32,7 +32,7 @@ pub(crate) struct Target {
 pub fn needs_restore(data_dir: &Path) -> bool {
     match fs::read(data_dir.join(MANIFEST)) {
         Ok(marker) => marker == RESTORING.as_bytes(),
-        Err(_) => matches!(first_file(data_dir), Ok(None)),
+        Err(_) => !data_dir.join("format").exists(),
     }
 }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use clap::builder::Resettable;
 use menzil_cluster::Logs;
 use menzil_ctl::Target;
 use menzil_ingest::backup::{self as collections, Saved};
@@ -20,7 +21,11 @@ use crate::{Failure, journal, print};
 
 pub(crate) use archive::{Access, with_directory};
 
+/// With a client certificate, the flag keeps the meaning that it has in the other commands.
+const KEY_FILE_HELP: &str = "The key of --cert-file, or else as --backup-key-file";
+
 #[derive(Debug, Args)]
+#[command(mut_arg("key_file", |flag| flag.requires(Resettable::Reset).help(KEY_FILE_HELP)))]
 pub(crate) struct BackupArguments {
     /// s3://BUCKET/PREFIX, or a new or empty directory
     #[arg(value_name = "BACKUP")]
@@ -32,9 +37,9 @@ pub(crate) struct BackupArguments {
     /// Proceed if this cluster node lacks some virtual hosts
     #[arg(long)]
     partial: bool,
-    /// Encrypt with the 64 hexadecimal digits in this file
+    /// Encrypt with the 64 hex digits in this file
     #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    backup_key_file: Option<PathBuf>,
     #[command(flatten)]
     server: Target,
 }
@@ -88,10 +93,11 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         folder,
         follow,
         partial,
-        key_file,
+        backup_key_file,
         server,
     } = arguments;
-    let archive = archive::destination(folder, key_file.as_deref(), *follow)?;
+    let key_file = (backup_key_file.as_deref()).or_else(|| server.other_key_file());
+    let archive = archive::destination(folder, key_file, *follow)?;
     let client = server
         .client(Duration::from_mins(1))
         .map_err(Failure::new)?;
@@ -210,7 +216,7 @@ fn lies_in(folder: &Path, other: &Path) -> bool {
 
 pub(crate) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     let folder = &arguments.folder;
-    if menzil_backup::is_archive(folder) {
+    if arguments.access.is_archive(folder) {
         return archive::restore(arguments);
     }
     arguments.access.refuse_for(folder)?;

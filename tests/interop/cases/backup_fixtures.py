@@ -114,7 +114,7 @@ class Store:
         """Writes until there are that many new bases. The node needs a short retention."""
         old, seen = set(self.keys("base")), set()
         while len(seen - old) < count:
-            save(node, os.urandom(size), queue="churn", **{"x-max-length": 1})
+            save(node, os.urandom(size), queue="filler", **{"x-max-length": 1})
             seen |= set(self.keys("base"))
 
 

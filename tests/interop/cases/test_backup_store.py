@@ -184,6 +184,30 @@ def test_unchanged_streams_and_collections_are_not_uploaded_again(site, director
         assert client.read_all("stream") == list(enumerate(bodies))
 
 
+def test_a_backup_that_was_deleted_is_taken_again_and_its_standby_notices(site, directory):
+    node = site.start(directory)
+    save(node, b"1")
+    standby, old = site.standby().follow(directory.url), status(node)["id"]
+    standby.catch_up()
+    node.stop()
+    shutil.rmtree(directory.path / old)
+    node.start()
+    save(node, b"2")
+    assert status(node)["id"] != old
+    assert status(node)["id"] in until(lambda: standby.local.get("standby")["error"], "an error")
+    assert read(site.restore(directory)) == [b"1", b"2"]
+
+
+def test_restore_if_empty_does_not_start_empty_beside_a_leftover_file(site, directory):
+    node = site.start(directory, restore_if_empty="false")
+    save(node, b"1")
+    lose(node)
+    second = site.new(backup_url=directory.url, restore_if_empty="true")
+    second.data.mkdir(exist_ok=True)
+    (second.data / "format.tmp").touch()
+    assert "format.tmp" in refused_start(second)
+
+
 @pytest.fixture(scope="module", params=["plain", "encrypted"])
 def intact(request, tmp_path_factory):
     """A backup with the first of STEPS in its base, the log object of each later one, and its key option."""
@@ -379,7 +403,8 @@ def test_a_wrong_bucket_or_credential_is_named_without_secrets(site, bucket, var
     node = site.start(bucket)
     assert named in until(lambda: status(node)["error"], "an error")
     write(node, b"1")
-    assert not is_healthy(node) and "backup_behind" in findings(node)
+    assert not is_healthy(node)
+    until(lambda: "backup_behind" in findings(node), "the finding")
     until(lambda: named in node.log, "the log line")
     for said in (everything_shown(node), failed_restore(site, bucket),
                  node.run("backup", bucket.url, "--data-dir", node.data, code=1),

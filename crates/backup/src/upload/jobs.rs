@@ -74,6 +74,10 @@ impl Jobs {
         (self.bases.last()).is_some_and(|base| base.generation == self.generation)
     }
 
+    pub(super) fn newest_base(&self) -> Option<BaseName> {
+        self.bases.last().copied()
+    }
+
     /// Whether a stop need not wait for a base.
     pub(super) fn may_finish(&self) -> bool {
         self.has_base() || self.failures > 0
@@ -121,15 +125,14 @@ impl Jobs {
         );
         if std::mem::take(&mut self.is_retention_due)
             && self.has_base()
-            && let Some((expired, [kept, ..])) = self.bases.split_at_checked(expired)
-            && self.retained != Some(*kept)
+            && let Some(kept) = self.bases.get(expired).copied()
+            && self.retained != Some(kept)
         {
-            let (expired, kept) = (expired.to_vec(), *kept);
             *running = Some(thread.spawn_scoped(scope, move || {
                 let deleted = retention::delete_before(
                     uploader.archive,
                     &id,
-                    (&expired, &kept),
+                    &kept,
                     is_cancelled,
                 );
                 Outcome::Retention(kept, deleted)

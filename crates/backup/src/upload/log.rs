@@ -4,6 +4,7 @@
 //! then is the next one begun.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use menzil_base::clock::system_ms;
@@ -20,7 +21,7 @@ use super::{LOG_BYTES_MAX, Tail, Uploader};
 use crate::builder::SPARE_BYTES;
 use crate::error::Error;
 use crate::format::{DATA_BYTES_MAX, LogEntry, Piece, State, VERSION};
-use crate::names::LogName;
+use crate::names::{BaseName, LogName};
 
 const ROUND_EVERY: Duration = Duration::from_secs(1);
 /// A round begins early at this size, so that it usually fits into one object.
@@ -28,6 +29,7 @@ const ROUND_BYTES: u64 = 5 << 20;
 /// The store is checked before an upload that follows a pause, and at least this often.
 const CHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
 const CHECK_EVERY: Duration = Duration::from_secs(30);
+const OBSERVATIONS_MAX: usize = 16;
 
 pub(super) struct Log<'a> {
     uploader: &'a Uploader<'a>,
@@ -48,6 +50,10 @@ pub(super) struct Log<'a> {
     /// The store was last checked up to this place.
     checked: ((u64, u64), Instant),
     written_at: Instant,
+    /// The newest base, and when it was last seen in the store.
+    base: (Option<BaseName>, Instant),
+    /// Of the last rounds, oldest first. A slow disk reaches them only later.
+    observations: VecDeque<Observed>,
 }
 
 impl<'a> Log<'a> {
@@ -72,6 +78,8 @@ impl<'a> Log<'a> {
             is_behind: false,
             checked: (place, Instant::now()),
             written_at: Instant::now(),
+            base: (None, Instant::now()),
+            observations: VecDeque::new(),
         }
     }
 
@@ -92,7 +100,7 @@ impl<'a> Log<'a> {
         tail.limit(self.uploader.room().min(LOG_BYTES_MAX));
         let is_poll_due = is_past(self.polled_at) && is_past(self.uploaded_at);
         if is_urgent || is_poll_due || self.is_due(tail) {
-            self.polled_at = Some(Instant::now());
+            (self.polled_at, self.base.0) = (Some(Instant::now()), jobs.newest_base());
             let before = self.place;
             let bytes = self.round(tail, reporter)?;
             if self.place != before {
@@ -129,7 +137,11 @@ impl<'a> Log<'a> {
             .map_or_else(|| tail.mark(), |step| &step.mark)
             .clone();
         self.is_behind = mark.batch < last;
-        let cluster = observed.map(|one| one.at(&mark, self.state.cluster.as_ref()));
+        self.observations.extend(observed);
+        let cluster = Observed::latest_at(&self.observations, &mark, self.state.cluster.as_ref());
+        if self.observations.len() > OBSERVATIONS_MAX {
+            self.observations.pop_front();
+        }
         if step.is_none() && changes.is_empty() && cluster == self.state.cluster {
             return Ok(0);
         }
@@ -250,6 +262,15 @@ impl<'a> Log<'a> {
     /// Fails with [`Error::Overtaken`] if the store has lost objects, or if a snapshot of this data
     /// directory runs elsewhere and has continued the log.
     fn check(&mut self, reporter: &Reporter<'_>) -> Result<(), Error> {
+        if let (Some(base), seen_at) = self.base
+            && seen_at.elapsed() >= CHECK_EVERY
+        {
+            let before = BaseName { time_ms: 0, ..base };
+            if !(self.uploader.archive.bases(&self.id, Some(&before))?).contains(&base) {
+                return Err(Error::Overtaken);
+            }
+            self.base.1 = Instant::now();
+        }
         let (from, at) = self.checked;
         let paused = self.written_at.max(at).elapsed();
         if paused < CHECK_AFTER_PAUSE && at.elapsed() < CHECK_EVERY {

@@ -1,6 +1,6 @@
 //! What an object says about the node, besides its journal.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -47,19 +47,22 @@ impl Observed {
         Some(Self(state, records))
     }
 
-    /// The state of a backup that ends at `mark`. A replica whose last entry is later counts as it
-    /// did before.
-    pub(super) fn at(&self, mark: &Mark, before: Option<&ClusterState>) -> ClusterState {
-        let mut state = self.0.clone();
-        for (group, last) in &self.1 {
-            if mark.ends.get(&last.shard.0) < Some(&last.index) {
-                let earlier = before.and_then(|before| before.replicas.get(group));
-                state
-                    .replicas
-                    .insert(*group, earlier.copied().unwrap_or_default());
-            }
+    /// The state of a backup that ends at `mark`, from observations in the order of their times. Each
+    /// replica counts as far as the backup is known to have it.
+    pub(super) fn latest_at(
+        observations: &VecDeque<Self>,
+        mark: &Mark,
+        before: Option<&ClusterState>,
+    ) -> Option<ClusterState> {
+        let mut state = observations.back()?.0.clone();
+        for (group, end) in &mut state.replicas {
+            let covered = observations.iter().rev().find_map(|Self(state, records)| {
+                let last = records.get(group)?;
+                (mark.ends.get(&last.shard.0) >= Some(&last.index)).then(|| state.replicas.get(group))?
+            });
+            *end = (covered.or_else(|| before?.replicas.get(group)).copied()).unwrap_or_default();
         }
-        state
+        Some(state)
     }
 }
 

@@ -62,6 +62,10 @@ impl<'a> Reporter<'a> {
     }
 
     pub(super) fn end_base(&mut self, error: Option<&Error>) {
+        if error.is_none() && !std::mem::replace(&mut self.identity.has_base, true) {
+            // The next connection stores it too.
+            let _ = self.identity.store();
+        }
         self.base_behind_ms = error.and(self.base_behind_ms);
         self.base_error = error.map(|error| self.warn(error));
         self.publish();

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | A log that the journal continues | Its next object |
 //! | A log whose continuation was reclaimed, or a damaged last object | A new generation and base |
-//! | Objects of an unknown run, or a log that the journal lacks | A new writer |
+//! | No base any more, objects of an unknown run, or a log that the journal lacks | A new writer |
 
 use menzil_base::clock::system_ms;
 use menzil_base::{host, log};
@@ -35,6 +35,13 @@ pub(super) fn connect<'a>(
     run: u64,
 ) -> Result<(Log<'a>, Jobs), Error> {
     let mut found = Found::read(uploader, &reporter.identity.id)?;
+    // With the same ID, its numbers would start again, and a standby would never see them.
+    if found.bases.is_empty() && reporter.identity.has_base {
+        let fields: &[log::Field<'_>] = &[("old_backup", &reporter.identity.id)];
+        log::warn("the store does not have this server's backup: starting a new one", fields);
+        reporter.identity.renew();
+        found = Found::default();
+    }
     let last = found.last_state(uploader, &reporter.identity.id)?;
     // The old one may have been overtaken.
     *tail = uploader.node.journal.tail();
@@ -97,7 +104,7 @@ fn first_state(uploader: &Uploader<'_>, tail: &Tail<'_>) -> State {
         is_single: false,
         is_member: observed.is_some(),
         has_collections: false,
-        cluster: observed.map(|observed| observed.at(tail.mark(), None)),
+        cluster: Observed::latest_at(&observed.into_iter().collect(), tail.mark(), None),
     }
 }
 

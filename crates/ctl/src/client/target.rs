@@ -57,6 +57,12 @@ pub struct Target {
 }
 
 impl Target {
+    /// `--key-file`, unless it is the key of `--cert-file`.
+    #[doc(hidden)]
+    pub fn other_key_file(&self) -> Option<&Path> {
+        (self.key_file.as_deref()).filter(|_| self.cert_file.is_none())
+    }
+
     /// The server at a URL, which may contain a login and a path prefix.
     pub fn at(url: String, ca_file: Option<PathBuf>) -> Self {
         Self {

@@ -29,6 +29,10 @@ pub(crate) struct Access {
 }
 
 impl Access {
+    pub(super) fn is_archive(&self, location: &Path) -> bool {
+        menzil_backup::is_archive(location) || self.key_file.is_some() && !location.exists()
+    }
+
     /// A plain backup directory has neither a key nor several backups.
     pub(super) fn refuse_for(&self, directory: &Path) -> Result<(), Failure> {
         if self.key_file.is_none() && self.from.is_none() || !directory.exists() {
@@ -150,7 +154,7 @@ pub(crate) fn with_directory(
     to_time: Option<u32>,
     work: fn(&Path) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    if !menzil_backup::is_archive(location) {
+    if !access.is_archive(location) {
         access.refuse_for(location)?;
         if to_time.is_some() {
             return Err(failed(
@@ -217,9 +221,10 @@ fn choices(archive: &Archive) -> Result<String, Failure> {
 }
 
 fn no_backup(archive: &Archive) -> Error {
-    Error::Other(format!(
-        "{archive} has no complete backup: check the bucket and the prefix"
-    ))
+    let unfinished = menzil_backup::list(archive).unwrap_or_default();
+    let advice = format!("{archive} has no complete backup: check the bucket and the prefix");
+    Error::Other([vec![advice], unfinished].concat().join("
+"))
 }
 
 /// The bar is drawn only on a terminal.
