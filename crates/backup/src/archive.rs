@@ -199,6 +199,7 @@ fn decode<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, Error> {
 
 /// For an object that is intact.
 pub(crate) fn unreadable(key: &str) -> Error {
-    Error::Unreadable(format!("this release cannot read object {key}: use the release of Menzil that wrote it"
+    Error::Unreadable(format!(
+        "this release cannot read object {key}: use the release of Menzil that wrote it"
     ))
 }

@@ -210,7 +210,10 @@ mod tests {
         let all = [None, Some([7; 32]), Some([8; 32])];
         for (sealer, opener) in all.iter().flat_map(|one| all.map(|other| (*one, other))) {
             let opened = Envelope(opener).open("a/b", &mut sealed(&Envelope(sealer)));
-            assert_eq!(matches!(opened, Err(Error::Unreadable(_))), sealer != opener);
+            assert_eq!(
+                matches!(opened, Err(Error::Unreadable(_))),
+                sealer != opener
+            );
         }
     }
 

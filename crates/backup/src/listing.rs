@@ -25,7 +25,10 @@ pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
         lines.push(writer.title());
         match &writer.state {
             _ if writer.bases.is_empty() => {
-                lines.push(format!("  nothing: {}/base/ has no manifest; its first upload may be unfinished", writer.id));
+                lines.push(format!(
+                    "  nothing: {}/base/ has no manifest; its first upload may be unfinished",
+                    writer.id
+                ));
             }
             Err(error) => lines.push(format!("  unknown: {error}")),
             Ok(state) => {

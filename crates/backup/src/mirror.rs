@@ -72,7 +72,10 @@ impl Progress {
 
 impl Mirror {
     pub(crate) fn directory(&self, root: &Path) -> PathBuf {
-        root.join(format!("{}-{}-{}", self.id, self.base.number, self.base.time_ms))
+        root.join(format!(
+            "{}-{}-{}",
+            self.id, self.base.number, self.base.time_ms
+        ))
     }
 
     /// Makes the directory a backup that ends at the mirror's state.
@@ -140,7 +143,7 @@ impl Download<'_> {
             return Err(unreadable(&name.key(id)));
         }
         let files = blocks.iter().flat_map(|block| &block.pieces);
-        self.sync(
+        sync_files(
             directory.as_deref(),
             &files.map(|one| one.file.clone()).collect(),
         )?;
@@ -192,7 +195,7 @@ impl Download<'_> {
             };
             Ok(next.state.mark.ends.get(&last.shard.0) < Some(&last.index))
         });
-        self.sync(directory.as_deref(), &written)?;
+        sync_files(directory.as_deref(), &written)?;
         *mirror = next;
         followed
     }
@@ -255,22 +258,22 @@ impl Download<'_> {
         }
         Ok(())
     }
+}
 
-    fn sync(&self, directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), Error> {
-        let Some(directory) = directory.filter(|_| !files.is_empty()) else {
-            return Ok(());
-        };
-        let sync = || {
-            for file in files {
-                File::open(directory.join(file))?.sync_data()?;
-            }
-            if files.contains(DOCUMENTS) {
-                sync_directory(&menzil_ingest::sqlite_directory(directory))?;
-            }
-            sync_directory(directory)
-        };
-        sync().map_err(Error::at(directory))
-    }
+fn sync_files(directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), Error> {
+    let Some(directory) = directory.filter(|_| !files.is_empty()) else {
+        return Ok(());
+    };
+    let sync = || {
+        for file in files {
+            File::open(directory.join(file))?.sync_data()?;
+        }
+        if files.contains(DOCUMENTS) {
+            sync_directory(&menzil_ingest::sqlite_directory(directory))?;
+        }
+        sync_directory(directory)
+    };
+    sync().map_err(Error::at(directory))
 }
 
 fn write_piece(path: &Path, piece: &Piece, data: &[u8]) -> io::Result<()> {

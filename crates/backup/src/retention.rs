@@ -33,9 +33,15 @@ pub(crate) fn delete_before(
         archive.delete(&key)
     };
     let (bases, mut manifest) = (archive.bases(id, None)?, archive.manifest(id, kept)?);
-    let expired: Vec<_> = bases.iter().filter(|base| base.number < kept.number).collect();
+    let expired: Vec<_> = bases
+        .iter()
+        .filter(|base| base.number < kept.number)
+        .collect();
     // An upload that seemed to fail can have left a second manifest, which later bases continue.
-    for twin in bases.iter().filter(|base| base.number == kept.number && *base != kept) {
+    for twin in bases
+        .iter()
+        .filter(|base| base.number == kept.number && *base != kept)
+    {
         manifest.blocks.extend(archive.manifest(id, twin)?.blocks);
     }
     if !expired.is_empty() && !manifest.damage.is_empty() {

@@ -252,14 +252,15 @@ impl Standby {
 
     /// One failing member does not keep the others from being followed.
     fn round(&self, stored: &mut Stored, surveys: bool, is_last: bool) -> Result<(), Error> {
-        let mut outcome = Ok(());
+        let mut outcomes = Vec::new();
         for mirror in stored.mirrors.clone().into_values() {
-            outcome = outcome.and(self.update(stored, mirror, surveys, is_last));
+            outcomes.push(self.update(stored, mirror, surveys, is_last));
         }
         if surveys {
-            outcome = outcome.and(self.add_writers(stored));
+            outcomes.push(self.add_writers(stored));
         }
-        outcome.and_then(|()| self.check_ready(stored))
+        outcomes.push(self.check_ready(stored));
+        outcomes.into_iter().collect()
     }
 
     fn update(
@@ -278,7 +279,7 @@ impl Standby {
             return followed;
         }
         let Some(base) = self.archive.bases(&mirror.id, Some(&mirror.base))?.pop() else {
- return followed.and_then(|()| self.check_generation(&mirror));
+            return followed.and_then(|()| self.check_generation(&mirror));
         };
         // A newer base shortens the start, but not by as much as its download takes.
         let has_all =
@@ -292,11 +293,17 @@ impl Standby {
     /// Fails if the log has a break, and no base after it.
     fn check_generation(&self, mirror: &Mirror) -> Result<(), Error> {
         let mut is_last = true;
-        self.archive.logs(&mirror.id, (mirror.base.generation + 1, 0), &mut |_, _| {
-            is_last = false;
-            false
-        })?;
-        let lack = || Error::Other(format!("backup {} needs a new base, whose upload is not finished", mirror.id));
+        self.archive
+            .logs(&mirror.id, (mirror.base.generation + 1, 0), &mut |_, _| {
+                is_last = false;
+                false
+            })?;
+        let lack = || {
+            Error::Other(format!(
+                "backup {} needs a new base, whose upload is not finished",
+                mirror.id
+            ))
+        };
         is_last.then_some(()).ok_or_else(lack)
     }
 
@@ -349,7 +356,7 @@ impl Standby {
             .chain(own.iter().filter_map(|one| one.cluster()))
             .collect();
         let members = newest_catalog(&states).map(|state| state.members.clone());
-        let mut outcome = Ok(());
+        let mut outcomes = Vec::new();
         for writer in others {
             // An unreadable one may be a member's.
             match &writer.state {
@@ -357,7 +364,7 @@ impl Standby {
                     stored.ignored.insert(writer.id.clone());
                 }
                 Err(_) if is_first || self.from.is_some() => {}
-                Ok(_) | Err(_) => outcome = outcome.and(self.check_newcomer(stored, writer)),
+                Ok(_) | Err(_) => outcomes.push(self.check_newcomer(stored, writer)),
             }
         }
         for writer in own {
@@ -365,7 +372,7 @@ impl Standby {
             if let Some(base) = writer.bases.last()
                 && member.is_none_or(|(state, members)| members.contains(&state.member))
             {
-                outcome = outcome.and(self.begin(stored, (&writer.id, base), None));
+                outcomes.push(self.begin(stored, (&writer.id, base), None));
             }
         }
         self.shared
@@ -373,7 +380,7 @@ impl Standby {
             .stored
             .ignored
             .clone_from(&stored.ignored);
-        outcome
+        outcomes.into_iter().collect()
     }
 
     fn choose(&self, writers: &[Writer]) -> Result<String, Error> {

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use menzil_ingest::Ingest;
 use menzil_journal::OsDisk;
+use menzil_node::cluster::Cluster;
 use menzil_node::driver::Node;
 use menzil_node::operations::catch_up;
 
@@ -66,7 +67,7 @@ impl Uploader<'_> {
     /// Returns once the server is finishing, and the store has everything or has failed.
     pub fn run(&self) {
         let mut tail = self.node.journal.tail();
-        let member = self.node.cluster.as_ref().map(|cluster| cluster.me());
+        let member = self.node.cluster.as_ref().map(Cluster::me);
         let owner = format!(
             "{}-{}",
             self.archive.envelope.fingerprint(),

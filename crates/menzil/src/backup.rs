@@ -27,7 +27,7 @@ const KEY_FILE_HELP: &str = "The key of --cert-file, or else as --backup-key-fil
 #[derive(Debug, Args)]
 #[command(mut_arg("key_file", |flag| flag.requires(Resettable::Reset).help(KEY_FILE_HELP)))]
 pub(crate) struct BackupArguments {
-    /// s3://BUCKET/PREFIX, or a new or empty directory
+    #[arg(help = "s3://BUCKET/PREFIX, or a new or empty directory")]
     #[arg(value_name = "BACKUP")]
     folder: PathBuf,
     /// Keep copying new writes until stopped, so that the backup can
@@ -50,7 +50,7 @@ pub(crate) struct BackupArguments {
                         Every restore covers all virtual hosts."
 )]
 pub(crate) struct RestoreArguments {
-    /// s3://BUCKET/PREFIX, or a backup directory; it is not modified
+    #[arg(help = "s3://BUCKET/PREFIX, or a backup directory; it is not modified")]
     #[arg(value_name = "BACKUP")]
     folder: PathBuf,
     /// Data directory to create; new or empty

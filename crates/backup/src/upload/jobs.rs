@@ -129,12 +129,7 @@ impl Jobs {
             && self.retained != Some(kept)
         {
             *running = Some(thread.spawn_scoped(scope, move || {
-                let deleted = retention::delete_before(
-                    uploader.archive,
-                    &id,
-                    &kept,
-                    is_cancelled,
-                );
+                let deleted = retention::delete_before(uploader.archive, &id, &kept, is_cancelled);
                 Outcome::Retention(kept, deleted)
             })?);
         } else if is_wanted && Instant::now() >= self.retry_at {

@@ -58,7 +58,8 @@ impl Observed {
         for (group, end) in &mut state.replicas {
             let covered = observations.iter().rev().find_map(|Self(state, records)| {
                 let last = records.get(group)?;
-                (mark.ends.get(&last.shard.0) >= Some(&last.index)).then(|| state.replicas.get(group))?
+                (mark.ends.get(&last.shard.0) >= Some(&last.index))
+                    .then(|| state.replicas.get(group))?
             });
             *end = (covered.or_else(|| before?.replicas.get(group)).copied()).unwrap_or_default();
         }

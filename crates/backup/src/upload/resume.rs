@@ -38,7 +38,10 @@ pub(super) fn connect<'a>(
     // With the same ID, its numbers would start again, and a standby would never see them.
     if found.bases.is_empty() && reporter.identity.has_base {
         let fields: &[log::Field<'_>] = &[("old_backup", &reporter.identity.id)];
-        log::warn("the store does not have this server's backup: starting a new one", fields);
+        log::warn(
+            "the store does not have this server's backup: starting a new one",
+            fields,
+        );
         reporter.identity.renew();
         found = Found::default();
     }

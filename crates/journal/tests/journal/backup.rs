@@ -4,13 +4,17 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 
-use menzil_journal::backup::{BackupError, Next, Receiver, Sender, Until, restore, span};
+use menzil_journal::backup::{BackupError, Extent, Next, Receiver, Sender, Tail, Until};
+use menzil_journal::backup::{restore, restore_whole, seal, span};
 use menzil_journal::testing::MemoryDisk;
-use menzil_journal::{Disk, Journal, Options, Space, verify};
+use menzil_journal::{Disk, Journal, Options, OsDisk, Space, verify};
 use menzil_model::{Position, ShardId};
 
-use crate::common::{Random, SEGMENT, append, open_with, small_options};
+use crate::common::{Random, Replayed, SEGMENT, append, open_with, small_options};
 
 thread_local!(static SECONDS: Cell<u32> = const { Cell::new(1) });
 
@@ -192,4 +196,104 @@ fn a_full_disk_aborts_a_backup_that_pins_dead_segments() {
     load.checkpoint(1);
     assert_eq!(journal.prepare().unwrap(), Space::Ample);
     assert!(matches!(sender.read(), Err(BackupError::Overtaken)));
+}
+
+fn copy(tail: &mut Tail<'_, MemoryDisk>, extent: &Extent<<MemoryDisk as Disk>::File>, to: &Path) {
+    let mut bytes = Vec::new();
+    tail.read(extent, extent.range.clone(), &mut bytes).unwrap();
+    let mut options = File::options();
+    let options = options.write(true).create(true).truncate(false);
+    let file = options.open(to.join(&extent.name)).unwrap();
+    file.set_len(extent.length).unwrap();
+    file.write_all_at(&bytes, extent.range.start).unwrap();
+}
+
+#[test]
+fn a_base_and_the_log_that_overlaps_it_are_restored_whole() {
+    for seed in 0..3 {
+        let name = format!("tail-{seed}-{}", std::process::id());
+        let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(name);
+        let [backup, target] =
+            ["backup", "target"].map(|one| OsDisk::new(directory.join(one)).unwrap());
+        let (journal, _) = open_with(&MemoryDisk::new(seed), options()).unwrap();
+        let mut load = Load::new(&journal, seed);
+        load.run(60);
+        let (mut tail, before) = (journal.tail(), journal.counters());
+        load.run(5);
+        let mut base = journal.base().unwrap();
+        while let Some((name, bytes)) = base.next_checkpoint().unwrap() {
+            fs::write(backup.path().join(name), bytes).unwrap();
+        }
+        load.run(5);
+        for extent in base.close().unwrap() {
+            if let Some((name, bytes)) = base.sidecar(&extent) {
+                fs::write(backup.path().join(name), bytes).unwrap();
+            }
+            copy(&mut base.tail, &extent, backup.path());
+            load.run(2);
+        }
+        drop(base);
+        for _ in 0..10 {
+            load.run(3);
+            while let Some(step) = tail.next_step().unwrap() {
+                copy(&mut tail, &step.extent, backup.path());
+                tail.pass(step.mark);
+            }
+            assert_eq!(tail.bytes_behind(), 0);
+        }
+        assert!(journal.counters().segments_recycled > before.segments_recycled);
+
+        // Bytes after the mark belong to an object that was not complete.
+        let (end, count) = (tail.mark().clone(), load.history.len());
+        load.run(1);
+        let step = tail.next_step().unwrap().unwrap();
+        copy(&mut tail, &step.extent, backup.path());
+        seal(&backup, &end).unwrap();
+        restore_whole(&backup, &target, &end, &mut || Ok(())).unwrap();
+        assert!(verify(&target).unwrap().is_sound(), "seed {seed}");
+        let restored = Journal::open(target, options(), &mut Replayed::default()).unwrap();
+        let committed = restored.committed(ShardId(1)) + restored.committed(ShardId(2));
+        assert_eq!(committed, count as u64, "seed {seed}");
+        for position in &load.history[count - 1].2 {
+            assert_eq!(restored.read(*position).unwrap(), payload(*position));
+        }
+        fs::remove_dir_all(directory).unwrap();
+    }
+}
+
+#[test]
+fn a_tail_resumes_only_in_the_log_that_it_has_followed() {
+    let [ours, other, shorter] =
+        [0, 1, 2].map(|seed| open_with(&MemoryDisk::new(seed), options()).unwrap().0);
+    let (mut tail, mut load) = (ours.tail(), Load::new(&ours, 0));
+    load.run(3);
+    while let Some(step) = tail.next_step().unwrap() {
+        tail.pass(step.mark);
+    }
+    load.run(1);
+    Load::new(&other, 1).run(4);
+    Load::new(&shorter, 0).run(1);
+    assert!(!other.tail().resume(tail.mark().clone()).unwrap());
+    assert!(!shorter.tail().resume(tail.mark().clone()).unwrap());
+    let mut resumed = ours.tail();
+    assert!(resumed.resume(tail.mark().clone()).unwrap());
+    let [expected, next] = [tail, resumed].map(|mut one| one.next_step().unwrap().unwrap());
+    assert_eq!(
+        (next.extent.range, next.mark),
+        (expected.extent.range, expected.mark)
+    );
+}
+
+#[test]
+fn a_tail_keeps_segments_only_up_to_its_limit() {
+    for (bytes_max, is_kept) in [(u64::MAX, true), (2 * SEGMENT, false)] {
+        let (journal, _) = open_with(&MemoryDisk::new(0), options()).unwrap();
+        let mut tail = journal.tail();
+        tail.limit(bytes_max);
+        Load::new(&journal, 0).run(60);
+        assert_eq!(journal.counters().segments_recycled == 0, is_kept);
+        let step = tail.next_step();
+        assert_eq!(matches!(step, Err(BackupError::Overtaken)), !is_kept);
+        assert_eq!(step.is_ok_and(|step| step.is_some()), is_kept);
+    }
 }

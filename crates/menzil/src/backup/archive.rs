@@ -118,7 +118,7 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         return Ok(());
     }
     let (goal, note) = ((arguments.until(), arguments.partial), |line: &str| {
-        print(&format!("{line}\n"))
+        print(&format!("{line}\n"));
     });
     let Some(data_dir) = &arguments.data_dir else {
         run(&archive, goal, &note, |restore| {
@@ -223,8 +223,10 @@ fn choices(archive: &Archive) -> Result<String, Failure> {
 fn no_backup(archive: &Archive) -> Error {
     let unfinished = menzil_backup::list(archive).unwrap_or_default();
     let advice = format!("{archive} has no complete backup: check the bucket and the prefix");
-    Error::Other([vec![advice], unfinished].concat().join("
-"))
+    Error::Other([vec![advice], unfinished].concat().join(
+        "
+",
+    ))
 }
 
 /// The bar is drawn only on a terminal.
