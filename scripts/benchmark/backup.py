@@ -60,6 +60,7 @@ def main() -> None:
     add = parser.add_argument
     add("--parts", nargs="+", choices=PARTS, default=PARTS)
     add("--store", choices=STORES, default="seaweedfs", help="(default: %(default)s)")
+    add("--store-apart", action="store_true", help="keep the store in memory, and give it only idle processor time")
     add("--encrypt", action="store_true", help="use a key file")
     add("--rate", type=int, default=20_000, help="messages per second (default: %(default)s)")
     add("--seconds", type=float, default=40, help="of each run under load (default: %(default)s)")
@@ -133,7 +134,7 @@ class Site:
 
 @contextlib.contextmanager
 def new_site(arguments: argparse.Namespace) -> Iterator[Site]:
-    with STORES[arguments.store]() as store:
+    with STORES[arguments.store](arguments.store_apart) as store:
         environment = isolated_environment(store.port)
         os.environ.clear()
         os.environ.update(environment)

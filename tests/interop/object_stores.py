@@ -71,8 +71,10 @@ class ObjectStore:
 
     owner = Keys()  # Creates the bucket, and signs the requests of this client.
 
-    def __init__(self) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="menzil-store-"))
+    def __init__(self, is_apart: bool = False) -> None:
+        """With `is_apart`, it stays off the disk and takes only idle processor time, almost as on another machine."""
+        self.folder = Path(tempfile.mkdtemp(prefix="menzil-store-", dir="/dev/shm" if is_apart else None))
+        self.wrapper = ["chrt", "--idle", "0"] if is_apart else []
         self.cleanup = contextlib.ExitStack()
         self.cleanup.callback(shutil.rmtree, self.folder, ignore_errors=True)
         self.port = self.reserve()
@@ -86,8 +88,8 @@ class ObjectStore:
 
     def __enter__(self) -> Self:
         with self.cleanup as cleanup, (self.folder / "log").open("ab") as log:
-            self.process = subprocess.Popen(self.command(), cwd=self.folder, env=self.variables, stdout=log, stderr=log,
-                                            stdin=subprocess.DEVNULL)
+            self.process = subprocess.Popen([*self.wrapper, *self.command()], cwd=self.folder, env=self.variables,
+                                            stdout=log, stderr=log, stdin=subprocess.DEVNULL)
             cleanup.callback(self.process.wait)
             cleanup.callback(self.process.kill)
             self.cleanup = cleanup.pop_all()

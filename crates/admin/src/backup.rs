@@ -74,6 +74,12 @@ impl Backups {
         if tokio::time::timeout(FINISH_MAX, all).await.is_err() {
             log::warn("timed out waiting for a backup during shutdown", &[]);
         }
+        if let Some(since_ms) = self.monitor.status().and_then(|one| one.behind_since_ms) {
+            log::warn(
+                "the backup lacks the last changes: keep the data directory, and start the server again to upload them",
+                &[("since", &menzil_backup::time_text(since_ms))],
+            );
+        }
     }
 }
 

@@ -86,7 +86,11 @@ impl Envelope {
             key: name.to_owned(),
             what: DAMAGED,
         };
-        let refused = |why: &str| Err(Error::Unreadable(format!("object {name} {why}")));
+        let refused = |why: &str| {
+            Err(Error::Unreadable(format!(
+                "the backup {why} (object {name})"
+            )))
+        };
         match (take::<4>(object).as_ref().map(<[u8; 4]>::as_slice), &self.0) {
             (Some(PLAIN), None) => {
                 let is_intact = take(object).is_some_and(|sum| sum == checksum(name, object));

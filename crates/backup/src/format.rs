@@ -45,6 +45,8 @@ pub(crate) struct LogEntry {
     pub(crate) state: State,
     pub(crate) pieces: Vec<Piece>,
     pub(crate) changes: Vec<String>,
+    /// Whether the writer has uploaded a manifest. It tells a lost one from an unfinished upload.
+    pub(crate) has_base: bool,
 }
 
 /// A byte range of a file of a backup directory.

@@ -24,7 +24,7 @@ pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
     for writer in &writers {
         lines.push(writer.title());
         match &writer.state {
-            _ if writer.bases.is_empty() => {
+            _ if writer.time_ms == 0 => {
                 lines.push(format!(
                     "  nothing: {}/base/ has no manifest; its first upload may be unfinished",
                     writer.id

@@ -53,7 +53,7 @@ impl Restore<'_> {
     pub fn select(&self, from: Option<&str>) -> Result<Option<Selection>, Error> {
         let writers = survey(self.archive, &self.archive.ids()?)?;
         let (writers, unfinished): (Vec<_>, Vec<_>) =
-            (writers.into_iter()).partition(|writer| !writer.bases.is_empty());
+            (writers.into_iter()).partition(|writer| writer.time_ms > 0);
         let is_named = |one: &&Writer| from.is_none_or(|id| id == one.id || id == one.source());
         let chosen = writers.iter().find(is_named);
         let time_ms = chosen.map_or(0, |chosen| chosen.time_ms);

@@ -157,7 +157,12 @@ impl Standby {
                     log::warn("the standby cannot follow the backup", &[("why", why)]);
                 }
                 Some(_) => {}
-                None => shared.current_at = began,
+                None => {
+                    if shared.error.is_some() {
+                        log::info("the standby is following the backup", &[]);
+                    }
+                    shared.current_at = began;
+                }
             }
             (shared.error, shared.answered) = (error, request);
             self.changed.notify_all();
@@ -341,7 +346,7 @@ impl Standby {
         let mut ids = self.archive.ids()?;
         ids.retain(|id| !stored.mirrors.contains_key(id) && !stored.ignored.contains(id));
         let mut writers = survey(&self.archive, &ids)?;
-        writers.retain(|writer| !writer.bases.is_empty());
+        writers.retain(|writer| writer.time_ms > 0);
         let is_first = stored.mirrors.is_empty();
         if is_first {
             (stored.url, stored.source) = (self.archive.to_string(), self.choose(&writers)?);
@@ -399,7 +404,7 @@ impl Standby {
         writer.state.as_ref().map_err(Error::clone)?;
         log::info(
             "the standby has chosen a backup",
-            &[("backup", &writer.title())],
+            &[("source", &writer.title())],
         );
         Ok(writer.source().to_owned())
     }

@@ -29,6 +29,8 @@ pub struct Status {
     pub failures: u64,
     /// Whether `restore_if_empty` found no backup, so that this process started without data.
     pub started_empty: bool,
+    /// Whether this process has created the data directory of a single server.
+    pub is_new: bool,
 }
 
 impl Status {

@@ -19,7 +19,7 @@ pub(crate) struct Writer {
     pub(crate) id: String,
     /// Oldest first.
     pub(crate) bases: Vec<BaseName>,
-    /// The end of what can be restored; 0 without a base.
+    /// The end of what can be restored; 0 until the first base has been uploaded.
     pub(crate) time_ms: u64,
     /// The newest object's time. It is later while a base is incomplete.
     pub(crate) written_ms: u64,
@@ -98,9 +98,9 @@ impl Writer {
     fn read(archive: &Archive, id: &str) -> Result<Self, Error> {
         let bases = archive.bases(id, None)?;
         let from = (bases.last()).map_or((0, 0), |base| (base.generation, base.first_log));
-        let (mut logs, mut written_ms) = (Logs::new(), 0);
+        let (mut logs, mut written_ms, mut last) = (Logs::new(), 0, None);
         archive.logs(id, from, &mut |log, bytes| {
-            written_ms = log.time_ms.max(written_ms);
+            (written_ms, last) = (log.time_ms.max(written_ms), Some(log));
             logs.extend((log.generation == from.0).then_some((log, bytes)));
             true
         })?;
@@ -110,9 +110,19 @@ impl Writer {
             Err(error @ Error::Other(_)) => return Err(error),
             state => state,
         };
+        let time_ms = match (bases.last(), last) {
+            (Some(base), _) => end_ms(base, &logs),
+            (None, Some(last)) => match archive.log(id, &last, &mut Vec::new()) {
+                Ok(entry) if !entry.has_base => 0,
+                Err(error @ Error::Other(_)) => return Err(error),
+                // Its manifests are lost, so an older backup must not be taken in its place.
+                Ok(_) | Err(_) => written_ms,
+            },
+            (None, None) => 0,
+        };
         Ok(Self {
             id: id.to_owned(),
-            time_ms: bases.last().map_or(0, |base| end_ms(base, &logs)),
+            time_ms,
             written_ms,
             state,
             bases,

@@ -27,6 +27,12 @@ pub(crate) fn open(settings: &Settings) -> Result<Option<Archive>, String> {
         );
     }
     match archive.directory() {
+        // It is more often a mistyped bucket, and would then be lost with the machine.
+        Some(directory) if directory.is_relative() => {
+            return Err(format!(
+                "backup_url: {archive} is neither a URL nor an absolute path: use s3://BUCKET/PREFIX or /DIRECTORY"
+            ));
+        }
         Some(directory) if is_inside(directory) => {
             return Err(format!(
                 "backup_url: {archive} is inside the data directory and would be lost with it: choose a directory outside"
@@ -68,15 +74,18 @@ pub(crate) fn restore_if_empty(
         is_partial: false,
         progress: &Progress::default(),
         note: &|text| match text.strip_prefix("warning: ") {
-            Some(warning) => log::warn("restoring", &[("what", &warning)]),
-            None => log::info("restoring", &[("what", &text)]),
+            Some(warning) => log::warn("restore_if_empty", &[("warning", &warning)]),
+            None => log::info("restore_if_empty", &[("progress", &text)]),
         },
     };
+    let key = &settings.backup_key_file;
+    let key = (key != Path::new("")).then(|| format!(" --key-file {}", key.display()));
     let failed = |why: &dyn std::fmt::Display| {
         format!(
             "restore_if_empty: {why}; the server does not start empty: correct that, or run \
-             `menzil restore {archive} --data-dir {}`",
-            data_dir.display()
+             `menzil restore {archive} --data-dir {}{}`",
+            data_dir.display(),
+            key.as_deref().unwrap_or_default()
         )
     };
     let Some(selection) = restore.select(None).map_err(|error| failed(&error))? else {
@@ -92,7 +101,7 @@ pub(crate) fn restore_if_empty(
     let restored = restore.into_directory(&selection, data_dir, &|_| Ok(()));
     let restored = restored.map_err(|error| failed(&error))?;
     for warning in &restored.warnings {
-        log::warn("restoring", &[("what", warning)]);
+        log::warn("restore_if_empty", &[("warning", warning)]);
     }
     log::info(
         "data directory restored",

@@ -71,6 +71,8 @@ pub struct Server {
     archive: Option<menzil_backup::Archive>,
     /// Whether `restore_if_empty` found no backup.
     started_empty: bool,
+    /// Whether it is a single server whose data directory was created at this start.
+    is_new: bool,
 }
 
 impl Server {
@@ -116,6 +118,8 @@ impl Server {
         warn_about_platform();
         let started_empty =
             backup::restore_if_empty(settings, archive.as_ref()).map_err(StartError)?;
+        let is_new =
+            settings.cluster.is_empty() && menzil_backup::needs_restore(&settings.data_dir);
         crate::refounding::complete(settings).map_err(StartError)?;
         let peers = match member::connect(settings, &runtime, &mut signals) {
             Ok(peers) => peers,
@@ -161,6 +165,7 @@ impl Server {
             definitions: of_cluster,
             archive,
             started_empty,
+            is_new,
         })
     }
 
@@ -178,6 +183,7 @@ impl Server {
             definitions,
             archive,
             started_empty,
+            is_new,
         } = self;
         let socket = runtime.block_on(async {
             let mut stop = signals.map_or_else(Signals::new, Ok).map_err(StartError)?;
@@ -194,7 +200,9 @@ impl Server {
             )));
             let admin = Admin::new(&node, &ingest, &links);
             if let Some(archive) = archive {
-                (admin.backups.monitor).update(|status| status.started_empty = started_empty);
+                (admin.backups.monitor).update(|status| {
+                    (status.started_empty, status.is_new) = (started_empty, is_new)
+                });
                 (admin.backups.upload(&node, &ingest, archive))
                     .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
             }

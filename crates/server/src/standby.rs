@@ -103,7 +103,7 @@ fn promote(standby: &Standby, address: &str) -> Result<Restored, String> {
     let restored =
         restored.inspect_err(|why| log::warn("the promotion failed", &[("why", why)]))?;
     for warning in &restored.warnings {
-        log::warn("check the promoted standby", &[("what", warning)]);
+        log::warn("promotion", &[("warning", warning)]);
     }
     log::info(
         "standby promoted",

@@ -139,6 +139,20 @@ def test_restore_if_empty_needs_its_directory(site, directory):
     assert not directory.path.exists()
 
 
+@pytest.mark.parametrize("url", ["s3//bucket/site", "bucket/site"])
+def test_a_mistyped_bucket_is_not_taken_for_a_directory(site, url):
+    assert f"{url} is neither a URL nor an absolute path" in refused_start(site.new(backup_url=url))
+
+
+def test_an_empty_server_warns_that_its_backup_is_now_the_newest(site, directory):
+    first = site.start(directory)
+    save(first, b"1")
+    lose(first)
+    restored, empty = site.restore(directory, backup_url=directory.url), site.start(directory)
+    uploaded(restored, empty)
+    assert ["has other backups" in node.log_tail(50) for node in (first, restored, empty)] == [False, False, True]
+
+
 def test_two_servers_and_a_copied_directory_share_one_url(site, directory, tmp_path):
     first, second = site.start(directory), site.start(directory)
     save(first, b"first")
@@ -366,6 +380,42 @@ def test_restore_if_empty_starts_empty_only_if_the_store_has_no_backup(site, buc
     proxy.inject("down")
     node.start()
     assert read(node) == [b"1", b"2", b"3"]
+
+
+def test_a_stop_says_whether_the_backup_lacks_changes(site, bucket, proxy):
+    node = site.start(bucket)
+    write(node, b"1")
+    node.stop()
+    assert "lacks the last changes" not in node.log_tail(50)
+    node.start()
+    proxy.inject("down")
+    write(node, b"2")
+    node.stop()
+    assert "lacks the last changes" in node.log_tail(50)
+
+
+def test_restore_if_empty_skips_a_backup_only_if_its_first_base_was_never_finished(site, bucket, proxy):
+    node = site.start(bucket, restore_if_empty="true")
+    save(node, b"1")
+    lose(node)
+    proxy.inject("busy", "PUT .*/base/")
+    node.start()
+    until(lambda: proxy.hit_by("busy"), "the upload of a manifest")
+    logs = bucket.keys("log")
+    write(node, b"not restorable")
+    until(lambda: bucket.keys("log") != logs, "a log object without a base")
+    lose(node)
+    proxy.inject(None)
+    node.start()
+    assert read(node) == [b"1"] and "first upload was not finished" in node.log_tail(50)
+    uploaded(node)
+    save(node, b"2")
+    writer = status(node)["id"]
+    lose(node)
+    for key in bucket.keys("base"):
+        if key.startswith(writer):
+            bucket.server.call("DELETE", bucket.prefix + key)
+    assert f"{writer}/base/ has no manifest" in refused_start(node)
 
 
 @pytest.mark.parametrize("kind", ["block", "log"])

@@ -173,6 +173,7 @@ impl<'a> Log<'a> {
                 state: self.state.clone(),
                 pieces,
                 changes: std::mem::take(&mut changes),
+                has_base: self.base.0.is_some(),
             };
             self.upload(&entry, tail, reporter)?;
             if end == range.end {

@@ -45,6 +45,7 @@ pub(super) fn connect<'a>(
         reporter.identity.renew();
         found = Found::default();
     }
+    warn_about_others(uploader, &reporter.identity.id)?;
     let last = found.last_state(uploader, &reporter.identity.id)?;
     // The old one may have been overtaken.
     *tail = uploader.node.journal.tail();
@@ -96,6 +97,26 @@ pub(super) fn connect<'a>(
     reporter.recover();
     let last_log = last_log.filter(|_| continues);
     Ok((Log::new(uploader, (id, run), place, last_log, state), jobs))
+}
+
+/// A server that was started before its restore would silently become the newest backup.
+fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
+    if !uploader
+        .monitor
+        .status()
+        .is_some_and(|status| status.is_new)
+    {
+        return Ok(());
+    }
+    if uploader.archive.ids()?.iter().any(|other| other != id) {
+        log::warn(
+            "this server starts empty, but backup_url has other backups: to restore one of them, \
+             see `menzil restore --list` and name it with --from, because this one is now the newest",
+            &[("url", &uploader.archive.to_string())],
+        );
+    }
+    uploader.monitor.update(|status| status.is_new = false);
+    Ok(())
 }
 
 fn first_state(uploader: &Uploader<'_>, tail: &Tail<'_>) -> State {

@@ -21,7 +21,7 @@ const REDRAW_EVERY: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 pub(crate) struct Access {
     /// File with the key of an encrypted backup
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", alias = "backup-key-file")]
     key_file: Option<PathBuf>,
     /// The backup with this ID instead of the newest
     #[arg(long, value_name = "ID")]
@@ -112,7 +112,7 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
     let archive = open(&arguments.folder, access.key_file.as_deref())?;
     if arguments.list {
         print(&format!(
-            "{archive} can be restored to\n{}\n",
+            "{archive} has these backups and restore points, newest first:\n{}\n",
             choices(&archive)?
         ));
         return Ok(());
@@ -188,7 +188,7 @@ fn run<T>(
     work: impl FnOnce(&Restore<'_>) -> Result<T, Error>,
 ) -> Result<T, Failure> {
     let done = with_bar(
-        "{wide_bar} {bytes}/{total_bytes}, {eta} left",
+        "Downloading {wide_bar} {bytes}/{total_bytes}, {elapsed}",
         |progress, bar| {
             let note = &|line: &str| bar.suspend(|| note(line));
             work(&Restore {
@@ -202,7 +202,7 @@ fn run<T>(
     );
     match done {
         Err(Error::Outside) => Err(Failure::new(format!(
-            "{archive} can only be restored to\n{}",
+            "the selected backup does not cover that point: omit it to restore the end, or select another backup. {archive} has:\n{}",
             choices(archive)?
         ))),
         done => done.map_err(Failure::new),
@@ -215,7 +215,7 @@ fn choices(archive: &Archive) -> Result<String, Failure> {
         return Err(Failure::new(no_backup(archive)));
     }
     Ok(format!(
-        "{}\nA restore takes the first backup, with the other members of its cluster, unless\n--from names another. --before excludes the record at a position.",
+        "{}\nA restore takes the newest backup, unless `--from ID` selects another.",
         lines.join("\n")
     ))
 }
@@ -223,10 +223,7 @@ fn choices(archive: &Archive) -> Result<String, Failure> {
 fn no_backup(archive: &Archive) -> Error {
     let unfinished = menzil_backup::list(archive).unwrap_or_default();
     let advice = format!("{archive} has no complete backup: check the bucket and the prefix");
-    Error::Other([vec![advice], unfinished].concat().join(
-        "
-",
-    ))
+    Error::Other([vec![advice], unfinished].concat().join("\n"))
 }
 
 /// The bar is drawn only on a terminal.
@@ -234,7 +231,7 @@ fn with_bar<T>(
     template: &str,
     work: impl FnOnce(&Progress, &ProgressBar) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let (progress, bar) = (&Progress::default(), &ProgressBar::new(0));
+    let (progress, bar) = (&Progress::default(), &ProgressBar::new(1));
     if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style);
     }
@@ -242,8 +239,13 @@ fn with_bar<T>(
     let done = thread::scope(|scope| {
         scope.spawn(move || {
             while ended.recv_timeout(REDRAW_EVERY) == Err(RecvTimeoutError::Timeout) {
-                bar.set_length(progress.total.load(Ordering::Relaxed));
-                bar.set_position(progress.done.load(Ordering::Relaxed));
+                let done = progress.done.load(Ordering::Relaxed);
+                if done > 0 {
+                    bar.update(|state| {
+                        state.set_len(progress.total.load(Ordering::Relaxed));
+                        state.set_pos(done);
+                    });
+                }
             }
         });
         let _running = running;
