@@ -215,7 +215,7 @@ fn choices(archive: &Archive) -> Result<String, Failure> {
         return Err(Failure::new(no_backup(archive)));
     }
     Ok(format!(
-        "{}\nA restore takes the newest backup, unless `--from ID` selects another.",
+        "{}\nA restore takes the newest backup, unless `--from ID` selects another.\n--before takes the same positions, and excludes the record there.",
         lines.join("\n")
     ))
 }
