@@ -125,10 +125,10 @@ def test_every_route_checks_the_login_before_the_input(node, user, password):
 ADMINISTRATORS = re.compile(
     r"(PUT|PATCH|POST|DELETE) /api/(users|vhosts|(topic-)?permissions|(user|vhost)-limits|operator-policies"
     r"|cluster-name|definitions|maintenance|watermarks|log-level|auth|control|stop|reset|rebalance|previews/permissions)"
-    r"|GET /api/(users|(topic-)?permissions|definitions|backup|auth/hash)|DELETE /api/mqtt/retained"
-    r"|\w+ /api/stats|PUT /api/feature-flags|POST /api/cluster/")
+    r"|GET /api/(users|(topic-)?permissions|definitions|backup$|auth/hash)|DELETE /api/mqtt/retained"
+    r"|\w+ /api/stats|PUT /api/feature-flags|POST /api/(cluster|standby)/")
 MONITORS = re.compile(r"GET /(metrics|api/(nodes|watermarks|maintenance|auth/attempts|mqtt/retained))"
-                      r"|POST /api/mqtt/retained")
+                      r"|GET /api/(backup/status|standby)|POST /api/mqtt/retained")
 POLICYMAKERS = re.compile(r"(PUT|DELETE) /api/(policies|exchanges/.*/capture)|POST /api/previews/policy"
                           r"|\w+ /api/(global-)?parameters")
 
