@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -77,7 +77,18 @@ impl Identity {
     }
 
     pub(crate) fn store(&self) -> Result<(), Error> {
-        write_json(&self.path, self)
+        write_json(&self.path, self).or_else(|error| self.overwrite().map_err(|_| error))
+    }
+
+    /// Needs no free block, so that the backup resumes on a full disk. The file fits into one
+    /// sector; if it is torn nevertheless, the next start begins a new backup.
+    fn overwrite(&self) -> io::Result<()> {
+        let file = fs::File::options().write(true).open(&self.path)?;
+        let mut json = serde_json::to_vec(self)?;
+        let old_length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
+        json.resize(json.len().max(old_length), b' ');
+        file.write_all_at(&json, 0)?;
+        file.sync_data()
     }
 }
 
