@@ -17,7 +17,6 @@ use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::task::JoinSet;
 
 use crate::http::Socket;
 
@@ -53,20 +52,13 @@ pub async fn serve_socket(
     }
 }
 
-/// Answers scrapes at `path` until the future is dropped.
-pub async fn serve_metrics(ports: Vec<TcpListener>, standby: Arc<Standby>, path: Arc<str>) {
-    let mut tasks = JoinSet::new();
-    for port in ports {
-        let (standby, path) = (Arc::clone(&standby), Arc::clone(&path));
-        tasks.spawn(async move {
-            let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-            while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-                let stream = port.accept().await.ok().map(|(stream, _)| stream);
-                spawn(stream, slot, &standby, Access::Metrics(Arc::clone(&path))).await;
-            }
-        });
+/// Answers scrapes at `path` until the future is dropped, which frees the port.
+pub async fn serve_metrics(port: TcpListener, standby: Arc<Standby>, path: Arc<str>) {
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
+        let stream = port.accept().await.ok().map(|(stream, _)| stream);
+        spawn(stream, slot, &standby, Access::Metrics(Arc::clone(&path))).await;
     }
-    tasks.join_all().await;
 }
 
 /// Serves one request, so that no connection outlives the standby.

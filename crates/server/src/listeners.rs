@@ -134,7 +134,7 @@ impl Listeners {
 
 /// Configurations from before the stream protocol must still start, whatever uses its port. The
 /// image's default is the second address.
-fn is_optional(listener: &Listener) -> bool {
+pub(crate) fn is_optional(listener: &Listener) -> bool {
     let defaults = ["127.0.0.1:5552", "0.0.0.0:5552"];
     listener.name == "stream" && defaults.contains(&listener.address.to_string().as_str())
 }

@@ -8,13 +8,14 @@ use std::thread;
 use menzil_admin::http::Socket;
 use menzil_admin::standby::{serve_metrics, serve_socket};
 use menzil_backup::{Archive, Restored, Standby, is_promoted, time_text};
-use menzil_base::config::{Protocol, Settings};
+use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::log;
 use menzil_base::systemd::notify;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::bind::bind;
+use crate::listeners::is_optional;
 use crate::signals::Signals;
 
 /// The error of a start that a signal has ended.
@@ -47,11 +48,11 @@ pub(crate) async fn run(
     let (standby, stop) = (Arc::new(standby), signals.insert(Signals::new()?));
     let (mut tasks, (sender, mut promotions)) = (JoinSet::new(), mpsc::channel(1));
     // It has no users, and so no login for metrics.
-    let listeners = settings.listeners()?.into_iter();
+    let (own, later): (Vec<_>, Vec<_>) = (settings.listeners()?.into_iter()).partition(|one| {
+        one.protocol == Protocol::Metrics && !one.is_tls && !settings.metrics_login
+    });
     let mut ports = Vec::new();
-    for one in listeners
-        .filter(|one| one.protocol == Protocol::Metrics && !one.is_tls && !settings.metrics_login)
-    {
+    for one in own {
         ports.extend(bind(&one).await?);
     }
     let address = ports.first().and_then(|port| port.local_addr().ok());
@@ -59,11 +60,10 @@ pub(crate) async fn run(
     socket.link_at(&settings.socket_link);
     let path = socket.path();
     tasks.spawn(serve_socket(socket, Arc::clone(&standby), sender));
-    let metrics = tokio::spawn(serve_metrics(
-        ports,
-        Arc::clone(&standby),
-        settings.metrics_path.as_str().into(),
-    ));
+    for port in ports {
+        let path = settings.metrics_path.as_str().into();
+        tasks.spawn(serve_metrics(port, Arc::clone(&standby), path));
+    }
     let follower = Arc::clone(&standby);
     (thread::Builder::new().name("standby".to_owned()))
         .spawn(move || follower.follow())
@@ -75,7 +75,9 @@ pub(crate) async fn run(
             Some(promotion) = promotions.recv() => promotion,
             _ = stop.next(|| ()) => break Err(STOPPED.to_owned()),
         };
-        let promoted = promote(&standby, &settings.cluster);
+        let promoted = (check_ports(&later).await)
+            .and_then(|()| promote(&standby, &settings.cluster))
+            .inspect_err(|why| log::warn("the promotion failed", &[("why", why)]));
         let is_promoted = promoted.is_ok();
         // The promotion holds even if the command has gone.
         let _ = promotion.send(promoted);
@@ -86,11 +88,18 @@ pub(crate) async fn run(
         }
     };
     standby.stop();
-    metrics.abort();
-    let _ = metrics.await;
+    // The server binds the same addresses, so their listeners must be closed first.
     tasks.shutdown().await;
     let _ = Socket::remove(&path);
     outcome
+}
+
+/// A promotion cannot be undone, and a server that cannot bind a port exits.
+async fn check_ports(listeners: &[Listener]) -> Result<(), String> {
+    for one in listeners.iter().filter(|one| !is_optional(one)) {
+        bind(one).await?;
+    }
+    Ok(())
 }
 
 /// Blocks the thread. `address` is this node's, if the backup is of a cluster.
@@ -99,9 +108,7 @@ fn promote(standby: &Standby, address: &str) -> Result<Restored, String> {
         crate::refounding::mark_restored(directory).map_err(|error| error.to_string())?;
         crate::member::init(directory, address)
     };
-    let restored = standby.promote(&found).map_err(|error| error.to_string());
-    let restored =
-        restored.inspect_err(|why| log::warn("the promotion failed", &[("why", why)]))?;
+    let restored = standby.promote(&found).map_err(|error| error.to_string())?;
     for warning in &restored.warnings {
         log::warn("promotion", &[("warning", warning)]);
     }

@@ -79,6 +79,29 @@ def test_a_standby_without_a_complete_copy_is_not_promoted(site, directory):
     assert read(standby.promote()) == [b"1"]
 
 
+def test_the_promoted_server_gets_the_metrics_port_of_its_standby(site, directory):
+    """Repeated, because a listener that is closed too late fails only some promotions."""
+    save(site.start(directory), b"1")
+    for _ in range(40):
+        standby = site.standby().follow(directory.url)
+        until(lambda one=standby: metric(one, "menzil_standby_ready"), "a complete copy")
+        assert metric(standby.promote(), "rabbitmq_queues") == 1
+        standby.kill()
+
+
+def test_a_standby_is_not_promoted_while_one_of_its_ports_is_in_use(site, directory):
+    node = site.start(directory)
+    save(node, b"1")
+    standby = site.standby().follow(directory.url)
+    standby.catch_up()
+    with socket.create_server(standby.address("mqtt")):
+        answer = standby.local.request("POST", "standby/promote", {})
+        assert answer.status == 409 and f"cannot listen on {standby.host}:{standby.mqtt_port}" in answer.json["reason"]
+    save(node, b"2")
+    lose(node)
+    assert read(standby.promote()) == [b"1", b"2"]
+
+
 def test_a_standby_refuses_the_directory_of_a_server(site, directory):
     save(site.start(directory), b"backup")
     node = site.start()
