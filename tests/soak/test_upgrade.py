@@ -1,8 +1,10 @@
 """A cluster of release 0.2.0 is upgraded node by node. EARLIER_BINARY names a build of it, or else it is built."""
 
+import contextlib
 import os
 import sys
 
+from backup_fixtures import Directory, Servers, read, uploaded, write
 from series_fixtures import RULE, check, documents, fleet, with_times
 from test_cluster_documents import ask, eventually
 from test_cluster_series import ready, send, wait_for_equal_copies
@@ -115,3 +117,24 @@ def test_connections_are_kept_once_every_member_can_resume_them():
         del conns[restart_leader(new)[0]]
         for conn in conns.values():
             assert conn.call(1, "basic.get", queue="").name == "basic.get-empty"
+
+
+def test_the_continuous_backup_begins_with_the_first_upgraded_member(tmp_path):
+    store, bodies, upgraded = Directory(tmp_path / "store"), [], []
+    with Cluster(3, binary=release_0_2_0()) as cluster:
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", {"collection": "readings", "topic": "site/#"})
+        for number, node in enumerate([*cluster.followers(), cluster.leader()]):
+            node.stop()
+            node.binary = type(node.binary)(os.environ["MENZIL_BINARY"])
+            node.settings = [*node.settings, "--set", f"backup_url={store.url}"]
+            node.start()
+            upgraded.append(node)
+            bodies.append(b"%d" % number)
+            write(cluster.leader(), bodies[-1])
+            send(cluster.leader(), fleet(number, 100))
+            cluster.wait_until_replicated()
+            uploaded(*upgraded)
+            with contextlib.ExitStack() as cleanup:
+                restored = Servers(cleanup).restore_cluster(store)
+                assert read(restored) == bodies
+                eventually(lambda api=restored.api(): len(documents(api)) == 100 * len(bodies))

@@ -5,6 +5,8 @@ import json
 import time
 
 import pytest
+import stomp_fixtures
+from amqp1_fixtures import session_on
 from backup_fixtures import (  # noqa: F401
     bucket, directory, is_healthy, key_file, lose, metric, object_store, proxy, read, save, site, status, until,
     uploaded, write,
@@ -14,7 +16,12 @@ from cluster import group
 from cluster_traffic import add_vhost
 from management import message
 
+import rawamqp1
+import rawmqtt
+import rawresp
 import rawstream
+
+GET = {"count": 9, "ackmode": "ack_requeue_false", "encoding": "auto"}
 
 
 @pytest.fixture
@@ -64,12 +71,62 @@ def test_one_restore_brings_back_every_virtual_host_of_five_nodes(site, director
     node.ctl("authenticate_user", "ada", "secret")
     assert sorted(vhost["name"] for vhost in node.api().get("vhosts")) == ["/", *names]
     for name in names:
-        got = node.api().post(f"queues/{name}/q/get", {"count": 9, "ackmode": "ack_requeue_false", "encoding": "auto"})
+        got = node.api().post(f"queues/{name}/q/get", GET)
         assert [one["payload"] for one in got] == [name]
         rows = node.api().post(f"sql/{name}", {"query": f"SELECT doc ->> '{name}' FROM orders ORDER BY id"})["rows"]
         assert rows == [[0], [1], [2]]
         with contextlib.closing(rawstream.Client.open(node.address("stream"), vhost=name)) as client:
             assert client.read_all("stream") == [(0, b"0"), (1, name.encode())]
+
+
+def test_the_backup_of_a_lost_member_brings_no_deleted_virtual_host_back(site, directory):
+    cluster, standby = site.cluster(3, directory), site.standby()
+    for name in "recreated", "deleted":
+        add_vhost(cluster[0], name)
+        cluster.wait_until_replicated()
+        write(cluster.leader(name), *[b"old"] * 50, vhost=name)
+    uploaded(*cluster)
+    standby.follow(directory.url, "--cluster", standby.cluster_address).catch_up()
+    lose(cluster.followers()[0])
+    for name in "recreated", "deleted":
+        cluster.leader(name)
+        cluster.leader().api().delete(f"vhosts/{name}")
+    add_vhost(cluster.leader(), "recreated")
+    write(cluster.leader("recreated"), b"new", vhost="recreated")
+    uploaded(*cluster.running())
+    lose(*cluster.running())
+
+    standby.promote()
+    promoted = site.cluster(0)
+    promoted.nodes.append(standby)
+    standby.name = standby._own_name()
+    promoted.wait_until_replicated()
+    for node in site.restore_cluster(directory), standby:
+        assert sorted(vhost["name"] for vhost in node.api().get("vhosts")) == ["/", "recreated"]
+        got = node.api().post("queues/recreated/q/get", GET)
+        assert [one["payload"] for one in got] == ["new"]
+
+
+def test_a_restore_has_the_messages_of_amqp_1_0_stomp_and_redis(site, directory):
+    node = site.start(directory, stomp="127.0.0.1:0", resp="127.0.0.1:0")
+    session = session_on(node)
+    sent = {"header": {"durable": True}, "annotations": {"x-site": rawamqp1.Symbol("north")}}
+    assert session.sender(session.declare("amqp1")).publish([1, "two"], **sent) == rawamqp1.ACCEPTED
+    with stomp_fixtures.raw(node).connect() as client:
+        client.call("SEND", b"stomp", destination="/queue/q", persistent="true")
+    subscriber = rawmqtt.Client.connect(*node.address("mqtt"), "absent", clean=False)
+    subscriber.subscribe(("bus", 1))
+    subscriber.disconnect()
+    rawresp.Client((node.host, int(node.listening["resp"].rsplit(":", 1)[1]))).call("PUBLISH", "bus", "redis")
+    uploaded(node)
+    lose(node)
+
+    node = site.restore(directory)
+    found = session_on(node).receiver("/queues/amqp1").receive()
+    assert found.body == [1, "two"] and repr(found.annotations["x-site"]) == repr(sent["annotations"]["x-site"])
+    assert read(node) == [b"stomp"]
+    subscriber = rawmqtt.Client.connect(*node.address("mqtt"), "absent", clean=False, present=True)
+    assert subscriber.message().payload == b"redis"
 
 
 def test_a_server_is_lost_under_load(site, bucket, key_file, destroy):
