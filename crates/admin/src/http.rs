@@ -19,7 +19,7 @@ mod node;
 mod objects;
 mod pages;
 mod prelude;
-mod request;
+pub(crate) mod request;
 mod response;
 mod router;
 mod routes;

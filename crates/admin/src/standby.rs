@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::response::{IntoResponse as _, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -19,8 +20,10 @@ use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::http::Socket;
+use crate::http::request::body::read_bounded;
 
 const CONNECTIONS_MAX: usize = 64;
+const BODY_BYTES_MAX: usize = 64 << 10;
 const PATIENCE: Duration = Duration::from_secs(10);
 const METRICS_TYPE: [(&str, &str); 1] = [("content-type", "text/plain; version=0.0.4")];
 
@@ -90,12 +93,13 @@ async fn answer(
     standby: Arc<Standby>,
     access: Access,
 ) -> Result<Response, Infallible> {
-    let (method, path, status) = (
-        request.method().clone(),
-        request.uri().path().to_owned(),
-        standby.status(),
-    );
-    Ok(match (access, method, path.as_str()) {
+    let (head, body) = request.into_parts();
+    // No route uses the body, but a client fails if the connection closes while it is sending.
+    if let Err(error) = read_bounded(Body::new(body), BODY_BYTES_MAX, None).await {
+        return Ok(error.into_response());
+    }
+    let (path, status) = (head.uri.path(), standby.status());
+    Ok(match (access, head.method, path) {
         (Access::Metrics(own), Method::GET, _) if *own == *path || path == "/metrics" => {
             let text = format!(
                 "# HELP menzil_standby_lag_seconds Time since the standby last had everything in the backup\n\

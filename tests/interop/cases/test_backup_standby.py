@@ -102,6 +102,21 @@ def test_a_standby_is_not_promoted_while_one_of_its_ports_is_in_use(site, direct
     assert read(standby.promote()) == [b"1", b"2"]
 
 
+def test_a_standby_reads_a_whole_request_before_it_answers(site, directory):
+    save(site.start(directory), b"1")
+    standby = site.standby().follow(directory.url)
+    standby.catch_up()
+    for route, body, code in ("queues", b"{}", 503), ("standby/promote", b"{", 400), ("standby/promote", b"{}", 200):
+        assert standby.local.get("standby")["is_ready"]
+        with standby.local.connect().sock as client, client.makefile("rb") as answer:
+            client.sendall(f"POST /api/{route} HTTP/1.1\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\n".encode())
+            assert answer.readline() + answer.readline() == b"HTTP/1.1 100 Continue\r\n\r\n"
+            client.sendall(body)
+            if len(body) < 2:
+                client.shutdown(socket.SHUT_WR)
+            assert answer.readline().startswith(b"HTTP/1.1 %d " % code)
+
+
 def test_a_standby_refuses_the_directory_of_a_server(site, directory):
     save(site.start(directory), b"backup")
     node = site.start()
@@ -150,6 +165,10 @@ def test_the_standby_of_a_cluster_founds_a_new_one(site, directory):
         load.node = cluster.leader()
         cutoff = load.uploaded(*cluster.running())
         lose(*cluster.running())
+    host, port = standby.cluster_address.rsplit(":", 1)
+    with socket.create_server((host, int(port))):
+        answer = standby.local.request("POST", "standby/promote", {})
+        assert answer.status == 409 and standby.cluster_address in answer.json["reason"]
     standby.promote()
     promoted = site.cluster(0)
     promoted.nodes.append(standby)
