@@ -45,13 +45,14 @@ def a_store_that_fails(folder, until):
 
         server.remove_store()
         api.put("users/ada", {"password": "pw", "tags": "management"})
-        error = until(lambda: server.status()["error"])
-        assert str(server.store) in error and error in ctl("check_backup", code=69)
+        # The first failure is a write, and each later one is a listing. They share their cause.
+        cause = f"the directory {server.store} does not exist; create or mount it, or correct the path"
+        assert cause in until(lambda: server.status()["error"]) and cause in ctl("check_backup", code=69)
         assert server.metrics()[LAG] > 0 and server.metrics()[FAILURES] > 0
         for check in "ready-to-serve-clients", "is-in-service", "alarms", "local-alarms", "virtual-hosts":
             assert api.get(f"health/checks/{check}") == {"status": "ok"}
         (finding,) = until(lambda: findings(server))
-        assert finding["kind"] == "backup_behind" and error in finding["text"]
+        assert finding["kind"] == "backup_behind" and cause in finding["text"]
 
         ada = api.as_user("ada", "pw")
         routes = {"backup/status": 401, "nodes": 401, "health/checks/backup": 503, "doctor": 200, "overview": 200}
