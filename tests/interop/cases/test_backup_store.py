@@ -9,8 +9,8 @@ import time
 
 import pytest
 from backup_fixtures import (  # noqa: F401
-    Directory, Servers, bucket, directory, is_empty, is_healthy, key_file, lose, object_store, proxy, read,
-    refused_start, save, site, status, until, uploaded, write,
+    Directory, Servers, bucket, claimed_until, directory, is_empty, is_healthy, key_file, lose, object_store, proxy,
+    read, refused_start, save, site, status, until, uploaded, write,
 )
 from collection_fixtures import add_rule
 from command_line import NO_PORTS, binary, menzil
@@ -392,6 +392,23 @@ def test_a_stop_says_whether_the_backup_lacks_changes(site, bucket, proxy):
     write(node, b"2")
     node.stop()
     assert "lacks the last changes" in node.log_tail(50)
+
+
+def test_the_lag_includes_what_was_written_before_the_backup_began(site, bucket, proxy):
+    node = site.start()
+    node.stop()
+    # The backup waits until it has read this file.
+    os.mkfifo(pipe := node.data / "backup-writer")
+    proxy.inject("down")
+    node = site.start(bucket, node.data)
+    started = time.time()
+    write(node, b"1")
+    assert claimed_until(node) < started
+    time.sleep(1)
+    with pipe.open("w"):
+        pipe.unlink()
+    until(lambda: status(node)["error"], "an error")
+    assert claimed_until(node) < started
 
 
 def test_restore_if_empty_skips_a_backup_only_if_its_first_base_was_never_finished(site, bucket, proxy):

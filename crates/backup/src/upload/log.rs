@@ -189,18 +189,9 @@ impl<'a> Log<'a> {
     /// Sets the lag to the time of the first batch that the store lacks. A batch has only seconds,
     /// but is later than the last state.
     fn note_lag(&self, tail: &mut Tail<'_>, reporter: &mut Reporter<'_>) -> Result<(), Error> {
-        let written_ms = tail
-            .next_seconds()?
-            .map(|seconds| u64::from(seconds) * 1000);
-        let current_ms = self
-            .uploader
-            .monitor
-            .uploaded
-            .lock()
-            .as_ref()
-            .map(|one| one.2);
-        let since = written_ms.map(|ms| ms.max(self.state.time_ms).max(current_ms.unwrap_or(0)));
-        reporter.log_behind_ms = since.or_else(|| Some(system_ms()));
+        let (now_ms, earliest_ms) = (system_ms(), self.state.time_ms.max(reporter.reached_ms));
+        let written_ms = |seconds| earliest_ms.max(u64::from(seconds) * 1000);
+        reporter.log_behind_ms = Some(tail.next_seconds()?.map_or(now_ms, written_ms));
         reporter.publish();
         Ok(())
     }

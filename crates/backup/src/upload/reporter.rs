@@ -1,4 +1,6 @@
 //! Keeps the status and the log messages of a continuous backup up to date.
+//!
+//! Invariant: a lag never counts from when this thread notices it, which may be much later.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,6 +23,8 @@ pub(super) struct Reporter<'a> {
     pub(super) log_behind_ms: Option<u64>,
     /// Set while the log has no base, so that nothing from that time on can be restored.
     pub(super) base_behind_ms: Option<u64>,
+    /// The last time at which the log had everything; 0 if it has not since the start.
+    pub(super) reached_ms: u64,
     log_error: Option<String>,
     base_error: Option<String>,
     warned_at: Option<Instant>,
@@ -28,10 +32,12 @@ pub(super) struct Reporter<'a> {
 
 impl<'a> Reporter<'a> {
     pub(super) fn new(uploader: &'a Uploader<'a>, identity: Identity) -> Self {
+        let announced_ms = (uploader.monitor.status()).and_then(|status| status.behind_since_ms);
         let mut reporter = Self {
             uploader,
-            log_behind_ms: identity.behind_since_ms.or_else(|| Some(system_ms())),
+            log_behind_ms: identity.behind_since_ms.or(announced_ms),
             base_behind_ms: None,
+            reached_ms: 0,
             identity,
             log_error: None,
             base_error: None,
@@ -43,7 +49,7 @@ impl<'a> Reporter<'a> {
 
     /// The store has the log through that batch, and the journal had nothing later at that time.
     pub(super) fn reach(&mut self, batch: u64, time_ms: u64) {
-        self.log_behind_ms = None;
+        (self.log_behind_ms, self.reached_ms) = (None, time_ms);
         let node = Arc::downgrade(self.uploader.node);
         *self.uploader.monitor.uploaded.lock() = Some((node, batch, time_ms));
         self.publish();
@@ -51,7 +57,7 @@ impl<'a> Reporter<'a> {
 
     /// The log cannot be uploaded.
     pub(super) fn fail(&mut self, error: &Error) {
-        self.log_behind_ms.get_or_insert_with(system_ms);
+        self.log_behind_ms.get_or_insert(self.reached_ms);
         self.log_error = Some(self.warn(error));
         self.publish();
     }

@@ -82,7 +82,7 @@ pub(super) fn connect<'a>(
     let since_base = found.logs.iter().map(|(_, bytes)| bytes).sum();
     let jobs = Jobs::new(found.bases, place.0, since_base);
     if !jobs.has_base() && reporter.base_behind_ms.is_none() {
-        reporter.base_behind_ms = reporter.log_behind_ms.or_else(|| Some(system_ms()));
+        reporter.base_behind_ms = reporter.log_behind_ms.or(Some(reporter.reached_ms));
     }
     let fields: &[log::Field<'_>] = &[("url", &uploader.archive.to_string()), ("backup", &id)];
     log::info(
