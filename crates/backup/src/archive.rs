@@ -23,8 +23,24 @@ const OBJECT_BYTES_MAX: u64 = 256 << 20;
 pub struct Archive {
     store: Store,
     pub(crate) envelope: Envelope,
-    /// The requests that were answered, which shows that the store is alive.
-    answers: Arc<AtomicU64>,
+    reads: Arc<Reads>,
+}
+
+/// Counts downloads and listings, which show whether the store is alive.
+#[derive(Default)]
+struct Reads {
+    pending: AtomicU64,
+    answered: AtomicU64,
+}
+
+impl Reads {
+    fn count<T, E>(&self, request: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+        self.pending.fetch_add(1, Ordering::Relaxed);
+        let answer = request();
+        (self.answered).fetch_add(u64::from(answer.is_ok()), Ordering::Relaxed);
+        self.pending.fetch_sub(1, Ordering::Relaxed);
+        answer
+    }
 }
 
 /// Whether the location is a URL, or a directory that `backup_url` has filled.
@@ -46,7 +62,7 @@ impl Archive {
         Ok(Self {
             store: Store::open(location)?,
             envelope: Envelope::read(key_file)?,
-            answers: Arc::default(),
+            reads: Arc::default(),
         })
     }
 
@@ -65,7 +81,11 @@ impl Archive {
     }
 
     pub(crate) fn answers(&self) -> u64 {
-        self.answers.load(Ordering::Relaxed)
+        self.reads.answered.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn awaits_answer(&self) -> bool {
+        self.reads.pending.load(Ordering::Relaxed) > 0
     }
 
     /// Uploads an object that [`Envelope::seal`] has made.
@@ -81,8 +101,8 @@ impl Archive {
 
     /// Downloads and verifies an object.
     pub(crate) fn get(&self, key: &str, body: &mut Vec<u8>) -> Result<(), Error> {
-        let Err(error) = self.store.get(key, OBJECT_BYTES_MAX, body) else {
-            self.answers.fetch_add(1, Ordering::Relaxed);
+        let download = || self.store.get(key, OBJECT_BYTES_MAX, body);
+        let Err(error) = self.reads.count(download) else {
             return self.envelope.open(key, body);
         };
         let what = match error.kind {
@@ -124,8 +144,7 @@ impl Archive {
 
     /// The writers.
     pub(crate) fn ids(&self) -> Result<Vec<String>, Error> {
-        let mut ids = self.store.directories()?;
-        self.answers.fetch_add(1, Ordering::Relaxed);
+        let mut ids = self.reads.count(|| self.store.directories())?;
         ids.retain(|id| names::is_id(id));
         Ok(ids)
     }
@@ -175,9 +194,8 @@ impl Archive {
         after: &str,
         each: &mut dyn FnMut(&str, u64) -> bool,
     ) -> Result<(), Error> {
-        self.store.list(&format!("{id}/{kind}/"), after, each)?;
-        self.answers.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+        let list = || self.store.list(&format!("{id}/{kind}/"), after, each);
+        Ok(self.reads.count(list)?)
     }
 }
 

@@ -206,7 +206,9 @@ impl Standby {
         let (mut answers, mut heard_at) = (self.archive.answers(), Instant::now());
         while shared.answered < shared.requested {
             self.changed.wait_for(&mut shared, PATIENCE / 20);
-            if std::mem::replace(&mut answers, self.archive.answers()) != answers {
+            let has_answered = std::mem::replace(&mut answers, self.archive.answers()) != answers;
+            // Time spent on the standby's own disk must not make it give up the newest objects.
+            if has_answered || !self.archive.awaits_answer() {
                 heard_at = Instant::now();
             }
             let Progress { total, done, .. } = &self.progress;

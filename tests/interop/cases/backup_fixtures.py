@@ -13,6 +13,7 @@ import time
 import uuid
 from unittest import mock
 
+import mqtt_node
 import pytest
 from cluster import Cluster, Node
 from command_line import NO_PORTS, binary
@@ -156,6 +157,8 @@ class Bucket(Store):
 
 
 class Standby(Node):
+    fault = mqtt_node.Node.fault
+
     def follow(self, url, *flags):
         """Returns once the standby has started. It is given the listeners of a normal server."""
         for name in [name for name, port in self.ports.items() if not port]:

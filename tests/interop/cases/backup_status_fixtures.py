@@ -1,8 +1,11 @@
 """A server that backs itself up into a directory, and its standby."""
 
+import contextlib
 import glob
 import os
+import signal
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +49,14 @@ class BackedUp(Watched):
 
     def write(self, queue: str) -> None:
         self.api().put(f"queues/%2F/{queue}", {"durable": True})
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keeps the server from seeing the store between the steps of a change."""
+        os.killpg(self.process.pid, signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
+        yield
+        os.killpg(self.process.pid, signal.SIGCONT)
 
     def remove_store(self) -> None:
         self.store.rename(self.store.with_name("away"))

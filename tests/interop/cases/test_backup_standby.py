@@ -2,6 +2,7 @@
 
 import select
 import socket
+import time
 
 import pytest
 from backup_fixtures import (  # noqa: F401
@@ -100,6 +101,22 @@ def test_a_standby_is_not_promoted_while_one_of_its_ports_is_in_use(site, direct
     save(node, b"2")
     lose(node)
     assert read(standby.promote()) == [b"1", b"2"]
+
+
+def test_a_promotion_does_not_take_its_own_slow_disk_for_a_silent_store(site, directory):
+    node = site.start(directory)
+    save(node, b"1")
+    standby = site.standby().follow(directory.url)
+    standby.catch_up()
+    with standby.fault("fdatasync", "delay_enter=5s:when=1"):
+        save(node, b"2")
+        time.sleep(1)  # The standby has fetched it and waits for its disk.
+        save(node, b"3")
+        lose(node)
+        answer = standby.local.post("standby/promote")
+    assert "does not answer" not in str(answer["warnings"])
+    standby.ctl("await_startup")
+    assert read(standby) == [b"1", b"2", b"3"]
 
 
 def test_a_standby_reads_a_whole_request_before_it_answers(site, directory):

@@ -74,16 +74,18 @@ def objects_that_cannot_be_deleted(folder, until):
     with backed_up(folder, until, "backup_retention_seconds=1") as server:
         # The store deletes nothing behind a symbolic link.
         writer, moved = server.store / server.status()["id"], folder / "moved"
-        writer.rename(moved)
-        writer.symlink_to(moved)
+        with server.paused():
+            writer.rename(moved)
+            writer.symlink_to(moved)
         write_until(lambda: findings(server))
         (finding,) = findings(server)
         assert finding["kind"] == "backup_retention" and "symbolic link" in finding["text"]
         until(server.is_backed_up)
         Ctl(server)("check_backup")
 
-        writer.unlink()
-        moved.rename(writer)
+        with server.paused():
+            writer.unlink()
+            moved.rename(writer)
         write_until(lambda: not findings(server))
 
 
