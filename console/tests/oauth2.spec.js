@@ -43,6 +43,7 @@ for (const [choice, error] of [
 test('a refresh token outlasts access tokens and a restart', async ({ page, broker, issuer }) => {
   Object.assign(issuer, { hasRefreshTokens: true, lifetimeSeconds: 10 });
   await signOn(page, `${broker.url}#/queues`);
+  await expect(page.getByRole('button', { name: 'Add a queue' })).toBeVisible();
   await expect.poll(() => issuer.refreshes).toBeGreaterThan(0);
   await broker.stop();
   await broker.start(issuer.settings);
@@ -77,6 +78,8 @@ test("a login through RabbitMQ's callback outlasts an outage, and ends at the is
   await signOn(page, `${broker.url}#/queues`);
   await expect(page.getByRole('banner')).toContainText('ada');
   await expect(page).toHaveURL(`${broker.url}#/queues`);
+  // The page's code is loaded on demand, so it must arrive before the server stops.
+  await expect(page.getByRole('button', { name: 'Add a queue' })).toBeVisible();
   issuer.outages = 1;
   await broker.stop();
   await broker.start(settings);
