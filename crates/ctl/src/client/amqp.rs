@@ -247,7 +247,7 @@ impl AmqpTarget {
         let fix = if why.contains("ACCESS_REFUSED") {
             "log in with --username and --password, or set MENZIL_URL"
         } else if why.contains("NOT_ALLOWED") {
-            "select a virtual host with --vhost"
+            "select with --vhost a virtual host in which the user has permissions"
         } else {
             FIX
         };
