@@ -31,6 +31,8 @@ pub struct Status {
     pub started_empty: bool,
     /// Whether this process has created the data directory of a single server.
     pub is_new: bool,
+    /// Whether it has done so although the store had other backups.
+    pub hides_others: bool,
 }
 
 impl Status {

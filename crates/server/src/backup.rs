@@ -82,8 +82,8 @@ pub(crate) fn restore_if_empty(
     let key = (key != Path::new("")).then(|| format!(" --key-file {}", key.display()));
     let failed = |why: &dyn std::fmt::Display| {
         format!(
-            "restore_if_empty: {why}; the server does not start empty: correct that, or run \
-             `menzil restore {archive} --data-dir {}{}`",
+            "restore_if_empty: {why}; the server does not start empty: correct that, or add \
+             --from or --partial to `menzil restore {archive} --data-dir {}{}`",
             data_dir.display(),
             key.as_deref().unwrap_or_default()
         )

@@ -151,6 +151,15 @@ def test_an_empty_server_warns_that_its_backup_is_now_the_newest(site, directory
     restored, empty = site.restore(directory, backup_url=directory.url), site.start(directory)
     uploaded(restored, empty)
     assert ["has other backups" in node.log_tail(50) for node in (first, restored, empty)] == [False, False, True]
+    until(lambda: "started_empty" in findings(empty), "the finding")
+    assert "started_empty" not in findings(restored)
+
+
+def test_the_directory_of_one_backup_is_answered_with_its_id(site, directory):
+    node = site.start(directory)
+    save(node, b"1")
+    writer = status(node)["id"]
+    assert f"`{directory.url} --from {writer}`" in failed_restore(site, Directory(directory.path / writer))
 
 
 def test_two_servers_and_a_copied_directory_share_one_url(site, directory, tmp_path):

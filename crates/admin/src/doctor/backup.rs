@@ -19,6 +19,7 @@ const STARTED_EMPTY_SECONDS: u64 = 86_400;
 /// This node's backup, and the reports of the other nodes if it has one.
 pub(crate) struct BackupSample {
     status: BackupStatus,
+    hides_others: bool,
     others: Reports,
 }
 
@@ -29,7 +30,12 @@ impl BackupSample {
             Some(_) => survey.recent(node).await,
             None => Reports::new(),
         };
-        Self { status, others }
+        let hides_others = monitor.status().is_some_and(|status| status.hides_others);
+        Self {
+            status,
+            hides_others,
+            others,
+        }
     }
 
     pub(super) fn examine(&self, node: &Node, now: u64, report: &mut Report) {
@@ -40,7 +46,8 @@ impl BackupSample {
             Some(_) => format!("backup of node {} to {}", host::node_name(), quoted(url)),
             None => format!("backup to {}", quoted(url)),
         };
-        let is_empty_start = status.started_empty && now < STARTED_EMPTY_SECONDS;
+        let is_empty_start =
+            (status.started_empty || self.hides_others) && now < STARTED_EMPTY_SECONDS;
         let findings = [
             behind(status, &backup),
             (status.retention_error.as_ref()).map(|error| retention(error, &backup)),
@@ -98,25 +105,47 @@ fn retention(error: &str, backup: &str) -> Finding {
 }
 
 fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Finding {
-    let text = format!(
-        "The server started without data {} ago, because restore_if_empty found no backup at {}.",
-        duration(now),
-        quoted(url)
-    );
     let key = if status.encrypted {
         let file = node.settings.backup_key_file.as_os_str();
         format!(" --key-file {}", argument(file.as_encoded_bytes()))
     } else {
         String::new()
     };
+    let list = format!("`menzil restore {} --list{key}`", argument(url));
+    let (setting, why, fix) = if status.started_empty {
+        (
+            "restore_if_empty",
+            format!(
+                "because restore_if_empty found no backup at {}",
+                quoted(url)
+            ),
+            format!(
+                "check `backup_url`; {list} shows the backups there. To restore from another URL, \
+                 stop the server, move its data directory away, correct `backup_url` and start it"
+            ),
+        )
+    } else {
+        (
+            "backup_url",
+            format!(
+                "although {} has other backups. A restore now takes this server's backup instead",
+                quoted(url)
+            ),
+            format!(
+                "stop the server, move its data directory away, and restore with `--from ID`; \
+                 {list} shows the IDs"
+            ),
+        )
+    };
+    let text = format!(
+        "The server started without data {} ago, {why}.",
+        duration(now)
+    );
     let fix = format!(
         "For a new server this is expected, and the finding ends after a day or a restart. \
-         Otherwise check `backup_url`; `menzil restore {} --list{key}` shows the backups there. To \
-         restore from another URL, stop the server, move its data directory away, correct \
-         `backup_url` and start it. What it has received since stays in the moved directory.",
-        argument(url)
+         Otherwise {fix}. What it has received since stays in the moved directory."
     );
-    Finding::new(Kind::StartedEmpty, "restore_if_empty", text, fix)
+    Finding::new(Kind::StartedEmpty, setting, text, fix)
 }
 
 /// The text is the same on every node, so that a cluster lists it once.

@@ -108,14 +108,16 @@ fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
     {
         return Ok(());
     }
-    if uploader.archive.ids()?.iter().any(|other| other != id) {
+    let hides_others = uploader.archive.ids()?.iter().any(|other| other != id);
+    if hides_others {
         log::warn(
             "this server starts empty, but backup_url has other backups: to restore one of them, \
              see `menzil restore --list` and name it with --from, because this one is now the newest",
             &[("url", &uploader.archive.to_string())],
         );
     }
-    uploader.monitor.update(|status| status.is_new = false);
+    (uploader.monitor)
+        .update(|status| (status.is_new, status.hides_others) = (false, hides_others));
     Ok(())
 }
 

@@ -35,6 +35,15 @@ impl Access {
 
     /// A plain backup directory has neither a key nor several backups.
     pub(super) fn refuse_for(&self, directory: &Path) -> Result<(), Failure> {
+        if let Some((store, id)) = directory.parent().zip(directory.file_name())
+            && let store = Path::new(".").join(store)
+            && directory.join("base").is_dir()
+            && menzil_backup::is_archive(&store)
+        {
+            let fix = format!("use `{} --from {}`", store.display(), id.display());
+            let why = format!("it is one of the backups in its parent directory: {fix}");
+            return Err(failed(directory, &why));
+        }
         if self.key_file.is_none() && self.from.is_none() || !directory.exists() {
             return Ok(());
         }
