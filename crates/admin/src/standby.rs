@@ -14,13 +14,13 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use menzil_backup::{Restored, Standby, time_text};
-use serde_json::json;
+use serde_json::{Map, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::http::Socket;
-use crate::http::request::body::read_bounded;
+use crate::http::request::body::{parse, read_bounded};
 
 const CONNECTIONS_MAX: usize = 64;
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -94,10 +94,11 @@ async fn answer(
     access: Access,
 ) -> Result<Response, Infallible> {
     let (head, body) = request.into_parts();
-    // No route uses the body, but a client fails if the connection closes while it is sending.
-    if let Err(error) = read_bounded(Body::new(body), BODY_BYTES_MAX, None).await {
-        return Ok(error.into_response());
-    }
+    // For every route, because a client fails if the connection closes while it is sending.
+    let body = match read_bounded(Body::new(body), BODY_BYTES_MAX, None).await {
+        Ok(body) => body,
+        Err(error) => return Ok(error.into_response()),
+    };
     let (path, status) = (head.uri.path(), standby.status());
     Ok(match (access, head.method, path) {
         (Access::Metrics(own), Method::GET, _) if *own == *path || path == "/metrics" => {
@@ -125,6 +126,11 @@ async fn answer(
         }))
         .into_response(),
         (Access::Owner(promotions), Method::POST, "/api/standby/promote") => {
+            let has_fields = !parse::<Map<_, _>>(&body).is_ok_and(|fields| fields.is_empty());
+            if has_fields || head.uri.query().is_some_and(|query| !query.is_empty()) {
+                let reason = "a promotion has no options: send no query, and no body or {}";
+                return Ok(refusal(StatusCode::BAD_REQUEST, reason));
+            }
             promote(&promotions).await
         }
         _ => refusal(

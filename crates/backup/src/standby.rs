@@ -76,6 +76,8 @@ struct Stored {
     mirrors: BTreeMap<String, Mirror>,
     /// The writers of other servers that were there when it began.
     ignored: BTreeSet<String>,
+    /// Another server's writer that appeared later, and was ahead of the mirrors when last seen.
+    newer: Option<String>,
 }
 
 impl Standby {
@@ -226,6 +228,16 @@ impl Standby {
     }
 
     fn check_ready(&self, stored: &Stored) -> Result<(), Error> {
+        // A server that was restored, repaired or promoted continues in a new backup. Only a person
+        // can tell it from another server.
+        if let Some(newer) = stored.newer.as_ref().filter(|_| self.from.is_none()) {
+            return Err(Error::Other(format!(
+                "{} has the newer backup {newer}. If that server has replaced the original one, \
+                 restart the standby with an empty directory; to keep its copy, restart it with \
+                 standby_from set to {}",
+                self.archive, stored.source
+            )));
+        }
         let mut mirrors = stored.mirrors.values();
         let why = if stored.mirrors.is_empty() {
             "the standby has no complete copy of a backup yet: see `menzil ctl standby_status`"
@@ -363,7 +375,8 @@ impl Standby {
             .chain(own.iter().filter_map(|one| one.cluster()))
             .collect();
         let members = newest_catalog(&states).map(|state| state.members.clone());
-        let mut outcomes = Vec::new();
+        let mirrored_ms = stored.mirrors.values().map(|one| one.state.time_ms).max();
+        let mut newer = None;
         for writer in others {
             // An unreadable one may be a member's.
             match &writer.state {
@@ -371,8 +384,19 @@ impl Standby {
                     stored.ignored.insert(writer.id.clone());
                 }
                 Err(_) if is_first || self.from.is_some() => {}
-                Ok(_) | Err(_) => outcomes.push(self.check_newcomer(stored, writer)),
+                Ok(_) | Err(_) if Some(writer.time_ms) > mirrored_ms => {
+                    newer.get_or_insert_with(|| writer.id.clone());
+                }
+                Ok(_) | Err(_) => {}
             }
+        }
+        let mut outcomes = Vec::new();
+        if newer != stored.newer {
+            // It counts even if it cannot be written.
+            self.shared.lock().stored.newer.clone_from(&newer);
+            stored.newer = newer;
+            let write = || write_json(&stored_path(&self.target), stored);
+            outcomes.push(self.progress.change(write));
         }
         for writer in own {
             let member = writer.cluster().zip(members.as_ref());
@@ -409,21 +433,6 @@ impl Standby {
             &[("source", &writer.title())],
         );
         Ok(writer.source().to_owned())
-    }
-
-    /// A server that was restored or repaired continues in a new backup. Only a person can tell it
-    /// from another server.
-    fn check_newcomer(&self, stored: &Stored, writer: &Writer) -> Result<(), Error> {
-        if (stored.mirrors.values()).any(|mirror| mirror.state.time_ms >= writer.time_ms) {
-            return Ok(());
-        }
-        Err(Error::Other(format!(
-            "{} has the newer {}. If that server has replaced the original one, start the standby \
-             with an empty directory; otherwise set standby_from to {}",
-            self.archive,
-            writer.title(),
-            stored.source
-        )))
     }
 
     fn store(&self, stored: &mut Stored, mirror: Mirror) -> Result<(), Error> {

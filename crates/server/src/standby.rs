@@ -97,7 +97,9 @@ pub(crate) async fn run(
 /// A promotion cannot be undone, and a server that cannot bind a port exits.
 async fn check_ports(listeners: &[Listener]) -> Result<(), String> {
     for one in listeners.iter().filter(|one| !is_optional(one)) {
-        bind(one).await?;
+        (bind(one).await).map_err(|why| {
+            format!("{why}. If the original server still runs on this machine, stop it instead")
+        })?;
     }
     Ok(())
 }

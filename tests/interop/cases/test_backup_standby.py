@@ -119,6 +119,40 @@ def test_a_promotion_does_not_take_its_own_slow_disk_for_a_silent_store(site, di
     assert read(standby) == [b"1", b"2", b"3"]
 
 
+def test_an_outdated_standby_is_promoted_only_with_standby_from(site, directory):
+    node = site.start(directory)
+    save(node, b"1")
+    old, outdated = status(node)["id"], site.standby().follow(directory.url)
+    outdated.catch_up()
+    lose(node)
+    successor = site.restore(directory, backup_url=directory.url)
+    save(successor, b"2")
+    new = status(successor)["id"]
+    lose(successor)
+
+    def is_refused():
+        answer = outdated.local.request("POST", "standby/promote", {})
+        return answer.status == 409 and f"newer backup {new}" in answer.json["reason"] and old in answer.json["reason"]
+
+    assert is_refused() and metric(outdated, "menzil_standby_ready") == 0
+    outdated.kill()
+    directory.path.rename(directory.path.with_name("away"))
+    outdated.follow(directory.url)
+    assert is_refused(), "it must remember the newer backup without the store"
+    outdated.kill()
+    assert read(outdated.follow(directory.url, "--set", f"standby_from={old}").promote()) == [b"1"]
+
+
+def test_a_promotion_with_options_is_refused(site, directory):
+    save(site.start(directory), b"1")
+    standby = site.standby().follow(directory.url)
+    standby.catch_up()
+    for body, query in ({"dry_run": True}, {}), ("dry_run", {}), (None, {"dry_run": "true"}):
+        answer = standby.local.request("POST", "standby/promote", body, **query)
+        assert answer.status == 400 and "no options" in answer.json["reason"]
+    assert standby.local.request("POST", "standby/promote").status == 200
+
+
 def test_a_standby_reads_a_whole_request_before_it_answers(site, directory):
     save(site.start(directory), b"1")
     standby = site.standby().follow(directory.url)

@@ -135,7 +135,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Standby {{ $labels.instance }} is over a minute behind its backup, or has no complete copy.
+          summary: Standby {{ $labels.instance }} is over a minute behind its backup, or cannot be promoted.
           action: Run menzil ctl standby_status there for the error. A new standby first downloads the whole backup.
 
   # Only the members of a cluster export these metrics. Scrape every node.
