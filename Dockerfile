@@ -20,7 +20,7 @@ ARG MENZIL_COMMIT
 LABEL org.opencontainers.image.title="Menzil" \
     org.opencontainers.image.description="A durable message broker that speaks AMQP, MQTT and the stream protocol" \
     org.opencontainers.image.licenses="MIT OR Apache-2.0" \
-    org.opencontainers.image.version="0.3.0" \
+    org.opencontainers.image.version="0.4.0" \
     org.opencontainers.image.revision="${MENZIL_COMMIT}"
 USER 10001
 # /dev/shm is writable for every user, even if the root file system is read-only.

@@ -68,7 +68,7 @@ def test_quorum_queues_get_priorities_once_every_member_can_read_them():
             node.binary = type(node.binary)(os.environ["MENZIL_BINARY"])
             node.start()
             cluster.wait_until_replicated()
-        eventually(lambda: cluster.leader().status()["feature_level"] == 2)
+        eventually(lambda: cluster.leader().status()["feature_level"] == 3)
         stage = "new"
         waiting += reversed(publish(0, None, 9))
         cluster.leader().kill()
@@ -111,7 +111,7 @@ def test_connections_are_kept_once_every_member_can_resume_them():
         old.stop()
         old.binary = type(old.binary)(new)
         old.start()
-        eventually(lambda: all(node.status()["feature_level"] == 2 for node in cluster))
+        eventually(lambda: all(node.status()["feature_level"] == 3 for node in cluster))
         cluster.wait_until_replicated()
         conns = connect()
         del conns[restart_leader(new)[0]]

@@ -25,7 +25,7 @@ impl Version {
     /// This build's. In debug builds, `MENZIL_TEST_CLUSTER_PROTOCOL=MIN-MAX` replaces the range.
     /// `MENZIL_TEST_CLUSTER_RELEASE` replaces the release, which affects no format.
     pub fn current() -> Self {
-        let (protocol_min, protocol_max) = range_for_tests().unwrap_or((1, 2));
+        let (protocol_min, protocol_max) = range_for_tests().unwrap_or((1, 3));
         Self {
             release: std::env::var("MENZIL_TEST_CLUSTER_RELEASE")
                 .unwrap_or_else(|_| env!("CARGO_PKG_VERSION").to_owned()),

@@ -119,19 +119,19 @@ async fn a_restart_is_accepted_while_the_old_connection_is_half_open() {
 #[tokio::test]
 async fn a_node_below_the_required_protocol_cannot_join() {
     let a = Node::found();
-    assert_eq!(a.peers.require_protocol(3), Err(Version::current()));
+    assert_eq!(a.peers.require_protocol(4), Err(Version::current()));
     let newer = Version {
-        protocol_max: 3,
+        protocol_max: 4,
         ..Version::current()
     };
     let dir = a.stop();
     let a = Node::start_as(newer, load(&dir), dir);
     a.admit().await;
-    a.peers.require_protocol(3).unwrap();
+    a.peers.require_protocol(4).unwrap();
     let (token, address, dir) = (a.token(), free_address(), directory());
     let error = join(&token, "old", &address, dir.path())
         .await
         .err()
         .unwrap();
-    assert!(error.contains("cluster protocol 3 to 3"), "{error}");
+    assert!(error.contains("cluster protocol 4 to 4"), "{error}");
 }
