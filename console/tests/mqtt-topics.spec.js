@@ -7,7 +7,10 @@ const NAME = HOSTILE.replace('\u0007', '').replace('/?#', '');
 
 const publish = (broker, topic, payload, retain = false) =>
   broker.api('POST', 'mqtt/publish/%2F', { topic, payload, retain });
-const sessions = async (broker) => (await broker.api('GET', 'mqtt/sessions')).map((one) => one.client_id);
+/** The API path of the subscription that the page polls. */
+const polled = async (page) => (await page.waitForRequest(/\/get$/)).url().match(/api\/(.*)\/get$/)[1];
+const expectEnded = (broker, path, login) =>
+  expect.poll(async () => (await broker.request('POST', `${path}/get`, {}, login)).status).toBe(404);
 const rowsOf = (page) => page.getByRole('list', { name: 'Topics' }).getByRole('listitem');
 
 test('the tree starts from retained messages, follows new ones, and publishes', async ({ page, broker, open }) => {
@@ -43,14 +46,16 @@ test('the tree starts from retained messages, follows new ones, and publishes', 
   await page.getByRole('button', { name: 'Publish and delete' }).click();
   await expect(rows.nth(1)).toContainText('119 topics');
 
-  const [first] = await sessions(broker);
-  await broker.api('DELETE', `mqtt/sessions/%2F/${first}`);
+  await broker.api('DELETE', await polled(page));
   await expect(page.getByText('This page was not subscribed from')).toBeVisible();
+  const replaced = await polled(page);
   await page.getByLabel('Topic filter').fill('rooms/200/#');
   await page.getByRole('button', { name: 'Subscribe' }).click();
   await expect(rows).toHaveText([/rooms/, /200/, /state\s*=\s*off/]);
+  const last = await polled(page);
   await navigate(page, 'Queues');
-  await expect.poll(() => sessions(broker)).toEqual([]);
+  await expectEnded(broker, replaced);
+  await expectEnded(broker, last);
 });
 
 test('a user sees only permitted topics, and nothing new after a revocation', async ({ page, broker, open }) => {
@@ -66,7 +71,8 @@ test('a user sees only permitted topics, and nothing new after a revocation', as
   await page.getByLabel('Topic', { exact: true }).fill('own/b');
   await page.getByRole('button', { name: 'Publish message' }).click();
   await expect(page.getByRole('alert')).toContainText('the topic permission write');
+  const revoked = await polled(page);
   await permit('^$');
   await expect(page.getByText('Not subscribed, so values are not updated')).toBeVisible();
-  await expect.poll(() => sessions(broker)).toEqual([]);
+  await expectEnded(broker, revoked, 'ada:ada');
 });

@@ -28,8 +28,9 @@ def test_100000_topics_are_browsed_by_level(node):
 def test_an_abandoned_subscription_ends(node):
     api = node().api()
     created = api.post(SUBSCRIPTIONS, {"filters": ["#"]})["id"]
-    assert [one["client_id"] for one in api.get("mqtt/sessions")] == [created]
-    until(lambda: api.get("mqtt/sessions") == [])
+    # A poll would keep it alive, so its end is observed through the limit of 8 for each user.
+    for _ in range(15):
+        until(lambda: api.request("POST", SUBSCRIPTIONS, {"filters": ["#"]}).status == 200)
     assert api.request("POST", f"{SUBSCRIPTIONS}/{created}/get").status == 404
 
 

@@ -43,7 +43,7 @@ pub use api::mqtt::{
     overlaps, plain_filter,
 };
 #[doc(hidden)]
-pub use api::mqtt::{import as mqtt_import, ordered as ordered_rules};
+pub use api::mqtt::{import as mqtt_import, ordered as ordered_rules, viewer};
 #[doc(hidden)]
 pub use api::resume;
 #[doc(hidden)]

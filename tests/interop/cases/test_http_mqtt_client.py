@@ -12,7 +12,7 @@ from test_cluster_management import ask, done, until
 
 import rawmqtt
 from cluster import Cluster
-from management import Refused, message, path
+from management import Api, Refused, message, path
 
 TREE, PUBLISH, SUBSCRIPTIONS = "mqtt/retained/%2F/tree", "mqtt/publish/%2F", "mqtt/subscriptions/%2F"
 
@@ -131,7 +131,6 @@ def test_a_subscription_is_bounded_counts_its_drops_and_leaves_nothing(node):
         ("12", 5), ("a", 1)]
 
     client.publish_all([(f"t/{number}", b"x" * 100_000) for number in range(100)] + [("end", b"")])
-    until(lambda: not api.get(f"mqtt/sessions/%2F/{subscription.id}")["queued"])
     kept = subscription.through("end")
     assert subscription.dropped > 0 and len(kept) + subscription.dropped == 101
     assert topics(kept)[-2:] == ["t/99", "end"]
@@ -140,19 +139,18 @@ def test_a_subscription_is_bounded_counts_its_drops_and_leaves_nothing(node):
         assert api.request("POST", SUBSCRIPTIONS, {"filters": filters}).status == 400
     more = [Subscription(api, "t") for _ in range(6)]
     assert "8 subscriptions" in api.request("POST", SUBSCRIPTIONS, {"filters": ["t"]}).json["reason"]
-    api.delete(f"mqtt/sessions/%2F/{later.id}")
-    until(lambda: later.poll().status == 404)
-    for one in subscription, *more:
+    for one in subscription, later, *more:
         api.delete(one.at)
     assert subscription.poll().status == 404
-    until(lambda: sessions(api) == [])
 
     command = [binary(), "ctl", "--data-dir", menzil.data, "mqtt_subscribe", "t/#", "--formatter", "json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as reader:
         assert json.loads(reader.stdout.readline())["topic"] == "t/old"
         reader.terminate()
     assert reader.returncode == 0
-    until(lambda: sessions(api) == [])
+    owner = Api(menzil.data / "menzil.sock", user=None)
+    for one in [Subscription(owner, "t") for _ in range(8)]:
+        owner.delete(one.at)
     client.publish("u", b"a\n\x1b", 1, retain=True)
     assert Ctl(menzil)("-q", "mqtt_subscribe", "u", "--count", 1) == "u\ta\\n\\u{1b}\n"
 
@@ -208,10 +206,10 @@ def test_the_permissions_are_those_of_the_users_mqtt_client(node):
     publish("a/secret")
     api.put("topic-permissions/%2F/ada", {"exchange": "amq.topic", "write": "", "read": "^b"})
     assert "topic permission read" in subscription.poll().json["reason"]
-    until(lambda: sessions(api) == [])
-    Subscription(ada, "b")
+    assert subscription.poll().status == 404
+    subscription = Subscription(ada, "b")
     api.delete("users/ada")
-    until(lambda: sessions(api) == [])
+    assert subscription.poll().status == 401
     api.delete("permissions/%2F/guest")
     with pytest.raises(Refused, match="no permissions in this virtual host"):
         api.post(PUBLISH, {"topic": "t", "payload": ""})

@@ -104,6 +104,10 @@ pub(crate) struct Transaction {
     pub(crate) settles: Vec<UncommittedSettlement>,
     /// The total size of the uncommitted messages, in bytes.
     pub(crate) bytes: u64,
+    /// The messages that viewers see at the commit.
+    pub(crate) viewed: Vec<Arc<Message>>,
+    /// The size of those that have no recipient, and so are not in `publishes`.
+    pub(crate) viewed_bytes: u64,
 }
 
 /// A published message with the queues and sessions that it was routed to.
@@ -122,6 +126,8 @@ pub(crate) struct RoutedPublish {
     pub(crate) groups: Vec<(QueueId, SlotIndex)>,
     /// The message becomes the retained message of its topic.
     pub(crate) retain: bool,
+    /// A viewer gets a copy when the message is enqueued or dropped, but not while it waits.
+    pub(crate) is_viewed: bool,
     /// The direct reply-to addresses that receive the message.
     pub(crate) replies: Vec<Name>,
     /// Return the message to the publisher at commit.

@@ -15,6 +15,7 @@ mod snapshot;
 mod subscriptions;
 mod topic_route;
 mod tree;
+mod viewers;
 
 pub use glob::Glob;
 pub use menzil_model::mqtt::Translation;
@@ -47,3 +48,4 @@ pub(crate) use snapshot::{
 pub(crate) use subscriptions::{SubscriptionIds, SubscriptionSettings, Subscriptions};
 pub(crate) use topic_route::{SessionTarget, TopicRoute};
 pub(crate) use tree::{Subscriber, SubscriptionTree, TopicMatch};
+pub(crate) use viewers::{VIEWER_BYTES_MAX, Viewers};

@@ -44,7 +44,7 @@ pub(crate) struct SubscriptionTree {
     count: usize,
 }
 
-const MQTT: TopicSyntax = TopicSyntax {
+pub(super) const MQTT: TopicSyntax = TopicSyntax {
     separator: b'/',
     one: b"+",
     many: b"#",
@@ -140,28 +140,21 @@ impl SubscriptionTree {
         }
     }
 
-    /// Finds all subscribers of a topic; a session is reported once per matching filter. Wildcards
-    /// in the first level do not match a topic that begins with `$` (MQTT-4.7.2-1).
+    /// Finds all subscribers of a topic; a session is reported once per matching filter.
     pub(crate) fn for_each_subscriber(
         &self,
         topic: &[u8],
         scratch: &mut TrieScratch,
         mut found: impl FnMut(TopicMatch),
     ) {
-        let mut each = |all: &Subscribers| {
+        for_each_match(&self.filters, topic, scratch, |all| {
             for subscriber in &all.sessions {
                 found(TopicMatch::Session(*subscriber));
             }
             for (group, slot) in &all.groups {
                 found(TopicMatch::Group(*group, *slot));
             }
-        };
-        if topic.first() == Some(&b'$') {
-            self.filters
-                .matches_no_leading_wildcard(topic, scratch, &mut each);
-        } else {
-            self.filters.matches(topic, scratch, &mut each);
-        }
+        });
     }
 
     pub(crate) fn check_invariants(&self) {
@@ -169,6 +162,22 @@ impl SubscriptionTree {
         let all = self.filters.values();
         let count: usize = all.map(|all| all.sessions.len() + all.groups.len()).sum();
         assert_eq!(count, self.count);
+    }
+}
+
+/// Finds the values of the filters that match a topic. Wildcards in the first level do not match a
+/// topic that begins with `$` (MQTT-4.7.2-1).
+#[inline]
+pub(super) fn for_each_match<V: Default>(
+    filters: &Trie<V>,
+    topic: &[u8],
+    scratch: &mut TrieScratch,
+    mut found: impl FnMut(&V),
+) {
+    if topic.first() == Some(&b'$') {
+        filters.matches_no_leading_wildcard(topic, scratch, &mut found);
+    } else {
+        filters.matches(topic, scratch, &mut found);
     }
 }
 

@@ -40,6 +40,8 @@ pub(crate) struct Route {
     pub(crate) notes: Vec<u8>,
     /// The message becomes the retained message of its topic.
     pub(crate) retains: bool,
+    /// A viewer gets a copy, which only the general path makes. Viewers are not recipients.
+    pub(crate) is_viewed: bool,
     /// How many of `targets` are internal queues in which exchanges retain messages for replay.
     pub(crate) stores: usize,
     /// The direct reply-to addresses that receive the message.
@@ -192,6 +194,7 @@ impl Route {
         self.groups.clear();
         self.notes.clear();
         self.retains = false;
+        self.is_viewed = false;
         self.delay = 0;
         self.depends_on_key_only = false;
         self.is_fast_path = false;
@@ -223,6 +226,7 @@ impl Route {
             && self.stored_properties.is_none()
             && self.replies.is_empty()
             && self.notes.is_empty()
+            && !self.is_viewed
             && !self.is_unroutable();
     }
 

@@ -37,8 +37,9 @@ pub(super) use state::DeadLetterState;
 enum DeadLetterRoute {
     /// The target queues. With `atomic`, all or none of them get the message.
     Queues { held: RoutedPublish, atomic: bool },
-    /// The exchange does not exist, or no binding matches.
-    Unroutable,
+    /// The exchange does not exist, or no binding matches. `viewed` is the dead letter, if a viewer
+    /// gets a copy when it is dropped.
+    Unroutable { viewed: Option<Arc<Message>> },
     /// Every target queue would form a dead-letter cycle.
     Cycle,
 }
@@ -178,11 +179,11 @@ impl Shard {
                         .check_admission(cx, &held, atomic, &mut pending);
                 (held, admission, pending)
             }
-            DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle if is_strict => {
+            DeadLetterRoute::Unroutable { .. } | DeadLetterRoute::Cycle if is_strict => {
                 return DeadLetterResult::Refused(Vec::new());
             }
-            route @ (DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle) => {
-                self.queues.drop_dead_letter(&mut self.watch, id, &route);
+            route @ (DeadLetterRoute::Unroutable { .. } | DeadLetterRoute::Cycle) => {
+                self.drop_dead_letter(cx.now, id, &route);
                 self.journal_without_fsync(cx.log, settled, is_durable);
                 return DeadLetterResult::Done;
             }
@@ -209,6 +210,16 @@ impl Shard {
         let settled = (vec![settled], is_durable);
         self.enqueue_dead_letter(cx, id, held.message, admission, &pending, settled);
         DeadLetterResult::Done
+    }
+
+    fn drop_dead_letter(&mut self, now: u64, source: QueueId, route: &DeadLetterRoute) {
+        self.queues.drop_dead_letter(&mut self.watch, source, route);
+        if let DeadLetterRoute::Unroutable {
+            viewed: Some(message),
+        } = route
+        {
+            self.show_message(now, message);
+        }
     }
 
     /// Makes room in the target queues of a dead letter or delayed message: delivers entries that
@@ -265,7 +276,7 @@ impl Shard {
             router.route_dead_letter(cx, id, DeadLetterReason::MaxLength, message, targets)
         });
         let DeadLetterRoute::Queues { held, atomic } = route else {
-            self.queues.drop_dead_letter(&mut self.watch, id, &route);
+            self.drop_dead_letter(cx.now, id, &route);
             return 0;
         };
         let mut pending = PendingEntries::default();
@@ -327,7 +338,7 @@ impl Router<'_> {
         targets: &mut Targets,
     ) -> DeadLetterRoute {
         let Some(queue) = self.queues.by_id.get(&id) else {
-            return DeadLetterRoute::Unroutable;
+            return DeadLetterRoute::Unroutable { viewed: None };
         };
         let Some(DeadLetterSettings {
             exchange,
@@ -335,10 +346,10 @@ impl Router<'_> {
             ..
         }) = queue.settings.dead_letters.as_deref()
         else {
-            return DeadLetterRoute::Unroutable;
+            return DeadLetterRoute::Unroutable { viewed: None };
         };
         let Some(definition) = self.topology.exchange(exchange.as_bytes()) else {
-            return DeadLetterRoute::Unroutable;
+            return DeadLetterRoute::Unroutable { viewed: None };
         };
         let death = DeadLetterEvent {
             queue: &queue.definition.name,
@@ -358,7 +369,8 @@ impl Router<'_> {
             targets,
         );
         if held.has_no_recipients() {
-            return DeadLetterRoute::Unroutable;
+            let viewed = held.is_viewed.then_some(held.message);
+            return DeadLetterRoute::Unroutable { viewed };
         }
         if reason != DeadLetterReason::Rejected {
             // A message that has lost its dead-letter history could cycle forever.

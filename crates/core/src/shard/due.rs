@@ -292,6 +292,13 @@ impl Shard {
             self.drop_unroutable_delayed(cx, id, item, message);
             return DelayedRoutingResult::Removed;
         };
+        if route.held.has_no_recipients() && !route.held.retain {
+            self.drop_unroutable_delayed(cx, id, item, message);
+            if route.held.is_viewed {
+                self.show_message(cx.now, &route.held.message);
+            }
+            return DelayedRoutingResult::Removed;
+        }
         let is_persistent = self.queues.is_persistent(&route.held);
         if !rules::fits_on_disk(cx.log, is_persistent, message.total_bytes()) {
             return DelayedRoutingResult::DiskFull;
@@ -394,8 +401,8 @@ impl Shard {
 }
 
 impl Router<'_> {
-    /// Negates a due message's `x-delay` header and routes it. Returns `None` if it has no
-    /// destination.
+    /// Negates a due message's `x-delay` header and routes it. Returns `None` if its routing
+    /// keys are invalid.
     fn route_delayed_message(
         &self,
         id: QueueId,
@@ -412,6 +419,7 @@ impl Router<'_> {
         let properties = properties.unwrap_or_else(|| message.properties());
         let properties = republished_properties(properties, is_durable);
         let mut found = Subscribers::default();
+        let mut is_viewed = false;
         let queues = if is_rest {
             let queues = notes.pending_target_queues();
             queues
@@ -424,14 +432,12 @@ impl Router<'_> {
             let _routed = self.topology.route(exchange, &keys, &properties, targets);
             found =
                 self.mqtt_recipients(targets, (&keys, &properties), &mut TrieScratch::default());
+            is_viewed = self.is_viewed(targets, &keys);
             let mut queues = [targets.queues(), targets.stores()].concat();
             add_missing_ingest_queues(&mut queues, &found.backlogs);
 
             queues
         };
-        if queues.is_empty() && found.is_empty() && !found.retains {
-            return None;
-        }
         let ttl = properties.expiration.map(parse_expiration).transpose();
         let message = match &rewritten {
             Some(properties) => Message::new(
@@ -458,6 +464,7 @@ impl Router<'_> {
                 sessions: found.sessions,
                 groups: found.groups,
                 retain: found.retains,
+                is_viewed,
                 unroutable: false,
                 delay: 0,
                 // A delayed dead letter is only moving between queues, and so is not deduplicated.

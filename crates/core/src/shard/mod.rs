@@ -64,6 +64,7 @@ mod terms;
 mod transaction;
 mod transfer;
 mod view;
+mod viewers;
 mod watch;
 
 use std::collections::BTreeSet;
@@ -83,6 +84,7 @@ use crate::api::{
 use crate::budget::CpuBudget;
 use crate::delivery::{Channel, ChannelMode, Settlement};
 use crate::memory::{Scratch, SlotIndex};
+use crate::mqtt::Viewers;
 use crate::policy::Policies;
 use crate::queue::Queue;
 use crate::routing::RouteCache;
@@ -208,6 +210,7 @@ pub struct Shard {
     topology_index: u64,
     targets: Targets,
     sessions: session::Sessions,
+    viewers: Viewers,
     ingest: ingest::DatabaseIngestState,
     streams: Streams,
     /// The CPU time budget of the current batch of commands.
@@ -247,6 +250,7 @@ impl Shard {
             topology_index: 0,
             targets: Targets::default(),
             sessions: session::Sessions::default(),
+            viewers: Viewers::default(),
             ingest: ingest::DatabaseIngestState::default(),
             streams: Streams::default(),
             budget: CpuBudget::default(),

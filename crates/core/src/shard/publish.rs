@@ -155,12 +155,17 @@ impl Shard {
                 self.forwarded.remember_id(id, false, 0);
             }
             self.queues.send_confirm(cx, key, confirm, 0, true);
+            if route.is_viewed {
+                let message = build_queued_message(&self.settings, kept, route);
+                self.show_unroutable_publish(cx.now, key, message);
+            }
             return Ok(());
         }
         let is_alike = route.summary.allows_fast_path
             && !route.is_fast_path
             && route.stored_properties.is_none()
-            && route.notes.is_empty();
+            && route.notes.is_empty()
+            && !route.is_viewed;
         if allows_fast_path
             && is_alike
             && self
@@ -184,6 +189,7 @@ impl Shard {
             sessions: route.sessions.clone(),
             groups: route.groups.clone(),
             retain: route.retains,
+            is_viewed: route.is_viewed,
             replies: route.replies.clone(),
             unroutable: unroutable && publish.mandatory,
             delay: route.delay,
@@ -270,6 +276,9 @@ impl Shard {
     ) -> u64 {
         if self.watch.recorder.is_some() {
             self.record_enqueue(&message, &admission, &also);
+        }
+        if admission.is_viewed {
+            self.show_message(cx.now, &message);
         }
         self.queues.count_duplicates(&admission.duplicates);
         let after = admission.duplicates.after;

@@ -208,6 +208,7 @@ impl Router<'_> {
         RoutedPublish {
             sessions: found.sessions,
             groups: found.groups,
+            is_viewed: self.is_viewed(targets, &keys),
             delay,
             ..republish_to_queues(queues, message, properties)
         }
@@ -239,6 +240,7 @@ pub(super) fn republish_to_queues(
         sessions: Vec::new(),
         groups: Vec::new(),
         retain: false,
+        is_viewed: false,
         replies: Vec::new(),
         unroutable: false,
         delay: 0,

@@ -9,6 +9,7 @@ use super::{CAPTURE_PREFIX, Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, DIRECT_REPLY_TO, Object, PublishRef, Refusal};
 use crate::headers::message_delay_ms;
 use crate::memory::SlotIndex;
+use crate::mqtt::Viewers;
 use crate::publish_rules as rules;
 use crate::routing::{
     CachedRoute, EntryProperties, Route, RouteMatch, TargetSummary, is_routing_header,
@@ -23,6 +24,7 @@ pub(super) struct Router<'a> {
     pub(super) queues: &'a Queues,
     pub(super) clients: &'a Clients,
     pub(super) sessions: &'a Sessions,
+    pub(super) viewers: &'a Viewers,
     pub(super) ingest: &'a DatabaseIngestState,
     pub(super) settings: &'a ShardSettings,
 }
@@ -35,6 +37,7 @@ impl Shard {
             queues: &self.queues,
             clients: &self.clients,
             sessions: &self.sessions,
+            viewers: &self.viewers,
             ingest: &self.ingest,
             settings: &self.settings,
         }
@@ -162,7 +165,9 @@ impl Shard {
             router.find_target_queues(request, (key, publish.mandatory), route, targets)
         });
         self.add_mqtt_recipients_to_route(&targets, (&keys, &properties), route);
+        route.is_viewed = self.router().is_viewed(&targets, &keys);
         route.depends_on_key_only = is_plain
+            && !route.is_viewed
             && grounds == RouteDependency::Keys
             && !targets.used_headers()
             && route.notes.is_empty()

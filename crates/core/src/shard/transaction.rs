@@ -64,6 +64,9 @@ impl Shard {
         }
         self.queues.is_resending = self.clients.take_resent_commit(key);
         let index = self.journal_transaction(cx, &transaction, admissions, &pending);
+        for message in &transaction.viewed {
+            self.show_message(cx.now, message);
+        }
         for held in transaction.publishes.iter().filter(|held| held.unroutable) {
             self.queues.counters.unroutable_returned += 1;
             self.clients.count_return(key, false);
@@ -312,6 +315,9 @@ impl Clients {
             let bytes = transaction.bytes;
             self.uncount_publish(key);
             return Err(Refusal::TransactionTooLarge { bytes, bytes_max });
+        }
+        if publish.is_viewed {
+            transaction.viewed.push(Arc::clone(&publish.message));
         }
         transaction.publishes.push(publish);
         Ok(())

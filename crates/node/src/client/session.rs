@@ -97,15 +97,6 @@ impl Session {
         session
     }
 
-    /// Replaces the session's topic rules; `None` allows every topic.
-    pub fn set_rights(&self, rights: Option<Arc<TopicRights>>) {
-        self.shard.with_batch(&self.node, |batch, touched| {
-            if let Some(id) = batch.shard().session_of_connection(self.connection) {
-                batch.review_rules(id, rights, touched);
-            }
-        });
-    }
-
     /// Publishes from a session without subscriptions, and returns once that is committed. QoS 0
     /// has no verdict.
     pub async fn publish_and_commit(

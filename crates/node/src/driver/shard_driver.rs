@@ -13,6 +13,7 @@ mod stomp;
 mod stories;
 mod stream;
 mod transfer;
+mod viewer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,6 +34,8 @@ use tokio::sync::{Notify, mpsc};
 use self::lock::{TimedMutex, YieldingGuard};
 pub use self::moves::Admission;
 pub(crate) use self::moves::ShardExport;
+#[doc(hidden)]
+pub use self::viewer::Viewer;
 use super::Node;
 use super::dispatch::{EffectDispatcher, LockedOutbounds, stop_if_panicking};
 use super::link::{ConnectionHandle, OutboundGuard};

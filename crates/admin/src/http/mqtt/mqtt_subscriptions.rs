@@ -1,21 +1,23 @@
-//! `/api/mqtt/subscriptions`: temporary QoS 0 subscriptions that an HTTP client polls.
+//! `/api/mqtt/subscriptions`: viewers of MQTT topics that an HTTP client polls (ADR 0042).
 //!
 //! Invariant: messages are returned only under the login and the permissions of the request that
 //! asks for them. No request stays open, so a subscription delays no move of a leader.
 
-mod buffer;
+mod message;
+mod retained;
 mod subscription;
 
 use menzil_base::config::Settings;
-use menzil_core::{Filter, Options, SessionOutput, SessionRequest};
-use menzil_mqtt::codec::{RetainHandling, TopicFilter};
-use menzil_node::client::Session;
+use menzil_core::viewer::{ViewedMessages, ViewerOptions};
+use menzil_mqtt::codec::TopicFilter;
 
 use super::mqtt_client::{MqttClient, STRING_BYTES_MAX, new_client_id, text_policy};
 use super::mqtt_retained::{TRUNCATE_MAX, checked_truncate};
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
-use buffer::MqttMessage;
+use message::MessageList;
+#[cfg(test)]
+use message::MqttMessage;
 use subscription::Subscription;
 
 #[derive(Deserialize)]
@@ -33,7 +35,7 @@ pub(crate) struct NewMqttSubscription {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MqttSubscriptionId {
-    /// Also the client identifier of its MQTT session.
+    /// Also the client identifier for which its permissions are checked.
     id: String,
 }
 
@@ -41,14 +43,16 @@ struct MqttSubscriptionId {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MqttMessages {
     /// The oldest first.
-    messages: Vec<MqttMessage>,
+    #[cfg_attr(test, schema(value_type = Vec<MqttMessage>))]
+    messages: MessageList,
     /// The messages that did not fit in the buffer, since the subscription was created.
     dropped: u64,
 }
 
-/// Subscribes with QoS 0, with the permissions and topic rules of the caller's MQTT client.
+/// Subscribes to topics, with the permissions and topic rules of the caller's MQTT client.
 ///
-/// The subscription buffers 4 MiB, and then drops its oldest messages. It ends 15 seconds after
+/// The subscription gets copies, and never counts as a subscriber or a route of a message.
+/// It buffers 4 MiB, and then drops its oldest messages. It ends 15 seconds after
 /// the last request for its messages, and when the virtual host's leader changes.
 #[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/subscriptions/{vhost}", tag = "mqtt", request_body = NewMqttSubscription,
     responses((status = 200, body = MqttSubscriptionId))))]
@@ -58,10 +62,17 @@ pub(crate) async fn create(change: Change, Body(asked): Body<NewMqttSubscription
     let id = new_client_id()?;
     let mut client = MqttClient::of(&change, &id).await?;
     client.check_subscribe(&asked.filters).await?;
-    let mut session = client.open().await?;
-    subscribe(&mut session, &asked).await?;
-    Subscription::start(&change, (id.clone(), session), asked.filters, truncate)?;
-    ok(&MqttSubscriptionId { id })
+    let options = ViewerOptions {
+        filters: asked.filters,
+        rights: client.rights(),
+        payload_bytes_max: usize::try_from(truncate).unwrap_or(usize::MAX),
+        wants_retained: asked.retained.unwrap_or(true),
+    };
+    blocking(move || {
+        Subscription::start(&change, &id, options)?;
+        ok(&MqttSubscriptionId { id })
+    })
+    .await
 }
 
 /// Takes the messages that a subscription has received. It does not wait for any.
@@ -75,21 +86,18 @@ pub(crate) async fn get(change: Change, Path((_, id)): Path<(String, String)>) -
     let subscription = Subscription::find(&change, &id)?;
     let review = async {
         let mut client = MqttClient::of(&change, &id).await?;
-        client.check_subscribe(&subscription.filters).await?;
+        client
+            .check_subscribe(&subscription.options.filters)
+            .await?;
         Ok::<_, ApiError>(client.rights())
     };
     let rights = review.await.inspect_err(|_| Subscription::end(&id))?;
-    subscription.rights.send_replace(rights.clone());
     blocking(move || {
-        let (mut messages, dropped) = subscription.buffer.lock().take();
-        // The rules may have changed since the messages arrived.
-        if let Some(rights) = rights {
-            messages.retain(|message| rights.may_read(message.topic.as_bytes()));
-        }
-        let session = change
-            .shard
-            .inspect(|shard| shard.view_session(id.as_bytes()));
-        let dropped = dropped + session.map_or(0, |session| session.dropped);
+        let ViewedMessages { messages, dropped } = subscription.poll(&change.node, rights)?;
+        let messages = MessageList {
+            messages,
+            payload_bytes_max: subscription.options.payload_bytes_max,
+        };
         ok(&MqttMessages { messages, dropped })
     })
     .await
@@ -125,34 +133,6 @@ fn check_filters(settings: &Settings, filters: &[String]) -> Result<(), ApiError
             Ok(_) | Err(_) => "expected a topic filter such as a/+/#",
         };
         return Err(ApiError::bad_request(format_args!("filters: {why}")));
-    }
-    Ok(())
-}
-
-async fn subscribe(session: &mut Session, asked: &NewMqttSubscription) -> Result<(), ApiError> {
-    let handling = if asked.retained.unwrap_or(true) {
-        RetainHandling::Send
-    } else {
-        RetainHandling::Keep
-    };
-    let filters = asked.filters.iter().map(|filter| Filter {
-        filter: filter.clone().into(),
-        // These options keep the retain flag as it was published.
-        options: Options(Options::BRIDGE.0 | (handling as u8) << 4),
-        refused: None,
-    });
-    session.send([SessionRequest::Subscribe {
-        packet_id: 1,
-        id: 0,
-        filters: filters.collect(),
-    }]);
-    let SessionOutput::Subscribed { codes, .. } = session.next().await? else {
-        return Err(ApiError::unavailable("the MQTT session was ended"));
-    };
-    if codes.iter().any(|code| *code != 0) {
-        return Err(ApiError::bad_request(
-            "filters: more than mqtt_subscriptions_max allows",
-        ));
     }
     Ok(())
 }

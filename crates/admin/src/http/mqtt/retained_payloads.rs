@@ -22,8 +22,25 @@ pub(crate) struct RetainedContent {
 }
 
 impl RetainedContent {
-    pub(super) fn text_bytes(&self) -> usize {
-        self.payload.len()
+    /// Encodes the start of a payload. Text stays text if it was cut within a character.
+    pub(super) fn of(mut start: Vec<u8>, payload_bytes: u64) -> Self {
+        if let Err(error) = std::str::from_utf8(&start)
+            && error.error_len().is_none()
+            && payload_bytes > start.len() as u64
+        {
+            start.truncate(error.valid_up_to());
+        }
+        let (payload, payload_encoding) = match String::from_utf8(start) {
+            Ok(text) => (text, PayloadEncoding::String),
+            Err(error) => (
+                Base64::encode_string(error.as_bytes()),
+                PayloadEncoding::Base64,
+            ),
+        };
+        Self {
+            payload,
+            payload_encoding,
+        }
     }
 }
 
@@ -103,24 +120,6 @@ pub(crate) fn read(
     Ok(contents.collect())
 }
 
-/// Text stays text if `bytes` ends within a character.
-pub(super) fn content(message: &Message, bytes: u64) -> RetainedContent {
-    let mut start = body_start(message, bytes);
-    if let Err(error) = std::str::from_utf8(&start)
-        && error.error_len().is_none()
-        && message.body_bytes() > bytes
-    {
-        start.truncate(error.valid_up_to());
-    }
-    let (payload, payload_encoding) = match String::from_utf8(start) {
-        Ok(text) => (text, PayloadEncoding::String),
-        Err(error) => (
-            Base64::encode_string(error.as_bytes()),
-            PayloadEncoding::Base64,
-        ),
-    };
-    RetainedContent {
-        payload,
-        payload_encoding,
-    }
+fn content(message: &Message, bytes: u64) -> RetainedContent {
+    RetainedContent::of(body_start(message, bytes), message.body_bytes())
 }

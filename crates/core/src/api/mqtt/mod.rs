@@ -9,6 +9,7 @@ mod output;
 mod owner;
 mod request;
 mod rights;
+pub mod viewer;
 
 pub(crate) use filter::{SHARE_PREFIX, split_shared_filter};
 pub use filter::{matches, plain_filter};

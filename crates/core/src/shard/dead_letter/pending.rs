@@ -233,7 +233,7 @@ impl Queues {
         self.counters.dead_letters_dropped += 1;
         let reason = match route {
             DeadLetterRoute::Cycle => DiscardReason::DeadLetterCycle,
-            DeadLetterRoute::Unroutable | DeadLetterRoute::Queues { .. } => {
+            DeadLetterRoute::Unroutable { .. } | DeadLetterRoute::Queues { .. } => {
                 DiscardReason::DeadLetterUnroutable
             }
         };

@@ -248,6 +248,7 @@ impl Shard {
             publishes: publishes.collect(),
             settles,
             bytes: moved.bytes,
+            ..Transaction::default()
         }
     }
 
@@ -279,6 +280,7 @@ impl Shard {
                 .map(|id| (id, slot_of(id)))
                 .collect(),
             retain: moved.retain,
+            is_viewed: false,
             replies: moved.replies,
             unroutable: moved.unroutable,
             is_moved: false,

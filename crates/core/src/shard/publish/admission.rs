@@ -99,6 +99,8 @@ pub(in crate::shard) struct AdmissionResult {
     pub(in crate::shard) companions: Vec<Fact>,
     /// Whether the message should have become an MQTT retained message but there was no room.
     pub(in crate::shard) is_not_retained: bool,
+    /// Whether viewers get a copy. Like subscribers, they get none if an atomic publish is refused.
+    pub(in crate::shard) is_viewed: bool,
 }
 
 impl AdmissionResult {
@@ -277,6 +279,7 @@ impl AdmissionChecker<'_> {
             admission.entries.clear();
             keys.clear();
         } else {
+            admission.is_viewed = held.is_viewed;
             self.admit_to_sessions(cx, held, pending, &mut admission);
             self.sessions.admit_retained_message(
                 self.watch,

@@ -310,11 +310,11 @@ pub(in super::super) fn with_mqtt_metadata(message: Message, notes: &[u8]) -> Me
 }
 
 /// Whether AMQP clients may publish to the topic. `$SYS` is reserved for the broker.
-fn may_amqp_publish_to_topic(topic: &[u8]) -> bool {
+pub(in super::super) fn may_amqp_publish_to_topic(topic: &[u8]) -> bool {
     as_valid_mqtt_string(topic).is_some() && topic != b"$SYS" && !topic.starts_with(b"$SYS/")
 }
 
-fn has_retain_header(properties: &Properties<'_>) -> bool {
+pub(in super::super) fn has_retain_header(properties: &Properties<'_>) -> bool {
     let mut headers = properties.header_fields();
     headers.any(|(name, value)| name == RETAIN_HEADER && matches!(value, Value::Bool(true)))
 }

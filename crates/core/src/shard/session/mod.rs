@@ -45,7 +45,9 @@ use crate::mqtt::{
 use crate::topology::TrieScratch;
 
 pub use assign::SharedStrategy;
-pub(super) use bridge::{Subscribers, with_mqtt_metadata};
+pub(super) use bridge::{
+    Subscribers, has_retain_header, may_amqp_publish_to_topic, with_mqtt_metadata,
+};
 pub use manage::{RetainedLevel, RetainedSlice, RetainedView, SessionSummary};
 pub(super) use publish::message_with_amqp_fields;
 pub use restrict::{Permitted, SessionClient};

@@ -134,6 +134,10 @@ impl Shard {
             self.queues
                 .send_puback_or_pubrec(cx, connection, publish, (verdict, after));
         }
+        // A client may repeat a refused QoS 2 message, which must still be seen only once.
+        if !self.viewers.is_empty() && (publish.qos < 2 || verdict != Verdict::Full) {
+            self.show_topic_publish(cx.now, publish);
+        }
     }
 
     /// Publishes the will of a session. No acknowledgement is sent.
@@ -167,6 +171,7 @@ impl Shard {
         if is_traced {
             self.end_mqtt_story(&route, None);
         }
+        self.show_topic_publish(cx.now, publish);
     }
 
     /// Returns the route of a PUBLISH, reusing the client's last route if it is still valid.
@@ -601,6 +606,7 @@ impl RoutedPublish {
             sessions,
             groups: route.groups.clone(),
             retain: publish.retain,
+            is_viewed: false,
             replies: Vec::new(),
             unroutable: false,
             is_moved: false,

@@ -10,6 +10,7 @@ use menzil_model::QueueId;
 use super::super::Shard;
 use super::super::publish::{AdmissionResult, PendingEntries};
 use super::super::summary::QUEUES_COUNTED;
+use super::Sessions;
 use super::publish::build_stored_message;
 use crate::api::{Body, Context, Effects, Log};
 use crate::delivery::RoutedPublish;
@@ -70,6 +71,7 @@ impl Shard {
         );
         let mut cx = Context { now, log, effects };
         self.publish_system_topic(&mut cx, (topic, value), route);
+        self.show_topic_publish(now, &system_publish(topic, value));
         self.process_pending_work(&mut cx);
     }
 
@@ -107,15 +109,7 @@ impl Shard {
             let session = self.queues.session((target.session, target.slot));
             session.is_some_and(|session| session.connection.is_some())
         });
-        let publish = TopicPublish {
-            packet_id: 0,
-            qos: 0,
-            retain: true,
-            topic: topic.as_bytes(),
-            properties: &[],
-            expiry: None,
-            payload: Body::Whole(value.as_bytes()),
-        };
+        let publish = system_publish(topic, value);
         let message = Arc::new(build_stored_message(
             &self.queues,
             &self.settings,
@@ -172,5 +166,26 @@ impl Shard {
             }
         }
         true
+    }
+}
+
+impl Sessions {
+    /// Returns the last value of each topic under `$SYS/`.
+    pub(in super::super) fn system_topics(&self) -> impl Iterator<Item = TopicPublish<'_>> {
+        self.system
+            .iter()
+            .map(|(topic, value)| system_publish(topic, value))
+    }
+}
+
+fn system_publish<'a>(topic: &'a str, value: &'a str) -> TopicPublish<'a> {
+    TopicPublish {
+        packet_id: 0,
+        qos: 0,
+        retain: true,
+        topic: topic.as_bytes(),
+        properties: &[],
+        expiry: None,
+        payload: Body::Whole(value.as_bytes()),
     }
 }

@@ -156,6 +156,7 @@ impl Shard {
             sessions: Vec::new(),
             groups: Vec::new(),
             retain: false,
+            is_viewed: false,
             replies: Vec::new(),
             unroutable: false,
             is_moved: false,

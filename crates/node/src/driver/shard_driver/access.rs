@@ -65,6 +65,7 @@ impl ShardDriver {
         self.is_deleted.store(true, Ordering::Release);
         self.clients.lock().clear();
         self.bridges.lock().clear();
+        state.shard.clear_viewers();
         node.subscriber_memory.limit_for(&self.subscriber_share, 0);
         state.null_log = Some(NullLog::default());
         let totals = self.totals_of(state);

@@ -1,120 +1,147 @@
-//! The open subscriptions, each with a task that reads its session.
+//! The open subscriptions of the node. Each is a viewer of one virtual host.
 //!
-//! Invariant: a session ends when its subscription leaves the table, and a subscription leaves the
-//! table when its session ends or nobody has asked for its messages for [`IDLE_MAX`].
+//! Invariant: a subscription leaves the table when this node no longer leads its virtual host, or
+//! when nobody has asked for its messages for [`IDLE_MAX`].
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use menzil_core::{SessionOutput, TopicRights};
-use menzil_node::client::Session;
-use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_core::TopicRights;
+use menzil_core::viewer::{ViewedMessage, ViewedMessages, ViewerOptions};
+use menzil_node::driver::shard_driver::Viewer;
 use parking_lot::Mutex;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
 
-use super::buffer::{Buffer, MqttMessage};
+use super::retained::RetainedCursor;
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing};
 use crate::http::transport::quota::Quota;
 
-/// By client identifier.
+/// By identifier.
 static ALL: Mutex<BTreeMap<String, Arc<Subscription>>> = Mutex::new(BTreeMap::new());
-
-type Rights = Option<Arc<TopicRights>>;
 
 pub(super) struct Subscription {
     /// Identifies the user, who has one quota for as long as anything refers to it.
     owner: Arc<Quota>,
-    shard: Arc<ShardDriver>,
-    pub(super) filters: Vec<String>,
-    pub(super) buffer: Arc<Mutex<Buffer>>,
-    /// Each value keeps the task running, and dropping the sender ends it.
-    pub(super) rights: watch::Sender<Rights>,
+    viewer: Viewer,
+    pub(super) options: ViewerOptions,
+    retained: Mutex<Retained>,
+    polled_at: Mutex<Instant>,
+}
+
+/// The retained messages for the next poll. They are read one poll ahead, so that a later change of
+/// a topic follows its retained message.
+#[derive(Default)]
+struct Retained {
+    cursor: RetainedCursor,
+    batch: Vec<ViewedMessage>,
 }
 
 impl Subscription {
-    /// Starts to collect the messages of a session that has subscribed. 503 at a limit.
-    pub(super) fn start(
-        change: &Change,
-        (id, session): (String, Session),
-        filters: Vec<String>,
-        truncate: u64,
-    ) -> Result<(), ApiError> {
-        let (mut all, owner) = (ALL.lock(), Arc::clone(&change.caller.quota));
-        let own = all.values().filter(|one| Arc::ptr_eq(&one.owner, &owner));
+    /// Starts to collect messages. 503 at a limit. It blocks.
+    pub(super) fn start(change: &Change, id: &str, options: ViewerOptions) -> Result<(), ApiError> {
+        let subscription = Arc::new(Self {
+            owner: Arc::clone(&change.caller.quota),
+            viewer: Viewer::open(&change.node, Arc::clone(&change.shard), options.clone()),
+            options,
+            retained: Mutex::default(),
+            polled_at: Mutex::new(Instant::now()),
+        });
+        subscription.register(id)?;
+        tokio::spawn(expire(id.to_owned()));
+        subscription
+            .advance_retained(&change.node, &subscription.options)
+            .inspect_err(|_| Self::end(id))?;
+        Ok(())
+    }
+
+    /// 404 unless it is the caller's, in the request's virtual host.
+    pub(super) fn find(change: &Change, id: &str) -> Result<Arc<Self>, ApiError> {
+        let found = ALL.lock().get(id).cloned();
+        found
+            .filter(|one| Arc::ptr_eq(&one.owner, &change.caller.quota))
+            .filter(|one| Arc::ptr_eq(one.viewer.shard(), &change.shard))
+            .ok_or_else(ended)
+    }
+
+    /// Takes the messages that the caller's present topic rules allow. It blocks.
+    pub(super) fn poll(
+        &self,
+        node: &Node,
+        rights: Option<Arc<TopicRights>>,
+    ) -> Result<ViewedMessages, ApiError> {
+        *self.polled_at.lock() = Instant::now();
+        let live = self.viewer.take(node, rights.clone()).ok_or_else(ended)?;
+        let options = ViewerOptions {
+            rights,
+            ..self.options.clone()
+        };
+        let mut messages = self.advance_retained(node, &options)?;
+        messages.extend(live.messages);
+        messages.retain(|message| options.may_read(message.notes().topic));
+        Ok(ViewedMessages {
+            messages,
+            dropped: live.dropped,
+        })
+    }
+
+    pub(super) fn end(id: &str) {
+        // Dropping a viewer locks its shard, which must not happen while the table is locked.
+        let removed = ALL.lock().remove(id);
+        drop(removed);
+    }
+
+    fn register(self: &Arc<Self>, id: &str) -> Result<(), ApiError> {
+        let mut all = ALL.lock();
+        let own = all
+            .values()
+            .filter(|one| Arc::ptr_eq(&one.owner, &self.owner));
         if own.count() >= OF_A_USER_MAX || all.len() >= OF_A_NODE_MAX {
             return Err(ApiError::unavailable(format_args!(
                 "a user may have {OF_A_USER_MAX} subscriptions over HTTP, and a node \
                  {OF_A_NODE_MAX}: delete one, or close some console tabs"
             )));
         }
-        let ((rights, renewals), buffer) = (watch::channel(None), Arc::default());
-        let subscription = Self {
-            owner,
-            shard: Arc::clone(&change.shard),
-            filters,
-            buffer: Arc::clone(&buffer),
-            rights,
-        };
-        all.insert(id.clone(), Arc::new(subscription));
-        tokio::spawn(async move {
-            collect(session, renewals, &buffer, truncate).await;
-            Self::end(&id);
-        });
+        all.insert(id.to_owned(), Arc::clone(self));
         Ok(())
     }
 
-    /// 404 unless it is the caller's, in the request's virtual host.
-    pub(super) fn find(change: &Change, id: &str) -> Result<Arc<Self>, ApiError> {
-        let found = ALL.lock().get(id).cloned().filter(|one| {
-            Arc::ptr_eq(&one.owner, &change.caller.quota) && Arc::ptr_eq(&one.shard, &change.shard)
-        });
-        found.ok_or_else(|| {
-            missing(
-                "the subscription has ended, because it was idle, its session was deleted or the \
-                 virtual host's leader changed: subscribe again",
-            )
-        })
+    /// Reads the next batch of retained messages, and returns the previous one.
+    fn advance_retained(
+        &self,
+        node: &Node,
+        options: &ViewerOptions,
+    ) -> Result<Vec<ViewedMessage>, ApiError> {
+        if !options.wants_retained {
+            return Ok(Vec::new());
+        }
+        let mut retained = self.retained.lock();
+        let next = retained
+            .cursor
+            .next_batch(node, self.viewer.shard(), options)?;
+        Ok(std::mem::replace(&mut retained.batch, next))
     }
 
-    pub(super) fn end(id: &str) {
-        let removed = ALL.lock().remove(id);
-        drop(removed);
+    fn is_active(&self) -> bool {
+        self.polled_at.lock().elapsed() < IDLE_MAX && !self.viewer.shard().is_deleted()
     }
 }
 
-async fn collect(
-    mut session: Session,
-    mut renewals: watch::Receiver<Rights>,
-    buffer: &Mutex<Buffer>,
-    truncate: u64,
-) {
-    let mut idle = std::pin::pin!(sleep(IDLE_MAX));
-    loop {
-        tokio::select! {
-            biased;
-            renewed = renewals.changed() => {
-                if renewed.is_err() {
-                    return;
-                }
-                let rights = renewals.borrow_and_update().clone();
-                session.set_rights(rights);
-                idle.as_mut().reset(Instant::now() + IDLE_MAX);
-            }
-            () = &mut idle => return,
-            output = session.next() => {
-                // The only other output of a QoS 0 subscriber is the end of its session.
-                let Ok(SessionOutput::Copy(copy)) = output else {
-                    return;
-                };
-                let message = MqttMessage::of(&copy, truncate);
-                buffer.lock().push(message);
-            }
-        }
+async fn expire(id: String) {
+    let is_active = || ALL.lock().get(&id).is_some_and(|one| one.is_active());
+    while is_active() {
+        tokio::time::sleep(CHECK_PERIOD).await;
     }
+    Subscription::end(&id);
+}
+
+fn ended() -> ApiError {
+    missing(
+        "the subscription has ended, because it was idle or the virtual host's leader changed: \
+         subscribe again",
+    )
 }
 
 const IDLE_MAX: Duration = Duration::from_secs(15);
+const CHECK_PERIOD: Duration = Duration::from_millis(500);
 const OF_A_USER_MAX: usize = 8;
 const OF_A_NODE_MAX: usize = 32;

@@ -1,0 +1,67 @@
+//! The JSON form of the messages that a subscription returns.
+
+use menzil_core::viewer::ViewedMessage;
+use menzil_model::text_of;
+use menzil_mqtt::codec::{Place, Properties, TextPolicy};
+
+use crate::http::mqtt::mqtt_client::UserProperty;
+use crate::http::mqtt::retained_payloads::RetainedContent;
+use crate::http::prelude::*;
+
+/// Converts one message at a time, because parsed user properties take many times their size.
+pub(super) struct MessageList {
+    pub(super) messages: Vec<ViewedMessage>,
+    pub(super) payload_bytes_max: usize,
+}
+
+impl Serialize for MessageList {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let messages = self.messages.iter();
+        serializer.collect_seq(messages.map(|one| MqttMessage::of(one, self.payload_bytes_max)))
+    }
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(super) struct MqttMessage {
+    topic: String,
+    /// The QoS that it was published with.
+    qos: u8,
+    /// The retain flag that it was published with.
+    retain: bool,
+    /// When the subscription received it, in milliseconds since 1970.
+    received_at: u64,
+    user_properties: Vec<UserProperty>,
+    /// The size of the whole payload.
+    payload_bytes: u64,
+    content: RetainedContent,
+}
+
+impl MqttMessage {
+    fn of(copy: &ViewedMessage, payload_bytes_max: usize) -> Self {
+        let notes = copy.notes();
+        let start = copy
+            .payload
+            .get(..payload_bytes_max)
+            .unwrap_or(&copy.payload);
+        let properties =
+            Properties::parse(notes.properties, Place::PublishFromServer, TextPolicy::Any);
+        let properties = properties.unwrap_or_default();
+        let pairs = properties.user().map(|(name, value)| UserProperty {
+            name: text_of(name),
+            value: text_of(value),
+        });
+        Self {
+            topic: text_of(notes.topic),
+            qos: notes.qos,
+            retain: copy.retain,
+            received_at: copy.received_at,
+            user_properties: pairs.take(USER_PROPERTIES_MAX).collect(),
+            payload_bytes: copy.payload_bytes,
+            content: RetainedContent::of(start.to_vec(), copy.payload_bytes),
+        }
+    }
+}
+
+/// A packet of 1 MiB can have 200,000.
+const USER_PROPERTIES_MAX: usize = 1000;

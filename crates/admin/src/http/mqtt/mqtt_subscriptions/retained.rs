@@ -1,0 +1,96 @@
+//! Reads the retained messages of a new subscription, one batch for each poll.
+
+use menzil_base::clock::system_ms;
+use menzil_core::PeekedEntry;
+use menzil_core::viewer::{ViewedMessage, ViewerOptions};
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::peek::{self, Peeked};
+
+use crate::http::prelude::*;
+
+/// A batch ends with the page that reaches this size.
+const BATCH_BYTES: usize = 2 << 20;
+/// Limits the search if the filters match few of many topics.
+const BATCH_PAGES_MAX: usize = 256;
+
+/// A position among the retained messages that a list of filters matches.
+#[derive(Default)]
+pub(super) struct RetainedCursor {
+    filter: usize,
+    /// The topic after which the search for that filter continues.
+    after: Option<Vec<u8>>,
+}
+
+impl RetainedCursor {
+    /// Reads the next messages from the journal. It blocks.
+    pub(super) fn next_batch(
+        &mut self,
+        node: &Node,
+        shard: &ShardDriver,
+        options: &ViewerOptions,
+    ) -> Result<Vec<ViewedMessage>, ApiError> {
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        for _ in 0..BATCH_PAGES_MAX {
+            let Some(entries) = self.next_page(node, shard, options) else {
+                break;
+            };
+            let page = read(node, shard, entries, options.payload_bytes_max)?;
+            bytes += page.iter().map(ViewedMessage::memory_bytes).sum::<usize>();
+            messages.extend(page);
+            if bytes >= BATCH_BYTES {
+                break;
+            }
+        }
+        Ok(messages)
+    }
+
+    /// `None` after the last page of the last filter.
+    fn next_page(
+        &mut self,
+        node: &Node,
+        driver: &ShardDriver,
+        options: &ViewerOptions,
+    ) -> Option<Vec<PeekedEntry>> {
+        let filter = options.filters.get(self.filter)?;
+        let now_ms = driver.now_ms(node);
+        Some(driver.inspect(|shard| {
+            let page = shard.view_retained(filter.as_bytes(), self.after.as_deref());
+            self.filter += usize::from(page.behind.is_none());
+            self.after = page.behind;
+            page.found
+                .iter()
+                .filter(|one| one.expires_at.is_none_or(|at| at > now_ms))
+                .filter(|one| options.may_read(&one.topic))
+                .filter_map(|one| shard.peek_retained(&one.topic))
+                .collect()
+        }))
+    }
+}
+
+fn read(
+    node: &Node,
+    shard: &ShardDriver,
+    entries: Vec<PeekedEntry>,
+    bytes_max: usize,
+) -> Result<Vec<ViewedMessage>, ApiError> {
+    if !entries.is_empty() {
+        // Only committed records can be read, and only those may be revealed.
+        node.log.sync_blocking(&shard.marks)?;
+    }
+    let copy = |peeked: Peeked| {
+        let payload_bytes = peeked.entry.body_bytes();
+        let message = peeked.message?;
+        Some(ViewedMessage::of_retained(
+            &message,
+            payload_bytes,
+            bytes_max,
+            system_ms(),
+        ))
+    };
+    // One read cannot take several, because it tells entries apart by their place in a queue.
+    let peeked = entries
+        .into_iter()
+        .flat_map(|entry| peek::read(node, shard, vec![entry], bytes_max as u64));
+    Ok(peeked.filter_map(copy).collect())
+}

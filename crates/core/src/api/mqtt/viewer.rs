@@ -1,0 +1,102 @@
+//! What a viewer asks of a shard, and the copies that it gets (ADR 0042).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::Message;
+
+use super::notes::TopicNotes;
+use super::rights::TopicRights;
+
+/// Identifies a viewer within its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ViewerId(pub(crate) u64);
+
+/// Selects the messages that a viewer sees.
+#[derive(Clone, Debug)]
+pub struct ViewerOptions {
+    /// Well-formed topic filters that are not shared.
+    pub filters: Vec<String>,
+    /// The topic rules of its user; `None` allows every topic.
+    pub rights: Option<Arc<TopicRights>>,
+    /// How much of each payload it needs.
+    pub payload_bytes_max: usize,
+    /// Whether it starts with the current values of its topics.
+    pub wants_retained: bool,
+}
+
+impl ViewerOptions {
+    /// Whether the topic rules let the viewer see a topic.
+    pub fn may_read(&self, topic: &[u8]) -> bool {
+        let rights = self.rights.as_ref();
+        rights.is_none_or(|rights| rights.may_read(topic))
+    }
+}
+
+/// A copy of the start of a message. It refers to no queue entry and no journal record.
+#[derive(Clone, Debug)]
+pub struct ViewedMessage {
+    /// The encoded [`TopicNotes`].
+    pub(crate) notes: Bytes,
+    /// The retain flag that it was published with.
+    pub retain: bool,
+    /// The start of the payload, which may be longer than the viewer needs.
+    pub payload: Bytes,
+    /// The size of the whole payload.
+    pub payload_bytes: u64,
+    /// When the copy was made, in milliseconds since 1970.
+    pub received_at: u64,
+}
+
+impl ViewedMessage {
+    /// Copies a retained message, of which at least `bytes_max` payload bytes have been read.
+    pub fn of_retained(
+        message: &Message,
+        payload_bytes: u64,
+        bytes_max: usize,
+        received_at: u64,
+    ) -> Self {
+        Self {
+            notes: Bytes::copy_from_slice(message.notes()),
+            retain: true,
+            payload: copy_start(message.body_parts(), bytes_max),
+            payload_bytes,
+            received_at,
+        }
+    }
+
+    /// The QoS, topic and MQTT properties.
+    pub fn notes(&self) -> TopicNotes<'_> {
+        TopicNotes::read(&self.notes).unwrap_or_default()
+    }
+
+    /// The size that counts against the limit of a buffer.
+    pub fn memory_bytes(&self) -> usize {
+        OVERHEAD_BYTES + self.notes.len() + self.payload.len()
+    }
+}
+
+/// The copies that a viewer has not taken before.
+#[derive(Debug)]
+pub struct ViewedMessages {
+    /// The oldest first.
+    pub messages: Vec<ViewedMessage>,
+    /// The copies that did not fit in a buffer, since the viewer was added.
+    pub dropped: u64,
+}
+
+/// Copies the first bytes of a body. A slice would keep the whole body in memory.
+pub(crate) fn copy_start(
+    parts: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    bytes_max: usize,
+) -> Bytes {
+    let mut start = Vec::new();
+    for part in parts {
+        let part = part.as_ref();
+        start.extend_from_slice(part.get(..bytes_max - start.len()).unwrap_or(part));
+    }
+    start.into_boxed_slice().into()
+}
+
+/// Counted for each copy, so that a limit on bytes also limits their number.
+pub(crate) const OVERHEAD_BYTES: usize = 256;

@@ -1,0 +1,47 @@
+//! The handle of a viewer, which sees copies of messages and is never their destination (ADR 0042).
+
+use std::sync::Arc;
+
+use menzil_core::TopicRights;
+use menzil_core::viewer::{ViewedMessages, ViewerId, ViewerOptions};
+
+use super::ShardDriver;
+use crate::driver::Node;
+
+/// A viewer of MQTT topics. Dropping it removes the viewer from its shard.
+#[doc(hidden)]
+pub struct Viewer {
+    shard: Arc<ShardDriver>,
+    id: ViewerId,
+}
+
+impl Viewer {
+    /// The caller has checked the permission to subscribe to the filters.
+    pub fn open(node: &Node, shard: Arc<ShardDriver>, options: ViewerOptions) -> Self {
+        let now_ms = shard.now_ms(node);
+        let id = shard.state.lock().shard.add_viewer(now_ms, options);
+        Self { shard, id }
+    }
+
+    pub fn shard(&self) -> &Arc<ShardDriver> {
+        &self.shard
+    }
+
+    /// Takes the copies and replaces the topic rules. It blocks until the messages are committed.
+    /// `None` if the virtual host is deleted or has another leader.
+    pub fn take(&self, node: &Node, rights: Option<Arc<TopicRights>>) -> Option<ViewedMessages> {
+        let mut state = self.shard.state.lock();
+        let taken = state.shard.take_viewed_messages(self.id, rights)?;
+        drop(state);
+        if !taken.messages.is_empty() {
+            node.log.sync_blocking(&self.shard.marks).ok()?;
+        }
+        Some(taken)
+    }
+}
+
+impl Drop for Viewer {
+    fn drop(&mut self) {
+        self.shard.state.lock().shard.remove_viewer(self.id);
+    }
+}
