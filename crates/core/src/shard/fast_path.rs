@@ -168,8 +168,8 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Delivers the message directly to the next consumer if the queue is empty. Returns whether it
-    /// did.
+    /// Delivers the message directly to the next consumer if no entry is ready or being requeued.
+    /// Returns whether it did.
     fn deliver_directly(
         &mut self,
         cx: &mut Context<'_>,
@@ -179,7 +179,10 @@ impl Dispatcher<'_> {
         let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
             return false;
         };
-        if queue.index.ready_count() > 0 || queue.consumers.eligible_consumers().is_empty() {
+        if queue.index.ready_count() > 0
+            || queue.consumers.eligible_consumers().is_empty()
+            || queue.requeuing.is_some()
+        {
             return false;
         }
         let sequence = if fast.route.has_ttl_or_order {
