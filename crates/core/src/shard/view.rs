@@ -58,6 +58,12 @@ impl QueueView {
         (self.settings.length_max, self.settings.bytes_max)
     }
 
+    /// The delivery limit in force, from an argument, a policy or the default of a quorum queue.
+    #[doc(hidden)]
+    pub fn delivery_limit(&self) -> Option<u64> {
+        self.settings.delivery_limit
+    }
+
     /// Whether an argument or a policy sets a message TTL.
     pub fn has_message_ttl(&self) -> bool {
         self.settings.message_ttl.is_some()

@@ -270,6 +270,9 @@ impl Listed for Item<'_> {
         );
         add_policies(&mut object, &applied);
         extend(&mut object, json!(ages(self)));
+        if let Some(limit) = delivery_limit(self.queue) {
+            extend(&mut object, json!({ "delivery_limit": limit }));
+        }
         if let Some(stream) = self.queue.stream {
             let (first, next, lag) = (stream.first_offset, stream.next_offset, stream.lag_max);
             extend(
@@ -299,6 +302,14 @@ impl Listed for Item<'_> {
                 (self.rates).field(&Reading::of_queue(self.shard.id, self.queue), path)
             }),
         }
+    }
+}
+
+/// As in RabbitMQ, a quorum queue always reports one: clients take a missing field for no limit.
+fn delivery_limit(queue: &QueueView) -> Option<Value> {
+    match queue.delivery_limit() {
+        Some(limit) => Some(limit.into()),
+        None => (queue.kind == "quorum").then(|| "unlimited".into()),
     }
 }
 

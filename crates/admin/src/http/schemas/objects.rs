@@ -27,6 +27,9 @@ pub(crate) struct Queue {
     policy: Option<String>,
     operator_policy: Option<String>,
     effective_policy_definition: FieldTable,
+    /// The delivery limit in force: a number, or `unlimited`. Only for quorum queues, and for
+    /// classic queues that have a limit.
+    delivery_limit: Option<serde_json::Value>,
     consumers: u64,
     /// The fraction of time during which consumers could accept a message, from 0 to 1.
     consumer_capacity: f64,
