@@ -216,6 +216,8 @@ pub struct Settings {
     pub message_bytes_max: Size,
     /// Maximum size of an open transaction. Default 64 MiB, at most 256 MiB.
     pub tx_bytes_max: Size,
+    /// Maximum messages in an open transaction. Default 50 000.
+    pub tx_messages_max: u64,
     /// Whether counts in client-supplied `x-death` headers are continued, as before RabbitMQ 4.
     /// Default false.
     pub dead_letter_counts_client_headers: bool,

@@ -36,6 +36,7 @@ impl Service {
             frame_bytes_max: settings.stomp_frame_max.as_usize(),
             message_bytes_max: settings.message_bytes_max.as_usize(),
             transaction_bytes_max: settings.tx_bytes_max.0,
+            transaction_frames_max: settings.tx_messages_max,
             chunk_bytes: settings.chunk_bytes(),
         };
         let options = || websocket::Options {

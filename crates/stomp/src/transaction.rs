@@ -40,6 +40,20 @@ pub(crate) struct Settlement {
     pub(crate) requeue: Option<bool>,
 }
 
+impl Transaction {
+    pub(crate) fn add(&mut self, operation: Operation, frames_max: u64) -> Result<(), Fault> {
+        if self.operations.len() as u64 >= frames_max {
+            let detail = format!(
+                "The transaction has more than {frames_max} frames: commit more often, or raise \
+                 tx_messages_max."
+            );
+            return Err(Fault::fatal("Transaction too large", detail));
+        }
+        self.operations.push(operation);
+        Ok(())
+    }
+}
+
 impl Transactions {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes

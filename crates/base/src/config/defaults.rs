@@ -83,6 +83,7 @@ impl Default for Settings {
             handshake_timeout_seconds: 10,
             message_bytes_max: Size::mib(128),
             tx_bytes_max: Size::mib(64),
+            tx_messages_max: 50_000,
             dead_letter_counts_client_headers: false,
             assembling_bytes_per_connection: Size::mib(256),
             assembling_bytes_per_node: Size::mib(1024),

@@ -125,6 +125,7 @@ const RULES: &[(&str, Rule)] = &[
     ("message_bytes_max", Rule::Bytes(1, 512 * MIB)),
     // One transaction is one record of the journal.
     ("tx_bytes_max", Rule::Bytes(64 * KIB, 256 * MIB)),
+    ("tx_messages_max", Rule::Number(1, 1 << 32)),
     ("dead_letter_counts_client_headers", Rule::Truth),
     (
         "assembling_bytes_per_connection",

@@ -104,6 +104,8 @@ pub(crate) struct Transaction {
     pub(crate) settles: Vec<UncommittedSettlement>,
     /// The total size of the uncommitted messages, in bytes.
     pub(crate) bytes: u64,
+    /// The sum of [`RoutedPublish::transaction_weight`] of the uncommitted messages.
+    pub(crate) weight: u64,
     /// The messages that viewers see at the commit.
     pub(crate) viewed: Vec<Arc<Message>>,
     /// The size of those that have no recipient, and so are not in `publishes`.
@@ -137,6 +139,19 @@ pub(crate) struct RoutedPublish {
 }
 
 impl RoutedPublish {
+    pub(crate) fn recipient_count(&self) -> u64 {
+        (self.targets.len() + self.sessions.len() + self.groups.len()) as u64
+    }
+
+    /// How many messages this one counts as against the limit of a transaction. The work of a
+    /// commit grows with the recipients too, but more slowly.
+    pub(crate) fn transaction_weight(&self) -> u64 {
+        const RECIPIENTS_PER_MESSAGE: u64 = 8;
+        self.recipient_count()
+            .div_ceil(RECIPIENTS_PER_MESSAGE)
+            .max(1)
+    }
+
     pub(crate) fn has_no_recipients(&self) -> bool {
         self.targets.is_empty() && self.sessions.is_empty() && self.groups.is_empty()
     }

@@ -31,6 +31,8 @@ pub struct ShardRules {
     pub stamps_deliveries: bool,
     /// The limits for all virtual hosts together, if there are any.
     pub object_limits: Option<Arc<ObjectLimits>>,
+    /// The most messages in a transaction, whose commit cannot be split into slices.
+    pub transaction_messages_max: Option<u64>,
     /// The most partitions of a super stream. `None` is RabbitMQ's default.
     pub partitions_max: Option<usize>,
     /// The limit of a sub-entry batch once it is decompressed, if it is below the built-in one.

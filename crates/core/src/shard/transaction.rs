@@ -17,6 +17,10 @@ use crate::delivery::{
 /// The estimated journal size in bytes of each queue entry or acknowledgement in a transaction.
 const HELD_ENTRY_BYTES: u64 = 64;
 
+/// The CPU time to commit one message, in steps of [`crate::budget`]. A large commit ends its batch
+/// of commands, so that other clients do not wait for several in a row.
+const COMMIT_STEPS: u64 = 512;
+
 /// An upper bound for the size of a transaction's journal record; `None` if it stores no message,
 /// because acknowledgements are never refused.
 fn max_transaction_record_bytes(
@@ -40,6 +44,7 @@ impl Shard {
         key: ChannelKey,
     ) -> Result<(), Refusal> {
         let transaction = self.clients.take_transaction(key)?;
+        self.budget.spend(transaction.weight * COMMIT_STEPS);
         let mut pending = PendingEntries::for_transaction();
         let mut admissions = Vec::new();
         for held in &transaction.publishes {
@@ -308,13 +313,20 @@ impl Clients {
             return Ok(());
         };
         // Each queue entry that the commit will create takes memory and journal space.
-        let entries = publish.targets.len() + publish.sessions.len() + publish.groups.len();
-        let entries = entries as u64 * HELD_ENTRY_BYTES;
+        let entries = publish.recipient_count() * HELD_ENTRY_BYTES;
         transaction.bytes += publish.message.total_bytes() + entries;
         if transaction.bytes > bytes_max {
             let bytes = transaction.bytes;
             self.uncount_publish(key);
             return Err(Refusal::TransactionTooLarge { bytes, bytes_max });
+        }
+        transaction.weight += publish.transaction_weight();
+        if let Some(limit) = settings.rules.transaction_messages_max
+            && transaction.weight > limit
+        {
+            self.uncount_publish(key);
+            let what = "uncommitted messages (commit more often, or raise tx_messages_max)";
+            return Err(Refusal::LimitReached { what, limit });
         }
         if publish.is_viewed {
             transaction.viewed.push(Arc::clone(&publish.message));

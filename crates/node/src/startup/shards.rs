@@ -173,6 +173,7 @@ pub(super) fn shard_settings(
             stamps: stamps(&settings.message_stamps),
             stamps_deliveries: settings.message_stamps.iter().any(|one| one == "sent_time"),
             object_limits: object_limits(settings),
+            transaction_messages_max: Some(settings.tx_messages_max),
             partitions_max: Some(settings.stream_partitions_max.into()),
             batch_bytes_max: Some(settings.stream_batch_bytes_max.as_u32()),
             log_virtual_host: Name::new(settings.log_virtual_host.as_bytes())

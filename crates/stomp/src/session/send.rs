@@ -77,7 +77,7 @@ impl Session {
         let bytes = publish.total_bytes() + receipt.map_or(0, <[u8]>::len) as u64;
         let transaction = (self.transactions).grow(id, bytes, self.config.transaction_bytes_max)?;
         let operation = Operation::Publish(publish.to_owned(), destination.kind == Kind::Queue);
-        transaction.operations.push(operation);
+        transaction.add(operation, self.config.transaction_frames_max)?;
         transaction.receipts.extend(receipt.map(Box::from));
         Ok(())
     }

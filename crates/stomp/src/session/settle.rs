@@ -23,7 +23,10 @@ impl Session {
         let settlement = self.settlement_of(frame, requeue, broker)?;
         if let Some(id) = frame.header("transaction") {
             let transaction = (self.transactions).grow(id, 0, self.config.transaction_bytes_max)?;
-            transaction.operations.push(Operation::Settle(settlement));
+            transaction.add(
+                Operation::Settle(settlement),
+                self.config.transaction_frames_max,
+            )?;
             send_receipt(frame, broker);
             return Ok(());
         }

@@ -158,6 +158,7 @@ impl Rig {
             frame_bytes_max: 9000,
             message_bytes_max: 8000,
             transaction_bytes_max: 9000,
+            transaction_frames_max: 50,
             chunk_bytes: ShardSettings::default().chunk_bytes,
         }));
         let mut host = Host {

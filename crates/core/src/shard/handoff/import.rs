@@ -243,9 +243,15 @@ impl Shard {
             });
         let settles = settles.collect();
         let publishes = moved.publishes.into_iter();
-        let publishes = publishes.filter_map(|one| self.import_publish(one, messages));
+        let publishes: Vec<_> = publishes
+            .filter_map(|one| self.import_publish(one, messages))
+            .collect();
         Transaction {
-            publishes: publishes.collect(),
+            weight: publishes
+                .iter()
+                .map(RoutedPublish::transaction_weight)
+                .sum(),
+            publishes,
             settles,
             bytes: moved.bytes,
             ..Transaction::default()

@@ -1,0 +1,40 @@
+"""The number of messages in a transaction is limited, because other clients wait during its commit."""
+
+from link_fixtures import Site
+from mqtt_node import node  # noqa: F401
+from stomp_fixtures import LISTENERS, raw
+
+import rawstomp
+
+
+def test_by_default_a_transaction_of_very_many_small_messages_is_refused(node):
+    site = Site(node(**LISTENERS))
+    site.declare("q")
+    with raw(site.server).connect() as client:
+        client.call("BEGIN", transaction="t")
+        client.write(rawstomp.encode("SEND", {"destination": "/amq/queue/q", "transaction": "t"}, b"x") * 50_001)
+        assert "raise tx_messages_max" in client.last_error()[1]
+    with site.open() as conn:
+        conn.call(1, "tx.select")
+        conn.send_bytes(conn.publish_frames(1, "", "q", b"x") * 50_001)
+        assert "raise tx_messages_max" in conn.expect_close(1, 406).reply_text
+    assert site.length("q") == 0
+
+
+def test_each_transaction_may_reach_the_limit_and_many_recipients_count(node):
+    site = Site(node(tx_messages_max=4, **LISTENERS))
+    for number in range(9):
+        site.declare(f"q{number}", exchange="amq.fanout")
+    with raw(site.server).connect() as client:
+        def send(destination, count):
+            client.call("BEGIN", transaction="t")
+            for _ in range(count):
+                client.send("SEND", destination=destination, transaction="t")
+
+        for destination, count in ("/amq/queue/q0", 4), ("/exchange/amq.fanout", 2):
+            send(destination, count)
+            client.call("COMMIT", transaction="t")
+        send("/exchange/amq.fanout", 3)
+        client.send("COMMIT", transaction="t")
+        assert "raise tx_messages_max" in client.last_error()[1]
+    assert (site.length("q0"), site.length("q8")) == (6, 2)
