@@ -9,6 +9,7 @@
 mod broker;
 mod config;
 mod connect;
+mod declared;
 mod destination;
 mod fault;
 mod frame;

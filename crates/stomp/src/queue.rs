@@ -89,6 +89,39 @@ pub(crate) fn declaration(
     })
 }
 
+/// The declaration of a `/queue/` that was deleted after the connection had declared it as `first`.
+/// It is the same again, unless the frame asks for something else.
+pub(crate) fn redeclaration(
+    frame: &Frame<'_>,
+    first: &QueueDeclare,
+) -> Result<QueueDeclare, Fault> {
+    let own = declaration(frame, (Kind::Queue, first.queue.clone()), None)?;
+    let changes_flag =
+        |name, asked: bool, before: bool| frame.flag(name).is_some() && asked != before;
+    let changes_argument = own.arguments.fields().any(|(name, asked)| {
+        first
+            .arguments
+            .find(name)
+            .is_none_or(|before| !is_same(asked, before))
+    });
+    // `persistent:false` describes one message, and must not make a durable queue transient.
+    let differs = changes_argument
+        || frame.flag("persistent") == Some(true) && !first.durable
+        || changes_flag("durable", own.durable, first.durable)
+        || changes_flag("exclusive", own.exclusive, first.exclusive)
+        || changes_flag("auto-delete", own.auto_delete, first.auto_delete);
+    Ok(if differs { own } else { first.clone() })
+}
+
+fn is_same(left: Value<'_>, right: Value<'_>) -> bool {
+    match (left, right) {
+        (Value::LongString(left), Value::LongString(right)) => left == right,
+        (Value::Bool(left), Value::Bool(right)) => left == right,
+        (Value::I64(left), _) => right.as_integer() == Some(left.into()),
+        _ => false,
+    }
+}
+
 pub(crate) fn consumer_arguments(frame: &Frame<'_>) -> Result<Table, Fault> {
     const OFFSET: &str = "x-stream-offset";
     const FILTER: &str = "x-stream-filter";

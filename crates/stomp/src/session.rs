@@ -9,11 +9,12 @@ mod subscribe;
 
 use std::sync::Arc;
 
-use menzil_model::{Name, Set};
+use menzil_model::Name;
 
 use crate::broker::{Broker, Stop};
 use crate::config::Config;
 use crate::connect::{Connect, Version};
+use crate::declared::DeclaredQueues;
 use crate::fault::{Fault, shown};
 use crate::frame::{Decoder, Frame};
 use crate::message::PropertyEncoder;
@@ -30,8 +31,7 @@ pub struct Session {
     version: Version,
     decoder: Decoder,
     encoder: PropertyEncoder,
-    /// The `/queue/` destinations that the connection has declared.
-    declared: Set<Name>,
+    declared: DeclaredQueues,
     transactions: Transactions,
     confirms: send::Confirms,
     /// Whether a SEND without a receipt has been refused.
@@ -62,7 +62,7 @@ impl Session {
             version: Version::default(),
             decoder: Decoder::default(),
             encoder: PropertyEncoder::default(),
-            declared: Set::default(),
+            declared: DeclaredQueues::default(),
             transactions: Transactions::default(),
             confirms: send::Confirms::default(),
             has_reported_refusal: false,

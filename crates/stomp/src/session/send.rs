@@ -11,11 +11,8 @@ use crate::destination::{Destination, Kind};
 use crate::fault::Fault;
 use crate::frame::{Frame, too_large};
 use crate::outbound::{AckMode, ID_PREFIX, Outbound};
-use crate::queue::declaration;
+use crate::queue::{declaration, redeclaration};
 use crate::transaction::Operation;
-
-/// A connection that has declared more queues than this declares them again.
-const DECLARED_MAX: usize = 10_000;
 
 /// Turns the channel's confirms on for each SEND that has a receipt, and off for the others.
 #[derive(Debug, Default)]
@@ -105,18 +102,18 @@ impl Session {
         queue: &[u8],
         broker: &mut impl Broker,
     ) -> Result<(), Stop> {
-        if self.declared.contains(queue) && broker.has_queue(queue) {
-            return Ok(());
-        }
-        let (name, existing) = (Name::cut(queue), broker.queue_arguments(queue));
-        let declare = declaration(frame, (Kind::Queue, name.clone()), existing.as_ref())?;
-        let request = Request::QueueDeclare(declare);
+        let declare = match self.declared.get(queue) {
+            Some(_) if broker.has_queue(queue) => return Ok(()),
+            Some(first) => redeclaration(frame, first)?,
+            None => {
+                let existing = broker.queue_arguments(queue);
+                declaration(frame, (Kind::Queue, Name::cut(queue)), existing.as_ref())?
+            }
+        };
+        let request = Request::QueueDeclare(declare.clone());
         broker.permit(&request)?;
         broker.request(request)?;
-        if self.declared.len() >= DECLARED_MAX {
-            self.declared.clear();
-        }
-        self.declared.insert(name);
+        self.declared.insert(declare);
         Ok(())
     }
 
