@@ -39,6 +39,9 @@ pub trait Broker {
     /// Whether the queue exists.
     fn has_queue(&mut self, name: &[u8]) -> bool;
 
+    /// Whether an argument or a policy gives the queue a delivery limit.
+    fn has_explicit_delivery_limit(&mut self, name: &[u8]) -> bool;
+
     /// The arguments of a queue, if it exists.
     fn queue_arguments(&mut self, name: &[u8]) -> Option<Table>;
 

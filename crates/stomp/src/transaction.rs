@@ -38,6 +38,8 @@ pub(crate) struct Settlement {
     pub(crate) delivery_tag: DeliveryTag,
     /// `None` for an ACK.
     pub(crate) requeue: Option<bool>,
+    /// Whether the requeue counts as a failed delivery.
+    pub(crate) has_failed: bool,
 }
 
 impl Transaction {

@@ -476,6 +476,7 @@ fn reference_settings(
         is_quorum,
         stream: None,
         counts_requeues: is_quorum || unsigned(delivery_limit).is_some(),
+        has_explicit_delivery_limit: unsigned(delivery_limit).is_some(),
         delivery_limit: match delivery_limit {
             None => is_quorum.then_some(20),
             limit => unsigned(limit),

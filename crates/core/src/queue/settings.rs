@@ -128,6 +128,8 @@ pub(crate) struct Settings {
     pub(crate) counts_requeues: bool,
     /// `x-delivery-limit`: failed deliveries after which a message is dead-lettered.
     pub(crate) delivery_limit: Option<u64>,
+    /// The limit comes from an argument or a policy, and is not the default of a quorum queue.
+    pub(crate) has_explicit_delivery_limit: bool,
     /// `x-consumer-timeout` in milliseconds: how long a delivery may stay unsettled.
     pub(crate) consumer_timeout: Option<u64>,
     /// `x-delayed-retry-*`.

@@ -146,6 +146,15 @@ impl Shard {
             .map(|queue| queue_view(&self.streams, &self.settings, queue))
     }
 
+    /// Whether an argument or a policy gives the named queue a delivery limit.
+    #[doc(hidden)]
+    pub fn has_explicit_delivery_limit(&self, name: &[u8]) -> bool {
+        let queue = self
+            .queue_id(name)
+            .and_then(|id| self.queues.by_id.get(&id));
+        queue.is_some_and(|queue| queue.settings.has_explicit_delivery_limit)
+    }
+
     /// Counts the persistent messages of a queue, and those in memory. `may_be_paged` says whether
     /// the node has paged out any message. `None` for a stream.
     #[doc(hidden)]

@@ -168,6 +168,12 @@ impl Broker for Executor<'_> {
         batch.is_some_and(|(batch, _)| batch.shard().topology().queue(name).is_some())
     }
 
+    fn has_explicit_delivery_limit(&mut self, name: &[u8]) -> bool {
+        self.batch
+            .lock()
+            .is_some_and(|(batch, _)| batch.shard().has_explicit_delivery_limit(name))
+    }
+
     fn queue_arguments(&mut self, name: &[u8]) -> Option<Table> {
         let (batch, _) = self.batch.lock()?;
         Some(batch.shard().view_queue(name)?.definition.arguments)

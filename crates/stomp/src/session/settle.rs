@@ -2,7 +2,7 @@
 
 use memchr::memrchr;
 use menzil_core::{Rejection, Request};
-use menzil_model::DeliveryTag;
+use menzil_model::{DeliveryTag, Name};
 
 use super::{Session, receipt_of, send_receipt};
 use crate::broker::{Broker, Stop};
@@ -65,6 +65,7 @@ impl Session {
             Fault::new("Subscription not found", detail)
         })?;
         Ok(Settlement {
+            has_failed: requeue == Some(true) && reports_failure(frame, &consumer_tag, broker),
             consumer_tag,
             delivery_tag,
             requeue,
@@ -115,6 +116,20 @@ impl Session {
     }
 }
 
+/// Whether a NACK counts as a failed delivery. Without the header, it does not count against the
+/// default limit of a quorum queue, which would drop a message although nobody asked for a limit.
+fn reports_failure(frame: &Frame<'_>, consumer_tag: &Name, broker: &mut impl Broker) -> bool {
+    if let Some(has_failed) = frame.flag("delivery-failed") {
+        return has_failed;
+    }
+    let queue_of = |outbound: &mut Outbound| {
+        let (_, subscription) = outbound.subscription(consumer_tag.as_bytes())?;
+        Some(subscription.queue.clone())
+    };
+    let queue = broker.outbound(queue_of).flatten();
+    queue.is_some_and(|queue| broker.has_explicit_delivery_limit(queue.as_bytes()))
+}
+
 fn why_not_committed(transaction: &Transaction, broker: &mut impl Broker) -> Option<String> {
     if transaction.has_failed {
         return Some("one of its frames failed".to_owned());
@@ -134,6 +149,7 @@ fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> 
         consumer_tag,
         delivery_tag,
         requeue,
+        has_failed,
     } = settlement;
     let all = broker.outbound(|outbound| outbound.take_up_to(consumer_tag, *delivery_tag));
     let all = all.flatten();
@@ -142,12 +158,17 @@ fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> 
     let Some(requeue) = *requeue else {
         return broker.acknowledge(tags);
     };
+    let method = if *has_failed {
+        Rejection::Reject
+    } else {
+        Rejection::Nack
+    };
     tags.iter().try_for_each(|tag| {
         broker.request(Request::Reject {
             delivery_tag: *tag,
             multiple: false,
             requeue,
-            method: Rejection::Nack,
+            method,
         })
     })
 }

@@ -125,6 +125,10 @@ impl Broker for Host {
         self.shard.topology().queue(name).is_some()
     }
 
+    fn has_explicit_delivery_limit(&mut self, name: &[u8]) -> bool {
+        self.shard.has_explicit_delivery_limit(name)
+    }
+
     fn queue_arguments(&mut self, name: &[u8]) -> Option<Table> {
         Some(self.shard.view_queue(name)?.definition.arguments)
     }

@@ -86,6 +86,7 @@ impl RequestedSettings {
                 || delivery_limit.is_some()
                 || delayed_retry.kind != RetryKind::Disabled,
             delivery_limit,
+            has_explicit_delivery_limit: self.delivery_limit.is_some_and(|limit| limit >= 0),
             consumer_timeout: self.consumer_timeout,
             delayed_retry,
             dead_letters: self.dead_letter_exchange.map(|exchange| {
