@@ -44,10 +44,7 @@ impl DeclaredQueues {
 }
 
 fn needs_headers(declare: &QueueDeclare) -> bool {
-    !declare.durable
-        || declare.exclusive
-        || declare.auto_delete
-        || !declare.arguments.is_empty()
+    !declare.durable || declare.exclusive || declare.auto_delete || !declare.arguments.is_empty()
 }
 
 fn memory_bytes(declare: &QueueDeclare) -> usize {
