@@ -1,6 +1,7 @@
 // Visits one page of every kind that links lead to, on an empty broker and on one full of hostile names.
 
 import { execFileSync } from 'node:child_process';
+import { visitAll } from './crawl.js';
 import { expect, expectAccessible, HOSTILE, test } from './fixtures.js';
 
 const LONG = `${HOSTILE}${'w'.repeat(180)}`;
@@ -38,33 +39,6 @@ async function populate(broker) {
   execFileSync('mosquitto_pub', [...mqtt, '-m', HOSTILE, '-r']);
   execFileSync('mosquitto_pub', [...mqtt, '-m', JSON.stringify({ [LONG]: 1, [HOSTILE]: LONG })]);
   await expect.poll(async () => (await broker.api('GET', 'doctor')).findings.length).toBeGreaterThan(0);
-}
-
-/** Addresses with the same section, depth and tab show the same kind of page. */
-function kindOf(address) {
-  const [path, query] = address.split('?');
-  return `${path.split('/')[1]} ${path.split('/').length} ${new URLSearchParams(query).get('tab') ?? ''}`;
-}
-
-/** Calls `check` on each kind of page, and returns the kinds. Of several links to one kind it follows the longest. */
-async function visitAll(page, check) {
-  const [visited, found] = [new Set(), new Map([[kindOf('#/'), '#/']])];
-  for (const kind of found.keys()) {
-    visited.add(kind);
-    await page.goto(page.url().split('#')[0] + found.get(kind));
-    await page.reload();
-    await expect(page.getByRole('heading', { level: 1 })).toBeVisible();
-    await expect(page.locator('[aria-busy=true]')).toHaveCount(0);
-    expect.soft(await page.getByRole('alert').allTextContents(), page.url()).toEqual([]);
-    await check();
-    for (const address of await page
-      .locator('a[href^="#/"]')
-      .evaluateAll((links) => links.map((a) => a.getAttribute('href')))) {
-      const other = kindOf(address);
-      if (!visited.has(other) && address.length > (found.get(other)?.length ?? 0)) found.set(other, address);
-    }
-  }
-  return [...visited];
 }
 
 for (const isFull of [false, true]) {
