@@ -119,6 +119,9 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         return Ok(());
     }
     verb.refuse_if_unsupported()?;
+    if vhost.is_some() || p.is_some() {
+        verb.refuse_if_beyond_vhost()?;
+    }
     if dry_run {
         output.important_remark("Dry run: nothing was done");
         return Ok(());

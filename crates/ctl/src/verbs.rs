@@ -113,6 +113,21 @@ impl Verb {
         Ok(())
     }
 
+    /// Refuses a command that would delete or disconnect more than the selected virtual host.
+    pub(crate) fn refuse_if_beyond_vhost(&self) -> Result<(), Error> {
+        if matches!(
+            self,
+            Self::Node(node::Verb::Reset | node::Verb::ForceReset | node::Verb::Drain(_))
+                | Self::Objects(objects::Verb::CloseAllUserConnections { .. })
+        ) {
+            return Err(Exit::Usage.because(
+                "this command acts on all virtual hosts, so nothing was done; omit --vhost and -p, \
+                 or use `delete_vhost` or `close_all_connections` for one virtual host",
+            ));
+        }
+        Ok(())
+    }
+
     pub(crate) fn is_idempotent_stop(&self) -> bool {
         matches!(self, Self::Node(node::Verb::Stop(stop)) if stop.idempotent)
     }
