@@ -113,6 +113,7 @@ pub trait Effects {
         _action: &str,
         _object: &[u8],
         _messages: Option<u64>,
+        _details: &[(&str, &[u8])],
     ) -> Option<Bytes> {
         None
     }

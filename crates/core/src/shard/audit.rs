@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use menzil_model::fact::{Binding, Destination};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::Shard;
@@ -96,7 +97,9 @@ impl Shard {
         let queue = self.queues.by_id.get(&id);
         if let Some(queue) = queue.filter(|queue| queue.owner.is_none()) {
             let (name, messages) = (&queue.definition.name, Some(queue.message_count()));
-            let record = (cx.effects).audit_record(connection, action, name.as_bytes(), messages);
+            let record =
+                cx.effects
+                    .audit_record(connection, action, name.as_bytes(), messages, &[]);
             self.add_or_defer_audit_record(cx, record);
         }
     }
@@ -108,7 +111,47 @@ impl Shard {
         connection: ConnectionId,
         name: &[u8],
     ) {
-        let record = (cx.effects).audit_record(connection, "exchange.deleted", name, None);
+        let record = cx
+            .effects
+            .audit_record(connection, "exchange.deleted", name, None, &[]);
+        self.add_or_defer_audit_record(cx, record);
+    }
+
+    /// Records that a connection is about to remove a binding, unless its queue is exclusive.
+    pub(super) fn audit_unbinding(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        binding: &Binding,
+    ) {
+        let exchange_name = |id| {
+            self.topology
+                .exchange_by_id(id)
+                .map(|exchange| &exchange.name)
+        };
+        let (kind, destination) = match binding.destination {
+            Destination::Exchange(id) => ("e", exchange_name(id)),
+            Destination::Queue(id) => {
+                let queue = self
+                    .queues
+                    .by_id
+                    .get(&id)
+                    .filter(|queue| queue.owner.is_none());
+                ("q", queue.map(|queue| &queue.definition.name))
+            }
+        };
+        let Some((source, destination)) = exchange_name(binding.source).zip(destination) else {
+            return;
+        };
+        let details = [
+            ("kind", kind.as_bytes()),
+            ("destination", destination.as_bytes()),
+            ("routing_key", binding.key.as_bytes()),
+        ];
+        let source = source.as_bytes();
+        let record = cx
+            .effects
+            .audit_record(connection, "binding.deleted", source, None, &details);
         self.add_or_defer_audit_record(cx, record);
     }
 

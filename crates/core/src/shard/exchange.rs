@@ -228,7 +228,7 @@ impl Shard {
             Err(_) => {}
             Ok([source, destination]) => {
                 let (binding, durable) = build_exchange_binding(source, destination, bind);
-                self.remove_binding(cx, binding, durable);
+                self.remove_binding(cx, key, binding, durable);
             }
         }
         cx.send_reply(
@@ -270,10 +270,17 @@ impl Shard {
     }
 
     /// Removes a binding, and deletes the auto-delete exchanges that lose their last binding.
-    pub(super) fn remove_binding(&mut self, cx: &mut Context<'_>, binding: Binding, durable: bool) {
+    pub(super) fn remove_binding(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        binding: Binding,
+        durable: bool,
+    ) {
         if !self.topology.has_binding(&binding) {
             return;
         }
+        self.audit_unbinding(cx, key.connection, &binding);
         let gone =
             cascade_deleted_exchanges(&self.topology, DeletedObject::Binding(binding.source));
         self.record_cascading_deletion(cx, Some((Fact::Unbound(binding), durable)), &gone);

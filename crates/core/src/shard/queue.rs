@@ -328,7 +328,7 @@ impl Shard {
             && self.topology.has_binding(&binding)
         {
             self.find_queue_by_exact_name(key, name)?;
-            self.remove_binding(cx, binding, durable);
+            self.remove_binding(cx, key, binding, durable);
         }
         cx.send_reply(key, false, self.topology_index, Reply::QueueUnbindOk);
         Ok(())

@@ -1,7 +1,7 @@
 //! Creates the audit records of purges and deletions in a virtual host.
 
 use bytes::Bytes;
-use menzil_model::ConnectionId;
+use menzil_model::{ConnectionId, text_of};
 
 use super::Node;
 use super::dispatch::EffectDispatcher;
@@ -27,13 +27,21 @@ impl EffectDispatcher<'_> {
     pub(super) fn encode_audit_record(
         &self,
         connection: ConnectionId,
-        (action, object): (&str, &[u8]),
+        action: &str,
+        object: &[u8],
         messages: Option<u64>,
+        details: &[(&str, &[u8])],
     ) -> Option<Bytes> {
-        let actor = self.actor(connection).filter(|_| self.node.is_auditing())?;
+        if !self.node.is_auditing() {
+            return None;
+        }
+        let actor = self.actor(connection)?;
         let mut record = actor.record(action, Some(self.driver.name.as_bytes()), object)?;
         if let Some(messages) = messages {
             record.add_detail("messages", messages);
+        }
+        for (name, value) in details {
+            record.add_detail(name, text_of(value));
         }
         self.node.audit.added.notify_one();
         Some(record.encode())

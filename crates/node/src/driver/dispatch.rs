@@ -109,8 +109,9 @@ impl Effects for EffectDispatcher<'_> {
         action: &str,
         object: &[u8],
         messages: Option<u64>,
+        details: &[(&str, &[u8])],
     ) -> Option<bytes::Bytes> {
-        self.encode_audit_record(by, (action, object), messages)
+        self.encode_audit_record(by, action, object, messages, details)
     }
 
     fn defer_audit_record(&mut self, record: &[u8]) {
