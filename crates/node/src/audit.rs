@@ -12,7 +12,7 @@ use menzil_model::Name;
 use tokio::time::timeout;
 
 use crate::audit_state::DeferredRecords;
-use crate::catalog::audit::{Record, Trail};
+use crate::catalog::audit::{Record, Stage, Trail};
 use crate::changes::{CatalogLock, ChangeError};
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
@@ -23,26 +23,50 @@ const PAUSE: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a request waits for records, and the collector for a commit.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// How long an action waits for its record. An operator must be able to act on a node that cannot commit.
+const COMMIT_PATIENCE: Duration = Duration::from_secs(5);
 /// The approximate journal space for a record and the eviction that it causes.
 const RECORD_BYTES: usize = 512;
 
 type Outbox = (Arc<ShardDriver>, Vec<(u64, Bytes)>);
 
-/// Records a completed action in a virtual host. Returns once the record is committed or, if that
-/// is impossible, kept in memory.
-pub async fn record(node: &Node, shard: &ShardDriver, record: Record) {
-    if !node.is_auditing() {
-        return;
-    }
+/// Appends a record to the log of a virtual host, without waiting for a commit. Returns false if
+/// it is kept in memory instead.
+pub fn append(node: &Node, shard: Option<&ShardDriver>, record: &Record) -> bool {
     let bytes = record.encode();
-    let is_added = shard.with_batch(node, |batch, touched| {
-        batch.add_audit_record(&bytes, touched)
+    let is_added = shard.is_some_and(|shard| {
+        shard.with_batch(node, |batch, touched| {
+            batch.add_audit_record(&bytes, touched)
+        })
     });
-    if is_added && node.log.sync(&shard.marks).await.is_ok() {
+    if !is_added {
+        node.defer_audit_record(record.clone());
+    } else if record.stage() != Stage::Begun {
         node.audit.added.notify_one();
-    } else {
-        node.defer_audit_record(record);
     }
+    is_added
+}
+
+/// Commits a record in the log of a virtual host, or else in the catalog. Returns false if that is
+/// not possible now; the record then waits in memory.
+pub async fn commit(node: &Arc<Node>, shard: Option<&ShardDriver>, record: Record) -> bool {
+    let committed = async {
+        if append(node, shard, &record)
+            && let Some(shard) = shard
+        {
+            if node.log.sync(&shard.marks).await.is_ok() {
+                return true;
+            }
+            node.defer_audit_record(record);
+        }
+        has_current_catalog(node) && collect_here(node).await
+    };
+    timeout(COMMIT_PATIENCE, committed).await.unwrap_or(false)
+}
+
+fn has_current_catalog(node: &Node) -> bool {
+    let cluster = node.cluster.as_ref();
+    cluster.is_none_or(|cluster| cluster.check_catalog(node.clock.uptime_ms()).is_ok())
 }
 
 /// Waits briefly until the catalog has the records of all actions so far, from every node.
@@ -132,7 +156,7 @@ async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
 /// Commits the records to the catalog, without using a full disk's reserve. Blocks the thread.
 fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result<(), ChangeError> {
     let counts = outboxes.iter().map(|(_, records)| records.len());
-    let counts = counts.chain(deferred.0.values().map(|(records, _)| records.len()));
+    let counts = counts.chain(deferred.0.values().map(|waiting| waiting.records.len()));
     let bytes = (counts.sum::<usize>() + 8) * RECORD_BYTES;
     if !node.journal.make_room(bytes as u64) {
         return Err(ChangeError::NoRoom);
@@ -146,17 +170,13 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
     for outbox in outboxes.iter().filter(|(shard, _)| !shard.is_deleted()) {
         take_new_records(trail, outbox, &mut new);
     }
-    for (category, (records, lost)) in &deferred.0 {
-        trail.add_evictions(*category, *lost);
-        new.extend(records.iter().cloned());
+    for (category, waiting) in &deferred.0 {
+        trail.add_evictions(*category, waiting.lost);
+        new.extend(waiting.records.iter().cloned());
     }
-    // Records are evicted in the order in which they are appended.
-    new.sort_by_key(|record| record.time_ms);
-    for record in new {
-        trail.append(record);
-    }
+    trail.merge(new);
     if node.is_auditing() {
-        trail.trim(node.settings.audit_records_max, u64::MAX);
+        trail.trim(node.settings.audit_records_max, usize::MAX);
     }
     lock.commit(draft)?;
     drop(lock);

@@ -1,13 +1,14 @@
 //! The volatile state of a node's audit trail.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Map};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::catalog::audit::{Actor, Category, Counts, Record};
+use crate::catalog::audit::eviction::{self, FULL_SHARES_MAX};
+use crate::catalog::audit::{Actor, Category, Counts, Record, Stage};
 
 #[derive(Default)]
 pub(crate) struct AuditState {
@@ -20,29 +21,68 @@ pub(crate) struct AuditState {
     pub(crate) deferred: Mutex<DeferredRecords>,
 }
 
-/// Records that no outbox could take, and the counts of those that did not fit here either.
+/// Records that no outbox could take.
 #[derive(Default)]
-pub(crate) struct DeferredRecords(pub(crate) BTreeMap<Category, (VecDeque<Record>, Counts)>);
+pub(crate) struct DeferredRecords(pub(crate) BTreeMap<Category, DeferredCategory>);
+
+#[derive(Default)]
+pub(crate) struct DeferredCategory {
+    pub(crate) records: Vec<Record>,
+    /// The records that did not fit here either.
+    pub(crate) lost: Counts,
+}
 
 impl DeferredRecords {
     pub(crate) fn push(&mut self, record: Record, records_max: u64) {
-        let (records, lost) = self.0.entry(record.category()).or_default();
-        records.push_back(record);
-        if records.len() as u64 > records_max
-            && let Some(oldest) = records.pop_front()
-        {
-            lost.count_eviction(oldest.time_ms);
+        let category = self.0.entry(record.category()).or_default();
+        category.add(record);
+        // Trimming visits every record, so it waits until there is a whole share too many.
+        if (category.records.len() / (FULL_SHARES_MAX + 1)) as u64 >= records_max {
+            category.trim(records_max);
         }
     }
 
     /// Puts back records that were taken earlier and could not be stored.
     pub(crate) fn restore(&mut self, earlier: Self, records_max: u64) {
-        for (category, (records, lost)) in std::mem::replace(self, earlier).0 {
-            let (_, sum) = self.0.entry(category).or_default();
-            sum.evicted += lost.evicted;
-            sum.evicted_through_ms = sum.evicted_through_ms.max(lost.evicted_through_ms);
-            for record in records {
-                self.push(record, records_max);
+        for (category, later) in std::mem::replace(self, earlier).0 {
+            let all = self.0.entry(category).or_default();
+            all.lost.add_evictions(later.lost);
+            for record in later.records {
+                all.add(record);
+            }
+        }
+        for category in self.0.values_mut() {
+            category.trim(records_max);
+        }
+    }
+}
+
+impl DeferredCategory {
+    fn add(&mut self, record: Record) {
+        if record.revision.is_some()
+            && record.stage() != Stage::Begun
+            && let Some(first) = self
+                .records
+                .iter()
+                .rposition(|one| one.request() == record.request())
+        {
+            self.records.remove(first);
+            if record.stage() == Stage::Withdrawn {
+                return;
+            }
+        }
+        self.records.push(record);
+    }
+
+    fn trim(&mut self, records_max: u64) {
+        let evicted: BTreeSet<_> = eviction::choose(self.records.iter(), records_max)
+            .into_iter()
+            .collect();
+        for (position, record) in std::mem::take(&mut self.records).into_iter().enumerate() {
+            if evicted.contains(&position) {
+                self.lost.count_eviction(record.time_ms);
+            } else {
+                self.records.push(record);
             }
         }
     }

@@ -6,6 +6,7 @@
 mod audit;
 mod commit;
 mod defaults;
+mod details;
 mod draft;
 mod grant;
 mod ingest;

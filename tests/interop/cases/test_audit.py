@@ -48,19 +48,20 @@ def test_changes_are_recorded_without_secrets_and_outlive_their_virtual_host(nod
     api.put("permissions/shop/guest", EVERYTHING)
     api.put("topic-permissions/shop/ada", {"exchange": "amq.topic", "write": "^w", "read": "^r"})
     api.put("vhost-limits/shop/max-queues", {"value": 7})
-    api.put("policies/shop/cap", {"pattern": "^q", "definition": {"max-length": 9}}, dry_run="true", pattern="forged")
+    api.put("policies/shop/cap", {"pattern": "^q", "definition": {"max-length": 9}}, priority="forged")
     api.put("parameters/federation-upstream/shop/up", {"value": {"uri": "amqp://u:hunter2@127.0.0.1:1"}})
     api.put("queues/shop/q", {"durable": True})
     api.delete("queues/shop/q")
     assert api.request("DELETE", "policies/shop/absent").status == 404
     assert api.request("PUT", "policies/shop/bad", {"pattern": "(", "definition": {}}).status == 400
     api.delete("vhosts/shop")
-    assert trail(api, "details", vhost="shop", user="guest")[:7] == [
+    assert trail(api, "details", vhost="shop", user="guest")[:8] == [
         ("permission.created", "guest", EVERYTHING),
         ("topic.permission.created", "ada", {"exchange": "amq.topic", "write": "^w", "read": "^r"}),
         ("vhost.limits.set", "shop", {"max-queues": 7}),
         ("policy.set", "cap", {"pattern": "^q", "definition": {"max-length": 9}}),
-        ("parameter.set", "up", {"component": "federation-upstream"}),
+        ("parameter.set", "up", {"component": "federation-upstream", "host": "127.0.0.1:1"}),
+        ("queue.declared", "q", {"durable": True}),
         ("queue.deleted", "q", {"messages": 0}),
         ("vhost.deleted", "shop", {})]
     everything = api.get("audit")
@@ -147,9 +148,9 @@ def test_actions_on_messages_are_recorded_but_not_their_dry_runs(node):
         ("trace.started", ""), ("stream.offset.reset", "s")]
 
     policy = {"pattern": "x", "definition": {"max-length": 1}}
+    api.put("exchanges/%2F/later", {"type": "x-delayed-message", "arguments": {"x-delayed-type": "direct"}})
     api.post("control/set-policy", {"name": "p", "operator": True, **policy})
     api.post("control/clear-policy", {"name": "p", "operator": True})
-    api.put("exchanges/%2F/later", {"type": "x-delayed-message", "arguments": {"x-delayed-type": "direct"}})
     api.post("control/cancel-delays", {"exchange": "later", "ids": [1]})
     api.post("delays/%2F/later/cancel", {"ids": [1]})
     assert trail(api, "details")[-4:] == [
@@ -230,13 +231,13 @@ def test_every_node_has_the_same_trail_with_the_address_of_a_forwarded_client(un
         entry.api().put("users/ada", {"password": "", "tags": ""})
         entry.api().put("policies/%2F/p", {"pattern": "x", "definition": {"max-length": 1}})
         assert trail(other.api())[-1] == ("policy.set", "p")
-        assert all(one["address"].startswith("127.0.0.1:") for one in other.api().get("audit"))
+        assert all(one["address"].startswith("127.0.0.1:") for one in other.api().get("audit", user="guest"))
 
         entry.api().put("vhosts/shop")
         until(lambda: entry.api().request("PUT", "queues/shop/q", {"durable": True}).status < 300)
         entry.api().delete("queues/shop/q/contents")
         other.api().delete("vhosts/shop")
-        assert trail(leader.api(), action="queue") == [("queue.purged", "q")]
+        assert trail(leader.api(), action="queue.purged") == [("queue.purged", "q")]
 
         conn = rawamqp.Conn.open(entry.target())
         create_and_delete(conn, "a", "b")

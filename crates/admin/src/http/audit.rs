@@ -1,5 +1,5 @@
 //! The audit trail: recording requests, and `/api/audit` (ADR 0040).
 
-mod actions;
+pub(super) mod pending;
 pub(super) mod recorder;
 pub(super) mod search;

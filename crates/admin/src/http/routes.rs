@@ -1,30 +1,45 @@
-//! Routes: each has a method, a path, a handler, a required tag and a cluster rule.
+//! Routes, and the guards that every request passes on the way to its handler (ADR 0046).
 
+pub(super) mod effect;
+pub(super) mod fields;
+pub(super) mod options;
 mod table;
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 
+use axum::body::Body as Content;
 use axum::extract::{FromRequestParts as _, Request};
 use axum::http::Method;
+use axum::http::request::Parts;
 use axum::response::Response;
 use axum::routing::MethodFilter;
+use percent_encoding::percent_decode_str;
 
-use super::Admin;
-use crate::http::access::caller::Caller;
+use crate::http::audit::pending::PendingRecord;
 use crate::http::audit::recorder;
 use crate::http::cluster::dispatch::Rule;
-use crate::http::response::reply::Reply;
+use crate::http::prelude::*;
+use effect::{Effect, Recording};
+use options::{Check, Options};
 pub(crate) use table::ROUTES;
+
+/// A longer body is parsed away from the threads that serve connections.
+const INLINE_BODY_BYTES_MAX: usize = 16 << 10;
 
 /// One row of [`ROUTES`].
 pub(crate) struct Route {
     /// `GET` also serves `HEAD`.
     pub(crate) method: MethodFilter,
     pub(crate) path: &'static str,
-    /// Private, so that no request reaches the handler without the check of `access`.
+    /// Private, so that no request reaches the handler without the guards.
     handler: Handler,
     access: Access,
     pub(crate) rule: Rule,
+    pub(crate) effect: Effect,
+    pub(crate) budget: Budget,
+    /// The feature level that a cluster needs for this route.
+    feature_level: u32,
     /// Whether a node that is cut off from the catalog's leader still serves the route, with the
     /// users and permissions that it last knew.
     pub(crate) is_diagnostic: bool,
@@ -34,7 +49,7 @@ pub(crate) struct Route {
 }
 
 /// One type for all handlers, so that axum's generic routing code is compiled only once.
-pub(super) type Handler = fn(Request, Admin) -> Pin<Box<dyn Future<Output = Response> + Send>>;
+type Handler = fn(Request, Admin) -> Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// What a request needs before its handler runs. The handler may require more, such as permissions
 /// in a virtual host.
@@ -46,6 +61,16 @@ enum Access {
     Monitoring,
     Policymaker,
     Administrator,
+}
+
+/// Which limits apply to the work and the response of a route.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Budget {
+    /// Only the caller's limits on requests and their bodies.
+    Plain,
+    /// The route returns or scans messages.
+    Messages,
 }
 
 impl Route {
@@ -64,25 +89,101 @@ impl Route {
             .find(|route| route.path == best.path && route.method == method)
     }
 
-    /// Checks the login and the tag, and then runs the handler with its extractors.
-    pub(crate) async fn serve(&self, admin: Admin, request: Request) -> Reply {
+    /// Applies the guards, and then runs the handler with its extractors.
+    pub(crate) async fn serve(&'static self, admin: Admin, request: Request) -> Reply {
         let (mut parts, body) = request.into_parts();
+        let body = self.admit(&admin, &mut parts, body).await?;
+        let record = self.audit_record(&admin.node, &parts);
+        let handler = (self.handler)(Request::from_parts(parts, body), admin);
+        Ok(match (&self.effect, record) {
+            (Effect::Reads, _) | (_, None) => handler.await,
+            (Effect::Exports(_), Some(record)) => recorder::export(record, handler).await,
+            (Effect::Changes(action) | Effect::Destroys(action), Some(record)) => {
+                recorder::change(record, action, handler).await
+            }
+        })
+    }
+
+    /// Checks the login, the tag, the feature level and the options. Returns the body.
+    pub(crate) async fn admit(
+        &'static self,
+        admin: &Admin,
+        parts: &mut Parts,
+        body: Content,
+    ) -> Result<Content, ApiError> {
+        self.check_access(admin, parts).await?;
+        self.check_feature_level(&admin.node)?;
+        let Some(action) = self.effect.action() else {
+            return Ok(body);
+        };
+        let request = Request::from_parts(parts.clone(), body);
+        let body = read_body(&admin.node, request, action.body_bytes_max).await?;
+        let check = Check {
+            effect: &self.effect,
+            action,
+            options: self.options_in_uri(parts),
+        };
+        let options = if body.len() <= INLINE_BODY_BYTES_MAX {
+            check.run(&body)?
+        } else {
+            let body = body.clone();
+            blocking(move || check.run(&body)).await?
+        };
+        parts.extensions.insert(options);
+        Ok(body.into())
+    }
+
+    async fn check_access(&self, admin: &Admin, parts: &mut Parts) -> Result<(), ApiError> {
         let is_private_docs = ["/api/docs", "/api/openapi.json"].contains(&self.path)
             && admin.node.settings.disables("public_api_docs");
-        if self.access != Access::Public || is_private_docs {
-            let caller = Caller::from_request_parts(&mut parts, &admin).await?;
-            match self.access {
-                Access::Public | Access::Login => {}
-                Access::Monitoring => caller.monitor()?,
-                Access::Policymaker => caller.policymaker()?,
-                Access::Administrator => caller.administrator()?,
-            }
+        if self.access == Access::Public && !is_private_docs {
+            return Ok(());
         }
-        let request = Request::from_parts(parts, body);
-        match recorder::action_of(self.method, self.path) {
-            Some(action) => recorder::serve(action, self.handler, admin, request).await,
-            None => Ok((self.handler)(request, admin).await),
+        let caller = Caller::from_request_parts(parts, admin).await?;
+        match self.access {
+            Access::Public | Access::Login => Ok(()),
+            Access::Monitoring => caller.monitor(),
+            Access::Policymaker => caller.policymaker(),
+            Access::Administrator => caller.administrator(),
         }
+    }
+
+    fn check_feature_level(&self, node: &Node) -> Result<(), ApiError> {
+        // A node that has not joined its cluster yet knows no level.
+        if self.feature_level == 1 || node.has_feature_level(self.feature_level) {
+            return Ok(());
+        }
+        Err(ApiError::bad_request(format_args!(
+            "requests to {} need feature level {}: finish upgrading the cluster",
+            self.path, self.feature_level
+        )))
+    }
+
+    fn options_in_uri(&self, parts: &Parts) -> Options {
+        let segments = self.path.split('/').zip(parts.uri.path().split('/'));
+        let path = segments.filter_map(|(part, segment)| {
+            let name = part.strip_prefix('{')?.strip_suffix('}')?;
+            let value = percent_decode_str(segment).decode_utf8_lossy();
+            Some((name, value.into_owned()))
+        });
+        Options {
+            path: path.collect(),
+            query: Query::parse(parts.uri.query().unwrap_or_default().as_bytes()),
+            body: BTreeMap::new(),
+        }
+    }
+
+    /// The record of an admitted request, unless it has no effect or other code records it.
+    fn audit_record(&self, node: &Arc<Node>, parts: &Parts) -> Option<PendingRecord> {
+        let action = self.effect.action()?;
+        let options: &Options = parts.extensions.get()?;
+        if action.recording == Recording::Delegated
+            || parts.method == Method::HEAD
+            || options.is_dry_run(action)
+        {
+            return None;
+        }
+        recorder::record_of(node, parts.extensions.get()?, action, options)
     }
 }
 

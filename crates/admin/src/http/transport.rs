@@ -8,3 +8,4 @@ pub(crate) mod serve;
 pub(crate) mod site;
 pub(crate) mod slots;
 pub(crate) mod socket;
+pub(crate) mod system_user;

@@ -1,7 +1,9 @@
 //! The audit trail: who changed or deleted what, when and from where (ADR 0040).
-//!
-//! Invariant: each [`Category`] has its own limit, and every record that it loses is counted.
 
+pub(crate) mod eviction;
+mod trail;
+
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -10,7 +12,7 @@ use menzil_model::{Name, text_of};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::section::Section;
+pub use trail::{Counts, Trail};
 
 /// The protocols of requests that are not from a messaging client.
 pub const HTTP: &str = "http";
@@ -26,6 +28,15 @@ pub struct Actor {
     /// `None` for the broker's own changes, which are not recorded.
     pub protocol: Option<&'static str>,
     pub address: Option<SocketAddr>,
+    pub system_user: Option<SystemUser>,
+}
+
+/// The operating system's user of a process that uses the socket in the data directory.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct SystemUser {
+    pub name: String,
+    /// The user who logged in, if it is another, as after `sudo`.
+    pub login: Option<String>,
 }
 
 impl Actor {
@@ -35,13 +46,14 @@ impl Actor {
             user: Name::from("menzil"),
             protocol: Some(DEFINITIONS),
             address: None,
+            system_user: None,
         }
     }
 
     /// The record of an action that happens now. `None` for the broker's own changes.
     pub fn record(&self, action: &str, vhost: Option<&[u8]>, object: &[u8]) -> Option<Record> {
         let canonical = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
-        Some(Record {
+        let mut record = Record {
             protocol: self.protocol?.to_owned(),
             time_ms: system_ms(),
             action: action.to_owned(),
@@ -50,7 +62,15 @@ impl Actor {
             user: text_of(self.user.as_bytes()),
             address: self.address.map(canonical),
             details: Map::new(),
-        })
+            revision: None,
+        };
+        if let Some(user) = &self.system_user {
+            record.add_detail("system_user", user.name.as_str());
+            if let Some(login) = &user.login {
+                record.add_detail("login_user", login.as_str());
+            }
+        }
+        Some(record)
     }
 }
 
@@ -60,6 +80,7 @@ impl From<&Name> for Actor {
             user: user.clone(),
             protocol: None,
             address: None,
+            system_user: None,
         }
     }
 }
@@ -70,7 +91,7 @@ impl From<&Self> for Actor {
     }
 }
 
-/// One action. It never holds a password, a parameter's value or a message.
+/// One action. It never holds a secret or a part of a message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     pub time_ms: u64,
@@ -82,6 +103,35 @@ pub struct Record {
     pub protocol: String,
     pub address: Option<SocketAddr>,
     pub details: Map<String, Value>,
+    /// Set if the record was first written ahead of its action, which needs feature level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Revision>,
+}
+
+/// Identifies the versions of one request's record. A later stage replaces the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revision {
+    /// Random, so that nodes need not agree on it.
+    pub(crate) request: u64,
+    pub stage: Stage,
+}
+
+impl Revision {
+    pub fn first() -> Self {
+        Self {
+            request: RandomState::new().hash_one(system_ms()),
+            stage: Stage::Begun,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stage {
+    Begun,
+    Finished,
+    /// The request was refused, so its record is removed.
+    Withdrawn,
 }
 
 impl Record {
@@ -95,16 +145,27 @@ impl Record {
         self.details.insert(name.to_owned(), value);
     }
 
+    pub(crate) fn request(&self) -> Option<u64> {
+        self.revision.map(|revision| revision.request)
+    }
+
+    pub(crate) fn stage(&self) -> Stage {
+        self.revision
+            .map_or(Stage::Finished, |revision| revision.stage)
+    }
+
     pub fn category(&self) -> Category {
         match self.action.split('.').next().unwrap_or_default() {
             _ if ![HTTP, LOCAL_SOCKET, DEFINITIONS].contains(&self.protocol.as_str()) => {
                 Category::Client
             }
-            // Applications may consume through the API in a loop.
-            _ if self.action == "messages.consumed" => Category::Client,
+            // Applications may publish and consume through the API in a loop.
+            _ if ["messages.published", "messages.consumed"].contains(&self.action.as_str()) => {
+                Category::Client
+            }
             // Users who are not administrators cause it too, by starting traces.
             _ if self.action == "vhost.updated" => Category::Configuration,
-            "user" | "permission" | "topic" | "vhost" | "audit" => Category::Access,
+            "user" | "permission" | "topic" | "vhost" | "auth" | "audit" => Category::Access,
             "policy" | "parameter" | "link" | "ingest" | "definitions" => Category::Configuration,
             _ => Category::Operation,
         }
@@ -142,7 +203,7 @@ pub enum Category {
     Configuration,
     /// Other actions through the HTTP API.
     Operation,
-    /// Purges and deletions by messaging clients, and messages consumed through the API.
+    /// Purges and deletions by messaging clients, and messages published or consumed through the API.
     Client,
 }
 
@@ -161,88 +222,5 @@ impl Category {
             Self::Operation => "operation",
             Self::Client => "client",
         }
-    }
-}
-
-/// The counters of a category.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Counts {
-    pub records: u64,
-    pub evicted: u64,
-    /// The time of the newest evicted record.
-    pub evicted_through_ms: u64,
-}
-
-impl Counts {
-    pub(crate) fn count_eviction(&mut self, time_ms: u64) {
-        self.evicted += 1;
-        self.evicted_through_ms = self.evicted_through_ms.max(time_ms);
-    }
-}
-
-/// The catalog's sections for the audit trail.
-#[derive(Clone, Default)]
-pub struct Trail {
-    /// By category and zero-padded ID.
-    pub(super) records: Section<2, Record>,
-    pub(super) counts: Section<1, Counts>,
-    /// For each virtual host, the number of the last record taken from its outbox.
-    pub(crate) cursors: Section<1, u64>,
-}
-
-impl Trail {
-    /// All records with their IDs, by category.
-    pub fn records(&self) -> impl Iterator<Item = (u64, &Record)> {
-        let all = self.records.iter();
-        all.map(|([_, id], record)| (id.to_string().parse().unwrap_or(0), record))
-    }
-
-    pub fn counts(&self, category: Category) -> Counts {
-        let counts = self.counts.get([category.name()]);
-        counts.copied().unwrap_or_default()
-    }
-
-    pub(crate) fn append(&mut self, record: Record) {
-        let all = self.counts.iter();
-        let id = 1 + all.map(|(_, one)| one.records + one.evicted).sum::<u64>();
-        let category = record.category();
-        let id = Name::cut(format!("{id:016}").as_bytes());
-        self.records.set([Name::from(category.name()), id], record);
-        self.update(category, |counts| counts.records += 1);
-    }
-
-    /// Counts records that were evicted before they reached the catalog.
-    pub(crate) fn add_evictions(&mut self, category: Category, lost: Counts) {
-        self.update(category, |counts| {
-            counts.evicted += lost.evicted;
-            counts.evicted_through_ms = counts.evicted_through_ms.max(lost.evicted_through_ms);
-        });
-    }
-
-    /// Evicts the oldest records of each category that has more than `records_max`, but at most
-    /// `evictions_max` of them.
-    pub(crate) fn trim(&mut self, records_max: u64, evictions_max: u64) {
-        for category in Category::ALL {
-            let excess = self.counts(category).records.saturating_sub(records_max);
-            for _ in 0..excess.min(evictions_max) {
-                let oldest = self.records.under(category.name().as_bytes()).next();
-                let Some((key, time_ms)) = oldest.map(|(key, one)| (key.clone(), one.time_ms))
-                else {
-                    break;
-                };
-                self.records.remove(key);
-                self.update(category, |counts| {
-                    counts.records -= 1;
-                    counts.count_eviction(time_ms);
-                });
-            }
-        }
-    }
-
-    fn update(&mut self, category: Category, change: impl FnOnce(&mut Counts)) {
-        let mut counts = self.counts(category);
-        change(&mut counts);
-        self.counts.set([Name::from(category.name())], counts);
     }
 }

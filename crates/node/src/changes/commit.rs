@@ -108,6 +108,7 @@ impl<'a> CatalogLock<'a> {
         let node = self.node;
         if node.is_auditing() && (draft.change_count() > 0 || node.journal.make_room(SMALL_BYTES)) {
             draft.catalog.audit.append(record);
+            draft.catalog.audit.trim(node.settings.audit_records_max, 1);
         }
     }
 

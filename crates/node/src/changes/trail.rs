@@ -4,6 +4,7 @@ use menzil_base::log::Field;
 use menzil_model::Fact;
 
 use super::audit::for_each_change;
+use super::details::add_changed_values;
 use crate::catalog::Catalog;
 use crate::catalog::audit::{Actor, Record};
 use crate::driver::Node;
@@ -26,7 +27,7 @@ pub(super) fn record_changes(
         return 0;
     }
     let records_max = node.settings.audit_records_max;
-    // One change leaves half of a category to the earlier ones.
+    // One change leaves half of a share to the earlier ones.
     let limit = RECORDS_MAX.min(records_max.div_ceil(2));
     let (mut records, count) = list_records(by, (before, changed), limit);
     let bytes = (records.len() + 8) * RECORD_BYTES;
@@ -42,11 +43,7 @@ pub(super) fn record_changes(
         summary.add_detail("changes", omitted);
         records.push(summary);
     }
-    let evictions_max = if is_full {
-        records.len() as u64
-    } else {
-        u64::MAX
-    };
+    let evictions_max = if is_full { records.len() } else { usize::MAX };
     for record in records {
         catalog.audit.append(record);
     }
@@ -71,7 +68,7 @@ fn list_records(
     let mut add = |action: &'static str, fields: &[Field<'_>]| {
         count += 1;
         if count <= limit {
-            records.extend(record_of(by, changed, action, fields));
+            records.extend(record_of(by, action, fields));
         }
     };
     // In a cluster, a virtual host from the settings may have a group and no entry.
@@ -81,10 +78,13 @@ fn list_records(
         }
     }
     for_each_change(before, changed, &mut add);
+    for record in &mut records {
+        add_changed_values(record, before, changed);
+    }
     (records, count)
 }
 
-fn record_of(by: &Actor, changed: &Catalog, action: &str, fields: &[Field<'_>]) -> Option<Record> {
+fn record_of(by: &Actor, action: &str, fields: &[Field<'_>]) -> Option<Record> {
     let text = |wanted: &str| {
         let field = fields.iter().find(|(name, _)| *name == wanted);
         field.map(|(_, value)| value.text())
@@ -97,20 +97,6 @@ fn record_of(by: &Actor, changed: &Catalog, action: &str, fields: &[Field<'_>]) 
         if !["name", "user", "vhost"].contains(name) {
             record.add_detail(name, value.text());
         }
-    }
-    let limits = match action {
-        "user.limits.set" => changed.user_limits.get([&object]),
-        "vhost.limits.set" => Some(&changed.vhost(object.as_bytes()).limits),
-        _ => None,
-    };
-    for (name, limit) in limits.iter().flat_map(|limits| &limits.0) {
-        record.add_detail(name, *limit);
-    }
-    if let Some((vhost, exchange)) = text("vhost").zip(text("exchange"))
-        && let Some(given) = changed.topic_permissions.get([object, vhost, exchange])
-    {
-        record.add_detail("write", given.write.text());
-        record.add_detail("read", given.read.text());
     }
     Some(record)
 }

@@ -57,6 +57,7 @@ impl EffectDispatcher<'_> {
             user: opened.or_else(|| link.identity().map(|who| who.name.clone()))?,
             protocol: Some(link.client_protocol().names().label),
             address: Some(link.peer),
+            system_user: None,
         })
     }
 }

@@ -12,7 +12,7 @@ use menzil_base::config::Protocol;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Name, text_of};
 use menzil_node::access::{Identity, PermissionCheck};
-use menzil_node::catalog::audit::{Actor, HTTP, LOCAL_SOCKET};
+use menzil_node::catalog::audit::{Actor, HTTP, LOCAL_SOCKET, SystemUser};
 use menzil_node::cluster::Unavailable;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
@@ -40,6 +40,8 @@ pub(crate) struct Caller {
     pub(crate) scope: Option<Arc<[Arc<ShardDriver>]>>,
     /// The client's address, also if another node has forwarded the request.
     pub(crate) address: Option<SocketAddr>,
+    /// Set for a client of the socket in the data directory.
+    pub(crate) system_user: Option<Arc<SystemUser>>,
 }
 
 impl Caller {
@@ -54,6 +56,7 @@ impl Caller {
             user: self.identity.name.clone(),
             protocol: Some(if is_local { LOCAL_SOCKET } else { HTTP }),
             address: self.address,
+            system_user: self.system_user.as_deref().cloned(),
         }
     }
 
@@ -223,6 +226,7 @@ impl Caller {
             quota,
             scope: None,
             address: None,
+            system_user: None,
         }
     }
 
@@ -293,6 +297,7 @@ impl FromRequestParts<Admin> for Caller {
         if let Some(Peer::Tcp(address)) = parts.extensions.get() {
             caller.address = Some(*address);
         }
+        caller.system_user = parts.extensions.get().cloned();
         if let Some(LoggedUser(user)) = parts.extensions.get() {
             user.get_or_init(|| caller.name());
         }

@@ -1,98 +1,90 @@
-//! Records the requests that [`ACTIONS`] lists.
+//! Records requests in the audit trail, as their rows in the route table say.
 //!
-//! Invariant: a request is recorded before its response is sent, and also if its client has left.
+//! Invariant: a record precedes the first effect of its request, which for an export is the response.
+//! It gets the outcome even if the client has left.
 
 use axum::body::{Body as Content, HttpBody as _, to_bytes};
-use axum::extract::{FromRequestParts as _, RawPathParams, Request};
-use axum::http::Method;
-use axum::response::Response;
-use axum::routing::MethodFilter;
-use menzil_node::catalog::audit::Record;
-use menzil_node::driver::shard_driver::ShardDriver;
+use axum::response::{IntoResponse as _, Response};
+use menzil_base::host;
 
-use super::actions::{ACTIONS, Action, Field, Source};
+use super::pending::PendingRecord;
 use crate::http::prelude::*;
-use crate::http::request::body::{JSON_BYTES_MAX, Kept};
-use crate::http::routes::Handler;
+use crate::http::request::body::JSON_BYTES_MAX;
+use crate::http::response::error::MayHaveActed;
+use crate::http::routes::effect::{Action, Recording};
+use crate::http::routes::fields::{Field, Source, Usage};
+use crate::http::routes::options::Options;
 
-/// The action of a route, if its requests are recorded.
-pub(crate) fn action_of(method: MethodFilter, path: &str) -> Option<&'static Action> {
-    let mut all = ACTIONS.iter();
-    all.find(|action| action.method == method && action.path == path)
-}
-
-/// Runs the handler, and records the action if it succeeds.
-pub(crate) async fn serve(
-    action: &'static Action,
-    handler: Handler,
-    admin: Admin,
-    request: Request,
-) -> Reply {
-    let task = tokio::spawn(serve_and_record(action, handler, admin, request));
-    task.await.map_err(ApiError::internal)?
-}
-
-async fn serve_and_record(
+/// The record of a request, with the path's parameters and the options that the row lists.
+pub(crate) fn record_of(
+    node: &Arc<Node>,
+    caller: &Caller,
     action: &Action,
-    handler: Handler,
-    admin: Admin,
-    request: Request,
-) -> Reply {
-    let (mut parts, body) = request.into_parts();
-    let node = Arc::clone(&admin.node);
-    let actor = Caller::from_request_parts(&mut parts, &admin)
-        .await?
-        .actor();
-    let path = RawPathParams::from_request_parts(&mut parts, &admin).await;
-    let path: Vec<(String, String)> = (path.iter().flat_map(RawPathParams::iter))
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .collect();
-    let (vhost, others): (Vec<_>, Vec<_>) = path.iter().partition(|(name, _)| name == "vhost");
-    let shard = (vhost.first()).and_then(|(_, vhost)| node.shards.get(vhost.as_bytes()));
-    let query = Query::parse(parts.uri.query().unwrap_or_default().as_bytes());
-    let (kept, is_head) = (
-        parts.extensions.get::<Kept>().cloned(),
-        parts.method == Method::HEAD,
-    );
-
-    let response = handler(Request::from_parts(parts, body), admin).await;
-
-    let is_recorded = response.status().is_success() && !is_head;
-    let Some(shard) = shard.filter(|_| is_recorded) else {
-        return Ok(response);
-    };
-    let object = others.first().map_or("", |(_, value)| value.as_str());
-    let vhost = Some(shard.name.as_bytes());
-    let Some(mut record) = actor.record(action.name, vhost, object.as_bytes()) else {
-        return Ok(response);
-    };
-    for (name, value) in others.into_iter().skip(1) {
+    options: &Options,
+) -> Option<PendingRecord> {
+    let vhost = options.parameter("vhost");
+    let mut names = options.path.iter().filter(|(name, _)| *name != "vhost");
+    let object = names.next().map_or("", |(_, value)| value.as_str());
+    let mut record = PendingRecord::new(node, caller, action.name, vhost, object.as_bytes())?;
+    record.recording = action.recording;
+    for (name, value) in names {
         record.add_detail(name, value.as_str());
     }
-    let (response, answer) = with_json(response).await?;
-    let asked = kept.as_ref().and_then(Kept::bytes);
-    let asked = asked.and_then(|bytes| serde_json::from_slice(bytes).ok());
-    if let Some(record) = with_fields(record, action, &query, [asked.unwrap_or_default(), answer]) {
-        menzil_node::audit::record(&node, &shard, record).await;
+    if vhost.is_none() && node.cluster.is_some() {
+        record.add_detail("on_node", host::node_name());
     }
-    Ok(response)
+    for field in action.fields {
+        let value = match field.source {
+            Source::Query => options.query.text(field.name).map(Value::from),
+            Source::Body => options.body.get(field.name).cloned(),
+            Source::Response => None,
+        };
+        add_field(&mut record, field, value);
+    }
+    Some(record)
 }
 
-/// Records an action that depends on the request's body, and so has no row in [`ACTIONS`]. Details
-/// that are null are left out.
-pub(crate) async fn record(
-    (node, caller, shard): (&Node, &Caller, &ShardDriver),
-    (action, object): (&str, &[u8]),
-    details: Value,
-) {
-    let vhost = Some(shard.name.as_bytes());
-    if let Some(mut record) = caller.actor().record(action, vhost, object) {
-        let details = details.as_object().into_iter().flatten();
-        for (name, value) in details.filter(|(_, value)| !value.is_null()) {
-            record.add_detail(name, value.clone());
-        }
-        menzil_node::audit::record(node, shard, record).await;
+/// Runs the handler of an export, and records it before the response is sent.
+pub(crate) async fn export(
+    record: PendingRecord,
+    handler: impl Future<Output = Response>,
+) -> Response {
+    let response = handler.await;
+    if response.status().is_success() {
+        record.finish().await;
     }
+    response
+}
+
+/// Records a change, runs its handler to the end, and adds the outcome to the record.
+pub(crate) async fn change(
+    mut record: PendingRecord,
+    action: &'static Action,
+    handler: impl Future<Output = Response> + Send + 'static,
+) -> Response {
+    let task = tokio::spawn(async move {
+        record.begin().await;
+        add_outcome(record, action, handler.await).await
+    });
+    task.await.map_err(ApiError::internal).into_response()
+}
+
+async fn add_outcome(mut record: PendingRecord, action: &Action, response: Response) -> Reply {
+    if !response.status().is_success() {
+        // An appended action is one command, which is refused as a whole.
+        let may_have_acted = action.recording != Recording::Appended
+            && response.extensions().get::<MayHaveActed>().is_some();
+        record.fail(response.status(), may_have_acted).await;
+        return Ok(response);
+    }
+    let (response, answer) = with_json(response).await?;
+    for field in action.fields {
+        if field.source == Source::Response {
+            add_field(&mut record, field, answer.get(field.name).cloned());
+        }
+    }
+    record.finish().await;
+    Ok(response)
 }
 
 /// The response and its JSON; null if it is streamed or large.
@@ -102,36 +94,21 @@ async fn with_json(response: Response) -> Result<(Response, Value), ApiError> {
         return Ok((response, Value::Null));
     }
     let (parts, body) = response.into_parts();
-    let body = to_bytes(body, JSON_BYTES_MAX).await;
-    let body = body.map_err(ApiError::internal)?;
+    let body = to_bytes(body, JSON_BYTES_MAX)
+        .await
+        .map_err(ApiError::internal)?;
     let json = serde_json::from_slice(&body).unwrap_or_default();
     Ok((Response::from_parts(parts, Content::from(body)), json))
 }
 
-/// Adds the action's fields to its record. `None` for a dry run.
-fn with_fields(
-    mut record: Record,
-    action: &Action,
-    query: &Query,
-    [request, response]: [Value; 2],
-) -> Option<Record> {
-    for (source, name, field) in action.fields {
-        let value = match source {
-            Source::Query if query.flag(name) => Some(Value::Bool(true)),
-            Source::Query => query.text(name).map(Value::from),
-            Source::Request => request.get(name).cloned(),
-            Source::Response => response.get(name).cloned(),
-        };
-        match (field, value) {
-            (Field::DryRun, Some(Value::Bool(true))) => return None,
-            (Field::DryRun, _) | (_, None | Some(Value::Null)) => {}
-            (Field::Presence, Some(value)) if is_empty(&value) => {}
-            (Field::Presence, Some(_)) => record.add_detail(name, true),
-            (Field::Value, Some(Value::Array(items))) => record.add_detail(name, items.len()),
-            (Field::Value, Some(value)) => record.add_detail(name, value),
-        }
+fn add_field(record: &mut PendingRecord, field: &Field, value: Option<Value>) {
+    match (field.usage, value) {
+        (Usage::DryRun | Usage::Unrecorded, _) | (_, None) => {}
+        (Usage::Presence, Some(value)) if is_empty(&value) => {}
+        (Usage::Presence, Some(_)) => record.add_detail(field.name, true),
+        (Usage::Value, Some(Value::Array(items))) => record.add_detail(field.name, items.len()),
+        (Usage::Value, Some(value)) => record.add_detail(field.name, value),
     }
-    Some(record)
 }
 
 /// Whether the value holds nothing but nulls and empty collections.

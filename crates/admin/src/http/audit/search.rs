@@ -146,7 +146,7 @@ fn time_of(query: &Query, name: &str) -> Result<Option<u64>, ApiError> {
 struct AuditStatus {
     /// False if `audit_records_max` is 0, or the cluster's feature level is below 2.
     enabled: bool,
-    /// The most records in each category.
+    /// The most records of one user in one virtual host and category. A category holds three times as many.
     records_max: u64,
     categories: Vec<AuditCategory>,
 }

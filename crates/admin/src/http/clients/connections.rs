@@ -13,6 +13,7 @@ use menzil_node::views;
 use crate::definitions::json_of;
 use crate::history::Reading;
 use crate::http::access::caller::allowed;
+use crate::http::audit::pending::PendingRecord;
 use crate::http::prelude::*;
 use crate::http::request::read_request::{ReadRequest, extend, found, text};
 use crate::http::response::list::Listed;
@@ -69,6 +70,7 @@ pub(crate) async fn close(
         .answer(move |request, _| {
             let connection = find(request, &name)?;
             allowed(may_close(&request.caller, &connection), NOT_OWN)?;
+            record_close(request, &connection);
             close_all(&request.caller, [connection], &headers)
         })
         .await
@@ -99,6 +101,23 @@ pub(crate) async fn close_of_user(
             close_all(&request.caller, of_user(request, &user), &headers)
         })
         .await
+}
+
+/// Every node of a cluster gets the request, and only the connection's records it. Blocks the thread.
+fn record_close(request: &ReadRequest, connection: &ConnectionView) {
+    let vhost = text_of(connection.shard.name.as_bytes());
+    let name = connection.name();
+    let record = PendingRecord::new(
+        &request.node,
+        &request.caller,
+        "connection.closed",
+        Some(&vhost),
+        name.as_bytes(),
+    );
+    if let Some(mut record) = record {
+        record.add_detail("user", text_of(connection.opened.user.as_bytes()));
+        tokio::runtime::Handle::current().block_on(record.finish());
+    }
 }
 
 fn close_all(

@@ -10,6 +10,7 @@ use std::pin::Pin;
 use menzil_cluster::NodeId;
 use menzil_model::Name;
 use menzil_node::access::{self, Authority, Identity, PermissionCheck, Right, Subject};
+use menzil_node::catalog::audit::SystemUser;
 use menzil_node::cluster::Cluster;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -39,6 +40,8 @@ pub(crate) struct Delegate {
     unrestricted: Vec<Vec<u8>>,
     #[serde(default)]
     address: Option<std::net::SocketAddr>,
+    #[serde(default)]
+    system_user: Option<SystemUser>,
 }
 
 /// The identities of forwarded requests, by their keys.
@@ -82,6 +85,7 @@ impl Delegate {
             backend: is_of_backend.then(|| (key.to_owned(), entered)),
             unrestricted: vhosts(&|name| identity.authority.allows_everything(name)),
             address: caller.address,
+            system_user: caller.system_user.as_deref().cloned(),
         }
     }
 
@@ -93,7 +97,9 @@ impl Delegate {
         from: NodeId,
     ) -> Result<Caller, ApiError> {
         if self.is_owner {
-            return Ok(Caller::new(node, Identity::owner(), Vec::new()));
+            let mut caller = Caller::new(node, Identity::owner(), Vec::new());
+            caller.system_user = self.system_user.map(Arc::new);
+            return Ok(caller);
         }
         let mut identity = access::absent(&node.users, &Name::cut(&self.name));
         identity.tags = self.tags.into_iter().collect();

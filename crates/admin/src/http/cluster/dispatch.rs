@@ -35,7 +35,7 @@ use crate::http::Peer;
 use crate::http::objects::queue_snapshot::Watched;
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
-use crate::http::routes::matches;
+use crate::http::routes::{Route, matches};
 pub(crate) use rule::{Merge, Rule};
 
 /// The header that names the virtual hosts that a list or a total lacks.
@@ -65,11 +65,15 @@ struct Front {
 }
 
 async fn dispatch(State(front): State<Front>, request: Request) -> Reply {
-    let (mut parts, body) = request.into_parts();
+    let (mut parts, mut body) = request.into_parts();
     front.check_catalog(&parts).await?;
     let (rule, name) = rule::classify(&parts.method, &parts.uri);
     if rule != Rule::Local {
         Caller::from_request_parts(&mut parts, &front.admin).await?;
+        // The node that answers may run an earlier release, or may not be sent the body.
+        if let Some(route) = Route::find(&parts.method, parts.uri.path()) {
+            body = route.admit(&front.admin, &mut parts, body).await?;
+        }
     }
     match rule {
         Rule::Local => Ok(front.call(parts, body).await),

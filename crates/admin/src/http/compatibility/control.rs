@@ -6,7 +6,7 @@ use menzil_core::Object;
 use menzil_model::Name;
 
 use crate::definitions::{self, CONTENT_BYTES_MAX, PolicyParts};
-use crate::http::audit::recorder;
+use crate::http::audit::pending::PendingRecord;
 use crate::http::diagnostics::{explain, stats};
 use crate::http::messaging::delays;
 use crate::http::objects::effective;
@@ -76,7 +76,15 @@ pub(crate) async fn ask(
 ) -> Reply {
     let body = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     blocking(move || {
+        let runtime = tokio::runtime::Handle::current();
+        let mut record = record_of(&node, &caller, &question, &body);
+        if let Some(record) = &mut record {
+            runtime.block_on(record.begin());
+        }
         let answer = answer(&node, &caller, &question, &query, &body);
+        if let Some(record) = record {
+            runtime.block_on(add_outcome(record, answer.as_ref()));
+        }
         ok(&answer.map_err(ApiError::into_bad_request)?)
     })
     .await
@@ -116,7 +124,6 @@ fn answer(
             let shard = existing_shard(node, &of.vhost)?;
             let set = policies::set(node, &shard, (&of.name, of.operator), &of.parts)?;
             let set = crate::http::objects::policies::described(&shard, set)?;
-            record_policy(node, caller, &of, "set")?;
             Ok(json!({ "set": set }))
         }
         "clear-policy" => {
@@ -126,7 +133,6 @@ fn answer(
                 &*existing_shard(node, &of.vhost)?,
                 (&of.name, of.operator),
             )? {
-                record_policy(node, caller, &of, "cleared")?;
                 return Ok(json!({ "cleared": of.name }));
             }
             let kind = if of.operator { "operator " } else { "" };
@@ -159,7 +165,15 @@ fn answer(
             delays::page(node, &of.vhost, of.exchange.as_deref(), of.after, of.limit)
                 .map(|page| json!(page))
         }),
-        "cancel-delays" => cancel_delays(node, caller, &read(body)?),
+        "cancel-delays" => {
+            let of: CancelOf = read(body)?;
+            Ok(json!(delays::cancel_all(
+                node,
+                &of.vhost,
+                &of.exchange,
+                &of.ids
+            )?))
+        }
         _ => Err(ApiError::bad_request(format_args!(
             "ask for stats, queue, explain, policies, set-policy, clear-policy, effective, import, \
              delays or cancel-delays, not {operation:?}"
@@ -167,57 +181,53 @@ fn answer(
     }
 }
 
-fn cancel_delays(node: &Node, caller: &Caller, of: &CancelOf) -> Result<Value, ApiError> {
-    let done = json!(delays::cancel_all(node, &of.vhost, &of.exchange, &of.ids)?);
-    let count = done
-        .get("cancelled")
-        .and_then(Value::as_array)
-        .map(Vec::len);
-    let action = ("delayed.deleted", of.exchange.as_bytes());
-    record(
-        node,
-        caller,
-        &of.vhost,
-        action,
-        json!({ "cancelled": count }),
-    )?;
-    Ok(done)
-}
-
-fn record_policy(node: &Node, caller: &Caller, of: &PolicyOf, verb: &str) -> Result<(), ApiError> {
-    let kind = if of.operator { "operator." } else { "" };
-    let (action, parts) = (format!("policy.{kind}{verb}"), &of.parts);
-    let details = if verb == "set" {
-        json!({
-            "pattern": parts.pattern,
-            "apply-to": parts.apply_to,
-            "priority": parts.priority,
-            "definition": parts.definition,
-        })
-    } else {
-        Value::Null
-    };
-    record(
-        node,
-        caller,
-        &of.vhost,
-        (&action, of.name.as_bytes()),
-        details,
-    )
-}
-
-/// Adds to the audit trail what the aliased route would. Blocks the thread.
-fn record(
-    node: &Node,
+/// The audit record that the aliased route would have. An import records itself.
+fn record_of(
+    node: &Arc<Node>,
     caller: &Caller,
-    vhost: &str,
-    action: (&str, &[u8]),
-    details: Value,
-) -> Result<(), ApiError> {
-    let shard = existing_shard(node, vhost)?;
-    let recorded = recorder::record((node, caller, &*shard), action, details);
-    tokio::runtime::Handle::current().block_on(recorded);
-    Ok(())
+    operation: &str,
+    body: &[u8],
+) -> Option<PendingRecord> {
+    match operation {
+        "set-policy" => policy_record(node, caller, &read(body).ok()?, "set"),
+        "clear-policy" => policy_record(node, caller, &read(body).ok()?, "cleared"),
+        "cancel-delays" => {
+            let of: CancelOf = read(body).ok()?;
+            let exchange = of.exchange.as_bytes();
+            PendingRecord::new(node, caller, "delayed.deleted", Some(&of.vhost), exchange)
+        }
+        _ => None,
+    }
+}
+
+fn policy_record(
+    node: &Arc<Node>,
+    caller: &Caller,
+    of: &PolicyOf,
+    verb: &str,
+) -> Option<PendingRecord> {
+    let kind = if of.operator { "operator." } else { "" };
+    let action = format!("policy.{kind}{verb}");
+    let mut record =
+        PendingRecord::new(node, caller, &action, Some(&of.vhost), of.name.as_bytes())?;
+    if verb == "set" {
+        record.add_detail("pattern", json!(of.parts.pattern));
+        record.add_detail("apply-to", json!(of.parts.apply_to));
+        record.add_detail("priority", json!(of.parts.priority));
+        record.add_detail("definition", json!(of.parts.definition));
+    }
+    Some(record)
+}
+
+async fn add_outcome(mut record: PendingRecord, answer: Result<&Value, &ApiError>) {
+    match answer {
+        Ok(answer) => {
+            let cancelled = answer.get("cancelled").and_then(Value::as_array);
+            record.add_detail("cancelled", cancelled.map(Vec::len));
+            record.finish().await;
+        }
+        Err(error) => record.fail(error.status(), false).await,
+    }
 }
 
 fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ApiError> {

@@ -10,7 +10,7 @@ use super::payload::{
     Encoding, Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, PayloadEncoding, QueueMessage,
 };
 use super::properties;
-use crate::http::audit::recorder;
+use crate::http::audit::pending::PendingRecord;
 use crate::http::objects::{exchanges, queues};
 use crate::http::prelude::*;
 use crate::http::request::body;
@@ -148,12 +148,17 @@ enum AckMode {
     responses((status = 200, body = Vec<QueueMessage>))))]
 pub(crate) async fn get(
     change: Change,
-    Path((_, name)): Path<(String, Short)>,
+    Path((vhost, name)): Path<(String, Short)>,
     Body(wanted): Body<Wanted>,
 ) -> Reply {
     queues::find(&change.shard, &name).map_err(|_| missing("queue_not_found"))?;
-    let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
-    let caller = change.caller.clone();
+    let record = PendingRecord::new(
+        &change.node,
+        &change.caller,
+        "messages.consumed",
+        Some(&vhost),
+        name.as_bytes(),
+    );
     let work = |mut client: Client| async move {
         let (mut messages, mut bytes) = (Vec::new(), 0);
         while (messages.len() as u64) < wanted.count.0.min(MESSAGES_MAX)
@@ -168,12 +173,14 @@ pub(crate) async fn get(
             AckMode::AckRequeueFalse => Settle::Acknowledge,
             AckMode::RejectRequeueFalse => Settle::Reject,
         };
-        client.settle(settle);
-        if settle != Settle::Requeue && !messages.is_empty() {
-            let action = ("messages.consumed", name.as_bytes());
-            let details = json!({ "messages": messages.len() });
-            recorder::record((&*node, &caller, &*shard), action, details).await;
+        if settle != Settle::Requeue
+            && !messages.is_empty()
+            && let Some(mut record) = record
+        {
+            record.add_detail("messages", messages.len());
+            record.finish().await;
         }
+        client.settle(settle);
         Ok((messages, wanted))
     };
     let (messages, wanted) = change.carry_out(work).await?;

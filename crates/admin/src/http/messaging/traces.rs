@@ -130,11 +130,6 @@ pub(crate) async fn start(change: Change, Body(asked): Body<TraceRequest>) -> Re
             "seconds: must be from 1 to {SECONDS_MAX}"
         )));
     };
-    if !change.node.has_feature_level(2) {
-        return Err(ApiError::bad_request(
-            "message traces need feature level 2: finish upgrading the cluster",
-        ));
-    }
     blocking(move || {
         let (kind, name) = permitted(&change, asked.kind, &asked.name)?;
         check_target(&change, kind, name)?;

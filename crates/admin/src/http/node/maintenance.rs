@@ -97,6 +97,7 @@ pub(crate) async fn reset(
             ApiError::bad_request(format_args!(
                 "the node was reset, but the import failed: {why}"
             ))
+            .after_acting()
         })?;
         no_content()
     })

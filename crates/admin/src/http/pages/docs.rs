@@ -9,15 +9,42 @@ mod parameters;
 
 use std::sync::LazyLock;
 
-use axum::http::header;
+use axum::http::{Method, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
+use serde_json::{Value, json};
+
+use crate::http::routes::Route;
 
 /// Stands for the version in `openapi.json`, so that a release need not rewrite the file.
 const VERSION_PLACEHOLDER: &str = "$VERSION";
 
+const GENERATED: &str = include_str!("docs/openapi.json");
+
 static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
-    include_str!("docs/openapi.json").replacen(VERSION_PLACEHOLDER, env!("CARGO_PKG_VERSION"), 1)
+    let text = GENERATED.replacen(VERSION_PLACEHOLDER, env!("CARGO_PKG_VERSION"), 1);
+    let mut document: Value = serde_json::from_str(&text).unwrap_or_default();
+    let paths = document.get_mut("paths").and_then(Value::as_object_mut);
+    for (path, operations) in paths.into_iter().flatten() {
+        for (method, operation) in operations.as_object_mut().into_iter().flatten() {
+            add_guards(operation, method, path);
+        }
+    }
+    document.to_string()
 });
+
+/// Adds the columns of the route table, so that the document shows what this server enforces.
+fn add_guards(operation: &mut Value, method: &str, path: &str) {
+    if let Ok(method) = method.to_uppercase().parse::<Method>()
+        && let Some(route) = Route::find(&method, path)
+        && let Some(operation) = operation.as_object_mut()
+    {
+        operation.insert("x-menzil-effect".to_owned(), route.effect.name().into());
+        operation.insert("x-menzil-budget".to_owned(), json!(route.budget));
+        if let Some(action) = route.effect.action() {
+            operation.insert("x-menzil-audit".to_owned(), action.name.into());
+        }
+    }
+}
 
 pub(crate) async fn redirect() -> Redirect {
     Redirect::temporary("/api/docs")

@@ -33,13 +33,6 @@ impl<T: DeserializeOwned> FromRequest<Admin> for Body<T> {
 #[derive(Clone, Default)]
 pub(crate) struct Kept(Arc<OnceLock<Bytes>>);
 
-impl Kept {
-    /// `None` unless the handler has read the body.
-    pub(crate) fn bytes(&self) -> Option<&Bytes> {
-        self.0.get()
-    }
-}
-
 /// A body with its share of memory.
 struct Counted {
     bytes: Vec<u8>,
@@ -97,6 +90,13 @@ pub(crate) async fn read_body(
     } else {
         bytes_max.min(node.settings.http_body_bytes_max.as_usize())
     };
+    // The guards have read it, and have reserved its memory.
+    if let Some(Kept(kept)) = parts.extensions.get()
+        && let Some(bytes) = kept.get().filter(|bytes| bytes.len() <= limit)
+    {
+        caller.confirm(node)?;
+        return Ok(bytes.clone());
+    }
     let bytes = read_bounded(
         body,
         limit,

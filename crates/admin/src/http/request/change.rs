@@ -80,7 +80,8 @@ impl Change {
             node.log.sync(&marks).await?;
             done
         });
-        Ok(task.await.map_err(ApiError::internal)??)
+        let done = task.await.map_err(ApiError::internal)?;
+        done.map_err(|failure| ApiError::from(failure).after_acting())
     }
 }
 

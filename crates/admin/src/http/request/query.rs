@@ -23,7 +23,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
     }
 }
 
-/// The options behind `?`. Those that nobody asks for are passed over, as tools send many.
+/// The options behind `?`. Unknown ones are ignored, unless `routes::options` refuses them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Query(Vec<(String, String)>, Option<Part>);
 
@@ -36,6 +36,10 @@ impl Query {
     /// `None` unless this node's list is merged with those of others.
     pub(crate) fn part(&self) -> Option<&Part> {
         self.1.as_ref()
+    }
+
+    pub(crate) fn pairs(&self) -> &[(String, String)] {
+        &self.0
     }
 
     /// Every value of an option.

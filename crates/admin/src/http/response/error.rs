@@ -19,7 +19,12 @@ pub(crate) struct ApiError {
     challenges: bool,
     /// See [`ErrorBody::lag`].
     lag: Option<u64>,
+    may_have_acted: bool,
 }
+
+/// Marks the response to a request that failed after its work had begun.
+#[derive(Clone, Copy)]
+pub(crate) struct MayHaveActed;
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, error: &'static str, reason: impl Display) -> Self {
@@ -29,6 +34,7 @@ impl ApiError {
             reason: reason.to_string(),
             challenges: false,
             lag: None,
+            may_have_acted: false,
         }
     }
 
@@ -76,6 +82,18 @@ impl ApiError {
             lag: Some(messages),
             ..Self::unavailable(reason)
         }
+    }
+
+    /// The same error for a request that may have had an effect, so that it keeps its audit record.
+    pub(crate) fn after_acting(self) -> Self {
+        Self {
+            may_have_acted: true,
+            ..self
+        }
+    }
+
+    pub(crate) fn status(&self) -> StatusCode {
+        self.status
     }
 
     pub(crate) fn reason(&self) -> &str {
@@ -128,6 +146,9 @@ impl IntoResponse for ApiError {
             lag: self.lag,
         });
         let mut response = (self.status, body).into_response();
+        if self.may_have_acted {
+            response.extensions_mut().insert(MayHaveActed);
+        }
         if self.challenges {
             let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
             (response.headers_mut()).insert(header::WWW_AUTHENTICATE, challenge);

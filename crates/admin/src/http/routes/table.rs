@@ -1,10 +1,15 @@
 //! Every route of the management API.
 //!
-//! A row is `METHOD "path" => handler, access, cluster rule;`, and ends in `, diagnostic` if
-//! [`Route::is_diagnostic`] holds. The order of a path's rows is the order of its `Allow` header.
+//! A row is `METHOD "path" => handler, access, cluster rule, effect, budget, feature level;`, and ends
+//! in `, diagnostic` if [`Route::is_diagnostic`] holds. The order of a path's rows is the order of its
+//! `Allow` header.
 
 use super::Access::{Administrator, Login, Monitoring, Policymaker, Public};
-use super::Route;
+use super::Budget::{Messages, Plain};
+use super::effect::Effect::{Changes, Destroys, Exports, Reads};
+use super::effect::{appended, audit, delegated, final_audit};
+use super::{Route, fields};
+use crate::definitions::CONTENT_BYTES_MAX;
 use crate::http::access::{auth, limits, login, oauth2, permissions, rights, users, verify};
 use crate::http::audit::search as audit;
 use crate::http::clients::{amqp1_sessions, channels, connections, consumers};
@@ -17,6 +22,7 @@ use crate::http::diagnostics::{
     doctor, explain, health, live, metrics, overview, stats, topology, unroutable,
 };
 use crate::http::documents::{collections, ingest_rules};
+use crate::http::messaging::payload::MESSAGES_BYTES_MAX;
 use crate::http::messaging::{
     backlogs, capture, dead_letters, delays, export, messages, peek, replay, traces, transfer,
 };
@@ -32,7 +38,8 @@ use crate::http::pages::{console, docs};
 
 macro_rules! routes {
     ($($section:ident {$(
-        $method:ident $path:literal => $($handler:ident)::+, $access:expr, $rule:expr $(, $flag:ident)?;
+        $method:ident $path:literal => $($handler:ident)::+, $access:expr, $rule:expr,
+            $effect:expr, $budget:expr, $feature_level:literal $(, $flag:ident)?;
     )*})*) => {
         pub(crate) static ROUTES: &[Route] = &[$($(Route {
             method: axum::routing::MethodFilter::$method,
@@ -40,6 +47,9 @@ macro_rules! routes {
             handler: |request, admin| axum::handler::Handler::call($($handler)::+, request, admin),
             access: $access,
             rule: $rule,
+            effect: $effect,
+            budget: $budget,
+            feature_level: $feature_level,
             is_diagnostic: routes!(@flag $($flag)?),
             #[cfg(test)]
             describe: routes!(@$section $($handler)::+),
@@ -61,395 +71,582 @@ macro_rules! routes {
 routes! {
     documented {
         // Logins, users and permissions
-        GET "/api/whoami" => login::whoami, Login, Local, diagnostic;
-        GET "/api/login" => login::methods, Public, Local, diagnostic;
-        POST "/api/login" => login::log_in, Public, Local, diagnostic;
-        DELETE "/api/login" => login::log_out, Public, Local, diagnostic;
-        GET "/api/login/oauth2" => oauth2::begin, Public, Local, diagnostic;
-        POST "/api/login/oauth2" => oauth2::finish, Public, Local, diagnostic;
-        GET "/api/auth/attempts/{node}" => auth::attempts, Monitoring, Node;
-        DELETE "/api/auth/attempts/{node}" => auth::reset_attempts, Administrator, Node;
-        GET "/api/auth/attempts/{node}/source" => auth::attempts_by_source, Monitoring, Node;
-        PUT "/api/auth/attempts/{node}/source" => auth::track_sources, Administrator, Node;
-        PUT "/api/auth/signing-keys/{id}" => oauth2::add_signing_key, Administrator, Local;
-        GET "/api/auth/hash_password/{password}" => auth::hash_password, Administrator, Local;
-        DELETE "/api/auth/cache" => auth::clear_cache, Administrator, All(Each);
-        POST "/api/auth/verify" => verify::verify, Administrator, Local;
-        GET "/api/rights/{vhost}" => rights::show, Login, Local;
-        GET "/api/users" => users::list, Administrator, Local;
-        GET "/api/users/without-permissions" => users::without_permissions, Administrator, Local;
-        GET "/api/users/{user}" => users::show, Administrator, Local;
-        PUT "/api/users/{user}" => users::put, Administrator, Local;
-        PATCH "/api/users/{user}" => users::patch, Administrator, Local;
-        DELETE "/api/users/{user}" => users::delete, Administrator, Local;
-        POST "/api/users/bulk-delete" => users::bulk_delete, Administrator, Local;
-        GET "/api/permissions" => permissions::list, Administrator, Local;
-        GET "/api/vhosts/{vhost}/permissions" => permissions::list_of_vhost, Administrator, Local;
-        GET "/api/users/{user}/permissions" => permissions::list_of_user, Administrator, Local;
-        GET "/api/topic-permissions" => permissions::list_topics, Administrator, Local;
+        GET "/api/whoami" => login::whoami, Login, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/login" => login::methods, Public, Local, Reads, Plain, 1, diagnostic;
+        POST "/api/login" => login::log_in, Public, Local, Reads, Plain, 1, diagnostic;
+        DELETE "/api/login" => login::log_out, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/login/oauth2" => oauth2::begin, Public, Local, Reads, Plain, 1, diagnostic;
+        POST "/api/login/oauth2" => oauth2::finish, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/auth/attempts/{node}" => auth::attempts, Monitoring, Node, Reads, Plain, 1;
+        DELETE "/api/auth/attempts/{node}" => auth::reset_attempts, Administrator, Node,
+            Changes(audit("auth.attempts.reset")), Plain, 1;
+        GET "/api/auth/attempts/{node}/source" => auth::attempts_by_source, Monitoring, Node,
+            Reads, Plain, 1;
+        PUT "/api/auth/attempts/{node}/source" => auth::track_sources, Administrator, Node,
+            Changes(audit("auth.tracking.set").with(fields::SOURCE_TRACKING)), Plain, 1;
+        PUT "/api/auth/signing-keys/{id}" => oauth2::add_signing_key, Administrator, Local,
+            Changes(audit("auth.key.added").with(fields::SIGNING_KEY)), Plain, 1;
+        GET "/api/auth/hash_password/{password}" => auth::hash_password, Administrator, Local,
+            Reads, Plain, 1;
+        DELETE "/api/auth/cache" => auth::clear_cache, Administrator, All(Each),
+            Changes(audit("auth.cache.cleared")), Plain, 1;
+        POST "/api/auth/verify" => verify::verify, Administrator, Local, Reads, Plain, 1;
+        GET "/api/rights/{vhost}" => rights::show, Login, Local, Reads, Plain, 1;
+        GET "/api/users" => users::list, Administrator, Local, Reads, Plain, 1;
+        GET "/api/users/without-permissions" => users::without_permissions, Administrator, Local,
+            Reads, Plain, 1;
+        GET "/api/users/{user}" => users::show, Administrator, Local, Reads, Plain, 1;
+        PUT "/api/users/{user}" => users::put, Administrator, Local,
+            Changes(delegated("user")), Plain, 1;
+        PATCH "/api/users/{user}" => users::patch, Administrator, Local,
+            Changes(delegated("user")), Plain, 1;
+        DELETE "/api/users/{user}" => users::delete, Administrator, Local,
+            Destroys(delegated("user.deleted")), Plain, 1;
+        POST "/api/users/bulk-delete" => users::bulk_delete, Administrator, Local,
+            Destroys(delegated("user.deleted").with(fields::USERS)), Plain, 1;
+        GET "/api/permissions" => permissions::list, Administrator, Local, Reads, Plain, 1;
+        GET "/api/vhosts/{vhost}/permissions" => permissions::list_of_vhost, Administrator, Local,
+            Reads, Plain, 1;
+        GET "/api/users/{user}/permissions" => permissions::list_of_user, Administrator, Local,
+            Reads, Plain, 1;
+        GET "/api/topic-permissions" => permissions::list_topics, Administrator, Local,
+            Reads, Plain, 1;
         GET "/api/vhosts/{vhost}/topic-permissions"
-            => permissions::list_topics_of_vhost, Administrator, Local;
+            => permissions::list_topics_of_vhost, Administrator, Local, Reads, Plain, 1;
         GET "/api/users/{user}/topic-permissions"
-            => permissions::list_topics_of_user, Administrator, Local;
-        GET "/api/permissions/{vhost}/{user}" => permissions::show, Administrator, Local;
-        PUT "/api/permissions/{vhost}/{user}" => permissions::put, Administrator, Local;
-        DELETE "/api/permissions/{vhost}/{user}" => permissions::delete, Administrator, Local;
+            => permissions::list_topics_of_user, Administrator, Local, Reads, Plain, 1;
+        GET "/api/permissions/{vhost}/{user}" => permissions::show, Administrator, Local,
+            Reads, Plain, 1;
+        PUT "/api/permissions/{vhost}/{user}" => permissions::put, Administrator, Local,
+            Changes(delegated("permission.created")), Plain, 1;
+        DELETE "/api/permissions/{vhost}/{user}" => permissions::delete, Administrator, Local,
+            Destroys(delegated("permission.deleted")), Plain, 1;
         GET "/api/topic-permissions/{vhost}/{user}"
-            => permissions::show_topics, Administrator, Local;
+            => permissions::show_topics, Administrator, Local, Reads, Plain, 1;
         PUT "/api/topic-permissions/{vhost}/{user}"
-            => permissions::put_topic, Administrator, Leader;
+            => permissions::put_topic, Administrator, Leader,
+            Changes(delegated("topic.permission.created")), Plain, 1;
         DELETE "/api/topic-permissions/{vhost}/{user}"
-            => permissions::delete_topics, Administrator, Local;
+            => permissions::delete_topics, Administrator, Local,
+            Destroys(delegated("topic.permission.deleted")), Plain, 1;
         DELETE "/api/topic-permissions/{vhost}/{user}/{exchange}"
-            => permissions::delete_topic, Administrator, Local;
+            => permissions::delete_topic, Administrator, Local,
+            Destroys(delegated("topic.permission.deleted")), Plain, 1;
         GET "/api/topic-permissions/{vhost}/{user}/{exchange}"
-            => permissions::show_topic, Administrator, Local;
-        GET "/api/vhost-limits" => limits::list_of_vhosts, Login, Local;
-        GET "/api/vhost-limits/{vhost}" => limits::show_of_vhost, Login, Local;
-        PUT "/api/vhost-limits/{vhost}/{name}" => limits::put_of_vhost, Administrator, Local;
-        DELETE "/api/vhost-limits/{vhost}/{name}" => limits::delete_of_vhost, Administrator, Local;
-        GET "/api/user-limits" => limits::list_of_users, Administrator, Local;
-        GET "/api/user-limits/{user}" => limits::show_of_user, Login, Local;
-        PUT "/api/user-limits/{user}/{name}" => limits::put_of_user, Administrator, Local;
-        DELETE "/api/user-limits/{user}/{name}" => limits::delete_of_user, Administrator, Local;
-        GET "/api/audit" => audit::list, Administrator, Local;
-        GET "/api/audit/status" => audit::status, Administrator, Local;
+            => permissions::show_topic, Administrator, Local, Reads, Plain, 1;
+        GET "/api/vhost-limits" => limits::list_of_vhosts, Login, Local, Reads, Plain, 1;
+        GET "/api/vhost-limits/{vhost}" => limits::show_of_vhost, Login, Local, Reads, Plain, 1;
+        PUT "/api/vhost-limits/{vhost}/{name}" => limits::put_of_vhost, Administrator, Local,
+            Changes(delegated("vhost.limits")), Plain, 1;
+        DELETE "/api/vhost-limits/{vhost}/{name}" => limits::delete_of_vhost, Administrator, Local,
+            Destroys(delegated("vhost.limits")), Plain, 1;
+        GET "/api/user-limits" => limits::list_of_users, Administrator, Local, Reads, Plain, 1;
+        GET "/api/user-limits/{user}" => limits::show_of_user, Login, Local, Reads, Plain, 1;
+        PUT "/api/user-limits/{user}/{name}" => limits::put_of_user, Administrator, Local,
+            Changes(delegated("user.limits")), Plain, 1;
+        DELETE "/api/user-limits/{user}/{name}" => limits::delete_of_user, Administrator, Local,
+            Destroys(delegated("user.limits")), Plain, 1;
+        GET "/api/audit" => audit::list, Administrator, Local, Reads, Plain, 1;
+        GET "/api/audit/status" => audit::status, Administrator, Local, Reads, Plain, 1;
 
         // Virtual hosts and their objects
-        GET "/api/vhosts" => vhosts::list, Login, All(List(&["name"]));
-        GET "/api/vhosts/{vhost}" => vhosts::show, Administrator, Leader;
-        PUT "/api/vhosts/{vhost}" => vhosts::put, Administrator, Local;
-        PATCH "/api/vhosts/{vhost}" => vhosts::patch, Administrator, Local;
-        DELETE "/api/vhosts/{vhost}" => vhosts::delete, Administrator, Local;
-        POST "/api/vhosts/{vhost}/deletion/protection" => vhosts::protect, Administrator, Local;
-        DELETE "/api/vhosts/{vhost}/deletion/protection" => vhosts::unprotect, Administrator, Local;
-        POST "/api/vhosts/{vhost}/start/{node}" => vhosts::start, Administrator, Node;
-        GET "/api/exchanges" => exchanges::list, Login, All(List(&["vhost"]));
-        GET "/api/exchanges/{vhost}" => exchanges::list_in, Login, Leader;
-        GET "/api/exchanges/{vhost}/{name}" => exchanges::show, Login, Leader;
-        PUT "/api/exchanges/{vhost}/{name}" => exchanges::declare, Login, Leader;
-        DELETE "/api/exchanges/{vhost}/{name}" => exchanges::delete, Login, Leader;
-        GET "/api/bindings" => bindings::list, Login, All(List(&["vhost"]));
-        GET "/api/bindings/{vhost}" => bindings::list_in, Login, Leader;
+        GET "/api/vhosts" => vhosts::list, Login, All(List(&["name"])), Reads, Plain, 1;
+        GET "/api/vhosts/{vhost}" => vhosts::show, Administrator, Leader, Reads, Plain, 1;
+        PUT "/api/vhosts/{vhost}" => vhosts::put, Administrator, Local,
+            Changes(delegated("vhost")), Plain, 1;
+        PATCH "/api/vhosts/{vhost}" => vhosts::patch, Administrator, Local,
+            Changes(delegated("vhost.updated")), Plain, 1;
+        DELETE "/api/vhosts/{vhost}" => vhosts::delete, Administrator, Local,
+            Destroys(delegated("vhost.deleted")), Plain, 1;
+        POST "/api/vhosts/{vhost}/deletion/protection" => vhosts::protect, Administrator, Local,
+            Changes(delegated("vhost.updated")), Plain, 1;
+        DELETE "/api/vhosts/{vhost}/deletion/protection" => vhosts::unprotect, Administrator, Local,
+            Changes(delegated("vhost.updated")), Plain, 1;
+        POST "/api/vhosts/{vhost}/start/{node}" => vhosts::start, Administrator, Node,
+            Reads, Plain, 1;
+        GET "/api/exchanges" => exchanges::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
+        GET "/api/exchanges/{vhost}" => exchanges::list_in, Login, Leader, Reads, Plain, 1;
+        GET "/api/exchanges/{vhost}/{name}" => exchanges::show, Login, Leader, Reads, Plain, 1;
+        PUT "/api/exchanges/{vhost}/{name}" => exchanges::declare, Login, Leader,
+            Changes(appended("exchange.declared").with(fields::EXCHANGE)), Plain, 1;
+        DELETE "/api/exchanges/{vhost}/{name}" => exchanges::delete, Login, Leader,
+            Destroys(delegated("exchange.deleted").with(fields::EXCHANGE_DELETION)), Plain, 1;
+        GET "/api/bindings" => bindings::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
+        GET "/api/bindings/{vhost}" => bindings::list_in, Login, Leader, Reads, Plain, 1;
         GET "/api/exchanges/{vhost}/{name}/bindings/source"
-            => bindings::from_exchange, Login, Leader;
+            => bindings::from_exchange, Login, Leader, Reads, Plain, 1;
         GET "/api/exchanges/{vhost}/{name}/bindings/destination"
-            => bindings::to_exchange, Login, Leader;
-        GET "/api/queues/{vhost}/{name}/bindings" => bindings::to_queue, Login, Leader;
+            => bindings::to_exchange, Login, Leader, Reads, Plain, 1;
+        GET "/api/queues/{vhost}/{name}/bindings" => bindings::to_queue, Login, Leader,
+            Reads, Plain, 1;
         GET "/api/bindings/{vhost}/e/{source}/{kind}/{destination}"
-            => bindings::between, Login, Leader;
+            => bindings::between, Login, Leader, Reads, Plain, 1;
         POST "/api/bindings/{vhost}/e/{source}/{kind}/{destination}"
-            => bindings::bind, Login, Leader;
+            => bindings::bind, Login, Leader,
+            Changes(appended("binding.created").with(fields::BINDING)), Plain, 1;
         GET "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}"
-            => bindings::show, Login, Leader;
+            => bindings::show, Login, Leader, Reads, Plain, 1;
         DELETE "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}"
-            => bindings::unbind, Login, Leader;
-        POST "/api/bindings/{vhost}/e/{source}/copy" => binding_copy::copy, Login, Leader;
-        GET "/api/queues" => queues::list, Login, All(List(&["vhost"]));
-        GET "/api/queues/detailed" => queues::list_detailed, Login, All(List(&["vhost"]));
-        GET "/api/queues/{vhost}" => queues::list_in, Login, Leader;
-        GET "/api/queues/{vhost}/{name}" => queues::show, Login, Leader;
-        PUT "/api/queues/{vhost}/{name}" => queues::declare, Login, Leader;
-        DELETE "/api/queues/{vhost}/{name}" => queues::delete, Login, Leader;
-        DELETE "/api/queues/{vhost}/{name}/contents" => queues::purge, Login, Leader;
-        GET "/api/queues/{vhost}/{name}/effective-settings" => effective::queue, Login, Leader;
+            => bindings::unbind, Login, Leader, Destroys(delegated("binding.deleted")), Plain, 1;
+        POST "/api/bindings/{vhost}/e/{source}/copy" => binding_copy::copy, Login, Leader,
+            Changes(audit("binding.copied").with(fields::BINDING_COPY)), Plain, 1;
+        GET "/api/queues" => queues::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
+        GET "/api/queues/detailed" => queues::list_detailed, Login, All(List(&["vhost"])),
+            Reads, Plain, 1;
+        GET "/api/queues/{vhost}" => queues::list_in, Login, Leader, Reads, Plain, 1;
+        GET "/api/queues/{vhost}/{name}" => queues::show, Login, Leader, Reads, Plain, 1;
+        PUT "/api/queues/{vhost}/{name}" => queues::declare, Login, Leader,
+            Changes(appended("queue.declared").with(fields::QUEUE)), Plain, 1;
+        DELETE "/api/queues/{vhost}/{name}" => queues::delete, Login, Leader,
+            Destroys(delegated("queue.deleted").with(fields::QUEUE_DELETION)), Plain, 1;
+        DELETE "/api/queues/{vhost}/{name}/contents" => queues::purge, Login, Leader,
+            Destroys(delegated("queue.purged")), Plain, 1;
+        GET "/api/queues/{vhost}/{name}/effective-settings" => effective::queue, Login, Leader,
+            Reads, Plain, 1;
         GET "/api/exchanges/{vhost}/{name}/effective-settings"
-            => effective::exchange, Login, Leader;
-        GET "/api/queues/{vhost}/{name}/stream" => streams::show, Login, Leader;
-        GET "/api/stream/{vhost}/{name}/tracking" => streams::tracking, Login, Leader;
-        POST "/api/queues/{vhost}/{name}/stream/truncate" => streams::truncate, Login, Leader;
+            => effective::exchange, Login, Leader, Reads, Plain, 1;
+        GET "/api/queues/{vhost}/{name}/stream" => streams::show, Login, Leader, Reads, Plain, 1;
+        GET "/api/stream/{vhost}/{name}/tracking" => streams::tracking, Login, Leader,
+            Reads, Plain, 1;
+        POST "/api/queues/{vhost}/{name}/stream/truncate" => streams::truncate, Login, Leader,
+            Destroys(audit("stream.truncated").with(fields::TRUNCATION)), Plain, 1;
         PUT "/api/queues/{vhost}/{name}/stream/offsets/{consumer}"
-            => streams::set_offset, Login, Leader;
+            => streams::set_offset, Login, Leader,
+            Changes(audit("stream.offset.set").with(fields::OFFSET)), Plain, 1;
         DELETE "/api/queues/{vhost}/{name}/stream/offsets/{consumer}"
-            => streams::delete_offset, Login, Leader;
+            => streams::delete_offset, Login, Leader,
+            Destroys(audit("stream.offset.deleted")), Plain, 1;
         POST "/api/queues/{vhost}/{name}/stream/offsets/{consumer}/reset"
-            => streams::offsets::reset, Login, Leader;
-        GET "/api/stream/offsets" => streams::offsets::list, Login, All(List(&["vhost"]));
-        GET "/api/stream/offsets/{vhost}" => streams::offsets::list_in, Login, Leader;
+            => streams::offsets::reset, Login, Leader,
+            Changes(audit("stream.offset.reset").with(fields::OFFSET_RESET)), Plain, 1;
+        GET "/api/stream/offsets" => streams::offsets::list, Login, All(List(&["vhost"])),
+            Reads, Plain, 1;
+        GET "/api/stream/offsets/{vhost}" => streams::offsets::list_in, Login, Leader,
+            Reads, Plain, 1;
         PUT "/api/stream/super-streams/{vhost}/{name}"
-            => streams::super_streams::create, Login, Leader;
+            => streams::super_streams::create, Login, Leader,
+            Changes(audit("stream.super.declared").with(fields::SUPER_STREAM)), Plain, 1;
         DELETE "/api/stream/super-streams/{vhost}/{name}"
-            => streams::super_streams::delete, Login, Leader;
-        GET "/api/policies" => policies::list, Login, All(List(&["vhost"]));
-        GET "/api/policies/{vhost}" => policies::list_in, Login, Leader;
-        GET "/api/policies/{vhost}/{name}" => policies::show, Policymaker, Leader;
-        PUT "/api/policies/{vhost}/{name}" => policies::put, Policymaker, Leader;
-        DELETE "/api/policies/{vhost}/{name}" => policies::delete, Policymaker, Leader;
-        GET "/api/operator-policies" => policies::list_operators, Login, All(List(&["vhost"]));
-        GET "/api/operator-policies/{vhost}" => policies::list_operators_in, Login, Leader;
+            => streams::super_streams::delete, Login, Leader,
+            Destroys(audit("stream.super.deleted")), Plain, 1;
+        GET "/api/policies" => policies::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
+        GET "/api/policies/{vhost}" => policies::list_in, Login, Leader, Reads, Plain, 1;
+        GET "/api/policies/{vhost}/{name}" => policies::show, Policymaker, Leader, Reads, Plain, 1;
+        PUT "/api/policies/{vhost}/{name}" => policies::put, Policymaker, Leader,
+            Changes(audit("policy.set").with(fields::POLICY)), Plain, 1;
+        DELETE "/api/policies/{vhost}/{name}" => policies::delete, Policymaker, Leader,
+            Destroys(audit("policy.cleared")), Plain, 1;
+        GET "/api/operator-policies" => policies::list_operators, Login, All(List(&["vhost"])),
+            Reads, Plain, 1;
+        GET "/api/operator-policies/{vhost}" => policies::list_operators_in, Login, Leader,
+            Reads, Plain, 1;
         GET "/api/operator-policies/{vhost}/{name}"
-            => policies::show_operators, Administrator, Leader;
+            => policies::show_operators, Administrator, Leader, Reads, Plain, 1;
         PUT "/api/operator-policies/{vhost}/{name}"
-            => policies::put_operators, Administrator, Leader;
+            => policies::put_operators, Administrator, Leader,
+            Changes(audit("policy.operator.set").with(fields::POLICY)), Plain, 1;
         DELETE "/api/operator-policies/{vhost}/{name}"
-            => policies::delete_operators, Administrator, Leader;
-        POST "/api/previews/policy/{vhost}" => previews::policy, Policymaker, Leader;
-        POST "/api/previews/permissions/{vhost}" => previews::permissions, Administrator, Leader;
-        GET "/api/parameters" => parameters::list, Policymaker, All(List(&["vhost"]));
+            => policies::delete_operators, Administrator, Leader,
+            Destroys(audit("policy.operator.cleared")), Plain, 1;
+        POST "/api/previews/policy/{vhost}" => previews::policy, Policymaker, Leader,
+            Reads, Plain, 1;
+        POST "/api/previews/permissions/{vhost}" => previews::permissions, Administrator, Leader,
+            Reads, Plain, 1;
+        GET "/api/parameters" => parameters::list, Policymaker, All(List(&["vhost"])),
+            Reads, Plain, 1;
         GET "/api/parameters/{component}"
-            => parameters::list_of_component, Policymaker, All(List(&["vhost"]));
-        GET "/api/parameters/{component}/{vhost}" => parameters::list_of_vhost, Policymaker, Leader;
-        GET "/api/parameters/{component}/{vhost}/{name}" => parameters::show, Policymaker, Leader;
-        PUT "/api/parameters/{component}/{vhost}/{name}" => parameters::put, Policymaker, Local;
+            => parameters::list_of_component, Policymaker, All(List(&["vhost"])), Reads, Plain, 1;
+        GET "/api/parameters/{component}/{vhost}" => parameters::list_of_vhost, Policymaker, Leader,
+            Reads, Plain, 1;
+        GET "/api/parameters/{component}/{vhost}/{name}" => parameters::show, Policymaker, Leader,
+            Reads, Plain, 1;
+        PUT "/api/parameters/{component}/{vhost}/{name}" => parameters::put, Policymaker, Local,
+            Changes(delegated("parameter.set")), Plain, 1;
         DELETE "/api/parameters/{component}/{vhost}/{name}"
-            => parameters::delete, Policymaker, Local;
-        GET "/api/global-parameters" => parameters::list_global, Policymaker, Local;
-        GET "/api/global-parameters/{name}" => parameters::show_global, Policymaker, Local;
-        PUT "/api/global-parameters/{name}" => parameters::put_global, Policymaker, Local;
-        DELETE "/api/global-parameters/{name}" => parameters::delete_global, Policymaker, Local;
-        GET "/api/cluster-name" => parameters::show_cluster_name, Login, Local;
-        PUT "/api/cluster-name" => parameters::put_cluster_name, Administrator, Local;
-        GET "/api/links" => links::overview::list, Login, All(List(&["vhost"]));
-        GET "/api/links/{vhost}" => links::overview::list_of_vhost, Login, Leader;
-        GET "/api/links/{vhost}/{id}" => links::overview::show, Login, Leader;
-        PATCH "/api/links/{vhost}/{id}" => links::edit::edit, Policymaker, Local;
-        GET "/api/shovels" => links::list_shovels, Login, All(List(&["vhost"]));
-        GET "/api/shovels/{vhost}" => links::list_shovels_of_vhost, Login, Leader;
-        GET "/api/shovels/vhost/{vhost}/{name}" => links::show_shovel, Login, Leader;
-        DELETE "/api/shovels/vhost/{vhost}/{name}" => links::delete_shovel, Policymaker, Leader;
+            => parameters::delete, Policymaker, Local,
+            Destroys(delegated("parameter.cleared")), Plain, 1;
+        GET "/api/global-parameters" => parameters::list_global, Policymaker, Local,
+            Reads, Plain, 1;
+        GET "/api/global-parameters/{name}" => parameters::show_global, Policymaker, Local,
+            Reads, Plain, 1;
+        PUT "/api/global-parameters/{name}" => parameters::put_global, Policymaker, Local,
+            Changes(delegated("parameter.set")), Plain, 1;
+        DELETE "/api/global-parameters/{name}" => parameters::delete_global, Policymaker, Local,
+            Destroys(delegated("parameter.cleared")), Plain, 1;
+        GET "/api/cluster-name" => parameters::show_cluster_name, Login, Local, Reads, Plain, 1;
+        PUT "/api/cluster-name" => parameters::put_cluster_name, Administrator, Local,
+            Changes(delegated("parameter.set")), Plain, 1;
+        GET "/api/links" => links::overview::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
+        GET "/api/links/{vhost}" => links::overview::list_of_vhost, Login, Leader, Reads, Plain, 1;
+        GET "/api/links/{vhost}/{id}" => links::overview::show, Login, Leader, Reads, Plain, 1;
+        PATCH "/api/links/{vhost}/{id}" => links::edit::edit, Policymaker, Local,
+            Changes(delegated("parameter.set")), Plain, 1;
+        GET "/api/shovels" => links::list_shovels, Login, All(List(&["vhost"])), Reads, Plain, 1;
+        GET "/api/shovels/{vhost}" => links::list_shovels_of_vhost, Login, Leader, Reads, Plain, 1;
+        GET "/api/shovels/vhost/{vhost}/{name}" => links::show_shovel, Login, Leader,
+            Reads, Plain, 1;
+        DELETE "/api/shovels/vhost/{vhost}/{name}" => links::delete_shovel, Policymaker, Leader,
+            Destroys(delegated("parameter.cleared")), Plain, 1;
         DELETE "/api/shovels/vhost/{vhost}/{name}/restart"
-            => links::restart_shovel, Policymaker, Leader;
-        GET "/api/federation-links" => links::list_federation, Login, All(List(&["vhost"]));
-        GET "/api/federation-links/{vhost}" => links::list_federation_of_vhost, Login, Leader;
+            => links::restart_shovel, Policymaker, Leader,
+            Changes(audit("link.restarted")), Plain, 1;
+        GET "/api/federation-links" => links::list_federation, Login, All(List(&["vhost"])),
+            Reads, Plain, 1;
+        GET "/api/federation-links/{vhost}" => links::list_federation_of_vhost, Login, Leader,
+            Reads, Plain, 1;
         DELETE "/api/federation-links/vhost/{vhost}/{id}/{node}/restart"
-            => links::restart_federation, Policymaker, Leader;
-        GET "/api/mqtt/bridges" => links::list_bridges, Login, All(List(&["vhost"]));
-        PUT "/api/parameters/{component}/{vhost}/{name}/pause" => links::pause, Policymaker, Local;
+            => links::restart_federation, Policymaker, Leader,
+            Changes(audit("link.restarted")), Plain, 1;
+        GET "/api/mqtt/bridges" => links::list_bridges, Login, All(List(&["vhost"])),
+            Reads, Plain, 1;
+        PUT "/api/parameters/{component}/{vhost}/{name}/pause" => links::pause, Policymaker, Local,
+            Changes(delegated("link.paused")), Plain, 1;
         PUT "/api/parameters/{component}/{vhost}/{name}/resume"
-            => links::resume, Policymaker, Local;
-        GET "/api/definitions" => definitions::export, Administrator, Local;
-        POST "/api/definitions" => definitions::import, Administrator, Local;
-        GET "/api/definitions/{vhost}" => definitions::export_vhost, Administrator, Leader;
-        POST "/api/definitions/{vhost}" => definitions::import_vhost, Administrator, Local;
+            => links::resume, Policymaker, Local, Changes(delegated("link.resumed")), Plain, 1;
+        GET "/api/definitions" => definitions::export, Administrator, Local,
+            Exports(audit("definitions.exported")), Plain, 1;
+        POST "/api/definitions"
+            => definitions::import, Administrator, Local,
+            Changes(delegated("definitions.imported").with(fields::DRY_RUN).upload(CONTENT_BYTES_MAX)), Plain, 1;
+        GET "/api/definitions/{vhost}" => definitions::export_vhost, Administrator, Leader,
+            Exports(audit("definitions.exported")), Plain, 1;
+        POST "/api/definitions/{vhost}"
+            => definitions::import_vhost, Administrator, Local,
+            Changes(delegated("definitions.imported").with(fields::DRY_RUN).upload(CONTENT_BYTES_MAX)), Plain, 1;
 
         // Messages
-        POST "/api/exchanges/{vhost}/{name}/publish" => messages::publish, Login, Committing;
-        POST "/api/queues/{vhost}/{name}/get" => messages::get, Login, Committing;
-        GET "/api/queues/{vhost}/{name}/messages" => peek::list, Login, Leader;
-        GET "/api/queues/{vhost}/{name}/scan" => peek::search, Login, Leader;
-        GET "/api/queues/{vhost}/{name}/messages/{id}" => peek::show, Login, Leader;
-        GET "/api/queues/{vhost}/{name}/messages/{id}/body" => peek::download, Login, Leader;
-        GET "/api/queues/{vhost}/{name}/stream/messages" => streams::messages::list, Login, Leader;
+        POST "/api/exchanges/{vhost}/{name}/publish" => messages::publish, Login, Committing,
+            Changes(appended("messages.published").upload(MESSAGES_BYTES_MAX)), Plain, 1;
+        POST "/api/queues/{vhost}/{name}/get" => messages::get, Login, Committing,
+            Destroys(delegated("messages.consumed").with(fields::GET)), Messages, 1;
+        GET "/api/queues/{vhost}/{name}/messages" => peek::list, Login, Leader, Reads, Messages, 1;
+        GET "/api/queues/{vhost}/{name}/scan" => peek::search, Login, Leader, Reads, Messages, 1;
+        GET "/api/queues/{vhost}/{name}/messages/{id}" => peek::show, Login, Leader,
+            Reads, Messages, 1;
+        GET "/api/queues/{vhost}/{name}/messages/{id}/body" => peek::download, Login, Leader,
+            Exports(audit("messages.downloaded")), Messages, 1;
+        GET "/api/queues/{vhost}/{name}/stream/messages" => streams::messages::list, Login, Leader,
+            Reads, Messages, 1;
         GET "/api/dead-letter-queues"
-            => dead_letters::list, Login, All(List(&["-is_holding", "-messages_ready", "vhost"]));
-        GET "/api/dead-letter-queues/{vhost}" => dead_letters::list_in, Login, Leader;
-        GET "/api/queues/{vhost}/{name}/dead-letters" => dead_letters::groups, Login, Leader;
-        POST "/api/queues/{vhost}/{name}/replay" => replay::replay, Login, Leader;
-        POST "/api/queues/{vhost}/{name}/move" => transfer::move_messages, Login, Leader;
-        POST "/api/queues/{vhost}/{name}/copy" => transfer::copy_messages, Login, Leader;
+            => dead_letters::list, Login, All(List(&["-is_holding", "-messages_ready", "vhost"])),
+            Reads, Plain, 1;
+        GET "/api/dead-letter-queues/{vhost}" => dead_letters::list_in, Login, Leader,
+            Reads, Plain, 1;
+        GET "/api/queues/{vhost}/{name}/dead-letters" => dead_letters::groups, Login, Leader,
+            Reads, Messages, 1;
+        POST "/api/queues/{vhost}/{name}/replay" => replay::replay, Login, Leader,
+            Destroys(audit("messages.replayed").with(fields::REPLAY)), Messages, 1;
+        POST "/api/queues/{vhost}/{name}/move" => transfer::move_messages, Login, Leader,
+            Destroys(audit("messages.moved").with(fields::TRANSFER)), Messages, 1;
+        POST "/api/queues/{vhost}/{name}/copy" => transfer::copy_messages, Login, Leader,
+            Changes(audit("messages.copied").with(fields::TRANSFER)), Messages, 1;
         POST "/api/queues/{vhost}/{name}/delete-messages"
-            => transfer::delete_messages, Login, Leader;
-        GET "/api/queues/{vhost}/{name}/export" => export::export, Login, Leader;
-        GET "/api/delayed-exchanges" => delays::list_exchanges, Login, All(List(&["vhost"]));
-        GET "/api/delayed-exchanges/{vhost}" => delays::list_exchanges_in, Login, Leader;
-        GET "/api/delays/{vhost}" => delays::list, Login, Leader;
-        GET "/api/delays/{vhost}/{exchange}/messages" => backlogs::delayed, Login, Leader;
-        POST "/api/delays/{vhost}/{exchange}/cancel" => delays::cancel, Login, Leader;
-        PUT "/api/exchanges/{vhost}/{name}/capture" => capture::start, Policymaker, Leader;
-        DELETE "/api/exchanges/{vhost}/{name}/capture" => capture::stop, Policymaker, Leader;
+            => transfer::delete_messages, Login, Leader,
+            Destroys(audit("messages.deleted").with(fields::TRANSFER)), Messages, 1;
+        GET "/api/queues/{vhost}/{name}/export" => export::export, Login, Leader,
+            Exports(audit("messages.exported").with(fields::EXPORT)), Messages, 1;
+        GET "/api/delayed-exchanges" => delays::list_exchanges, Login, All(List(&["vhost"])),
+            Reads, Plain, 1;
+        GET "/api/delayed-exchanges/{vhost}" => delays::list_exchanges_in, Login, Leader,
+            Reads, Plain, 1;
+        GET "/api/delays/{vhost}" => delays::list, Login, Leader, Reads, Plain, 1;
+        GET "/api/delays/{vhost}/{exchange}/messages" => backlogs::delayed, Login, Leader,
+            Reads, Messages, 1;
+        POST "/api/delays/{vhost}/{exchange}/cancel" => delays::cancel, Login, Leader,
+            Destroys(audit("delayed.deleted").with(fields::CANCELLATION)), Plain, 1;
+        PUT "/api/exchanges/{vhost}/{name}/capture" => capture::start, Policymaker, Leader,
+            Changes(audit("capture.started")), Plain, 1;
+        DELETE "/api/exchanges/{vhost}/{name}/capture" => capture::stop, Policymaker, Leader,
+            Changes(audit("capture.stopped")), Plain, 1;
 
         // Clients
-        GET "/api/connections" => connections::list, Login, All(List(&["name"]));
-        GET "/api/vhosts/{vhost}/connections" => connections::list_in, Login, Leader;
-        GET "/api/connections/{name}" => connections::show, Login, All(Owner);
-        DELETE "/api/connections/{name}" => connections::close, Login, All(Owner);
+        GET "/api/connections" => connections::list, Login, All(List(&["name"])), Reads, Plain, 1;
+        GET "/api/vhosts/{vhost}/connections" => connections::list_in, Login, Leader,
+            Reads, Plain, 1;
+        GET "/api/connections/{name}" => connections::show, Login, All(Owner), Reads, Plain, 1;
+        DELETE "/api/connections/{name}" => connections::close, Login, All(Owner),
+            Destroys(delegated("connection.closed")), Plain, 1;
         GET "/api/connections/username/{user}"
-            => connections::list_of_user, Login, All(List(&["name"]));
-        DELETE "/api/connections/username/{user}" => connections::close_of_user, Login, All(Each);
-        GET "/api/connections/{name}/sessions" => amqp1_sessions::list, Login, All(Owner);
-        GET "/api/channels" => channels::list, Login, All(List(&["name"]));
-        GET "/api/vhosts/{vhost}/channels" => channels::list_in, Login, Leader;
-        GET "/api/connections/{name}/channels" => channels::list_of, Login, All(Owner);
-        GET "/api/channels/{name}" => channels::show, Login, All(Owner);
-        GET "/api/consumers" => consumers::list, Login, All(List(&["queue.vhost"]));
-        GET "/api/consumers/{vhost}" => consumers::list_in, Login, Leader;
+            => connections::list_of_user, Login, All(List(&["name"])), Reads, Plain, 1;
+        DELETE "/api/connections/username/{user}" => connections::close_of_user, Login, All(Each),
+            Destroys(audit("connection.user.closed")), Plain, 1;
+        GET "/api/connections/{name}/sessions" => amqp1_sessions::list, Login, All(Owner),
+            Reads, Plain, 1;
+        GET "/api/channels" => channels::list, Login, All(List(&["name"])), Reads, Plain, 1;
+        GET "/api/vhosts/{vhost}/channels" => channels::list_in, Login, Leader, Reads, Plain, 1;
+        GET "/api/connections/{name}/channels" => channels::list_of, Login, All(Owner),
+            Reads, Plain, 1;
+        GET "/api/channels/{name}" => channels::show, Login, All(Owner), Reads, Plain, 1;
+        GET "/api/consumers" => consumers::list, Login, All(List(&["queue.vhost"])),
+            Reads, Plain, 1;
+        GET "/api/consumers/{vhost}" => consumers::list_in, Login, Leader, Reads, Plain, 1;
         GET "/api/stream/connections"
-            => streams::clients::list_connections, Login, All(List(&["name"]));
+            => streams::clients::list_connections, Login, All(List(&["name"])), Reads, Plain, 1;
         GET "/api/stream/connections/{vhost}"
-            => streams::clients::list_connections_in, Login, Leader;
+            => streams::clients::list_connections_in, Login, Leader, Reads, Plain, 1;
         GET "/api/stream/connections/{vhost}/{name}"
-            => streams::clients::show_connection, Login, Leader;
+            => streams::clients::show_connection, Login, Leader, Reads, Plain, 1;
         DELETE "/api/stream/connections/{vhost}/{name}"
-            => streams::clients::close_connection, Login, Leader;
+            => streams::clients::close_connection, Login, Leader,
+            Destroys(delegated("connection.closed")), Plain, 1;
         GET "/api/stream/connections/{vhost}/{name}/publishers"
-            => streams::clients::publishers_of_connection, Login, Leader;
+            => streams::clients::publishers_of_connection, Login, Leader, Reads, Plain, 1;
         GET "/api/stream/connections/{vhost}/{name}/consumers"
-            => streams::clients::consumers_of_connection, Login, Leader;
+            => streams::clients::consumers_of_connection, Login, Leader, Reads, Plain, 1;
         GET "/api/stream/publishers"
-            => streams::clients::list_publishers, Login, All(List(&["queue.vhost"]));
-        GET "/api/stream/publishers/{vhost}" => streams::clients::list_publishers_in, Login, Leader;
+            => streams::clients::list_publishers, Login, All(List(&["queue.vhost"])),
+            Reads, Plain, 1;
+        GET "/api/stream/publishers/{vhost}" => streams::clients::list_publishers_in, Login, Leader,
+            Reads, Plain, 1;
         GET "/api/stream/publishers/{vhost}/{name}"
-            => streams::clients::publishers_of_stream, Login, Leader;
+            => streams::clients::publishers_of_stream, Login, Leader, Reads, Plain, 1;
         GET "/api/stream/consumers"
-            => streams::clients::list_consumers, Login, All(List(&["queue.vhost"]));
-        GET "/api/stream/consumers/{vhost}" => streams::clients::list_consumers_in, Login, Leader;
+            => streams::clients::list_consumers, Login, All(List(&["queue.vhost"])),
+            Reads, Plain, 1;
+        GET "/api/stream/consumers/{vhost}" => streams::clients::list_consumers_in, Login, Leader,
+            Reads, Plain, 1;
 
         // MQTT
-        GET "/api/mqtt/sessions" => mqtt_sessions::list, Login, All(List(&["client_id", "vhost"]));
-        GET "/api/mqtt/sessions/{vhost}" => mqtt_sessions::list_in, Login, Leader;
-        DELETE "/api/mqtt/sessions/{vhost}" => mqtt_sessions::delete_away, Login, Leader;
-        GET "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::show, Login, Leader;
-        DELETE "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::delete, Login, Leader;
+        GET "/api/mqtt/sessions" => mqtt_sessions::list, Login, All(List(&["client_id", "vhost"])),
+            Reads, Plain, 1;
+        GET "/api/mqtt/sessions/{vhost}" => mqtt_sessions::list_in, Login, Leader, Reads, Plain, 1;
+        DELETE "/api/mqtt/sessions/{vhost}" => mqtt_sessions::delete_away, Login, Leader,
+            Destroys(audit("session.deleted").with(fields::AWAY_SESSIONS)), Plain, 1;
+        GET "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::show, Login, Leader,
+            Reads, Plain, 1;
+        DELETE "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::delete, Login, Leader,
+            Destroys(audit("session.deleted")), Plain, 1;
         GET "/api/mqtt/sessions/{vhost}/{client_id}/messages"
-            => backlogs::of_session, Login, Leader;
-        POST "/api/mqtt/import/{vhost}" => mqtt_import::import, Administrator, Leader;
-        GET "/api/mqtt/retained/{vhost}" => mqtt_retained::list, Monitoring, Leader;
-        DELETE "/api/mqtt/retained/{vhost}" => mqtt_retained::delete, Administrator, Leader;
-        POST "/api/mqtt/retained/{vhost}/page" => mqtt_retained::list_after, Monitoring, Leader;
-        GET "/api/mqtt/retained/{vhost}/count" => mqtt_retained::count, Monitoring, Leader;
-        GET "/api/mqtt/retained/{vhost}/tree" => mqtt_tree::list, Monitoring, Leader;
-        POST "/api/mqtt/publish/{vhost}" => mqtt_publish::publish, Login, Committing;
-        POST "/api/mqtt/subscriptions/{vhost}" => mqtt_subscriptions::create, Login, Committing;
+            => backlogs::of_session, Login, Leader, Reads, Messages, 1;
+        POST "/api/mqtt/import/{vhost}" => mqtt_import::import, Administrator, Leader,
+            Changes(audit("session.imported").with(fields::MQTT_IMPORT).upload(CONTENT_BYTES_MAX)),
+            Plain, 1;
+        GET "/api/mqtt/retained/{vhost}" => mqtt_retained::list, Monitoring, Leader,
+            Reads, Messages, 1;
+        DELETE "/api/mqtt/retained/{vhost}" => mqtt_retained::delete, Administrator, Leader,
+            Destroys(audit("retained.deleted").with(fields::RETAINED)), Plain, 1;
+        POST "/api/mqtt/retained/{vhost}/page" => mqtt_retained::list_after, Monitoring, Leader,
+            Reads, Messages, 1;
+        GET "/api/mqtt/retained/{vhost}/count" => mqtt_retained::count, Monitoring, Leader,
+            Reads, Plain, 1;
+        GET "/api/mqtt/retained/{vhost}/tree" => mqtt_tree::list, Monitoring, Leader,
+            Reads, Messages, 1;
+        POST "/api/mqtt/publish/{vhost}"
+            => mqtt_publish::publish, Login, Committing,
+            Changes(appended("messages.published").with(fields::MQTT_PUBLISH).upload(MESSAGES_BYTES_MAX)), Plain, 1;
+        POST "/api/mqtt/subscriptions/{vhost}" => mqtt_subscriptions::create, Login, Committing,
+            Reads, Plain, 1;
         POST "/api/mqtt/subscriptions/{vhost}/{id}/get"
-            => mqtt_subscriptions::get, Login, Committing;
-        DELETE "/api/mqtt/subscriptions/{vhost}/{id}" => mqtt_subscriptions::delete, Login, Leader;
+            => mqtt_subscriptions::get, Login, Committing, Reads, Messages, 1;
+        DELETE "/api/mqtt/subscriptions/{vhost}/{id}" => mqtt_subscriptions::delete, Login, Leader,
+            Reads, Plain, 1;
 
         // Documents
-        GET "/api/ingest-rules" => ingest_rules::list, Login, All(List(&["vhost"]));
-        GET "/api/ingest-rules/{vhost}" => ingest_rules::list_of_vhost, Login, Leader;
-        GET "/api/ingest-rules/{vhost}/{name}" => ingest_rules::show, Login, Leader;
-        PUT "/api/ingest-rules/{vhost}/{name}" => ingest_rules::put, Policymaker, Leader;
-        DELETE "/api/ingest-rules/{vhost}/{name}" => ingest_rules::delete, Policymaker, Leader;
-        GET "/api/collections/{vhost}" => collections::list, Login, Leader;
-        DELETE "/api/collections/{vhost}/{name}" => collections::delete, Login, Leader;
-        PUT "/api/collections/{vhost}/_owner" => collections::take_over, Administrator, Leader;
+        GET "/api/ingest-rules" => ingest_rules::list, Login, All(List(&["vhost"])),
+            Reads, Plain, 1;
+        GET "/api/ingest-rules/{vhost}" => ingest_rules::list_of_vhost, Login, Leader,
+            Reads, Plain, 1;
+        GET "/api/ingest-rules/{vhost}/{name}" => ingest_rules::show, Login, Leader,
+            Reads, Plain, 1;
+        PUT "/api/ingest-rules/{vhost}/{name}" => ingest_rules::put, Policymaker, Leader,
+            Changes(delegated("ingest.rule.set").with(fields::INGEST_RULE)), Plain, 1;
+        DELETE "/api/ingest-rules/{vhost}/{name}" => ingest_rules::delete, Policymaker, Leader,
+            Destroys(delegated("ingest.rule.cleared")), Plain, 1;
+        GET "/api/collections/{vhost}" => collections::list, Login, Leader, Reads, Plain, 1;
+        DELETE "/api/collections/{vhost}/{name}" => collections::delete, Login, Leader,
+            Destroys(audit("collection.deleted")), Plain, 1;
+        PUT "/api/collections/{vhost}/_owner" => collections::take_over, Administrator, Leader,
+            Changes(audit("collection.owner.changed")), Plain, 1;
         PUT "/api/collections/{vhost}/{name}/indexes/{path}"
-            => collections::create_index, Login, Leader;
+            => collections::create_index, Login, Leader,
+            Changes(audit("collection.index.created")), Plain, 1;
         DELETE "/api/collections/{vhost}/{name}/indexes/{path}"
-            => collections::delete_index, Login, Leader;
-        POST "/api/collections/{vhost}/{name}/find" => collections::queries::find, Login, Leader;
-        POST "/api/collections/{vhost}/{name}/count" => collections::queries::count, Login, Leader;
+            => collections::delete_index, Login, Leader,
+            Destroys(audit("collection.index.deleted")), Plain, 1;
+        POST "/api/collections/{vhost}/{name}/find" => collections::queries::find, Login, Leader,
+            Reads, Plain, 1;
+        POST "/api/collections/{vhost}/{name}/count" => collections::queries::count, Login, Leader,
+            Reads, Plain, 1;
         POST "/api/collections/{vhost}/{name}/aggregate"
-            => collections::queries::aggregate, Login, Leader;
+            => collections::queries::aggregate, Login, Leader, Reads, Plain, 1;
         POST "/api/collections/{vhost}/{name}/export"
-            => collections::queries::export, Login, Leader;
-        GET "/api/series/{vhost}/{name}" => collections::series::buckets, Login, Leader;
-        GET "/api/series/{vhost}/{name}/latest" => collections::series::latest, Login, Leader;
-        GET "/api/series/{vhost}/{name}/fields" => collections::series::fields, Login, Leader;
-        GET "/api/series/{vhost}/{name}/metrics" => collections::series::metrics, Login, Leader;
-        POST "/api/sql/{vhost}" => collections::sql::run, Login, Leader;
+            => collections::queries::export, Login, Leader,
+            Exports(audit("collection.exported").with(fields::DOCUMENTS)), Plain, 1;
+        GET "/api/series/{vhost}/{name}" => collections::series::buckets, Login, Leader,
+            Reads, Plain, 1;
+        GET "/api/series/{vhost}/{name}/latest" => collections::series::latest, Login, Leader,
+            Reads, Plain, 1;
+        GET "/api/series/{vhost}/{name}/fields" => collections::series::fields, Login, Leader,
+            Reads, Plain, 1;
+        GET "/api/series/{vhost}/{name}/metrics" => collections::series::metrics, Login, Leader,
+            Reads, Plain, 1;
+        POST "/api/sql/{vhost}" => collections::sql::run, Login, Leader, Reads, Plain, 1;
 
         // Nodes
-        GET "/api/nodes" => nodes::list, Monitoring, Local, diagnostic;
-        GET "/api/nodes/{node}" => nodes::show, Monitoring, Local, diagnostic;
-        GET "/api/nodes/{node}/memory" => nodes::memory, Monitoring, Local, diagnostic;
-        GET "/api/nodes/{node}/maintenance" => maintenance::show_node, Monitoring, Node;
-        PUT "/api/nodes/{node}/maintenance" => maintenance::drain_node, Administrator, Node;
-        DELETE "/api/nodes/{node}/maintenance" => maintenance::revive_node, Administrator, Node;
-        GET "/api/maintenance" => maintenance::show, Monitoring, Local;
-        PUT "/api/maintenance" => maintenance::drain, Administrator, Local;
-        DELETE "/api/maintenance" => maintenance::revive, Administrator, Local;
-        POST "/api/maintenance/reset" => maintenance::reset, Administrator, Local;
-        GET "/api/watermarks" => watermarks::show_watermarks, Monitoring, Local;
-        PUT "/api/watermarks" => watermarks::move_watermarks, Administrator, Local;
-        POST "/api/stop" => process::stop, Administrator, Local;
-        PUT "/api/log-level" => process::set_log_level, Administrator, Local;
-        GET "/api/log" => process::recent_lines, Administrator, Local, diagnostic;
-        GET "/api/environment" => process::environment, Administrator, Local, diagnostic;
-        GET "/api/backup" => backup::stream, Administrator, Local;
-        GET "/api/backup/status" => backup::status, Monitoring, Local, diagnostic;
-        GET "/api/standby" => standby::show, Monitoring, Local, diagnostic;
-        POST "/api/standby/promote" => standby::promote, Administrator, Local, diagnostic;
+        GET "/api/nodes" => nodes::list, Monitoring, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/nodes/{node}" => nodes::show, Monitoring, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/nodes/{node}/memory" => nodes::memory, Monitoring, Local,
+            Reads, Plain, 1, diagnostic;
+        GET "/api/nodes/{node}/maintenance" => maintenance::show_node, Monitoring, Node,
+            Reads, Plain, 1;
+        PUT "/api/nodes/{node}/maintenance" => maintenance::drain_node, Administrator, Node,
+            Changes(audit("node.drained").with(fields::DRAIN)), Plain, 1;
+        DELETE "/api/nodes/{node}/maintenance" => maintenance::revive_node, Administrator, Node,
+            Changes(audit("node.revived")), Plain, 1;
+        GET "/api/maintenance" => maintenance::show, Monitoring, Local, Reads, Plain, 1;
+        PUT "/api/maintenance" => maintenance::drain, Administrator, Local,
+            Changes(audit("node.drained").with(fields::DRAIN)), Plain, 1;
+        DELETE "/api/maintenance" => maintenance::revive, Administrator, Local,
+            Changes(audit("node.revived")), Plain, 1;
+        POST "/api/maintenance/reset" => maintenance::reset, Administrator, Local,
+            Destroys(audit("node.data.deleted").with(fields::FORCE)), Plain, 1;
+        GET "/api/watermarks" => watermarks::show_watermarks, Monitoring, Local, Reads, Plain, 1;
+        PUT "/api/watermarks" => watermarks::move_watermarks, Administrator, Local,
+            Changes(audit("node.watermarks.set").with(fields::WATERMARKS)), Plain, 1;
+        POST "/api/stop" => process::stop, Administrator, Local,
+            Changes(final_audit("node.stopped").with(fields::FORCE)), Plain, 1;
+        PUT "/api/log-level" => process::set_log_level, Administrator, Local,
+            Changes(audit("node.log.level.set").with(fields::LOG_LEVEL)), Plain, 1;
+        GET "/api/log" => process::recent_lines, Administrator, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/environment" => process::environment, Administrator, Local,
+            Reads, Plain, 1, diagnostic;
+        GET "/api/backup" => backup::stream, Administrator, Local,
+            Exports(audit("backup.exported").with(fields::BACKUP)), Plain, 1;
+        GET "/api/backup/status" => backup::status, Monitoring, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/standby" => standby::show, Monitoring, Local, Reads, Plain, 1, diagnostic;
+        POST "/api/standby/promote" => standby::promote, Administrator, Local,
+            Changes(delegated("standby.promoted")), Plain, 1, diagnostic;
 
         // The cluster
-        GET "/api/cluster" => cluster::show, Monitoring, Local, diagnostic;
-        POST "/api/cluster/removals" => cluster_operations::begin_removal, Administrator, Local;
-        GET "/api/cluster/removals/{id}"
-            => cluster_operations::show_removal, Monitoring, Local, diagnostic;
-        POST "/api/cluster/recoveries" => cluster_operations::recover_vhost, Administrator, Local;
-        POST "/api/cluster/rebalance" => cluster_operations::rebalance_step, Administrator, Local;
+        GET "/api/cluster" => cluster::show, Monitoring, Local, Reads, Plain, 1, diagnostic;
+        POST "/api/cluster/removals" => cluster_operations::begin_removal, Administrator, Local,
+            Destroys(audit("cluster.node.removed").with(fields::REMOVAL)), Plain, 1;
+        GET "/api/cluster/removals/{id}" => cluster_operations::show_removal, Monitoring, Local,
+            Reads, Plain, 1, diagnostic;
+        POST "/api/cluster/recoveries" => cluster_operations::recover_vhost, Administrator, Local,
+            Destroys(audit("cluster.recovery.requested").with(fields::RECOVERY)), Plain, 1;
+        POST "/api/cluster/rebalance" => cluster_operations::rebalance_step, Administrator, Local,
+            Changes(audit("cluster.rebalanced")), Plain, 1;
         POST "/api/cluster/rebalance/leaders"
-            => cluster_operations::rebalance_leaders, Administrator, Local;
-        POST "/api/cluster/transfers" => cluster_operations::transfer_leader, Administrator, Local;
-        POST "/api/rebalance/queues" => cluster_operations::rebalance_queues, Administrator, Local;
-        POST "/api/cluster/tokens" => join_tokens::create_join_token, Administrator, Local;
-        GET "/api/cluster/replicas/{name}"
-            => quorum_status::of_vhost, Monitoring, Local, diagnostic;
-        GET "/api/queues/quorum/{vhost}/{name}/status" => quorum_status::of_queue, Login, Leader;
+            => cluster_operations::rebalance_leaders, Administrator, Local,
+            Changes(audit("cluster.rebalanced").with(fields::LEADERS)), Plain, 1;
+        POST "/api/cluster/transfers" => cluster_operations::transfer_leader, Administrator, Local,
+            Changes(audit("cluster.transfer.requested").with(fields::LEADER)), Plain, 1;
+        POST "/api/rebalance/queues" => cluster_operations::rebalance_queues, Administrator, Local,
+            Changes(audit("cluster.rebalanced")), Plain, 1;
+        POST "/api/cluster/tokens" => join_tokens::create_join_token, Administrator, Local,
+            Changes(audit("cluster.token.created")), Plain, 1;
+        GET "/api/cluster/replicas/{name}" => quorum_status::of_vhost, Monitoring, Local,
+            Reads, Plain, 1, diagnostic;
+        GET "/api/queues/quorum/{vhost}/{name}/status" => quorum_status::of_queue, Login, Leader,
+            Reads, Plain, 1;
 
         // Diagnostics
-        GET "/api/overview" => overview::overview, Login, All(Totals);
-        GET "/api/version" => overview::version, Login, Local;
-        GET "/api/aliveness-test/{vhost}" => overview::aliveness, Login, Leader;
-        DELETE "/api/reset" => overview::reset, Administrator, All(Each);
-        DELETE "/api/reset/{node}" => overview::reset_node, Administrator, Node;
-        GET "/api/stats" => stats::all, Administrator, All(Concatenated("virtual_hosts", "name"));
-        GET "/api/stats/queues/{vhost}/{name}" => stats::queue, Administrator, Leader;
-        GET "/metrics" => metrics::metrics_summed, Monitoring, Local, diagnostic;
-        GET "/metrics/{scope}" => metrics::metrics_of_scope, Monitoring, Local, diagnostic;
-        GET "/api/live" => live::live, Login, Local, diagnostic;
-        GET "/api/doctor" => doctor::diagnose, Login, All(Findings), diagnostic;
-        POST "/api/explain" => explain::route, Login, LeaderOfBody;
-        GET "/api/topology/{vhost}" => topology::show, Login, Leader;
-        GET "/api/message-traces" => traces::list, Monitoring, All(Concatenated("vhosts", "vhost"));
-        GET "/api/message-traces/{vhost}" => traces::list_in, Monitoring, Leader;
-        POST "/api/message-traces/{vhost}" => traces::start, Monitoring, Leader;
-        DELETE "/api/message-traces/{vhost}" => traces::stop, Monitoring, Leader;
+        GET "/api/overview" => overview::overview, Login, All(Totals), Reads, Plain, 1;
+        GET "/api/version" => overview::version, Login, Local, Reads, Plain, 1;
+        GET "/api/aliveness-test/{vhost}" => overview::aliveness, Login, Leader, Reads, Plain, 1;
+        DELETE "/api/reset" => overview::reset, Administrator, All(Each),
+            Destroys(audit("statistics.reset")), Plain, 1;
+        DELETE "/api/reset/{node}" => overview::reset_node, Administrator, Node,
+            Destroys(audit("statistics.reset")), Plain, 1;
+        GET "/api/stats" => stats::all, Administrator, All(Concatenated("virtual_hosts", "name")),
+            Reads, Plain, 1;
+        GET "/api/stats/queues/{vhost}/{name}" => stats::queue, Administrator, Leader,
+            Reads, Plain, 1;
+        GET "/metrics" => metrics::metrics_summed, Monitoring, Local, Reads, Plain, 1, diagnostic;
+        GET "/metrics/{scope}" => metrics::metrics_of_scope, Monitoring, Local,
+            Reads, Plain, 1, diagnostic;
+        GET "/api/live" => live::live, Login, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/doctor" => doctor::diagnose, Login, All(Findings), Reads, Plain, 1, diagnostic;
+        POST "/api/explain" => explain::route, Login, LeaderOfBody, Reads, Plain, 1;
+        GET "/api/topology/{vhost}" => topology::show, Login, Leader, Reads, Plain, 1;
+        GET "/api/message-traces" => traces::list, Monitoring, All(Concatenated("vhosts", "vhost")),
+            Reads, Plain, 1;
+        GET "/api/message-traces/{vhost}" => traces::list_in, Monitoring, Leader, Reads, Plain, 1;
+        POST "/api/message-traces/{vhost}" => traces::start, Monitoring, Leader,
+            Changes(audit("trace.started").with(fields::TRACE_START)), Plain, 2;
+        DELETE "/api/message-traces/{vhost}" => traces::stop, Monitoring, Leader,
+            Changes(audit("trace.stopped").with(fields::TRACE_STOP)), Plain, 1;
         GET "/api/unroutable"
-            => unroutable::list, Login, All(List(&["-dropped_rate", "-dropped", "vhost"]));
-        GET "/api/unroutable/{vhost}" => unroutable::list_in, Login, Leader;
-        GET "/api/exchanges/{vhost}/{name}/unroutable" => unroutable::show, Login, Leader;
-        GET "/api/health/checks/alarms" => health::check_alarms, Login, Local, diagnostic;
-        GET "/api/health/checks/local-alarms"
-            => health::check_local_alarms, Login, Local, diagnostic;
-        GET "/api/health/checks/port-listener/{port}"
-            => health::check_port, Login, Local, diagnostic;
+            => unroutable::list, Login, All(List(&["-dropped_rate", "-dropped", "vhost"])),
+            Reads, Plain, 1;
+        GET "/api/unroutable/{vhost}" => unroutable::list_in, Login, Leader, Reads, Plain, 1;
+        GET "/api/exchanges/{vhost}/{name}/unroutable" => unroutable::show, Login, Leader,
+            Reads, Plain, 1;
+        GET "/api/health/checks/alarms" => health::check_alarms, Login, Local,
+            Reads, Plain, 1, diagnostic;
+        GET "/api/health/checks/local-alarms" => health::check_local_alarms, Login, Local,
+            Reads, Plain, 1, diagnostic;
+        GET "/api/health/checks/port-listener/{port}" => health::check_port, Login, Local,
+            Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/protocol-listener/{protocols}"
-            => health::check_protocols, Login, Local, diagnostic;
+            => health::check_protocols, Login, Local, Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/certificate-expiration/{within}/{unit}"
-            => health::check_certificates, Login, Local, diagnostic;
-        GET "/api/health/checks/backup" => health::backup::check, Login, Local, diagnostic;
+            => health::check_certificates, Login, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/health/checks/backup" => health::backup::check, Login, Local,
+            Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/reached-target-cluster-size"
-            => health::check_cluster_size, Public, Local, diagnostic;
-        GET "/api/health/checks/is-in-service" => health::check_service, Public, Local, diagnostic;
+            => health::check_cluster_size, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/health/checks/is-in-service" => health::check_service, Public, Local,
+            Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/below-node-connection-limit"
-            => health::check_connections, Public, Local, diagnostic;
-        GET "/api/health/checks/ready-to-serve-clients"
-            => health::check_readiness, Public, Local, diagnostic;
+            => health::check_connections, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/health/checks/ready-to-serve-clients" => health::check_readiness, Public, Local,
+            Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/node-is-quorum-critical"
-            => health::cluster::check_quorum, Login, Local, diagnostic;
-        GET "/api/health/checks/virtual-hosts"
-            => health::cluster::check_vhosts, Login, Local, diagnostic;
-        GET "/api/health/checks/is-leader/{name}"
-            => health::cluster::check_leader, Public, Local, diagnostic;
+            => health::cluster::check_quorum, Login, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/health/checks/virtual-hosts" => health::cluster::check_vhosts, Login, Local,
+            Reads, Plain, 1, diagnostic;
+        GET "/api/health/checks/is-leader/{name}" => health::cluster::check_leader, Public, Local,
+            Reads, Plain, 1, diagnostic;
 
         // Compatibility
-        POST "/api/control/{question}" => control::ask, Administrator, LeaderOfBody;
-        GET "/api/feature-flags" => feature_flags::list, Login, Local;
-        PUT "/api/feature-flags/{name}/enable" => feature_flags::enable, Administrator, Local;
+        POST "/api/control/{question}" => control::ask, Administrator, LeaderOfBody,
+            Destroys(delegated("").with(fields::CONTROL).upload(CONTENT_BYTES_MAX)), Plain, 1;
+        GET "/api/feature-flags" => feature_flags::list, Login, Local, Reads, Plain, 1;
+        PUT "/api/feature-flags/{name}/enable" => feature_flags::enable, Administrator, Local,
+            Reads, Plain, 1;
     }
 
     undocumented {
         // The console and the API reference
-        GET "/" => console::page, Public, Local, diagnostic;
-        GET "/assets/{name}" => console::asset, Public, Local, diagnostic;
-        GET "/js/oidc-oauth/login-callback.html" => oauth2::callback, Public, Local, diagnostic;
-        POST "/login" => oauth2::log_in_from_portal, Public, Local, diagnostic;
-        GET "/api" => docs::redirect, Public, Local, diagnostic;
-        GET "/api/openapi.json" => docs::document, Public, Local, diagnostic;
-        GET "/api/docs" => docs::page, Public, Local, diagnostic;
-        GET "/api/docs/page.css" => docs::style, Public, Local, diagnostic;
-        GET "/api/docs/page.js" => docs::script, Public, Local, diagnostic;
+        GET "/" => console::page, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/assets/{name}" => console::asset, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/js/oidc-oauth/login-callback.html" => oauth2::callback, Public, Local,
+            Reads, Plain, 1, diagnostic;
+        POST "/login" => oauth2::log_in_from_portal, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/api" => docs::redirect, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/openapi.json" => docs::document, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/docs" => docs::page, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/docs/page.css" => docs::style, Public, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/docs/page.js" => docs::script, Public, Local, Reads, Plain, 1, diagnostic;
 
         // Paths that RabbitMQ's tools use
-        GET "/api/all-configuration" => definitions::export, Administrator, Local;
-        POST "/api/all-configuration" => definitions::import, Administrator, Local;
-        GET "/api/extensions" => unsupported::empty_list, Login, Local;
-        GET "/api/deprecated-features" => unsupported::empty_list, Login, Local;
-        GET "/api/deprecated-features/used" => unsupported::empty_list, Login, Local;
-        GET "/api/healthchecks/node" => health::check_answers, Login, Local, diagnostic;
-        GET "/api/healthchecks/node/{node}" => health::check_answers, Login, Local, diagnostic;
+        GET "/api/all-configuration" => definitions::export, Administrator, Local,
+            Exports(audit("definitions.exported")), Plain, 1;
+        POST "/api/all-configuration"
+            => definitions::import, Administrator, Local,
+            Changes(delegated("definitions.imported").with(fields::DRY_RUN).upload(CONTENT_BYTES_MAX)), Plain, 1;
+        GET "/api/extensions" => unsupported::empty_list, Login, Local, Reads, Plain, 1;
+        GET "/api/deprecated-features" => unsupported::empty_list, Login, Local, Reads, Plain, 1;
+        GET "/api/deprecated-features/used" => unsupported::empty_list, Login, Local,
+            Reads, Plain, 1;
+        GET "/api/healthchecks/node" => health::check_answers, Login, Local,
+            Reads, Plain, 1, diagnostic;
+        GET "/api/healthchecks/node/{node}" => health::check_answers, Login, Local,
+            Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/metadata-store/initialized"
-            => health::cluster::check_catalog, Login, Local, diagnostic;
+            => health::cluster::check_catalog, Login, Local, Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/metadata-store/initialized/with-data"
-            => health::cluster::check_catalog, Login, Local, diagnostic;
+            => health::cluster::check_catalog, Login, Local, Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/quorum-queues-without-elected-leaders/all-vhosts"
-            => health::cluster::check_elected, Login, Local, diagnostic;
+            => health::cluster::check_elected, Login, Local, Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}"
-            => health::cluster::check_elected, Login, Local, diagnostic;
+            => health::cluster::check_elected, Login, Local, Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/quorum-queues-without-elected-leaders/vhost/{name}"
-            => health::cluster::check_elected, Login, Local, diagnostic;
+            => health::cluster::check_elected, Login, Local, Reads, Plain, 1, diagnostic;
         GET "/api/health/checks/quorum-queues-without-elected-leaders/vhost/{name}/pattern/{pattern}"
-            => health::cluster::check_elected, Login, Local, diagnostic;
+            => health::cluster::check_elected, Login, Local,
+            Reads, Plain, 1, diagnostic;
     }
 }

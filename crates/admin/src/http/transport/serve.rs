@@ -14,6 +14,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use menzil_base::config::Settings;
+use menzil_node::catalog::audit::SystemUser;
 use menzil_node::driver::Node;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
@@ -42,6 +43,7 @@ pub struct Service {
     router: Router,
     slots: Arc<Slots>,
     site: Arc<Site>,
+    system_user: Option<Arc<SystemUser>>,
 }
 
 impl Service {
@@ -50,6 +52,7 @@ impl Service {
             router,
             slots: Arc::default(),
             site: Arc::default(),
+            system_user: None,
         }
     }
 
@@ -58,6 +61,14 @@ impl Service {
         Self {
             site: Arc::new(Site::new(settings)),
             ..Self::new(router)
+        }
+    }
+
+    /// The service for one connection of the socket in the data directory.
+    pub(super) fn for_system_user(self, user: Option<SystemUser>) -> Self {
+        Self {
+            system_user: user.map(Arc::new),
+            ..self
         }
     }
 
@@ -105,6 +116,9 @@ impl Service {
                 Peer::Tcp(address) => AccessEntry::start(address.ip(), &mut request),
                 Peer::Owner => None,
             };
+            if let Some(user) = &self.system_user {
+                request.extensions_mut().insert(Arc::clone(user));
+            }
             let (site, visit) = (Arc::clone(&self.site), self.site.enter(&mut request));
             let (router, place) = (router.clone(), Place::new(&slot));
             is_query.store(queries_documents(&request), Ordering::Relaxed);

@@ -14,6 +14,7 @@ use menzil_base::log;
 use menzil_node::driver::Node;
 use tokio::net::UnixListener;
 
+use super::system_user;
 use crate::http::{Peer, Service};
 
 /// The listening socket.
@@ -86,6 +87,7 @@ impl Socket {
             };
             let (node, api) = (Arc::clone(&node), api.clone());
             tokio::spawn(async move {
+                let api = api.for_system_user(system_user::of_peer(&stream).await);
                 let served = api.serve(&node, &mut stream, (Peer::Owner, &slot), false);
                 slot.hold(async { drop(served.await) }).await;
             });

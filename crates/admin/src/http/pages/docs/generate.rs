@@ -7,13 +7,13 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, Secur
 use utoipa::openapi::{Content, Info, OpenApi, Ref, RefOr, Required, Response};
 use utoipa::{PartialSchema as _, ToSchema as _};
 
-use super::{DOCUMENT, VERSION_PLACEHOLDER};
+use super::{GENERATED, VERSION_PLACEHOLDER};
 use crate::http::response::error::ErrorBody;
 use crate::http::routes::ROUTES;
 
 #[test]
 fn openapi_document_is_current() {
-    let mut generated = generate();
+    let generated = generate();
     if std::env::var_os("UPDATE_OPENAPI").is_some() {
         let path = concat!(
             env!("CARGO_MANIFEST_DIR"),
@@ -22,9 +22,8 @@ fn openapi_document_is_current() {
         std::fs::write(path, format(&generated, 3) + "\n").unwrap();
         return;
     }
-    generated["info"]["version"] = env!("CARGO_PKG_VERSION").into();
     assert!(
-        serde_json::from_str::<Value>(&DOCUMENT).unwrap() == generated,
+        serde_json::from_str::<Value>(GENERATED).unwrap() == generated,
         "openapi.json is out of date; run `UPDATE_OPENAPI=1 cargo test -p menzil-admin --lib openapi`"
     );
 }

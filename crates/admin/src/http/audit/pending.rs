@@ -1,0 +1,113 @@
+//! The audit record of a request that is in progress.
+//!
+//! ```text
+//! begin: outcome=unknown ─┬─► finish: the results replace it
+//!                         └─► fail: outcome=failed, or withdrawn if the request was refused
+//! ```
+//! Without `begin`, `finish` writes the record once.
+
+use menzil_base::log;
+use menzil_node::audit;
+use menzil_node::catalog::audit::{Record, Revision, Stage};
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use crate::http::prelude::*;
+use crate::http::routes::effect::Recording;
+
+pub(crate) struct PendingRecord {
+    node: Arc<Node>,
+    shard: Option<Arc<ShardDriver>>,
+    record: Record,
+    pub(super) recording: Recording,
+    /// Whether the virtual host is missing or closed to the caller, so that a refusal is certain.
+    is_outside_vhost: bool,
+    /// Whether a commit has failed. The request does not wait for another.
+    is_deferred: bool,
+}
+
+impl PendingRecord {
+    /// `None` if the audit trail is off.
+    pub(crate) fn new(
+        node: &Arc<Node>,
+        caller: &Caller,
+        action: &str,
+        vhost: Option<&str>,
+        object: &[u8],
+    ) -> Option<Self> {
+        if !node.is_auditing() {
+            return None;
+        }
+        Some(Self {
+            node: Arc::clone(node),
+            shard: vhost.and_then(|vhost| node.shards.get(vhost.as_bytes())),
+            record: caller
+                .actor()
+                .record(action, vhost.map(str::as_bytes), object)?,
+            recording: Recording::Committed,
+            is_outside_vhost: vhost.is_some_and(|vhost| caller.check_enters(node, vhost).is_err()),
+            is_deferred: false,
+        })
+    }
+
+    /// Adds a detail, unless it is null.
+    pub(crate) fn add_detail(&mut self, name: &str, value: impl Into<Value>) {
+        let value: Value = value.into();
+        if !value.is_null() {
+            self.record.add_detail(name, value);
+        }
+    }
+
+    /// Writes the record ahead of the action. Nodes below feature level 3 could not update it.
+    pub(crate) async fn begin(&mut self) {
+        if self.is_outside_vhost || !self.node.has_feature_level(3) {
+            return;
+        }
+        self.record.revision = Some(Revision::first());
+        let mut first = self.record.clone();
+        if self.recording != Recording::Final {
+            first.add_detail("outcome", "unknown");
+        }
+        self.write(first).await;
+    }
+
+    pub(crate) async fn finish(mut self) {
+        if self.recording != Recording::Final || self.record.revision.is_none() {
+            self.write_stage(Stage::Finished).await;
+        }
+        if self.is_deferred {
+            log::warn(
+                "an audit record is not committed yet, and is lost if this node stops first",
+                &[("record", &json!(self.record))],
+            );
+        }
+    }
+
+    /// Keeps the record of a request that may have had an effect, and withdraws that of any other.
+    pub(crate) async fn fail(mut self, status: StatusCode, may_have_acted: bool) {
+        if may_have_acted || status.is_server_error() {
+            self.add_detail("outcome", "failed");
+            self.add_detail("status", status.as_u16());
+            self.write_stage(Stage::Finished).await;
+        } else if self.record.revision.is_some() {
+            self.record.details.clear();
+            self.write_stage(Stage::Withdrawn).await;
+        }
+    }
+
+    async fn write_stage(&mut self, stage: Stage) {
+        if let Some(revision) = &mut self.record.revision {
+            revision.stage = stage;
+        }
+        let record = self.record.clone();
+        self.write(record).await;
+    }
+
+    async fn write(&mut self, record: Record) {
+        let shard = self.shard.as_deref();
+        if self.is_deferred || self.recording == Recording::Appended {
+            audit::append(&self.node, shard, &record);
+        } else {
+            self.is_deferred = !audit::commit(&self.node, shard, record).await;
+        }
+    }
+}

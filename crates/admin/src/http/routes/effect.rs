@@ -1,0 +1,97 @@
+//! The effect of a route, and how the audit trail records it.
+
+use super::fields::Field;
+use crate::http::request::body::JSON_BYTES_MAX;
+
+#[derive(Clone, Copy)]
+pub(crate) enum Effect {
+    /// Changes nothing but the caller's own login or subscription.
+    Reads,
+    /// Hands out data to be kept elsewhere.
+    Exports(Action),
+    Changes(Action),
+    /// Removes messages, documents or objects.
+    Destroys(Action),
+}
+
+impl Effect {
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Reads => "reads",
+            Self::Exports(_) => "exports",
+            Self::Changes(_) => "changes",
+            Self::Destroys(_) => "destroys",
+        }
+    }
+
+    pub(crate) fn action(&self) -> Option<&Action> {
+        match self {
+            Self::Reads => None,
+            Self::Exports(action) | Self::Changes(action) | Self::Destroys(action) => Some(action),
+        }
+    }
+}
+
+/// What the guards need to know about a route that does more than read.
+#[derive(Clone, Copy)]
+pub(crate) struct Action {
+    /// The action in the audit trail, or the first words that all of the route's actions share.
+    pub(crate) name: &'static str,
+    pub(crate) recording: Recording,
+    pub(crate) fields: &'static [Field],
+    pub(crate) body_bytes_max: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Recording {
+    /// The record is committed before the first effect, and gets the outcome before the response.
+    Committed,
+    /// For frequent requests whose effects follow the record in the log of their virtual host. The
+    /// request waits for no further commit.
+    Appended,
+    /// The record is committed first and not updated after a success, because the server stops.
+    Final,
+    /// The code that makes the change records it: the catalog, the shard or the handler.
+    Delegated,
+}
+
+impl Action {
+    const fn new(name: &'static str, recording: Recording) -> Self {
+        Self {
+            name,
+            recording,
+            fields: &[],
+            body_bytes_max: JSON_BYTES_MAX,
+        }
+    }
+
+    /// Sets the options that the handler obeys, and the values that the record keeps.
+    pub(super) const fn with(self, fields: &'static [Field]) -> Self {
+        Self { fields, ..self }
+    }
+
+    /// Allows a body of more than 1 MiB.
+    pub(super) const fn upload(self, body_bytes_max: usize) -> Self {
+        Self {
+            body_bytes_max,
+            ..self
+        }
+    }
+}
+
+/// An action with [`Recording::Committed`], which is right unless there is a reason for another.
+pub(super) const fn audit(name: &'static str) -> Action {
+    Action::new(name, Recording::Committed)
+}
+
+pub(super) const fn appended(name: &'static str) -> Action {
+    Action::new(name, Recording::Appended)
+}
+
+pub(super) const fn final_audit(name: &'static str) -> Action {
+    Action::new(name, Recording::Final)
+}
+
+pub(super) const fn delegated(name: &'static str) -> Action {
+    Action::new(name, Recording::Delegated)
+}

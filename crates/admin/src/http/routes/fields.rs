@@ -1,0 +1,204 @@
+//! The fields of the routes that do more than read.
+//!
+//! A list names each dry run and selection that the handler obeys, because all others are refused,
+//! and each value that the audit record keeps. Never record a secret or a part of a message.
+
+use Usage::{DryRun, Presence, Unrecorded, Value};
+
+pub(crate) struct Field {
+    pub(crate) source: Source,
+    pub(crate) name: &'static str,
+    pub(crate) usage: Usage,
+}
+
+/// Where the handler reads or writes a field.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    Query,
+    Body,
+    Response,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Usage {
+    /// The value is recorded; of an array, the length.
+    Value,
+    /// Only `true` is recorded, if the field is given and not empty.
+    Presence,
+    Unrecorded,
+    /// If the field is true, the request changes nothing and is not recorded.
+    DryRun,
+}
+
+const fn query(name: &'static str, usage: Usage) -> Field {
+    Field {
+        source: Source::Query,
+        name,
+        usage,
+    }
+}
+
+const fn body(name: &'static str, usage: Usage) -> Field {
+    Field {
+        source: Source::Body,
+        name,
+        usage,
+    }
+}
+
+const fn response(name: &'static str) -> Field {
+    Field {
+        source: Source::Response,
+        name,
+        usage: Value,
+    }
+}
+
+pub(super) const DRY_RUN: &[Field] = &[query("dry_run", DryRun)];
+pub(super) const FORCE: &[Field] = &[query("force", Value)];
+
+// Logins and users
+pub(super) const SOURCE_TRACKING: &[Field] = &[body("enabled", Value)];
+pub(super) const SIGNING_KEY: &[Field] = &[body("key", Unrecorded)];
+pub(super) const USERS: &[Field] = &[body("users", Unrecorded)];
+
+// Objects of virtual hosts
+pub(super) const EXCHANGE: &[Field] = &[
+    body("type", Value),
+    body("durable", Value),
+    body("auto_delete", Value),
+    body("internal", Value),
+    body("arguments", Value),
+];
+pub(super) const EXCHANGE_DELETION: &[Field] = &[query("if-unused", Unrecorded)];
+pub(super) const QUEUE: &[Field] = &[
+    body("type", Value),
+    body("durable", Value),
+    body("auto_delete", Value),
+    body("arguments", Value),
+];
+pub(super) const QUEUE_DELETION: &[Field] = &[
+    query("if-empty", Unrecorded),
+    query("if-unused", Unrecorded),
+];
+pub(super) const BINDING: &[Field] = &[body("routing_key", Value), body("arguments", Value)];
+pub(super) const BINDING_COPY: &[Field] = &[
+    query("dry_run", DryRun),
+    body("from", Value),
+    body("to", Value),
+    response("destinations"),
+];
+pub(super) const TRUNCATION: &[Field] = &[body("before", Value), response("removed")];
+pub(super) const OFFSET: &[Field] = &[body("offset", Value)];
+pub(super) const OFFSET_RESET: &[Field] = &[
+    query("dry_run", DryRun),
+    body("offset", Unrecorded),
+    body("time", Unrecorded),
+    body("to", Unrecorded),
+    response("resume_offset"),
+    response("skipped"),
+    response("repeated"),
+];
+pub(super) const SUPER_STREAM: &[Field] = &[
+    body("partitions", Value),
+    body("binding-keys", Value),
+    body("arguments", Value),
+];
+pub(super) const POLICY: &[Field] = &[
+    body("pattern", Value),
+    body("apply-to", Value),
+    body("priority", Value),
+    body("definition", Value),
+];
+
+// Messages
+pub(super) const GET: &[Field] = &[body("count", Unrecorded)];
+pub(super) const REPLAY: &[Field] = &[
+    body("to", Value),
+    body("cause", Presence),
+    body("ids", Value),
+    body("count", Unrecorded),
+    body("after", Unrecorded),
+    response("replayed"),
+];
+pub(super) const TRANSFER: &[Field] = &[
+    body("dry_run", DryRun),
+    body("to", Value),
+    body("filter", Presence),
+    body("ids", Value),
+    body("count", Unrecorded),
+    body("after", Unrecorded),
+    response("affected"),
+    response("stopped"),
+];
+pub(super) const EXPORT: &[Field] = &[
+    query("count", Value),
+    query("key", Presence),
+    query("header", Presence),
+    query("property", Presence),
+    query("contains", Presence),
+    query("size_min", Value),
+    query("size_max", Value),
+    query("cause", Presence),
+];
+pub(super) const CANCELLATION: &[Field] = &[body("ids", Unrecorded), response("cancelled")];
+
+// MQTT and documents
+pub(super) const AWAY_SESSIONS: &[Field] = &[query("away_seconds", Value), response("deleted")];
+pub(super) const MQTT_IMPORT: &[Field] = &[
+    response("sessions"),
+    response("retained"),
+    response("messages"),
+];
+pub(super) const RETAINED: &[Field] = &[query("filter", Value), response("deleted")];
+pub(super) const MQTT_PUBLISH: &[Field] = &[body("topic", Unrecorded), body("retain", Value)];
+pub(super) const INGEST_RULE: &[Field] = &[body("topic", Unrecorded)];
+pub(super) const DOCUMENTS: &[Field] = &[
+    body("filter", Presence),
+    body("limit", Value),
+    body("skip", Value),
+];
+
+// Nodes and the cluster
+pub(super) const DRAIN: &[Field] = &[
+    body("close_connections", Value),
+    body("force", Value),
+    body("stop_app", Value),
+];
+pub(super) const WATERMARKS: &[Field] = &[
+    body("memory_high_watermark", Value),
+    body("disk_free_limit", Value),
+    body("disk_monitoring", Value),
+];
+pub(super) const LOG_LEVEL: &[Field] = &[body("level", Value)];
+pub(super) const BACKUP: &[Field] = &[query("follow", Value), query("collections", Value)];
+pub(super) const REMOVAL: &[Field] = &[body("node", Value), body("force", Value)];
+pub(super) const RECOVERY: &[Field] = &[
+    body("vhost", Value),
+    body("accept_data_loss", Value),
+    response("recovered"),
+];
+pub(super) const LEADERS: &[Field] = &[body("vhosts", Value)];
+pub(super) const LEADER: &[Field] = &[body("vhost", Value), body("node", Value), response("moved")];
+
+// Diagnostics and compatibility
+pub(super) const TRACE_START: &[Field] = &[
+    body("kind", Value),
+    body("name", Value),
+    body("seconds", Value),
+];
+pub(super) const TRACE_STOP: &[Field] = &[query("kind", Value), query("name", Value)];
+pub(super) const CONTROL: &[Field] = &[
+    query("vhost", Unrecorded),
+    body("vhost", Unrecorded),
+    body("vhosts", Unrecorded),
+    body("users", Unrecorded),
+    body("name", Unrecorded),
+    body("pattern", Unrecorded),
+    body("queue", Unrecorded),
+    body("exchange", Unrecorded),
+    body("key", Unrecorded),
+    body("ids", Unrecorded),
+    body("after", Unrecorded),
+    body("limit", Unrecorded),
+];

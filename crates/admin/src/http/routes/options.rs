@@ -1,0 +1,194 @@
+//! Refuses the dry runs and selections that a route would ignore.
+//!
+//! Invariant: an option that narrows a request reaches the handler only in the spelling and the place
+//! that its row lists. Other unknown options are harmless, and tools send many.
+
+use std::collections::BTreeMap;
+
+use memchr::memmem;
+use serde_json::value::RawValue;
+
+use super::effect::{Action, Effect};
+use super::fields::{Source, Usage};
+use crate::http::prelude::*;
+use crate::http::request::body::JSON_BYTES_MAX;
+
+/// The options of a request that has passed the check.
+#[derive(Clone)]
+pub(crate) struct Options {
+    /// The path's parameters, in order.
+    pub(crate) path: Vec<(&'static str, String)>,
+    pub(crate) query: Query,
+    /// The fields of the body that the row lists.
+    pub(crate) body: BTreeMap<&'static str, Value>,
+}
+
+impl Options {
+    pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
+        let (_, value) = self.path.iter().find(|(own, _)| *own == name)?;
+        Some(value)
+    }
+
+    pub(super) fn is_dry_run(&self, action: &Action) -> bool {
+        action
+            .fields
+            .iter()
+            .any(|field| match (field.usage, field.source) {
+                (Usage::DryRun, Source::Query) => self.query.flag(field.name),
+                (Usage::DryRun, Source::Body) => {
+                    self.body.get(field.name) == Some(&Value::Bool(true))
+                }
+                _ => false,
+            })
+    }
+}
+
+/// The check of one request.
+pub(super) struct Check {
+    pub(super) effect: &'static Effect,
+    pub(super) action: &'static Action,
+    pub(super) options: Options,
+}
+
+impl Check {
+    pub(super) fn run(mut self, body: &[u8]) -> Result<Options, ApiError> {
+        for (name, value) in self.options.query.pairs() {
+            self.check_option(Source::Query, name, value)?;
+        }
+        let body = body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(body);
+        match serde_json::from_slice(body) {
+            Ok(fields) => self.check_json(&fields)?,
+            Err(error) => self.check_other_body(body, &error)?,
+        }
+        Ok(self.options)
+    }
+
+    fn check_json(&mut self, given: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
+        for (name, value) in given.iter().filter(|(_, value)| value.get() != "null") {
+            self.check_option(Source::Body, name, value.get().trim_matches('"'))?;
+        }
+        for field in self.action.fields {
+            if field.source == Source::Body
+                && field.usage != Usage::Unrecorded
+                && let Some(value) = given.get(field.name)
+                && let Ok(value) = serde_json::from_str(value.get())
+            {
+                self.options.body.insert(field.name, value);
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a form or malformed JSON, which a handler that needs no body would never look at.
+    fn check_other_body(&self, body: &[u8], error: &serde_json::Error) -> Result<(), ApiError> {
+        let is_upload = self.action.body_bytes_max > JSON_BYTES_MAX;
+        let found = if is_upload {
+            part_names(body).find(|name| Kind::of(name).is_some())
+        } else {
+            words(body).find(|word| Kind::of(word).is_some())
+        };
+        match found {
+            Some(name) if is_upload => Err(self.refusal(name)),
+            Some(name) => Err(ApiError::bad_request(format_args!(
+                "not_json: the body must be a JSON object, so `{name}` was not read: {error}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn check_option(&self, source: Source, name: &str, value: &str) -> Result<(), ApiError> {
+        let mut fields = self.action.fields.iter();
+        let is_obeyed = fields.any(|field| field.source == source && field.name == name);
+        if is_obeyed || self.is_harmless(source, name, value) {
+            return Ok(());
+        }
+        Err(self.refusal(name))
+    }
+
+    fn is_harmless(&self, source: Source, name: &str, value: &str) -> bool {
+        let destroys = matches!(self.effect, Effect::Destroys(_));
+        match Kind::of(name) {
+            None => true,
+            Some(Kind::Switch) => value.eq_ignore_ascii_case("false"),
+            Some(Kind::Page) => !destroys,
+            Some(Kind::Condition) => !destroys && value.is_empty(),
+            // In the body of a change, these describe the object, as a `GET` returned it.
+            Some(Kind::Attribute) if !destroys && (source == Source::Body || value.is_empty()) => {
+                true
+            }
+            Some(Kind::Attribute) => self.repeats_path(name, value),
+        }
+    }
+
+    /// RabbitMQ's tools repeat the path's parameters, sometimes under other names.
+    fn repeats_path(&self, name: &str, value: &str) -> bool {
+        let mut parameters = self.options.path.iter();
+        parameters.any(|(own, text)| *own == name || *own != "vhost" && text == value)
+    }
+
+    fn refusal(&self, name: &str) -> ApiError {
+        let mut fields = self.action.fields.iter();
+        let meant = fields.find(|field| normalized(field.name) == normalized(name));
+        let advice = match meant.map(|field| (field.source, field.name)) {
+            Some((Source::Query, meant)) => format!("give it as `{meant}` in the URL"),
+            Some((Source::Body, meant)) => format!("give it as `{meant}` in the body"),
+            Some((Source::Response, _)) | None => {
+                "/api/docs lists the options that it takes in the URL and in the body".to_owned()
+            }
+        };
+        ApiError::bad_request(format_args!(
+            "{name}: this route would ignore the option, so nothing was done; {advice}"
+        ))
+    }
+}
+
+/// How an option narrows a request on the routes that take it.
+enum Kind {
+    /// A dry run or a precondition, which asks for nothing if it is false.
+    Switch,
+    Condition,
+    /// Selects the objects that have this name or state.
+    Attribute,
+    Page,
+}
+
+impl Kind {
+    fn of(name: &str) -> Option<Self> {
+        Some(match normalized(name).as_str() {
+            "dryrun" | "preview" | "ifempty" | "ifunused" => Self::Switch,
+            "after" | "awayseconds" | "before" | "cause" | "connected" | "contains" | "count"
+            | "field" | "filter" | "filters" | "from" | "header" | "ids" | "key" | "limit"
+            | "offset" | "pipeline" | "prefix" | "property" | "query" | "search" | "silent"
+            | "since" | "sizemax" | "sizemin" | "skip" | "time" | "to" | "topic" | "until" => {
+                Self::Condition
+            }
+            "action" | "channel" | "clientid" | "connection" | "exchange" | "id" | "kind"
+            | "name" | "node" | "object" | "pattern" | "queue" | "state" | "stream" | "streams"
+            | "user" | "users" | "vhost" | "vhosts" => Self::Attribute,
+            "page" | "pagesize" => Self::Page,
+            _ => return None,
+        })
+    }
+}
+
+/// Makes `dry_run`, `dry-run` and `dryRun` equal, and `filter`, `filter[key]` and `filter.key`.
+fn normalized(name: &str) -> String {
+    name.chars()
+        .take_while(|character| !['[', '.'].contains(character))
+        .filter(char::is_ascii_alphanumeric)
+        .map(|character| character.to_ascii_lowercase())
+        .collect()
+}
+
+fn words(body: &[u8]) -> impl Iterator<Item = &str> {
+    body.split(|byte| !byte.is_ascii_alphanumeric() && !b"-_".contains(byte))
+        .filter_map(|word| str::from_utf8(word).ok())
+}
+
+/// The names of the parts of a form (RFC 7578).
+fn part_names(body: &[u8]) -> impl Iterator<Item = &str> {
+    const START: &[u8] = b"form-data; name=\"";
+    memmem::find_iter(body, START).filter_map(move |at| words(body.get(at + START.len()..)?).next())
+}
+
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

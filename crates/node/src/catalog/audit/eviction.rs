@@ -1,0 +1,110 @@
+//! Chooses the audit records that a category evicts.
+//!
+//! A share is the records of one user in one virtual host. Invariant: whatever one user or one
+//! virtual host does, the others lose nothing while they have at most `records_max` records together.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap, VecDeque};
+
+use super::Record;
+
+/// A category holds this many full shares. With three, a user or virtual host that fills it has more
+/// records than any other can have, even one with which it has a share in common.
+pub(crate) const FULL_SHARES_MAX: usize = 3;
+/// Shares below this fraction of the limit count as equal, so that old ones make way for active ones.
+const SMALL_SHARE_DIVISOR: usize = 50;
+
+/// Returns the positions of the records to evict. `records` are of one category, oldest first.
+pub(crate) fn choose<'a>(
+    records: impl Iterator<Item = &'a Record>,
+    records_max: u64,
+) -> Vec<usize> {
+    let records_max = usize::try_from(records_max).unwrap_or(usize::MAX);
+    let mut shares = shares_of(records);
+    let mut evicted = Vec::new();
+    for share in &mut shares {
+        while share.count > records_max {
+            evicted.extend(share.evict());
+        }
+    }
+    let total: usize = shares.iter().map(|share| share.count).sum();
+    let excess = total.saturating_sub(records_max.saturating_mul(FULL_SHARES_MAX));
+    let small = records_max / SMALL_SHARE_DIVISOR;
+    let mut counts = counts_by_holder(&shares);
+    for _ in 0..excess {
+        evicted.extend(evict_from_largest(&mut shares, &mut counts, small));
+    }
+    evicted
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Holder<'a> {
+    User(&'a str),
+    VirtualHost(Option<&'a str>),
+}
+
+struct Share<'a> {
+    holders: [Holder<'a>; 2],
+    positions_by_action: BTreeMap<&'a str, VecDeque<usize>>,
+    count: usize,
+    newest: usize,
+}
+
+impl Share<'_> {
+    /// Evicts the oldest record of the most frequent action, so that a loop hides no other action.
+    fn evict(&mut self) -> Option<usize> {
+        let actions = self.positions_by_action.values_mut();
+        let most_frequent = actions.max_by_key(|all| (all.len(), Reverse(all.front().copied())))?;
+        let oldest = most_frequent.pop_front()?;
+        self.count -= 1;
+        Some(oldest)
+    }
+}
+
+fn shares_of<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<Share<'a>> {
+    let mut shares = HashMap::new();
+    for (position, record) in records.enumerate() {
+        let holders = [
+            Holder::User(&record.user),
+            Holder::VirtualHost(record.vhost.as_deref()),
+        ];
+        let share = shares.entry(holders).or_insert_with(|| Share {
+            holders,
+            positions_by_action: BTreeMap::new(),
+            count: 0,
+            newest: 0,
+        });
+        let positions = share.positions_by_action.entry(record.action.as_str());
+        positions.or_default().push_back(position);
+        share.count += 1;
+        share.newest = position;
+    }
+    shares.into_values().collect()
+}
+
+fn counts_by_holder<'a>(shares: &[Share<'a>]) -> BTreeMap<Holder<'a>, usize> {
+    let mut counts = BTreeMap::new();
+    for share in shares {
+        for holder in share.holders {
+            *counts.entry(holder).or_default() += share.count;
+        }
+    }
+    counts
+}
+
+/// Evicts a record from the largest share of the user or virtual host that has the most records.
+fn evict_from_largest<'a>(
+    shares: &mut [Share<'a>],
+    counts: &mut BTreeMap<Holder<'a>, usize>,
+    small: usize,
+) -> Option<usize> {
+    let (&largest, &count) = counts.iter().max_by_key(|(_, count)| **count)?;
+    let share = shares
+        .iter_mut()
+        .filter(|share| share.count > 0 && (count <= small || share.holders.contains(&largest)))
+        .max_by_key(|share| (share.count.max(small), Reverse(share.newest)))?;
+    for holder in share.holders {
+        counts.entry(holder).and_modify(|count| *count -= 1);
+    }
+    share.evict()
+}
