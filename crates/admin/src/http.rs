@@ -33,3 +33,4 @@ pub use router::router;
 pub use transport::serve::{Peer, Service};
 pub use transport::slots::Slot;
 pub use transport::socket::{Socket, stats_socket};
+pub(crate) use transport::system_user;

@@ -14,25 +14,30 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use menzil_backup::{Restored, Standby, time_text};
+use menzil_node::access::Identity;
+use menzil_node::catalog::audit::{Actor, LOCAL_SOCKET, SystemUser};
 use serde_json::{Map, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use crate::http::Socket;
 use crate::http::request::body::{parse, read_bounded};
+use crate::http::{Socket, system_user};
 
 const CONNECTIONS_MAX: usize = 64;
 const BODY_BYTES_MAX: usize = 64 << 10;
 const PATIENCE: Duration = Duration::from_secs(10);
 const METRICS_TYPE: [(&str, &str); 1] = [("content-type", "text/plain; version=0.0.4")];
 
-/// A request for a promotion, which receives the outcome.
-pub type Promotion = oneshot::Sender<Result<Restored, String>>;
+/// A request for a promotion.
+pub struct Promotion {
+    pub by: Actor,
+    pub outcome: oneshot::Sender<Result<Restored, String>>,
+}
 
 #[derive(Clone)]
 enum Access {
-    Owner(mpsc::Sender<Promotion>),
+    Owner(mpsc::Sender<Promotion>, Option<SystemUser>),
     Metrics(Arc<str>),
 }
 
@@ -44,13 +49,17 @@ pub async fn serve_socket(
 ) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(slot) = Arc::clone(&slots).acquire_owned().await {
-        let access = Access::Owner(promotions.clone());
         let stream = socket
             .listener
             .accept()
             .await
             .ok()
             .map(|(stream, _)| stream);
+        let user = match &stream {
+            Some(stream) => system_user::of_peer(stream).await,
+            None => None,
+        };
+        let access = Access::Owner(promotions.clone(), user);
         spawn(stream, slot, &standby, access).await;
     }
 }
@@ -116,7 +125,7 @@ async fn answer(
         (Access::Metrics(_), Method::GET, _) if path.ends_with("/detailed") => {
             (METRICS_TYPE, "").into_response()
         }
-        (Access::Owner(_), Method::GET, "/api/standby") => axum::Json(json!({
+        (Access::Owner(..), Method::GET, "/api/standby") => axum::Json(json!({
             "url": status.url,
             "backup": status.backup,
             "is_ready": status.is_ready,
@@ -125,13 +134,13 @@ async fn answer(
             "error": status.error,
         }))
         .into_response(),
-        (Access::Owner(promotions), Method::POST, "/api/standby/promote") => {
+        (Access::Owner(promotions, user), Method::POST, "/api/standby/promote") => {
             let has_fields = !parse::<Map<_, _>>(&body).is_ok_and(|fields| fields.is_empty());
             if has_fields || head.uri.query().is_some_and(|query| !query.is_empty()) {
                 let reason = "a promotion has no options: send no query, and no body or {}";
                 return Ok(refusal(StatusCode::BAD_REQUEST, reason));
             }
-            promote(&promotions).await
+            promote(&promotions, user).await
         }
         _ => refusal(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -140,8 +149,21 @@ async fn answer(
     })
 }
 
-async fn promote(promotions: &mpsc::Sender<Promotion>) -> Response {
-    let (promotion, outcome) = oneshot::channel();
+async fn promote(
+    promotions: &mpsc::Sender<Promotion>,
+    system_user: Option<SystemUser>,
+) -> Response {
+    let by = Actor {
+        user: Identity::owner().name,
+        protocol: Some(LOCAL_SOCKET),
+        address: None,
+        system_user,
+    };
+    let (sender, outcome) = oneshot::channel();
+    let promotion = Promotion {
+        by,
+        outcome: sender,
+    };
     // If it is not received, the outcome is an error.
     let _ = promotions.send(promotion).await;
     match outcome.await {

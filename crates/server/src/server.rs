@@ -103,8 +103,10 @@ impl Server {
             .build()
             .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
         let mut signals = None;
+        let mut promotion = None;
         if !settings.standby.is_empty() {
-            (runtime.block_on(standby::run(settings, &mut signals, standing_by)))
+            promotion = runtime
+                .block_on(standby::run(settings, &mut signals, standing_by))
                 .map_err(StartError)?;
             // The files that the settings name may have changed meanwhile.
             startup = Startup::new(startup.settings).map_err(StartError)?;
@@ -154,6 +156,11 @@ impl Server {
         };
         startup::finish(&node, listeners.rules());
         warn_about_users(&node);
+        if let Some(record) = promotion
+            && node.is_auditing()
+        {
+            menzil_node::audit::append(&node, None, &record);
+        }
         Ok(Self {
             ingest: Ingest::new(&node, store),
             links: Links::new(&node, configured),

@@ -11,6 +11,7 @@ use menzil_backup::{Archive, Restored, Standby, is_promoted, time_text};
 use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::log;
 use menzil_base::systemd::notify;
+use menzil_node::catalog::audit::Record;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -22,18 +23,19 @@ use crate::signals::Signals;
 pub(crate) const STOPPED: &str = "the standby has stopped";
 
 /// Returns once the data directory is a server's. `ready` receives the address of its metrics.
+/// The result is the audit record of the promotion, unless that happened in an earlier run.
 pub(crate) async fn run(
     settings: &Settings,
     signals: &mut Option<Signals>,
     ready: &dyn Fn(Option<SocketAddr>),
-) -> Result<(), String> {
+) -> Result<Option<Record>, String> {
     let data_dir = settings.data_dir.clone();
     if is_promoted(&data_dir) {
         log::warn(
             "this standby has been promoted, and starts as a normal server: remove the setting standby",
             &[],
         );
-        return Ok(());
+        return Ok(None);
     }
     let standby = Archive::open(&settings.standby, &settings.backup_key_file)
         .and_then(|archive| {
@@ -80,11 +82,11 @@ pub(crate) async fn run(
             .inspect_err(|why| log::warn("the promotion failed", &[("why", why)]));
         let is_promoted = promoted.is_ok();
         // The promotion holds even if the command has gone.
-        let _ = promotion.send(promoted);
+        let _ = promotion.outcome.send(promoted);
         if is_promoted {
             // It deletes the mirrors.
             let _ = thread::Builder::new().spawn(move || menzil_backup::is_promoted(&data_dir));
-            break Ok(());
+            break Ok(promotion.by.record("standby.promoted", None, b""));
         }
     };
     standby.stop();

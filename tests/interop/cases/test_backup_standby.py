@@ -36,6 +36,8 @@ def test_a_standby_follows_under_load_and_serves_clients_only_after_its_promotio
     original = directory.sizes()
     assert all(key.startswith(writer) for key in original)
     load.check(standby.promote(), cutoff)
+    [promotion] = standby.local.get("audit", action="standby.promoted")
+    assert promotion["details"]["system_user"]
 
     save(standby, b"after")
     assert status(standby)["id"] != writer and directory.sizes().items() >= original.items()
