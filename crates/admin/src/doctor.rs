@@ -7,6 +7,7 @@
 mod alarms;
 mod backup;
 mod bridges;
+mod certificates;
 mod churn;
 mod cluster;
 mod collections;
@@ -178,6 +179,7 @@ impl Examination<'_> {
         state.cluster.examine(node, &mut report);
         state.discards.examine(node, now, &mut report);
         state.limits.examine(node, &mut report);
+        certificates::examine(node, &mut report);
         state.transient_losses.examine(node, now, &mut report);
         collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);

@@ -1,16 +1,8 @@
 //! Selects cipher suites by their IANA or OpenSSL names.
 
+use menzil_tls::provider;
 use rustls::SupportedCipherSuite;
 use rustls::crypto::CryptoProvider;
-
-/// The cryptography of every handshake, as a server or as a client.
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange: see ADR 0021"
-)]
-pub(crate) fn provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
-}
 
 /// Whether `name` is the IANA or OpenSSL name of a supported cipher suite.
 pub(crate) fn is_cipher(name: &str) -> bool {

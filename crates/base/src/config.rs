@@ -429,6 +429,9 @@ pub struct Settings {
     pub tls_client_certificates: PathBuf,
     /// Maximum intermediate CAs between a client's certificate and its root. Default 255.
     pub tls_client_depth: u8,
+    /// Whether a trusted CA is accepted outside its validity period, by listeners and by outgoing
+    /// connections. Default false.
+    pub tls_allow_expired_ca: bool,
     /// The certificate field that an MQTT client's identifier must equal: `distinguished_name`, or
     /// an alternative name as `TYPE:INDEX`, such as `uri:0`. Default none.
     pub tls_client_id_from: String,

@@ -17,10 +17,10 @@ mod public_key;
 mod records;
 mod revocation;
 mod subject;
-mod verifier;
 
 use std::sync::Arc;
 
+use menzil_tls::provider;
 use parking_lot::Mutex;
 use tokio_rustls::TlsAcceptor;
 
@@ -33,10 +33,10 @@ pub use details::Details;
 pub use failure::describe_failure;
 pub use link::LinkTls;
 pub(crate) use material::Material;
+pub use menzil_tls::{Watch, allow_expired_ca, cas_in_use, is_expired_ca_allowed};
 pub(crate) use pem::PemFile;
 pub use records::Records;
 
-pub(crate) use crate::ciphers::provider;
 use crate::config::{LoginField, Settings};
 use crate::log;
 
@@ -44,8 +44,9 @@ use crate::log;
 pub struct Tls(Mutex<Option<Arc<Material>>>);
 
 impl Tls {
-    /// Reads the files, if some listener needs them.
+    /// Reads the files, if some listener needs them, and applies `tls_allow_expired_ca`.
     pub fn new(settings: &Settings) -> Result<Self, String> {
+        allow_expired_ca(settings.tls_allow_expired_ca);
         let material = settings.has_tls().then(|| Material::load(settings));
         Ok(Self(Mutex::new(material.transpose()?.map(Arc::new))))
     }
@@ -63,6 +64,12 @@ impl Tls {
     pub fn certificates(&self) -> Vec<Certificate> {
         self.material()
             .map_or_else(Vec::new, |material| material.certificates())
+    }
+
+    /// Whether the certificate is only used as a clients' CA, by listeners that allow an expired one.
+    pub fn allows_expiry_of(&self, certificate: &Certificate) -> bool {
+        self.material()
+            .is_some_and(|material| material.allows_expiry_of(certificate))
     }
 
     /// The half of a reload that can fail; it changes nothing.

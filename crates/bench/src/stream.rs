@@ -5,10 +5,10 @@
 
 use crate::BenchError;
 use crate::cli::refuse;
-use rustls::crypto::CryptoProvider;
+use menzil_tls::{Authorities, ServerVerifier, Trust};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore};
+use rustls::{ClientConfig, ClientConnection};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -39,11 +39,9 @@ impl Tls {
         let Ok(name) = ServerName::try_from(host.to_owned()) else {
             return refuse(format!("{host} is not a valid host name for TLS"));
         };
-        let config = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(io::Error::other)?
-            .with_root_certificates(roots(ca_file)?)
-            .with_no_client_auth();
+        let config = ServerVerifier::new(Trust::Authorities(roots(ca_file)?), "--ca-file")
+            .into_config()
+            .map_err(io::Error::other)?;
         Ok(Self {
             config: Arc::new(config),
             name,
@@ -60,23 +58,13 @@ impl Tls {
     }
 }
 
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange: see ADR 0021"
-)]
-fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
-fn roots(ca_file: Option<&Path>) -> Result<RootCertStore, BenchError> {
-    let mut roots = RootCertStore::empty();
+fn roots(ca_file: Option<&Path>) -> Result<Authorities, BenchError> {
     let Some(path) = ca_file else {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        return Ok(roots);
+        return Ok(Authorities::system());
     };
     let file = path.display();
     let pem = std::fs::read(path).or_else(|error| refuse(format!("--ca-file {file}: {error}")))?;
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
+    let roots = Authorities::listed(CertificateDer::pem_slice_iter(&pem).flatten());
     if roots.is_empty() {
         return refuse(format!("--ca-file {file} contains no PEM certificate"));
     }
@@ -191,7 +179,7 @@ mod tests {
     fn connect_to_echo(host: &str, size: usize) -> Result<Stream, BenchError> {
         let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        let config = ServerConfig::builder_with_provider(provider())
+        let config = ServerConfig::builder_with_provider(menzil_tls::provider().into())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()

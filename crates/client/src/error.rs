@@ -108,6 +108,10 @@ pub(crate) fn from_socket(error: &io::Error) -> Error {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref()) else {
         return Error::new(ErrorKind::Network, error);
     };
+    if let Some(why) = menzil_tls::CaValidityError::of_io(error) {
+        let text = format!("TLS failed: the broker's certificate is refused: {why}");
+        return Error::new(ErrorKind::Tls, text);
+    }
     #[expect(
         clippy::wildcard_enum_match_arm,
         reason = "the others name their cause"

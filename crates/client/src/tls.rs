@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use menzil_tls::{Authorities, ServerVerifier, Trust, provider};
+use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::Error;
 use crate::raw::Restrictions;
@@ -41,22 +43,15 @@ impl TlsFiles {
             (read(file).and_then(|pem| certificates(&pem)))
                 .map_err(|why| Error::invalid(format!("cannot read {parameter} {file}: {why}")))
         };
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(match &self.roots {
-            Some(file) => certificates("cacertfile", file)?,
-            None => rustls_native_certs::load_native_certs().certs,
-        });
-        #[expect(
-            deprecated,
-            reason = "ring has no post-quantum key exchange: see ADR 0021"
-        )]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(Error::invalid)?
-            .with_root_certificates(roots);
-        let config = match (&self.certificate, &self.key) {
-            (None, None) => builder.with_no_client_auth(),
+        let authorities = match &self.roots {
+            Some(file) => Authorities::listed(certificates("cacertfile", file)?),
+            None => Authorities::system(),
+        };
+        let mut config = ServerVerifier::new(Trust::Authorities(authorities), "cacertfile")
+            .into_config()
+            .map_err(Error::invalid)?;
+        match (&self.certificate, &self.key) {
+            (None, None) => {}
             (None, Some(_)) => return Err(Error::invalid("keyfile needs certfile")),
             (Some(certificate), key) => {
                 let chain = certificates("certfile", certificate)?;
@@ -66,10 +61,11 @@ impl TlsFiles {
                 let pem = read(file).map_err(|why| unusable(&why))?;
                 let key = PrivateKeyDer::from_pem_slice(&pem)
                     .map_err(|_| unusable("it has no valid, unencrypted PEM private key"))?;
-                (builder.with_client_auth_cert(chain, key))
-                    .map_err(|error| unusable(&error.to_string()))?
+                let key = CertifiedKey::from_der(chain, key, &provider())
+                    .map_err(|error| unusable(&error.to_string()))?;
+                config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
             }
-        };
+        }
         Ok(Arc::new(config))
     }
 }

@@ -5,6 +5,7 @@ mod listeners;
 mod local;
 mod socket;
 mod target;
+mod tls;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -294,6 +295,11 @@ impl Client {
             return Exit::Timeout.because(format!(
                 "{place}: timed out waiting for a response; the operation may still complete"
             ));
+        }
+        if let ureq::Error::Io(error) = error
+            && let Some(why) = menzil_tls::CaValidityError::of_io(error)
+        {
+            return Error::unanswered(format!("the certificate of {place} is refused: {why}"));
         }
         let why = error.to_string();
         let why = why.trim_start_matches("io: ");

@@ -13,7 +13,7 @@ mod waiting;
 
 use std::time::Duration;
 
-use menzil_base::tls::BridgeTls;
+use menzil_base::tls::{BridgeTls, Watch};
 use menzil_mqtt::codec::{TextPolicy, TopicName, Version};
 use serde_json::Value;
 
@@ -176,6 +176,7 @@ fn tls(keys: &mut Keys) -> Result<Option<BridgeTls>, String> {
         checks_name: !keys.flag_or("bridge-insecure", false)?,
         requires_tls_1_3: keys.choice("bridge-tls-version", &TLS_VERSIONS)? == Some(true),
         alpn: text(keys, "bridge-alpn")?.unwrap_or_default(),
+        watch: Watch::default(),
     };
     if tls.alpn.len() > u8::MAX.into() {
         return Err("bridge-alpn: it must have at most 255 bytes".to_owned());

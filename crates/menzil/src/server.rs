@@ -23,6 +23,8 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
         print(&settings.to_toml());
         return Ok(());
     }
+    // The log exporter and a standby connect before the node starts.
+    menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     menzil_server::log::init(&settings).map_err(Failure::usage)?;
     // A file that asks for a quiet log must not hide what happens to its keys.
     let report = if settings.log_level == LogLevel::Error {

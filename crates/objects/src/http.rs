@@ -6,13 +6,15 @@
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use menzil_tls::{Authorities, CaValidityError, ServerVerifier, Trust, https_agent};
+use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use ureq::http::response::Parts;
 use ureq::http::{Method, Request, Response};
-use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, AsSendBody, Body, Proxy};
 use url::Url;
 
@@ -47,7 +49,7 @@ pub(crate) struct Answer<'a> {
 impl Client {
     pub(crate) fn new(url: &Url, variable: &str, environment: &Environment) -> Result<Self, Error> {
         let mut variables = variable.to_owned();
-        let mut config = Agent::config_builder()
+        let config = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
             .proxy(None)
@@ -56,15 +58,17 @@ impl Client {
             .timeout_resolve(Some(SILENCE_MAX))
             .timeout_connect(Some(SILENCE_MAX))
             .timeout_per_write(Some(SILENCE_MAX));
-        if url.scheme() == "https" {
+        let agent = if url.scheme() == "https" {
             let proxy = proxy(url.host_str().unwrap_or_default(), environment)?;
             if proxy.is_some() {
                 variables.push_str(", HTTPS_PROXY, NO_PROXY");
             }
-            config = config.tls_config(tls(environment)?).proxy(proxy);
-        }
+            https_agent(config.proxy(proxy).build(), tls(environment)?)
+        } else {
+            config.build().into()
+        };
         Ok(Self {
-            agent: config.build().into(),
+            agent,
             origin: url.origin().ascii_serialization(),
             variables,
         })
@@ -158,6 +162,9 @@ impl Client {
             None
         };
         if let Some(rustls::Error::InvalidCertificate(reason)) = tls {
+            if let Some(why) = CaValidityError::of(reason) {
+                return Error::refused(format!("the certificate of {origin} is refused: {why}"));
+            }
             return Error::refused(format!(
                 "the certificate of {origin} is not accepted ({reason}); check {variables}, or \
                  set AWS_CA_BUNDLE to a PEM file with the certificate of its CA"
@@ -278,30 +285,19 @@ fn proxy(host: &str, environment: &Environment) -> Result<Option<Proxy>, Error> 
     }
 }
 
-#[expect(deprecated, reason = "ring is the server's provider too: ADR 0021")]
-fn tls(environment: &Environment) -> Result<TlsConfig, Error> {
-    let roots = if let Some(file) = environment.get("AWS_CA_BUNDLE").map(Path::new) {
-        bundle(file).map_err(|error| unreadable(file, "AWS_CA_BUNDLE", &error))?
-    } else {
-        let roots = rustls_native_certs::load_native_certs().certs;
-        roots
-            .iter()
-            .map(|der| Certificate::from_der(der).to_owned())
-            .collect()
+fn tls(environment: &Environment) -> Result<ClientConfig, Error> {
+    let authorities = match environment.get("AWS_CA_BUNDLE").map(Path::new) {
+        Some(file) => bundle(file).map_err(|error| unreadable(file, "AWS_CA_BUNDLE", &error))?,
+        None => Authorities::system(),
     };
-    Ok(TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .root_certs(RootCerts::new_with_certs(&roots))
-        .build())
+    ServerVerifier::new(Trust::Authorities(authorities), "AWS_CA_BUNDLE")
+        .into_config()
+        .map_err(|error| Error::refused(format!("cannot set up TLS: {error}")))
 }
 
-fn bundle(file: &Path) -> io::Result<Vec<Certificate<'static>>> {
-    let mut roots = Vec::new();
-    for item in parse_pem(&std::fs::read(file)?).map_while(Result::ok) {
-        if let PemItem::Certificate(certificate) = item {
-            roots.push(certificate);
-        }
-    }
+fn bundle(file: &Path) -> io::Result<Authorities> {
+    let pem = std::fs::read(file)?;
+    let roots = Authorities::listed(CertificateDer::pem_slice_iter(&pem).map_while(Result::ok));
     if roots.is_empty() {
         return Err(io::Error::other("it contains no PEM certificate"));
     }

@@ -6,25 +6,25 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
+use menzil_tls::{Authorities, ClientPolicy, ClientVerifier, ServerVerifier, Trust};
+use rustls::client::{WantsClientCert, verify_server_name};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::{ServerName, UnixTime};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::time_provider::TimeProvider;
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error,
-    RootCertStore, ServerConfig, SignatureScheme, WantsVerifier,
+    AlertDescription, CertificateError, ClientConfig, ConfigBuilder, Error, ServerConfig,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::credentials::{Credentials, certificate_name, damaged};
-use crate::proof::{Digest, sha256};
+use crate::proof::Digest;
 use crate::{PeerStream, socket};
 
 /// The server name that a node without a certificate asks for.
 const JOINER_SERVER_NAME: &str = "join.menzil.invalid";
+const CA_SOURCE: &str = "the cluster's credentials";
 
 /// Accepts members, and nodes without a certificate, which must then present a proof.
 pub(crate) fn acceptor(credentials: &Credentials) -> Result<TlsAcceptor, String> {
@@ -54,10 +54,13 @@ fn cause(error: &io::Error) -> Option<&Error> {
 }
 
 fn server_config(credentials: &Credentials) -> Result<ServerConfig, String> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(credentials)?, provider())
-        .allow_unauthenticated()
-        .build()
-        .map_err(damaged)?;
+    let policy = ClientPolicy {
+        authorities: authorities(credentials)?,
+        depth_max: usize::MAX,
+        is_optional: true,
+        ..ClientPolicy::default()
+    };
+    let verifier = Arc::new(ClientVerifier::new(policy).map_err(damaged)?);
     ServerConfig::builder_with_details(provider(), Arc::new(FixedDate))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(damaged)?
@@ -67,9 +70,9 @@ fn server_config(credentials: &Credentials) -> Result<ServerConfig, String> {
 }
 
 pub(crate) fn connector(credentials: &Credentials) -> Result<TlsConnector, String> {
-    let config = client_builder()
+    let trust = Trust::Authorities(authorities(credentials)?);
+    let config = client_builder(ServerVerifier::new(trust, CA_SOURCE))
         .map_err(damaged)?
-        .with_root_certificates(roots(credentials)?)
         .with_client_auth_cert(credentials.chain()?, credentials.key()?)
         .map_err(damaged)?;
     Ok(Arc::new(config).into())
@@ -80,14 +83,15 @@ pub(crate) async fn connect_as_joiner(
     address: &str,
     fingerprint: Option<Digest>,
 ) -> io::Result<PeerStream> {
-    let verifier = Pinned {
-        fingerprint,
-        algorithms: provider().signature_verification_algorithms,
+    let verifier = ServerVerifier {
+        checks_name: false,
+        ..ServerVerifier::new(
+            fingerprint.map_or(Trust::Any, Trust::Fingerprint),
+            CA_SOURCE,
+        )
     };
-    let config = client_builder()
+    let config = client_builder(verifier)
         .map_err(io::Error::other)?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     let name = ServerName::try_from(JOINER_SERVER_NAME).map_err(io::Error::other)?;
     let socket = socket::connect(address).await?;
@@ -130,29 +134,30 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
     })
 }
 
-fn client_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, Error> {
-    ClientConfig::builder_with_details(provider(), Arc::new(FixedDate))
-        .with_protocol_versions(&[&rustls::version::TLS13])
+fn client_builder(
+    verifier: ServerVerifier,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
+    let builder = ClientConfig::builder_with_details(provider(), Arc::new(FixedDate))
+        .with_protocol_versions(&[&rustls::version::TLS13])?;
+    Ok(builder
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier)))
 }
 
-#[expect(
-    deprecated,
-    reason = "ring has no post-quantum key exchange: see ADR 0021"
-)]
 fn provider() -> Arc<CryptoProvider> {
-    let mut provider = ring::default_provider();
+    let mut provider = menzil_tls::provider();
     provider.cipher_suites = vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256];
     // P-256 is mostly assembly, so it is also fast in a debug build.
     provider.kx_groups = vec![ring::kx_group::SECP256R1];
     Arc::new(provider)
 }
 
-fn roots(credentials: &Credentials) -> Result<Arc<RootCertStore>, String> {
-    let mut roots = RootCertStore::empty();
-    roots
+fn authorities(credentials: &Credentials) -> Result<Authorities, String> {
+    let mut authorities = Authorities::default();
+    authorities
         .add(credentials.authority_certificate()?)
         .map_err(damaged)?;
-    Ok(Arc::new(roots))
+    Ok(authorities)
 }
 
 /// A day in 2033. The certificates are valid from 1975 to 4096.
@@ -176,60 +181,5 @@ impl ResolvesServerCert for JoinersOnly {
             return None;
         }
         self.0.resolve(hello)
-    }
-}
-
-/// Trusts the CA in the server's chain that has the given fingerprint.
-#[derive(Debug)]
-struct Pinned {
-    fingerprint: Option<Digest>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        chain: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        if let Some(fingerprint) = self.fingerprint {
-            let authority = chain.iter().find(|der| sha256(der) == fingerprint);
-            let mut roots = RootCertStore::empty();
-            roots.add(authority.ok_or(CertificateError::UnknownIssuer)?.clone())?;
-            let parsed = ParsedCertificate::try_from(certificate)?;
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                &roots,
-                &[],
-                now,
-                self.algorithms.all,
-            )?;
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("TLS 1.2 is not offered".to_owned()))
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
     }
 }

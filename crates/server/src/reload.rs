@@ -35,6 +35,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     // This is the last step that can fail, and the first that changes anything.
     node.users.reload(&settings)?;
     node.tls.replace(tls);
+    menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     for (name, service) in services {
         let own = listeners.iter().find(|one| one.name == *name);
         let own = own.map_or(&settings, |one| &one.settings);
@@ -93,6 +94,7 @@ const RELOADED: &[&str] = &[
     "tls_client_certificates",
     "tls_client_crl",
     "tls_client_depth",
+    "tls_allow_expired_ca",
     "tls_client_id_from",
     "tls_client_optional",
     "tls_versions",

@@ -1,4 +1,4 @@
-//! Finds limits that are nearly used up, and certificates that expire soon.
+//! Finds limits that are nearly used up.
 
 use menzil_core::Shard;
 use menzil_model::{Map, Name, Set};
@@ -12,10 +12,8 @@ use rustix::process::{Resource, getrlimit};
 use super::finding::{Finding, Kind};
 use super::remedies::RESTART;
 use super::report::{Audience, Report};
-use super::words::{argument, duration, number, quoted, vhost_option};
+use super::words::{argument, number, quoted, vhost_option};
 
-const CERTIFICATE_WARNING_SECONDS: u64 = 30 * 86_400;
-const CERTIFICATE_SERIOUS_SECONDS: u64 = 7 * 86_400;
 /// More than the files that a node opens besides its client connections.
 const OTHER_FILES_MAX: u64 = 8192;
 
@@ -62,7 +60,6 @@ impl Limits {
                 report.add(usage.audience.clone(), usage.finding());
             }
         }
-        certificates(node, report);
     }
 }
 
@@ -198,40 +195,4 @@ fn of_user(node: &Node, user: &Name, used: u64) -> Option<Usage> {
             argument(user)
         ),
     })
-}
-
-fn certificates(node: &Node, report: &mut Report) {
-    let now = menzil_base::clock::system_ms() / 1000;
-    let mut all = node.tls.certificates();
-    all.sort_by(|a, b| (a.not_after, &a.subject).cmp(&(b.not_after, &b.subject)));
-    all.dedup_by(|a, b| (a.not_after, &a.subject) == (b.not_after, &b.subject));
-    for certificate in all {
-        let left = certificate.not_after.saturating_sub(now);
-        if left > CERTIFICATE_WARNING_SECONDS {
-            break;
-        }
-        let when = match left {
-            0 => format!(
-                "expired {} ago. TLS handshakes fail",
-                duration(now - certificate.not_after)
-            ),
-            _ => format!(
-                "expires in {}. TLS handshakes will then fail",
-                duration(left)
-            ),
-        };
-        let text = format!("Certificate {} {when}.", quoted(&certificate.subject));
-        let fix = "Replace the certificate's file. The server loads it within 10 seconds, and \
-                   open connections stay open.";
-        let finding = Finding::new(
-            Kind::CertificateExpiry,
-            &certificate.subject,
-            text,
-            fix.to_owned(),
-        );
-        report.add(
-            Audience::Monitors,
-            finding.serious_if(left <= CERTIFICATE_SERIOUS_SECONDS),
-        );
-    }
 }

@@ -177,6 +177,7 @@ impl Default for Settings {
             tls_client_crl: PathBuf::new(),
             tls_client_certificates: PathBuf::new(),
             tls_client_depth: u8::MAX,
+            tls_allow_expired_ca: false,
             tls_client_id_from: String::new(),
             tls_handshake_timeout_seconds: 0,
             tls_client_optional: Vec::new(),

@@ -233,6 +233,7 @@ const RULES: &[(&str, Rule)] = &[
     ("tls_client_crl", Rule::Text),
     ("tls_client_certificates", Rule::Text),
     ("tls_client_depth", Rule::Number(0, 255)),
+    ("tls_allow_expired_ca", Rule::Truth),
     ("tls_client_id_from", Rule::Text),
     ("tls_handshake_timeout_seconds", Rule::Number(0, 3600)),
     ("tls_client_optional", Rule::Names),

@@ -12,7 +12,7 @@ use super::rules::{Rule, rule};
 use super::{LoginFrom, SanType, Settings, listeners};
 
 /// The settings that a listener may override, without the prefix `tls_`.
-const KEYS: [&str; 10] = [
+const KEYS: [&str; 11] = [
     "certificate",
     "key",
     "key_password",
@@ -23,6 +23,7 @@ const KEYS: [&str; 10] = [
     "versions",
     "ciphers",
     "login_from",
+    "allow_expired_ca",
 ];
 
 /// The TLS options of one listener. It has no `Debug`, because it holds a password.
@@ -36,6 +37,7 @@ pub(crate) struct TlsOptions {
     pub(crate) client_crl: PathBuf,
     pub(crate) client_depth: u8,
     pub(crate) is_client_optional: bool,
+    pub(crate) allows_expired_ca: bool,
     /// Empty means all.
     pub(crate) versions: Vec<String>,
     /// Empty means all.
@@ -102,6 +104,7 @@ impl Settings {
             client_depth: value(own, "client_depth", &Some(self.tls_client_depth))?
                 .unwrap_or(u8::MAX),
             is_client_optional: self.tls_client_optional.iter().any(|one| one == listener),
+            allows_expired_ca: value(own, "allow_expired_ca", &self.tls_allow_expired_ca)?,
             versions: value(own, "versions", &self.tls_versions)?,
             ciphers: value(own, "ciphers", &self.tls_ciphers)?,
             login_field: LoginField {

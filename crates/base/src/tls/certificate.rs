@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 
 use menzil_model::Name;
+use menzil_tls::attribute_text;
 use x509_cert::TbsCertificate;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::{self, Decode as _};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
-use super::subject::{rabbitmq_form, rfc_4514_form, text};
+use super::subject::{rabbitmq_form, rfc_4514_form};
 use crate::config::{LoginField, LoginFrom, SanType};
 
 /// See the module.
@@ -63,7 +64,7 @@ fn names(
             .collect(),
         LoginFrom::CommonName => {
             let common = subject.iter().filter(|one| one.oid == COMMON_NAME);
-            let common: Option<Vec<_>> = common.map(|one| text(&one.value)).collect();
+            let common: Option<Vec<_>> = common.map(|one| attribute_text(&one.value)).collect();
             common.iter().map(|all| all.join(",")).collect()
         }
         LoginFrom::SubjectAlternativeName => {
@@ -87,7 +88,7 @@ fn alternative(name: &GeneralName) -> Option<(SanType, Option<String>)> {
         GeneralName::DnsName(name) => (SanType::Dns, Some(name.to_string())),
         GeneralName::Rfc822Name(name) => (SanType::Email, Some(name.to_string())),
         GeneralName::UniformResourceIdentifier(name) => (SanType::Uri, Some(name.to_string())),
-        GeneralName::OtherName(name) => (SanType::OtherName, text(&name.value)),
+        GeneralName::OtherName(name) => (SanType::OtherName, attribute_text(&name.value)),
         GeneralName::IpAddress(octets) => {
             let v4 = <[u8; 4]>::try_from(octets.as_bytes()).map(IpAddr::from);
             let v6 = <[u8; 16]>::try_from(octets.as_bytes()).map(IpAddr::from);

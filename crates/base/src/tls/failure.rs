@@ -1,9 +1,9 @@
 //! Explains a failed handshake in words, for the log.
 
 use std::io;
-use std::sync::Arc;
 
-use rustls::{CertificateError, Error, InvalidMessage, OtherError, PeerMisbehaved};
+use menzil_tls::CaValidityError;
+use rustls::{CertificateError, Error, InvalidMessage, PeerMisbehaved};
 use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::der::{Decode as _, SliceReader};
 
@@ -66,14 +66,11 @@ fn bridge_refusal(error: &CertificateError) -> String {
             "its extended key usage does not include serverAuth".to_owned()
         }
         CertificateError::UnknownIssuer => UNTRUSTED.to_owned(),
-        CertificateError::Other(other) => format!("{UNTRUSTED} ({other})"),
+        CertificateError::Other(other) if CaValidityError::of(error).is_none() => {
+            format!("{UNTRUSTED} ({other})")
+        }
         other => refusal(other),
     }
-}
-
-/// A refusal for which rustls has no variant.
-pub(super) fn explained(why: &'static str) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(io::Error::other(why))))
 }
 
 #[expect(

@@ -1,15 +1,12 @@
-//! TLS for shovels and federation links, with the parameters of RabbitMQ's URIs. By default the
-//! rules of [`super::client`] apply.
+//! TLS for shovels and federation links, with the parameters of RabbitMQ's URIs.
 
 use std::sync::Arc;
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use menzil_tls::{Authorities, ServerVerifier, Trust, Watch};
+use rustls::ClientConfig;
 use rustls::sign::SingleCertAndKey;
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
-use super::client::ServerVerifier;
 use super::key::certified_key;
 use super::{PemFile, provider};
 
@@ -32,6 +29,8 @@ pub struct LinkTls {
     pub depth: Option<u32>,
     /// The minor number of the only TLS version that `versions` allows.
     pub minor_version: Option<u8>,
+    /// The CAs that its connections have used.
+    pub watch: Watch,
 }
 
 impl LinkTls {
@@ -44,39 +43,36 @@ impl LinkTls {
             Ok(bytes) => Ok(PemFile::new(format!("{parameter} {path}"), bytes)),
             Err(why) => Err(format!("cannot read {parameter} {path}: {why}")),
         };
-        let mut trust = ServerVerifier::new();
-        match &self.ca {
-            _ if self.is_unverified => {}
+        let trust = match &self.ca {
+            _ if self.is_unverified => Trust::Any,
             Some(path) => {
                 let all = file("cacertfile", path)?.certificates().map_err(|_| {
                     format!(
                         "cannot read cacertfile {path}: it is not a valid PEM file of certificates"
                     )
                 })?;
-                for der in all {
-                    // One unusable certificate of a bundle must not disable the others.
-                    let _ = trust.add_certificate(der);
-                }
+                Trust::Authorities(Authorities::listed(all))
             }
-            None => trust.add_system_certificates(),
-        }
+            None => Trust::Authorities(Authorities::system()),
+        };
         let versions = match self.minor_version {
             Some(2) => vec![&TLS12],
             Some(_) => vec![&TLS13],
             None => vec![&TLS13, &TLS12],
         };
-        let verifier = LinkVerifier {
-            trust,
-            is_unverified: self.is_unverified,
-            ignores_name: self.ignores_name,
-            depth: self.depth.and_then(|depth| depth.try_into().ok()),
+        let source = format!("cacertfile {}", self.ca.as_deref().unwrap_or_default());
+        let verifier = ServerVerifier {
+            checks_name: !self.ignores_name,
+            depth_max: self
+                .depth
+                .and_then(|depth| depth.try_into().ok())
+                .unwrap_or(usize::MAX),
+            watch: self.watch.clone(),
+            ..ServerVerifier::new(trust, source)
         };
-        let mut config = ClientConfig::builder_with_provider(provider().into())
-            .with_protocol_versions(&versions)
-            .map_err(|error| error.to_string())?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_no_client_auth();
+        let mut config = verifier
+            .into_config_for(&versions)
+            .map_err(|error| error.to_string())?;
         config.enable_sni = !self.ignores_name;
         match (&self.certificate, &self.key) {
             (None, None) => {}
@@ -94,57 +90,5 @@ impl LinkTls {
             }
         }
         Ok(Arc::new(config))
-    }
-}
-
-#[derive(Debug)]
-struct LinkVerifier {
-    trust: ServerVerifier,
-    is_unverified: bool,
-    ignores_name: bool,
-    depth: Option<usize>,
-}
-
-impl ServerCertVerifier for LinkVerifier {
-    fn verify_server_cert(
-        &self,
-        der: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        host: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let allowed = self.depth.and_then(|depth| intermediates.get(..depth));
-        let intermediates = allowed.unwrap_or(intermediates);
-        if self.is_unverified {
-            return Ok(ServerCertVerified::assertion());
-        }
-        if self.ignores_name {
-            self.trust.check_chain(der, intermediates, now)?;
-            return Ok(ServerCertVerified::assertion());
-        }
-        (self.trust).verify_server_cert(der, intermediates, host, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        der: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.trust.verify_tls12_signature(message, der, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        der: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.trust.verify_tls13_signature(message, der, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.supported_verify_schemes()
     }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use menzil_tls::{ClientPolicy, ClientVerifier};
 use rustls::ServerConfig;
-use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -13,9 +13,7 @@ use rustls::version::{TLS12, TLS13};
 use tokio_rustls::TlsAcceptor;
 
 use super::key::certified_key;
-use super::revocation::Trust;
-use super::verifier::Verifier;
-use super::{Certificate, PemFile};
+use super::{Certificate, PemFile, revocation};
 use crate::ciphers;
 use crate::config::{LoginField, Settings, TLS_VERSIONS, TlsOptions};
 use crate::log;
@@ -28,7 +26,9 @@ struct Profile {
     options: TlsOptions,
     files: Files,
     config: Arc<ServerConfig>,
+    /// The server's chain, followed by the clients' CAs.
     certificates: Vec<Certificate>,
+    chain_length: usize,
 }
 
 #[derive(PartialEq)]
@@ -97,6 +97,17 @@ impl Material {
         all
     }
 
+    pub(super) fn allows_expiry_of(&self, certificate: &Certificate) -> bool {
+        self.0.values().all(|profile| {
+            let position = profile
+                .certificates
+                .iter()
+                .position(|one| one == certificate);
+            position
+                .is_none_or(|at| at >= profile.chain_length && profile.options.allows_expired_ca)
+        })
+    }
+
     fn add(&mut self, listener: &str, options: TlsOptions) -> Result<(), String> {
         let profile = match self.0.values().find(|other| other.options == options) {
             Some(same) => Arc::clone(same),
@@ -126,6 +137,7 @@ impl Profile {
             );
         }
         Ok(Self {
+            chain_length: files.chain.certificates()?.len(),
             options,
             files,
             config,
@@ -183,7 +195,7 @@ impl Files {
                     options.setting("versions")
                 )
             })?
-            .with_client_cert_verifier(self.verifier(&provider, options)?)
+            .with_client_cert_verifier(self.verifier(options)?)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         if self.verifies_clients() {
             // A resumed session presents no certificate, so it could outlive a revoked one.
@@ -193,18 +205,23 @@ impl Files {
         Ok(config)
     }
 
-    fn verifier(
-        &self,
-        provider: &Arc<CryptoProvider>,
-        options: &TlsOptions,
-    ) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    fn verifier(&self, options: &TlsOptions) -> Result<Arc<dyn ClientCertVerifier>, String> {
         if !self.verifies_clients() {
             return Ok(WebPkiClientVerifier::no_client_auth());
         }
-        let (authorities, revocations) = (self.authorities.as_ref(), self.revocations.as_ref());
-        let trust = Trust::of(authorities, revocations, self.clients.clone())?;
-        let suspect = revocations.or(authorities).unwrap_or(&self.chain);
-        let verifier = Verifier::new(trust, provider, options);
+        let ca_file = self.authorities.as_ref();
+        let crl_file = self.revocations.as_ref();
+        let lists = crl_file.map(revocation::lists).transpose()?;
+        let authorities = ca_file.map(|file| revocation::authorities(file, lists.as_ref()));
+        let verifier = ClientVerifier::new(ClientPolicy {
+            authorities: authorities.transpose()?.unwrap_or_default(),
+            clients: self.clients.clone(),
+            revocations: lists.unwrap_or_default(),
+            depth_max: options.client_depth.into(),
+            is_optional: options.is_client_optional,
+            allows_expired_ca: options.allows_expired_ca,
+        });
+        let suspect = crl_file.or(ca_file).unwrap_or(&self.chain);
         Ok(Arc::new(verifier.map_err(|error| suspect.wrong(error))?))
     }
 }

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use base64ct::{Base64Unpadded, Encoding as _};
+use menzil_tls::Authorities;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use x509_cert::der::Decode as _;
@@ -21,7 +22,7 @@ const DIRECTORY_FILES_MAX: usize = 4096;
 #[derive(PartialEq)]
 pub(crate) struct PemFile {
     /// Setting and path.
-    place: String,
+    pub(super) place: String,
     bytes: Secret,
 }
 
@@ -108,6 +109,13 @@ impl PemFile {
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let all = self.all("CERTIFICATE", "certificate")?.into_iter();
         Ok(all.map(|one| one.der.reveal().to_vec().into()).collect())
+    }
+
+    pub(super) fn add_to(&self, authorities: &mut Authorities) -> Result<(), String> {
+        for der in self.certificates()? {
+            authorities.add(der).map_err(|error| self.wrong(error))?;
+        }
+        Ok(())
     }
 
     pub(super) fn parsed_certificates(

@@ -1,10 +1,7 @@
-//! Classifies the public key of a certificate, and verifies signatures with it.
+//! Classifies the public key of a certificate.
 
-use rustls::CertificateError;
-use rustls::pki_types::SignatureVerificationAlgorithm;
-use x509_cert::der::asn1::{AnyRef, ObjectIdentifier};
-use x509_cert::der::{Decode as _, Encode as _};
-use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
+use x509_cert::der::asn1::ObjectIdentifier;
+use x509_cert::spki::SubjectPublicKeyInfoOwned;
 
 use super::decrypt::fields;
 
@@ -57,25 +54,4 @@ pub(super) fn name_of(oid: &str) -> &str {
         "1.2.840.10045.4.3.4" => "ECDSA with SHA-512",
         other => other,
     }
-}
-
-/// Verifies a signature with the first of the `candidates` that is made for this type of key.
-pub(super) fn verify(
-    key: &SubjectPublicKeyInfoOwned,
-    candidates: &[&dyn SignatureVerificationAlgorithm],
-    message: &[u8],
-    signature: &[u8],
-) -> Result<(), CertificateError> {
-    let key_type = content(&key.algorithm)?;
-    let algorithm = (candidates.iter()).find(|one| *one.public_key_alg_id() == *key_type);
-    (algorithm.zip(key.subject_public_key.as_bytes()))
-        .and_then(|(algorithm, key)| algorithm.verify_signature(key, message, signature).ok())
-        .ok_or(CertificateError::BadSignature)
-}
-
-/// An `AlgorithmIdentifier` without its tag and length, which is how rustls compares them.
-pub(super) fn content(algorithm: &AlgorithmIdentifierOwned) -> Result<Vec<u8>, CertificateError> {
-    let der = algorithm.to_der();
-    der.and_then(|der| Ok(AnyRef::from_der(&der)?.value().to_vec()))
-        .map_err(|_| CertificateError::BadEncoding)
 }

@@ -1,10 +1,8 @@
 //! Formats a distinguished name as text, last part first.
 
+use menzil_tls::attribute_text;
 use x509_cert::attr::AttributeTypeAndValue;
-use x509_cert::der::asn1::Any;
 use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
-use x509_cert::der::{Tag, Tagged as _};
-use x509_cert::ext::pkix::name::DirectoryString;
 use x509_cert::name::Name;
 
 /// The attribute types that RabbitMQ writes by name. It writes all others by number.
@@ -47,17 +45,11 @@ pub(super) fn rabbitmq_form(name: &Name) -> Option<String> {
         let oid = attribute.oid.to_string();
         let known = RABBITMQ_TYPES.iter().find(|(number, _)| *number == oid);
         let kind = known.map_or(oid.as_str(), |(_, kind)| *kind);
-        Some(format!("{kind}={}", escaped(&text(&attribute.value)?)))
+        Some(format!(
+            "{kind}={}",
+            escaped(&attribute_text(&attribute.value)?)
+        ))
     })
-}
-
-/// The value of an attribute, if it is a string.
-pub(super) fn text(value: &Any) -> Option<String> {
-    if matches!(value.tag(), Tag::TeletexString | Tag::Ia5String) {
-        // In practice both hold Latin-1.
-        return Some(value.value().iter().copied().map(char::from).collect());
-    }
-    DirectoryString::try_from(value).ok().map(String::from)
 }
 
 fn joined(

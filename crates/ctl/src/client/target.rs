@@ -1,7 +1,6 @@
 //! Selects the server. Invariant: a server that is named is never replaced by one that is found.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use base64ct::{Base64, Encoding as _};
@@ -9,15 +8,14 @@ use clap::Args;
 use percent_encoding::percent_decode_str;
 use ureq::Agent;
 use ureq::config::ConfigBuilder;
-use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
 use ureq::typestate::AgentScope;
 use ureq::unversioned::resolver::DefaultResolver;
 
 use super::local::{self, SOCKET};
 use super::socket::{Socket, connect};
-use super::{Client, listeners};
+use super::{Client, listeners, tls};
 use crate::error::{Error, Exit, Found as _};
-use crate::verbs::{poll, read_file};
+use crate::verbs::poll;
 
 /// The flags that name a server.
 #[derive(Debug, Default, Args)]
@@ -196,66 +194,24 @@ impl Target {
         let password = self.password.clone().unwrap_or_else(|| decoded(password));
         let login = Base64::encode_string(format!("{user}:{password}").as_bytes());
         let rest = rest.trim_end_matches('/').trim_end_matches("/api");
-        let mut config = config(timeout);
-        if scheme == "https" {
-            config = config.tls_config(self.tls()?);
-        }
+        let config = config(timeout).build();
+        let agent = if scheme == "https" {
+            menzil_tls::https_agent(config, tls::config(self)?)
+        } else {
+            config.into()
+        };
         Ok(Client {
-            agent: config.build().into(),
+            agent,
             base: format!("{scheme}://{rest}"),
             place: format!("{scheme}://{user}@{rest}"),
             authorization: Some(format!("Basic {login}")),
             folder: None,
         })
     }
-
-    #[expect(deprecated, reason = "ring is the server's provider too: ADR 0021")]
-    fn tls(&self) -> Result<TlsConfig, Error> {
-        let roots = match &self.ca_file {
-            Some(file) => certificates(&read_file(file)?),
-            None => roots_of_the_system(),
-        };
-        let own = |file| own_certificate(file, self.key_file.as_deref().unwrap_or(file));
-        Ok(TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .client_cert(self.cert_file.as_deref().map(own).transpose()?)
-            .build())
-    }
 }
 
 pub(super) fn decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
-}
-
-fn roots_of_the_system() -> Vec<Certificate<'static>> {
-    let roots = rustls_native_certs::load_native_certs().certs;
-    roots
-        .iter()
-        .map(|der| Certificate::from_der(der).to_owned())
-        .collect()
-}
-
-fn own_certificate(file: &Path, key_file: &Path) -> Result<ClientCert, Error> {
-    let pem = read_file(file)?;
-    let key = PrivateKey::from_pem(&read_file(key_file)?).map_err(|error| {
-        Exit::Data.because(format!(
-            "{}: {error}; pass the private key with --key-file",
-            key_file.display()
-        ))
-    })?;
-    Ok(ClientCert::new_with_certs(&certificates(&pem), key))
-}
-
-fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {
-    let certificate = |item| match item {
-        Ok(PemItem::Certificate(certificate)) => Some(certificate),
-        Ok(_) | Err(_) => None,
-    };
-    parse_pem(pem)
-        .take_while(Result::is_ok)
-        .filter_map(certificate)
-        .collect()
 }
 
 /// The server that runs on that data folder. It may be silent for `timeout`.

@@ -7,13 +7,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use menzil_tls::{Authorities, ServerVerifier, Trust};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio_postgres::Socket;
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
@@ -40,31 +36,22 @@ pub(super) struct Stream<S = tokio_rustls::client::TlsStream<Socket>>(S);
 /// Takes the place of TLS on a stream in memory.
 pub(super) struct Unencrypted;
 
-#[derive(Debug)]
-struct Verifier {
-    verification: Verification,
-    roots: RootCertStore,
-    /// The certificates in `sslrootcert`. A self-signed server presents one of them.
-    pinned: Vec<CertificateDer<'static>>,
-    algorithms: WebPkiSupportedAlgorithms,
-}
-
 impl Tls {
     /// `roots` is `sslrootcert`: a PEM file, or `system`, which is the default.
     pub(super) fn new(verification: Verification, roots: Option<&str>) -> Result<Self, Error> {
-        #[expect(
-            deprecated,
-            reason = "ring has no post-quantum key exchange: see ADR 0021"
-        )]
-        let provider = Arc::new(crypto::ring::default_provider());
-        let algorithms = provider.signature_verification_algorithms;
-        let verifier = Verifier::new(verification, roots, algorithms)?;
-        let mut config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| Error::Invalid(format!("cannot set up TLS: {error}")))?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier))
-            .with_no_client_auth();
+        let file = roots.unwrap_or("system");
+        let trust = if verification == Verification::None {
+            Trust::Any
+        } else {
+            Trust::Authorities(authorities(file)?)
+        };
+        let verifier = ServerVerifier {
+            checks_name: verification == Verification::IssuerAndName,
+            ..ServerVerifier::new(trust, format!("sslrootcert {file}"))
+        };
+        let mut config = verifier
+            .into_config()
+            .map_err(|error| Error::Invalid(format!("cannot set up TLS: {error}")))?;
         config.alpn_protocols = vec![b"postgresql".to_vec()];
         Ok(Self {
             connector: Arc::new(config).into(),
@@ -73,80 +60,21 @@ impl Tls {
     }
 }
 
-impl Verifier {
-    fn new(
-        verification: Verification,
-        file: Option<&str>,
-        algorithms: WebPkiSupportedAlgorithms,
-    ) -> Result<Self, Error> {
-        let (mut roots, mut pinned) = (RootCertStore::empty(), Vec::new());
-        if verification != Verification::None {
-            let file = file.unwrap_or("system");
-            let unreadable = |reason: &dyn Display| {
-                Error::Invalid(format!("cannot read sslrootcert {file}: {reason}"))
-            };
-            if file == "system" {
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            } else {
-                let certificates = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-                pinned = certificates.map_err(|error| unreadable(&error))?;
-                roots.add_parsable_certificates(pinned.clone());
-            }
-            if roots.is_empty() {
-                return Err(unreadable(&"it contains no certificate"));
-            }
-        }
-        Ok(Self {
-            verification,
-            roots,
-            pinned,
-            algorithms,
-        })
+fn authorities(file: &str) -> Result<Authorities, Error> {
+    let unreadable =
+        |reason: &dyn Display| Error::Invalid(format!("cannot read sslrootcert {file}: {reason}"));
+    let authorities = if file == "system" {
+        Authorities::system()
+    } else {
+        let certificates: Vec<_> = CertificateDer::pem_file_iter(file)
+            .and_then(Iterator::collect)
+            .map_err(|error| unreadable(&error))?;
+        Authorities::listed(certificates)
+    };
+    if authorities.is_empty() {
+        return Err(unreadable(&"it contains no certificate"));
     }
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        certificate: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        _ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let parsed = ParsedCertificate::try_from(certificate)?;
-        let is_pinned = self.pinned.iter().any(|one| **one == **certificate);
-        if self.verification != Verification::None && !is_pinned {
-            let (roots, all) = (&self.roots, self.algorithms.all);
-            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
-        }
-        if self.verification == Verification::IssuerAndName {
-            verify_server_name(&parsed, name)?;
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    Ok(authorities)
 }
 
 impl MakeTlsConnect<Socket> for Tls {

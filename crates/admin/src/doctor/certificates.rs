@@ -1,0 +1,84 @@
+//! Finds certificates that expire soon: those of listeners, and the CAs of outgoing connections.
+
+use menzil_base::tls::{cas_in_use, is_expired_ca_allowed};
+use menzil_node::driver::Node;
+
+use super::finding::{Finding, Kind};
+use super::report::{Audience, Report};
+use super::words::{duration, quoted};
+
+const WARNING_SECONDS: u64 = 30 * 86_400;
+const SERIOUS_SECONDS: u64 = 7 * 86_400;
+
+struct Expiry {
+    /// The name of the finding's object.
+    name: String,
+    /// The subject of the finding's sentence.
+    title: String,
+    not_after: u64,
+    /// Whether `tls_allow_expired_ca` applies to it.
+    is_allowed: bool,
+    fix: &'static str,
+}
+
+pub(super) fn examine(node: &Node, report: &mut Report) {
+    let now = menzil_base::clock::system_ms() / 1000;
+    let mut all: Vec<_> = of_listeners(node)
+        .chain(of_outgoing_connections())
+        .collect();
+    all.retain(|one| one.not_after <= now + WARNING_SECONDS);
+    all.sort_by(|a, b| (a.not_after, &a.name).cmp(&(b.not_after, &b.name)));
+    all.dedup_by(|a, b| (a.not_after, &a.name) == (b.not_after, &b.name));
+    for expiry in all {
+        report.add(Audience::Monitors, expiry.finding(now));
+    }
+}
+
+fn of_listeners(node: &Node) -> impl Iterator<Item = Expiry> {
+    node.tls.certificates().into_iter().map(|one| Expiry {
+        title: format!("Certificate {}", quoted(&one.subject)),
+        not_after: one.not_after,
+        is_allowed: node.tls.allows_expiry_of(&one),
+        name: one.subject,
+        fix: "Replace the certificate's file. The server loads it within 10 seconds, and \
+              open connections stay open.",
+    })
+}
+
+fn of_outgoing_connections() -> impl Iterator<Item = Expiry> {
+    cas_in_use().into_iter().map(|ca| Expiry {
+        name: format!("{} in {}", ca.subject, ca.source),
+        title: format!(
+            "CA {} in {}, which outgoing connections use,",
+            quoted(&ca.subject),
+            quoted(&ca.source)
+        ),
+        not_after: ca.not_after,
+        is_allowed: is_expired_ca_allowed(),
+        fix: "Add the renewed CA certificate there. Then restart the link that uses it, or for \
+              any other connection the server.",
+    })
+}
+
+impl Expiry {
+    fn finding(&self, now: u64) -> Finding {
+        let left = self.not_after.saturating_sub(now);
+        let when = match left {
+            0 => format!("expired {} ago", duration(now - self.not_after)),
+            _ => format!("expires in {}", duration(left)),
+        };
+        let effect = match left {
+            _ if self.is_allowed => "It stays trusted only because of tls_allow_expired_ca",
+            0 => "TLS handshakes fail",
+            _ => "TLS handshakes will then fail",
+        };
+        let text = format!("{} {when}. {effect}.", self.title);
+        Finding::new(
+            Kind::CertificateExpiry,
+            &self.name,
+            text,
+            self.fix.to_owned(),
+        )
+        .serious_if(left <= SERIOUS_SECONDS && !self.is_allowed)
+    }
+}

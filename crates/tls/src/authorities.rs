@@ -1,0 +1,194 @@
+//! The trusted certificates, and the choice of the CA for a peer's chain.
+//!
+//! rustls ignores the dates of a trusted CA, and does not say which one it used. The verifiers
+//! therefore try the CAs that a chain names one at a time, beginning with the valid ones.
+
+use std::cmp::Reverse;
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::{CertificateError, Error, RootCertStore};
+use x509_cert::der::Decode as _;
+use x509_cert::{Certificate, TbsCertificate};
+
+use crate::certificate::may_issue;
+use crate::outline::Outline;
+
+/// The most intermediate CAs of a peer's chain whose issuers are looked up.
+pub(crate) const INTERMEDIATES_MAX: usize = 16;
+
+/// The certificates that the operator has listed, and those of the system.
+#[derive(Debug, Default)]
+pub struct Authorities(Vec<Authority>);
+
+#[derive(Debug)]
+pub(crate) struct Authority {
+    pub(crate) der: CertificateDer<'static>,
+    pub(crate) outline: Outline,
+    /// It holds only this certificate, or nothing if that may not issue others.
+    pub(crate) roots: RootCertStore,
+    pub(crate) is_listed: bool,
+}
+
+/// A CA to which a peer's chain may lead.
+pub(crate) struct Candidate<'a> {
+    /// Its position in [`Authorities::iter`].
+    pub(crate) index: usize,
+    pub(crate) authority: &'a Authority,
+    /// The certificate that limits its validity: its own, or that of a trusted CA above it.
+    pub(crate) limit: &'a Outline,
+    /// The number of intermediate CAs from it up to its root, itself included.
+    pub(crate) depth: usize,
+}
+
+impl Authorities {
+    /// The system's CAs.
+    pub fn system() -> Self {
+        let mut all = Self::default();
+        all.add_system();
+        all
+    }
+
+    /// The certificates of a file. An unusable one is skipped, so that it cannot disable the others.
+    pub fn listed(certificates: impl IntoIterator<Item = CertificateDer<'static>>) -> Self {
+        let usable = certificates
+            .into_iter()
+            .filter_map(|der| Authority::new(der, true).ok());
+        Self(usable.collect())
+    }
+
+    /// Adds a listed certificate.
+    pub fn add(&mut self, der: CertificateDer<'static>) -> Result<(), Error> {
+        self.0.push(Authority::new(der, true)?);
+        Ok(())
+    }
+
+    /// Adds the usable CAs of the system.
+    pub fn add_system(&mut self) {
+        let system = rustls_native_certs::load_native_certs().certs.into_iter();
+        self.0
+            .extend(system.filter_map(|der| Authority::new(der, false).ok()));
+    }
+
+    /// Whether nothing is trusted.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Authority> {
+        self.0.iter()
+    }
+
+    /// The CAs that the chain names as issuers. Valid ones come first, by descending end date.
+    pub(crate) fn candidates(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Vec<Candidate<'_>> {
+        let chain = std::iter::once(&**der).chain(intermediates.iter().map(|one| &**one));
+        let chain: Vec<_> = chain
+            .take(1 + INTERMEDIATES_MAX)
+            .filter_map(Outline::read)
+            .collect();
+        let mut found = Vec::new();
+        for (index, authority) in self.0.iter().enumerate() {
+            if chain.iter().any(|one| authority.may_have_issued(one)) {
+                found.push(self.candidate(index, authority, now));
+            }
+        }
+        found.sort_by_key(|one| Reverse(rank(one.limit, now)));
+        found
+    }
+
+    fn candidate<'a>(
+        &'a self,
+        index: usize,
+        authority: &'a Authority,
+        now: UnixTime,
+    ) -> Candidate<'a> {
+        let mut limit = &authority.outline;
+        let mut depth = 0;
+        let chain = std::iter::successors(Some(limit), |one| self.issuer_of(one, now));
+        // CAs that have signed each other form a cycle.
+        for one in chain.take(self.0.len()) {
+            depth += usize::from(!one.is_self_issued());
+            if rank(one, now) < rank(limit, now) {
+                limit = one;
+            }
+        }
+        Candidate {
+            index,
+            authority,
+            limit,
+            depth,
+        }
+    }
+
+    fn issuer_of(&self, issued: &Outline, now: UnixTime) -> Option<&Outline> {
+        if issued.is_self_issued() {
+            return None;
+        }
+        self.iter()
+            .filter(|one| one.may_have_issued(issued))
+            .map(|one| &one.outline)
+            .max_by_key(|one| rank(one, now))
+    }
+}
+
+impl Authority {
+    fn new(der: CertificateDer<'static>, is_listed: bool) -> Result<Self, Error> {
+        let mut authority = Self {
+            outline: Outline::read(&der).ok_or(CertificateError::BadEncoding)?,
+            der,
+            roots: RootCertStore::empty(),
+            is_listed,
+        };
+        if !is_listed || authority.parse().as_ref().is_none_or(may_issue) {
+            authority.roots.add(authority.der.clone())?;
+        }
+        Ok(authority)
+    }
+
+    /// Returns `None` for an old CA that only rustls can parse.
+    pub(crate) fn parse(&self) -> Option<TbsCertificate> {
+        let whole: Certificate = Certificate::from_der(&self.der).ok()?;
+        Some(whole.tbs_certificate().clone())
+    }
+
+    pub(crate) fn has_name_constraints(&self) -> bool {
+        self.roots
+            .roots
+            .iter()
+            .any(|root| root.name_constraints.is_some())
+    }
+
+    fn may_have_issued(&self, issued: &Outline) -> bool {
+        !self.roots.is_empty() && self.outline.subject == issued.issuer
+    }
+}
+
+/// Returns the first candidate that passes `check`, or else the most telling error.
+pub(crate) fn select<'a>(
+    candidates: Vec<Candidate<'a>>,
+    check: impl Fn(&Candidate<'a>) -> Result<(), Error>,
+) -> Result<Candidate<'a>, Error> {
+    use CertificateError::{BadSignature, UnknownIssuer};
+    let mut failure = Error::from(UnknownIssuer);
+    for candidate in candidates {
+        let Err(error) = check(&candidate) else {
+            return Ok(candidate);
+        };
+        // These two only say that another CA has issued the chain.
+        if matches!(
+            failure,
+            Error::InvalidCertificate(UnknownIssuer | BadSignature)
+        ) {
+            failure = error;
+        }
+    }
+    Err(failure)
+}
+
+fn rank(certificate: &Outline, now: UnixTime) -> (bool, u64) {
+    (certificate.is_valid_at(now), certificate.not_after)
+}

@@ -1,0 +1,62 @@
+//! The checks of a single certificate, for the cases that rustls does not verify.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::pki_types::UnixTime;
+use rustls::{CertificateError, OtherError};
+use x509_cert::der::Decode as _;
+use x509_cert::ext::Extensions;
+use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
+use x509_cert::spki::ObjectIdentifier;
+use x509_cert::{Certificate, TbsCertificate, Version};
+
+/// False for a certificate that says `CA:FALSE`: listing it must not let its owner issue others.
+pub fn may_issue(one: &TbsCertificate) -> bool {
+    let constraints = one.get_extension::<BasicConstraints>();
+    !matches!(
+        constraints,
+        Ok(Some((_, BasicConstraints { ca: false, .. })))
+    )
+}
+
+pub(crate) fn version_1(der: &[u8]) -> Option<Certificate> {
+    Certificate::from_der(der).ok().filter(|whole| {
+        let signed = whole.tbs_certificate();
+        signed.version() == Version::V1 && signed.extensions().is_none()
+    })
+}
+
+pub(crate) fn check_validity(one: &TbsCertificate, now: UnixTime) -> Result<(), CertificateError> {
+    let validity = one.validity();
+    if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+        Err(CertificateError::NotValidYet)
+    } else if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+        Err(CertificateError::Expired)
+    } else {
+        Ok(())
+    }
+}
+
+pub(crate) fn check_purpose(
+    one: &TbsCertificate,
+    purpose: ObjectIdentifier,
+) -> Result<(), CertificateError> {
+    match one.get_extension::<ExtendedKeyUsage>() {
+        Ok(None) => Ok(()),
+        Ok(Some((_, purposes))) if purposes.0.contains(&purpose) => Ok(()),
+        Ok(Some(_)) | Err(_) => Err(CertificateError::InvalidPurpose),
+    }
+}
+
+pub(crate) fn has_extension(extensions: Option<&Extensions>, oid: ObjectIdentifier) -> bool {
+    extensions
+        .into_iter()
+        .flatten()
+        .any(|one| one.extn_id == oid)
+}
+
+/// A refusal for which rustls has no variant.
+pub(crate) fn explained(why: &'static str) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(io::Error::other(why))))
+}

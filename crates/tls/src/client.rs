@@ -1,0 +1,263 @@
+//! Verifies client certificates. rustls does so, except for three kinds that it rejects:
+//!
+//! - A certificate in `tls_client_certificates` is trusted regardless of issuer, and can issue nothing.
+//! - A self-signed certificate is trusted if exactly that certificate is listed in `tls_client_ca`.
+//! - An X.509 version 1 certificate is trusted if a listed CA signed it directly. It has no
+//!   extensions, so only its signature, validity period and revocation status need checks.
+//!
+//! Invariant: in every case the client proves in the handshake that it has the certificate's key.
+
+use std::sync::{Arc, OnceLock};
+
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::pki_types::{CertificateDer, Der, TrustAnchor, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
+use x509_cert::Certificate;
+use x509_cert::der::Decode as _;
+use x509_cert::der::oid::db::rfc5280::ID_KP_CLIENT_AUTH;
+
+use crate::authorities::{Authorities, Candidate, INTERMEDIATES_MAX, select};
+use crate::certificate::{check_purpose, check_validity, explained, version_1};
+use crate::expiry::check_ca_validity;
+use crate::outline::Outline;
+use crate::revocation::RevocationLists;
+use crate::signature::{ALGORITHMS, check_issuer, check_tls12_signature, check_tls13_signature};
+
+/// The handshake has 16 bits for the length of the hints. Without hints, a client may send any.
+const HINT_BYTES_MAX: usize = 32 * 1024;
+
+/// Verifies the clients of one listener.
+#[derive(Debug)]
+pub struct ClientVerifier {
+    policy: ClientPolicy,
+    standard: Arc<dyn ClientCertVerifier>,
+    /// A verifier for each CA alone. It copies the revocation lists, so it is built when needed.
+    by_authority: Vec<OnceLock<Option<Arc<dyn ClientCertVerifier>>>>,
+    /// The issuers that the handshake names, by which clients select a certificate.
+    hints: Vec<DistinguishedName>,
+}
+
+/// What client certificates are checked against.
+#[derive(Debug, Default)]
+pub struct ClientPolicy {
+    /// The trusted CAs, none of which is revoked.
+    pub authorities: Authorities,
+    /// Certificates that are trusted regardless of issuer.
+    pub clients: Option<Vec<CertificateDer<'static>>>,
+    /// If there are any, every issuer in a chain needs one.
+    pub revocations: RevocationLists,
+    /// The most intermediate CAs in a client's chain, whether they are sent or listed.
+    pub depth_max: usize,
+    /// Whether a client may present no certificate.
+    pub is_optional: bool,
+    /// Whether a trusted CA may be outside its validity period.
+    pub allows_expired_ca: bool,
+}
+
+impl ClientPolicy {
+    fn standard_verifier(
+        &self,
+        mut roots: RootCertStore,
+    ) -> Result<Arc<dyn ClientCertVerifier>, VerifierBuilderError> {
+        if roots.is_empty() {
+            // rustls needs at least one CA. Without a key, this one has signed nothing.
+            roots.roots.push(TrustAnchor {
+                subject: Der::from_slice(&[]),
+                subject_public_key_info: Der::from_slice(&[]),
+                name_constraints: None,
+            });
+        }
+        WebPkiClientVerifier::builder_with_provider(roots.into(), crate::provider().into())
+            .with_crls(self.revocations.encoded())
+            .build()
+    }
+
+    fn hints(&self) -> Vec<DistinguishedName> {
+        let subjects = || self.authorities.iter().map(|one| &one.outline.subject);
+        if self.clients.is_some() || subjects().map(Vec::len).sum::<usize>() > HINT_BYTES_MAX {
+            return Vec::new();
+        }
+        subjects().cloned().map(DistinguishedName::from).collect()
+    }
+
+    /// Returns the certificate if it is trusted by itself and is not revoked.
+    fn pinned(&self, der: &[u8]) -> Option<Certificate> {
+        let self_signed = self
+            .authorities
+            .iter()
+            .filter(|one| one.outline.is_self_issued());
+        let mut all = self
+            .clients
+            .iter()
+            .flatten()
+            .chain(self_signed.map(|one| &one.der));
+        let whole: Certificate = Certificate::from_der(all.find(|one| ***one == *der)?).ok()?;
+        (!self.revocations.revokes(whole.tbs_certificate())).then_some(whole)
+    }
+
+    fn check_version_1(
+        &self,
+        ca: &Candidate<'_>,
+        whole: &Certificate,
+        der: &[u8],
+    ) -> Result<(), Error> {
+        let issuer = ca.authority.parse().ok_or(CertificateError::BadEncoding)?;
+        check_issuer(&issuer, whole, der)?;
+        if ca.authority.has_name_constraints() {
+            let why = "it is X.509 version 1 and its CA has name constraints: issue it again as \
+                       version 3";
+            return Err(explained(why).into());
+        }
+        if ca.depth > self.depth_max {
+            return Err(too_deep());
+        }
+        Ok(self
+            .revocations
+            .check_version_1(whole.tbs_certificate(), &issuer)?)
+    }
+
+    fn check_dates(&self, ca: &Candidate<'_>, now: UnixTime) -> Result<(), Error> {
+        if self.allows_expired_ca {
+            return Ok(());
+        }
+        check_ca_validity(ca.limit, now)
+    }
+}
+
+impl ClientVerifier {
+    /// Fails if rustls cannot use a revocation list.
+    pub fn new(policy: ClientPolicy) -> Result<Self, VerifierBuilderError> {
+        let roots = policy
+            .authorities
+            .iter()
+            .flat_map(|one| one.roots.roots.clone())
+            .collect();
+        Ok(Self {
+            standard: policy.standard_verifier(RootCertStore { roots })?,
+            by_authority: policy.authorities.iter().map(|_| OnceLock::new()).collect(),
+            hints: policy.hints(),
+            policy,
+        })
+    }
+
+    fn check_chain(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let policy = &self.policy;
+        let intermediates = intermediates
+            .get(..INTERMEDIATES_MAX)
+            .unwrap_or(intermediates);
+        self.standard.verify_client_cert(der, intermediates, now)?;
+        let candidates = policy.authorities.candidates(der, intermediates, now);
+        let is_acceptable = |ca: &Candidate<'_>| {
+            ca.depth + intermediates.len() <= policy.depth_max
+                && policy.check_dates(ca, now).is_ok()
+        };
+        // Usually it does not matter which CA rustls has used. A certificate that cannot be read
+        // here could hide that CA from the candidates.
+        let is_readable = |one: &CertificateDer<'_>| Outline::read(one).is_some();
+        if candidates.iter().all(is_acceptable)
+            && is_readable(der)
+            && intermediates.iter().all(is_readable)
+        {
+            return Ok(());
+        }
+        let ca = candidates
+            .iter()
+            .find(|ca| self.leads_to(ca, der, intermediates, now));
+        policy.check_dates(ca.ok_or_else(too_deep)?, now)
+    }
+
+    /// Whether the chain leads to this CA within `depth_max`. As in RFC 5280, self-issued
+    /// certificates do not count.
+    fn leads_to(
+        &self,
+        ca: &Candidate<'_>,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> bool {
+        let Some(depth_left) = self.policy.depth_max.checked_sub(ca.depth) else {
+            return false;
+        };
+        let (mut allowed, counted): (Vec<_>, Vec<_>) = intermediates
+            .iter()
+            .cloned()
+            .partition(|one| Outline::read(one).is_some_and(|one| one.is_self_issued()));
+        allowed.extend(counted.into_iter().take(depth_left));
+        let build = || {
+            self.policy
+                .standard_verifier(ca.authority.roots.clone())
+                .ok()
+        };
+        self.by_authority
+            .get(ca.index)
+            .and_then(|verifier| verifier.get_or_init(build).as_ref())
+            .is_some_and(|verifier| verifier.verify_client_cert(der, &allowed, now).is_ok())
+    }
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        !self.policy.is_optional
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.hints
+    }
+
+    fn verify_client_cert(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        let policy = &self.policy;
+        if let Some(whole) = policy.pinned(der) {
+            check_validity(whole.tbs_certificate(), now)?;
+            check_purpose(whole.tbs_certificate(), ID_KP_CLIENT_AUTH)?;
+        } else if let Some(whole) = version_1(der) {
+            check_validity(whole.tbs_certificate(), now)?;
+            let candidates = policy.authorities.candidates(der, &[], now);
+            let ca = select(candidates, |ca| policy.check_version_1(ca, &whole, der))?;
+            policy.check_dates(&ca, now)?;
+        } else {
+            self.check_chain(der, intermediates, now)?;
+        }
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ALGORITHMS.supported_schemes()
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        check_tls12_signature(message, der, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        check_tls13_signature(message, der, signed)
+    }
+}
+
+fn too_deep() -> Error {
+    explained("its chain has more intermediate CAs than tls_client_depth allows").into()
+}

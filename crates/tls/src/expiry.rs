@@ -1,0 +1,107 @@
+//! The refusal of a CA outside its validity period, and the setting that lifts it.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustls::pki_types::UnixTime;
+use rustls::{CertificateError, Error, OtherError};
+use x509_cert::der::DateTime;
+
+use crate::outline::Outline;
+
+/// The variable of the setting `tls_allow_expired_ca`, which programs without settings read too.
+const VARIABLE: &str = "MENZIL_TLS_ALLOW_EXPIRED_CA";
+
+/// The value of the setting, if this process is a server.
+static SETTING: Mutex<Option<bool>> = Mutex::new(None);
+
+/// A peer's chain leads only to a CA that has expired or is not valid yet.
+pub struct CaValidityError {
+    subject: String,
+    has_expired: bool,
+    /// The bound of the validity period that is violated, in seconds since 1970.
+    bound: u64,
+}
+
+impl CaValidityError {
+    /// Finds this error in that of a handshake.
+    pub fn of(error: &CertificateError) -> Option<&Self> {
+        let CertificateError::Other(OtherError(cause)) = error else {
+            return None;
+        };
+        cause.downcast_ref()
+    }
+
+    /// Finds this error in that of a socket.
+    pub fn of_io(error: &std::io::Error) -> Option<&Self> {
+        let Error::InvalidCertificate(cause) = error.get_ref()?.downcast_ref::<Error>()? else {
+            return None;
+        };
+        Self::of(cause)
+    }
+}
+
+impl fmt::Display for CaValidityError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let subject = &self.subject;
+        let date = DateTime::from_unix_duration(Duration::from_secs(self.bound))
+            .map_or_else(|_| self.bound.to_string(), |date| date.to_string());
+        if self.has_expired {
+            write!(
+                f,
+                "its CA has expired ({subject} was valid until {date}): install a renewed CA certificate"
+            )?;
+        } else {
+            write!(
+                f,
+                "its CA is not valid yet ({subject} is valid from {date}): check the clock"
+            )?;
+        }
+        if SETTING.lock().is_some() {
+            write!(f, ", or set tls_allow_expired_ca to true")
+        } else {
+            write!(f, ", or set {VARIABLE}=true")
+        }
+    }
+}
+
+/// rustls uses `Debug` to display the cause of a certificate error.
+impl fmt::Debug for CaValidityError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for CaValidityError {}
+
+/// Applies `tls_allow_expired_ca` to all outgoing connections of this process.
+pub fn allow_expired_ca(is_allowed: bool) {
+    *SETTING.lock() = Some(is_allowed);
+}
+
+/// Whether outgoing connections accept a CA outside its validity period.
+pub fn is_expired_ca_allowed() -> bool {
+    let setting = *SETTING.lock();
+    setting.unwrap_or_else(|| {
+        std::env::var(VARIABLE).is_ok_and(|value| matches!(&*value, "true" | "on" | "yes" | "1"))
+    })
+}
+
+pub(crate) fn check_ca_validity(ca: &Outline, now: UnixTime) -> Result<(), Error> {
+    if ca.is_valid_at(now) {
+        return Ok(());
+    }
+    let has_expired = ca.not_after < now.as_secs();
+    let error = CaValidityError {
+        subject: ca.subject_text(),
+        has_expired,
+        bound: if has_expired {
+            ca.not_after
+        } else {
+            ca.not_before
+        },
+    };
+    Err(CertificateError::Other(OtherError(Arc::new(error))).into())
+}

@@ -1,0 +1,82 @@
+//! Compares the names in a server's certificate with its host.
+
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, Error};
+use x509_cert::TbsCertificate;
+use x509_cert::der::asn1::Any;
+use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
+use x509_cert::der::oid::db::rfc5280::ID_CE_SUBJECT_ALT_NAME;
+use x509_cert::der::{Tag, Tagged as _};
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::{DirectoryString, GeneralName};
+
+use crate::certificate::has_extension;
+
+/// The value of an attribute, if it is a string.
+pub fn attribute_text(value: &Any) -> Option<String> {
+    if matches!(value.tag(), Tag::TeletexString | Tag::Ia5String) {
+        // In practice both hold Latin-1.
+        return Some(value.value().iter().copied().map(char::from).collect());
+    }
+    DirectoryString::try_from(value).ok().map(String::from)
+}
+
+/// Checks that the host is among the certificate's alternative names, or among `other_names`.
+pub(crate) fn check_name(
+    der: &CertificateDer<'_>,
+    other_names: Vec<String>,
+    host: &ServerName<'_>,
+) -> Result<(), Error> {
+    if other_names.iter().any(|name| matches_host(name, host)) {
+        return Ok(());
+    }
+    let standard = ParsedCertificate::try_from(der).map(|one| verify_server_name(&one, host));
+    match standard {
+        Ok(outcome) if outcome.is_ok() || other_names.is_empty() => outcome,
+        Ok(_) | Err(_) => Err(CertificateError::NotValidForNameContext {
+            expected: host.to_owned(),
+            presented: other_names,
+        }
+        .into()),
+    }
+}
+
+/// The last common name of a certificate that has no alternative names.
+pub(crate) fn common_name(one: &TbsCertificate) -> Option<String> {
+    if has_extension(one.extensions(), ID_CE_SUBJECT_ALT_NAME) {
+        return None;
+    }
+    let names = one.subject().iter().filter(|one| one.oid == COMMON_NAME);
+    attribute_text(&names.last()?.value)
+}
+
+/// The DNS names of a certificate, or without any its first common name.
+pub(crate) fn mosquitto_names(one: &TbsCertificate) -> Vec<String> {
+    let Ok(extension) = one.get_extension::<SubjectAltName>() else {
+        return Vec::new();
+    };
+    let mut names = Vec::new();
+    for name in extension.iter().flat_map(|(_, names)| &names.0) {
+        if let GeneralName::DnsName(name) = name {
+            names.push(name.to_string());
+        }
+    }
+    if names.is_empty() {
+        let common = one.subject().iter().find(|one| one.oid == COMMON_NAME);
+        names.extend(common.and_then(|one| attribute_text(&one.value)));
+    }
+    names
+}
+
+/// Whether a certificate's name is the host's. `*.` stands for one label of a DNS name.
+fn matches_host(name: &str, host: &ServerName<'_>) -> bool {
+    let text = host.to_str();
+    match (name.strip_prefix("*."), text.split_once('.')) {
+        (Some(domain), Some((_, rest))) if matches!(host, ServerName::DnsName(_)) => {
+            domain.contains('.') && domain.eq_ignore_ascii_case(rest)
+        }
+        _ => name.eq_ignore_ascii_case(&text),
+    }
+}

@@ -1,0 +1,82 @@
+//! Certificate revocation lists, and the checks that rustls leaves to its caller.
+
+use std::cmp::Reverse;
+
+use rustls::CertificateError;
+use rustls::pki_types::CertificateRevocationListDer;
+use x509_cert::TbsCertificate;
+use x509_cert::crl::{CertificateList, TbsCertList};
+use x509_cert::der::oid::db::rfc5280::{ID_CE_CRL_NUMBER, ID_CE_ISSUING_DISTRIBUTION_POINT};
+
+use crate::certificate::{explained, has_extension};
+use crate::signature::check_signature;
+
+/// The lists are kept newest first, because rustls reads only the first one of each issuer.
+#[derive(Debug, Default)]
+pub struct RevocationLists(Vec<(CertificateList, CertificateRevocationListDer<'static>)>);
+
+impl RevocationLists {
+    /// Takes each list with its encoding. Of two with equal dates and numbers, the later applies.
+    pub fn new(mut lists: Vec<(CertificateList, CertificateRevocationListDer<'static>)>) -> Self {
+        lists.reverse();
+        lists.sort_by_cached_key(|(list, _)| {
+            let list = &list.tbs_cert_list;
+            Reverse((list.this_update.to_unix_duration(), number(list)))
+        });
+        Self(lists)
+    }
+
+    /// Whether a list names the certificate. No signature is checked, since this only removes trust.
+    pub fn revokes(&self, one: &TbsCertificate) -> bool {
+        self.0
+            .iter()
+            .map(|(list, _)| &list.tbs_cert_list)
+            .filter(|list| list.issuer == *one.issuer())
+            .flat_map(|list| list.revoked_certificates.iter().flatten())
+            .any(|entry| entry.serial_number == *one.serial_number())
+    }
+
+    pub(crate) fn encoded(&self) -> impl Iterator<Item = CertificateRevocationListDer<'static>> {
+        self.0.iter().map(|(_, der)| der.clone())
+    }
+
+    /// Checks a version 1 certificate as rustls checks the others.
+    pub(crate) fn check_version_1(
+        &self,
+        one: &TbsCertificate,
+        issuer: &TbsCertificate,
+    ) -> Result<(), CertificateError> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let (list, der) = self
+            .0
+            .iter()
+            .find(|(list, _)| list.tbs_cert_list.issuer == *one.issuer())
+            .ok_or(CertificateError::UnknownRevocationStatus)?;
+        let content = &list.tbs_cert_list;
+        if has_extension(
+            content.crl_extensions.as_ref(),
+            ID_CE_ISSUING_DISTRIBUTION_POINT,
+        ) {
+            return Err(explained(
+                "it is X.509 version 1, and its CA's revocation list covers only one distribution \
+                 point: issue it again as version 3",
+            ));
+        }
+        check_signature(issuer, der, &content.signature, &list.signature)
+            .map_err(|_| explained("the signature of its CA's revocation list is not valid"))?;
+        let mut revoked = content.revoked_certificates.iter().flatten();
+        if revoked.any(|entry| entry.serial_number == *one.serial_number()) {
+            return Err(CertificateError::Revoked);
+        }
+        Ok(())
+    }
+}
+
+/// In DER, which has the length first and so sorts as the numbers do.
+fn number(list: &TbsCertList) -> Option<Vec<u8>> {
+    let mut extensions = list.crl_extensions.iter().flatten();
+    let number = extensions.find(|one| one.extn_id == ID_CE_CRL_NUMBER)?;
+    Some(number.extn_value.as_bytes().to_vec())
+}

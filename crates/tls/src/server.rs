@@ -1,0 +1,179 @@
+//! Verifies the server of an outgoing connection.
+
+mod chain;
+
+use std::sync::Arc;
+
+use ring::digest::{SHA256, digest};
+use rustls::client::Resumption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, Error, SignatureScheme, SupportedProtocolVersion,
+};
+
+use crate::authorities::{Authorities, Authority, select};
+use crate::expiry::{check_ca_validity, is_expired_ca_allowed};
+use crate::signature::{ALGORITHMS, check_tls12_signature, check_tls13_signature};
+use crate::watch::Watch;
+use chain::Chain;
+pub use chain::Profile;
+
+/// The rules for the certificate of a server.
+#[derive(Debug)]
+pub struct ServerVerifier {
+    /// Who must have issued the certificate.
+    pub trust: Trust,
+    /// The setting and file of the listed certificates, for the doctor.
+    pub source: String,
+    /// Whether the certificate must name the host.
+    pub checks_name: bool,
+    /// The most intermediate CAs.
+    pub depth_max: usize,
+    /// Which certificates are accepted besides those that rustls accepts.
+    pub profile: Profile,
+    /// A caller that builds a verifier for each connection passes a watch that it keeps.
+    pub watch: Watch,
+}
+
+/// Who must have issued a server's certificate.
+#[derive(Debug)]
+pub enum Trust {
+    /// Any certificate is accepted.
+    Any,
+    /// One of these CAs.
+    Authorities(Authorities),
+    /// The CA in the server's own chain that has this SHA-256 fingerprint.
+    Fingerprint([u8; 32]),
+}
+
+impl ServerVerifier {
+    /// A verifier with the standard profile, which checks the name.
+    pub fn new(trust: Trust, source: impl Into<String>) -> Self {
+        Self {
+            trust,
+            source: source.into(),
+            checks_name: true,
+            depth_max: usize::MAX,
+            profile: Profile::Standard,
+            watch: Watch::default(),
+        }
+    }
+
+    /// A configuration for TLS 1.2 and 1.3, without a client certificate.
+    pub fn into_config(self) -> Result<ClientConfig, Error> {
+        self.into_config_for(rustls::DEFAULT_VERSIONS)
+    }
+
+    /// As [`Self::into_config`], for the given versions.
+    pub fn into_config_for(
+        self,
+        versions: &[&'static SupportedProtocolVersion],
+    ) -> Result<ClientConfig, Error> {
+        self.watch_listed();
+        let mut config = ClientConfig::builder_with_provider(crate::provider().into())
+            .with_protocol_versions(versions)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(self))
+            .with_no_client_auth();
+        // A resumed session presents no certificate, so it could outlive its CA.
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    }
+
+    /// Before the first handshake it is known only that none succeeds after the last CA has expired.
+    fn watch_listed(&self) {
+        if let Trust::Authorities(authorities) = &self.trust
+            && let Some(last) = authorities.iter().max_by_key(|one| one.outline.not_after)
+        {
+            self.watch.record(None, &last.outline, self.source_of(last));
+        }
+    }
+
+    fn source_of(&self, authority: &Authority) -> &str {
+        if authority.is_listed {
+            &self.source
+        } else {
+            "the system's CA store"
+        }
+    }
+
+    fn check(
+        &self,
+        authorities: &Authorities,
+        chain: &Chain<'_>,
+        host: &ServerName<'_>,
+    ) -> Result<(), Error> {
+        let host = Some(host.to_str().into_owned());
+        if let Some(listed) = authorities.iter().find(|one| chain.begins_with(one)) {
+            self.watch
+                .record(host, &listed.outline, self.source_of(listed));
+            // A self-signed certificate is its own CA.
+            if !(listed.outline.is_self_issued() && is_expired_ca_allowed()) {
+                chain.check_dates()?;
+            }
+            return chain.check_purpose_and_name();
+        }
+        let candidates = authorities.candidates(chain.der, chain.intermediates, chain.now);
+        let ca = select(candidates, |candidate| chain.check(candidate.authority))?;
+        self.watch
+            .record(host, ca.limit, self.source_of(ca.authority));
+        if is_expired_ca_allowed() {
+            return Ok(());
+        }
+        check_ca_validity(ca.limit, chain.now)
+    }
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let chain = Chain {
+            der,
+            intermediates: intermediates.get(..self.depth_max).unwrap_or(intermediates),
+            host: self.checks_name.then_some(host),
+            profile: self.profile,
+            now,
+        };
+        match &self.trust {
+            Trust::Any => {}
+            Trust::Authorities(authorities) => self.check(authorities, &chain, host)?,
+            Trust::Fingerprint(fingerprint) => {
+                let pinned = intermediates
+                    .iter()
+                    .find(|one| digest(&SHA256, one).as_ref() == fingerprint.as_slice())
+                    .map(|one| one.clone().into_owned());
+                self.check(&Authorities::listed(pinned), &chain, host)?;
+            }
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ALGORITHMS.supported_schemes()
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        check_tls12_signature(message, der, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        der: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        check_tls13_signature(message, der, signed)
+    }
+}

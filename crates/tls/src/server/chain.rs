@@ -1,0 +1,115 @@
+//! Checks a server's chain against one trusted certificate.
+
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, Error};
+use x509_cert::Certificate;
+use x509_cert::der::Decode as _;
+use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
+
+use crate::authorities::Authority;
+use crate::certificate::{check_purpose, check_validity, version_1};
+use crate::name::{check_name, common_name, mosquitto_names};
+use crate::path::{has_unconstrained_path, is_unconstrained};
+use crate::signature::ALGORITHMS;
+
+/// The certificates that are accepted besides those that rustls accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Profile {
+    /// As in OpenSSL, a CA file also covers a certificate that is itself in the file, one of X.509
+    /// version 1 that a listed CA has signed, and one that has only a common name.
+    Standard,
+    /// The certificate may also be of version 1 below intermediate CAs, or be marked as a CA. Its
+    /// common name counts unless it has a DNS name. The system's CAs count as listed.
+    Mosquitto,
+}
+
+/// What a server has presented, and what is expected of it.
+pub(super) struct Chain<'a> {
+    pub(super) der: &'a CertificateDer<'a>,
+    pub(super) intermediates: &'a [CertificateDer<'a>],
+    /// `None` if any name is accepted.
+    pub(super) host: Option<&'a ServerName<'a>>,
+    pub(super) profile: Profile,
+    pub(super) now: UnixTime,
+}
+
+impl Chain<'_> {
+    /// Whether the server's own certificate is this trusted one.
+    pub(super) fn begins_with(&self, authority: &Authority) -> bool {
+        self.has_profile_for(authority) && *authority.der == **self.der && self.parse().is_ok()
+    }
+
+    /// Checks everything except the dates of the trusted CA.
+    pub(super) fn check(&self, authority: &Authority) -> Result<(), Error> {
+        let standard = self.check_standard_path(authority);
+        if self.has_profile_for(authority) {
+            // rustls does not apply name constraints to a common name, so they rule its use out.
+            let has_constraints = authority.has_name_constraints()
+                || !self.intermediates.iter().all(is_unconstrained);
+            if standard.is_ok() && !has_constraints {
+                return self.check_host(self.other_names());
+            }
+            if self.has_other_path(authority) {
+                self.check_dates()?;
+                return self.check_purpose_and_name();
+            }
+        }
+        standard?;
+        self.check_host(Vec::new())
+    }
+
+    pub(super) fn check_dates(&self) -> Result<(), CertificateError> {
+        check_validity(self.parse()?.tbs_certificate(), self.now)
+    }
+
+    pub(super) fn check_purpose_and_name(&self) -> Result<(), Error> {
+        check_purpose(self.parse()?.tbs_certificate(), ID_KP_SERVER_AUTH)?;
+        self.check_host(self.other_names())
+    }
+
+    fn has_profile_for(&self, authority: &Authority) -> bool {
+        authority.is_listed || self.profile == Profile::Mosquitto
+    }
+
+    fn check_standard_path(&self, authority: &Authority) -> Result<(), Error> {
+        let parsed = ParsedCertificate::try_from(self.der)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &authority.roots,
+            self.intermediates,
+            self.now,
+            ALGORITHMS.all,
+        )
+    }
+
+    fn has_other_path(&self, authority: &Authority) -> bool {
+        let (whole, intermediates) = match self.profile {
+            Profile::Standard => (version_1(self.der), [].as_slice()),
+            Profile::Mosquitto => (self.parse().ok(), self.intermediates),
+        };
+        whole.is_some_and(|whole| {
+            has_unconstrained_path(authority, &whole, self.der, intermediates, self.now)
+        })
+    }
+
+    fn other_names(&self) -> Vec<String> {
+        let Ok(whole) = self.parse() else {
+            return Vec::new();
+        };
+        match self.profile {
+            Profile::Standard => common_name(whole.tbs_certificate()).into_iter().collect(),
+            Profile::Mosquitto => mosquitto_names(whole.tbs_certificate()),
+        }
+    }
+
+    fn check_host(&self, other_names: Vec<String>) -> Result<(), Error> {
+        self.host
+            .map_or(Ok(()), |host| check_name(self.der, other_names, host))
+    }
+
+    fn parse(&self) -> Result<Certificate, CertificateError> {
+        Certificate::from_der(self.der).map_err(|_| CertificateError::BadEncoding)
+    }
+}

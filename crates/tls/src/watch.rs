@@ -1,0 +1,76 @@
+//! Records the CAs on which outgoing connections depend, so that the doctor can warn of their expiry.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use crate::outline::Outline;
+
+/// The most hosts that one watch records.
+const HOSTS_MAX: usize = 16;
+
+static WATCHES: Mutex<Vec<Weak<Records>>> = Mutex::new(Vec::new());
+
+/// The CA of each host. Until the first handshake there is one entry without a host.
+type Records = Mutex<BTreeMap<Option<String>, CaInUse>>;
+
+/// The CAs that one kind of connection uses. They are reported until the last clone is dropped.
+#[derive(Clone, Debug, Default)]
+pub struct Watch(Arc<Records>);
+
+/// A CA on which an outgoing connection depends.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CaInUse {
+    /// The end of its validity period, in seconds since 1970.
+    pub not_after: u64,
+    /// Its distinguished name.
+    pub subject: String,
+    /// The setting and file that it comes from.
+    pub source: String,
+}
+
+impl Watch {
+    pub(crate) fn record(&self, host: Option<String>, ca: &Outline, source: &str) {
+        let mut records = self.0.lock();
+        let is_new = records.is_empty();
+        records.remove(&None);
+        if host.is_none() && !records.is_empty() {
+            return;
+        }
+        if records.len() < HOSTS_MAX || records.contains_key(&host) {
+            let used = CaInUse {
+                not_after: ca.not_after,
+                subject: ca.subject_text(),
+                source: source.to_owned(),
+            };
+            records.insert(host, used);
+        }
+        drop(records);
+        if is_new {
+            let mut watches = WATCHES.lock();
+            watches.retain(|watch| watch.strong_count() > 0);
+            watches.push(Arc::downgrade(&self.0));
+        }
+    }
+}
+
+/// What a watch has recorded does not distinguish the definitions that hold it.
+impl PartialEq for Watch {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Watch {}
+
+/// The CAs of all outgoing connections of this process, in the order in which they expire.
+pub fn cas_in_use() -> Vec<CaInUse> {
+    let mut all = Vec::new();
+    for records in WATCHES.lock().iter().filter_map(Weak::upgrade) {
+        all.extend(records.lock().values().cloned());
+    }
+    all.sort();
+    all.dedup();
+    all
+}
