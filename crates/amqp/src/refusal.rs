@@ -45,7 +45,14 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 &topic.unwrap_or_default(),
             ]);
             let who = join(&[b" refused for user '", user.as_bytes(), b"'"]);
-            (Code::AccessRefused, join(&[&what, &named(object), &who]))
+            let hint = match object {
+                Object::Queue(name) => menzil_core::shared_queue_hint(name.as_bytes()),
+                Object::Exchange(_) => "",
+            };
+            (
+                Code::AccessRefused,
+                join(&[&what, &named(object), &who, hint.as_bytes()]),
+            )
         }
         Refusal::QueueLimit { queue, limit } => {
             let what = join(&[b"cannot declare queue '", queue.as_bytes(), b"': "]);

@@ -67,6 +67,8 @@ pub use menzil_amqp1_codec::plain_body;
 pub use mqtt::{ClientInFlight, HeldDelivery, mqtt_properties_as_amqp};
 pub use mqtt::{Glob, Translation, is_plain_character};
 #[doc(hidden)]
+pub use mqtt::{shared_filter_of_name, shared_queue_hint};
+#[doc(hidden)]
 pub use policy::Inclusion;
 pub use policy::{
     Applied, Pattern, PoliciesView, PolicyError, PolicyOutcome, PolicyRequest, PolicyTrial,

@@ -36,7 +36,7 @@ pub(crate) struct Plan {
     pub(crate) definition: Value,
     pub(crate) route: Map<String, Value>,
     pub(crate) creator: Option<Name>,
-    /// It stands for the creator's tags and permissions.
+    /// It stands for the creator's tags, permissions and topic rules.
     rights: String,
     /// Why it must not connect.
     pub(crate) suspension: Option<String>,
@@ -198,7 +198,8 @@ impl Planner<'_> {
             .collect();
         let topics = self.catalog.topic_permissions.under(user);
         let topics: Vec<_> = topics.map(|(key, one)| (format!("{key:?}"), one)).collect();
-        json!([tags, permissions, topics]).to_string()
+        let rules = format!("{:?}", self.node.users.topics.rights_of(user));
+        json!([tags, permissions, topics, rules]).to_string()
     }
 
     fn add_shovel(

@@ -12,6 +12,7 @@ use menzil_node::catalog::link::{BRIDGE, CAPTURE, INGEST_RULE, SHOVEL};
 use menzil_node::catalog::{CLUSTER_NAME, Catalog};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::sessions::TopicRules;
 use menzil_node::users::UserTable;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -52,6 +53,7 @@ struct Planned {
 struct Inputs {
     catalog: Arc<Catalog>,
     users: Arc<UserTable>,
+    topic_rules: Option<Arc<TopicRules>>,
     shard: Leadership,
     /// The generation of the topology and the policies, if there are upstreams.
     federated: Option<(u64, Vec<PolicyDefinition>)>,
@@ -317,6 +319,7 @@ impl Inputs {
         Self {
             catalog: Arc::clone(catalog),
             users: node.users.table(),
+            topic_rules: node.topic_rules.lock().clone(),
             shard: Leadership(Arc::clone(shard)),
             federated: has_upstreams.then(|| {
                 (
@@ -331,6 +334,8 @@ impl Inputs {
     fn changed_shovels(&self, old: &Self) -> Option<BTreeSet<Name>> {
         let (catalog, vhost) = (&self.catalog, self.shard.0.name.as_bytes());
         let is_same = Arc::ptr_eq(&self.users, &old.users)
+            && self.topic_rules.as_ref().map(Arc::as_ptr)
+                == old.topic_rules.as_ref().map(Arc::as_ptr)
             && self.shard == old.shard
             && self.federated == old.federated
             && catalog.has_same_rights(&old.catalog)

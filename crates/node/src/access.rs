@@ -5,6 +5,7 @@
 
 mod attempts;
 mod authority;
+mod backlog;
 mod guard;
 mod identity;
 mod internal;

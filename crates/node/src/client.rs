@@ -110,7 +110,13 @@ impl Client {
         let (mailbox, outputs) = mpsc::unbounded_channel();
         shard.clients.lock().insert(connection, mailbox);
         let mut client = Self {
-            guard: PermissionCache::of(identity, &shard.name, None, node.clock.now_ms()),
+            guard: PermissionCache::of(
+                &node.users,
+                identity,
+                &shard.name,
+                None,
+                node.clock.now_ms(),
+            ),
             node,
             shard,
             key,

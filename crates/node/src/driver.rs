@@ -109,7 +109,7 @@ pub struct Node {
     pub(crate) audit: crate::audit_state::AuditState,
     pub discards: crate::discards::Discards,
     /// The current MQTT topic rules, for readers that are not MQTT connections.
-    pub topic_rules: Mutex<Option<Arc<crate::topic_rules::TopicRules>>>,
+    pub topic_rules: Arc<Mutex<Option<Arc<crate::topic_rules::TopicRules>>>>,
     /// Ingest rules, leaderships or placements changed, or a virtual host was deleted.
     pub ingest_changed: Notify,
     /// A change to the catalog has taken effect.

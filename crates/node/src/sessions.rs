@@ -12,7 +12,7 @@ use menzil_base::config::{Listener, Settings};
 use menzil_core::SessionSettings;
 use menzil_model::Name;
 
-pub use crate::topic_rules::TopicRules;
+pub use crate::topic_rules::{TopicAccess, TopicRules};
 
 /// The MQTT session settings that a shard needs.
 pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {

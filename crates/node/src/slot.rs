@@ -41,7 +41,11 @@ impl ConnectionSlot {
             let group = (node.cluster.as_ref()).and_then(|one| one.group_of(ask.vhost));
             group.map_or(OpenError::NotFound, |_| OpenError::Down)
         })?;
-        if !identity.may(ask).await.ok_or(OpenError::Down)? {
+        if !identity
+            .may(&node.users, ask)
+            .await
+            .ok_or(OpenError::Down)?
+        {
             return Err(OpenError::Refused);
         }
         let user = limited_user(identity);

@@ -96,6 +96,7 @@ impl Startup {
             backends,
             tls,
         } = self;
+        *users.topics.rules.lock() = topic_rules;
         let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
         let shard_settings = shards::shard_settings(&settings, &pager)?;
         let (journal, shards, cluster) = if let Some(member) = member {
@@ -120,7 +121,7 @@ impl Startup {
             let rule_checker = crate::ingest_rules::Checker {
                 settings: &settings,
                 users: &users,
-                has_topic_rules: topic_rules.is_some(),
+                has_topic_rules: users.topics.has_rules(),
             };
             let shards =
                 shards::start_shards(&rule_checker, &clock, (&journal, &log), recovery, check)?;
@@ -137,6 +138,7 @@ impl Startup {
             refusal_log_limiter: menzil_base::rate_limit::RateLimiter::default(),
             maintenance: crate::maintenance::Maintenance::default(),
             catalog: Arc::clone(&users.catalog),
+            topic_rules: Arc::clone(&users.topics.rules),
             logins: access::Logins::default(),
             connection_counts: ConnectionCounts::default(),
             users,
@@ -160,7 +162,6 @@ impl Startup {
             events: Events::new(&settings),
             audit: crate::audit_state::AuditState::default(),
             discards: crate::discards::Discards::default(),
-            topic_rules: parking_lot::Mutex::new(topic_rules),
             ingest_changed: tokio::sync::Notify::new(),
             catalog_changed: tokio::sync::Notify::new(),
             subscriber_memory: SubscriberMemory::default(),

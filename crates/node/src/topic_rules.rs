@@ -3,6 +3,7 @@
 //!
 //! A listener for which none is configured restricts nothing.
 
+mod access;
 mod acl;
 mod ordered;
 
@@ -13,6 +14,8 @@ use menzil_base::dynamic_security::DynamicSecurity;
 use menzil_base::topic_pattern::{Filled, Pattern};
 use menzil_core::TopicRights;
 use menzil_mqtt::codec::ReasonCode;
+
+pub use access::TopicAccess;
 
 /// The topic rules of all listeners.
 #[derive(Debug, Default)]

@@ -36,6 +36,7 @@ pub use tags::{Tag, Tags};
 use checks::Checks;
 
 use crate::catalog::Store;
+use crate::topic_rules::TopicAccess;
 
 /// The name and password of a new node's default user.
 pub const GUEST: &str = "guest";
@@ -45,6 +46,9 @@ pub struct Users {
     table: Arc<Mutex<Arc<UserTable>>>,
     /// The catalog, which holds the users that are not in the settings once it is recovered.
     pub catalog: Arc<Store>,
+    /// What decides their access to MQTT messages, besides the catalog.
+    #[doc(hidden)]
+    pub topics: Arc<TopicAccess>,
     verified: Mutex<HashSet<Proof>>,
     cache_key: [u8; 64],
     checks: Arc<Checks>,
@@ -92,6 +96,7 @@ impl Users {
         Ok(Self {
             table,
             catalog,
+            topics: Arc::new(TopicAccess::new(settings)),
             verified: Mutex::default(),
             cache_key,
             checks: Arc::new(Checks::new(settings.password_checks_max, Box::new(work))),

@@ -102,7 +102,10 @@ impl Response {
         }
         if let Some(shard) = link.shard()
             && !identity
-                .may(PermissionCheck::virtual_host(shard.name.as_bytes()))
+                .may(
+                    &node.users,
+                    PermissionCheck::virtual_host(shard.name.as_bytes()),
+                )
                 .await
                 .ok_or(LoginRefused::Unreachable)?
         {

@@ -284,6 +284,29 @@ pub(crate) fn shared_queue_name(filter: &[u8]) -> Name {
     Name::cut(format!("{kept}~{hash:016x}").as_bytes())
 }
 
+/// The inverse of `shared_queue_name`; `None` for the name of any other queue. For a truncated name
+/// the result is wider than the subscription: `#` follows its complete levels.
+pub fn shared_filter_of_name(queue: &[u8]) -> Option<Vec<u8>> {
+    let rest = queue.strip_prefix(GROUP_PREFIX)?;
+    let is_truncated = queue.len() + char::MAX.len_utf8() > Name::BYTES_MAX
+        && queue.iter().nth_back(HASH_BYTES - 1) == Some(&b'~');
+    if !is_truncated {
+        return Some([b"$share/", rest].concat());
+    }
+    let end = rest.iter().rposition(|byte| *byte == b'/');
+    let levels = end.and_then(|end| rest.get(..end)).unwrap_or(rest);
+    Some([b"$share/", levels, b"/#"].concat())
+}
+
+/// The end of a refusal of access to a queue. It is empty unless the queue is a shared subscription's.
+pub fn shared_queue_hint(queue: &[u8]) -> &'static str {
+    if queue.starts_with(GROUP_PREFIX) {
+        "; this queue also needs the topic permissions and topic rules for its filter"
+    } else {
+        ""
+    }
+}
+
 /// Returns the filter of the shared subscription that owns the queue, if any.
 pub(crate) fn shared_filter_of_queue(queue: &QueueDefinition) -> Option<Bytes> {
     if !queue.name.as_bytes().starts_with(GROUP_PREFIX) {

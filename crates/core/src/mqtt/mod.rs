@@ -31,6 +31,7 @@ pub(crate) use group::{
     GROUP_ARGUMENT, GROUP_PREFIX, GroupMember, SharedMessageAssignment, SharedSubscriptionGroup,
     SharedSubscriptions, shared_filter_of_queue, shared_queue_name,
 };
+pub use group::{shared_filter_of_name, shared_queue_hint};
 pub(crate) use in_flight::{InFlightMessage, InFlightWindow};
 pub use properties::mqtt_properties_as_amqp;
 pub(crate) use properties::{

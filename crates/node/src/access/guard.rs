@@ -9,7 +9,9 @@ use bytes::Bytes;
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
 
+use super::backlog::BacklogAuthority;
 use super::{Authority, Identity, PermissionCheck, Right, Subject};
+use crate::users::Users;
 
 /// A connection's cache of permission checks. It is replaced when the user's permissions change.
 pub struct PermissionCache {
@@ -35,12 +37,17 @@ pub struct PermissionCache {
 impl PermissionCache {
     /// Creates the cache, or returns `None` if the user has full access to the virtual host.
     pub fn of(
+        users: &Users,
         identity: &Identity,
         vhost: &Name,
         client_id: Option<Bytes>,
         now_ms: u64,
     ) -> Option<Box<Self>> {
-        let authority = Arc::clone(&identity.authority);
+        // An MQTT client cannot name a queue, and its subscriptions have their own checks.
+        let authority: Arc<dyn Authority> = match client_id {
+            Some(_) => Arc::clone(&identity.authority),
+            None => Arc::new(BacklogAuthority::new(users, identity)),
+        };
         (!authority.allows_everything(vhost.as_bytes())).then(|| {
             Box::new(Self {
                 authority,

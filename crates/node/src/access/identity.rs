@@ -6,6 +6,7 @@ use std::sync::Arc;
 use menzil_base::clock::Clock;
 use menzil_model::Name;
 
+use super::backlog::{BacklogAuthority, guarded_filter};
 use super::internal::Everything;
 use super::{Authority, PermissionCheck};
 use crate::users::PasswordFingerprint;
@@ -95,16 +96,18 @@ impl Identity {
     }
 
     /// Checks a permission, waiting for a backend if needed. `None` if the backend is unreachable.
-    pub async fn may(&self, ask: PermissionCheck<'_>) -> Option<bool> {
-        match self.authority.answer(ask) {
+    pub async fn may(&self, users: &Users, ask: PermissionCheck<'_>) -> Option<bool> {
+        let authority = BacklogAuthority::new(users, self);
+        match authority.answer(ask) {
             Some(answer) => Some(answer),
-            None => self.authority.look_up(ask).await,
+            None => authority.look_up(ask).await,
         }
     }
 
-    /// Checks a permission without waiting. Denies it if a backend would have to be asked.
+    /// Checks a permission without waiting. Denies it if a backend or the topic rules would have to
+    /// be asked.
     pub fn may_now(&self, ask: PermissionCheck<'_>) -> bool {
-        self.authority.answer(ask).unwrap_or(false)
+        guarded_filter(ask.subject).is_none() && self.authority.answer(ask) == Some(true)
     }
 
     /// Returns this identity with its current tags. `None` if it has expired, or if its user was

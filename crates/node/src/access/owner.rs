@@ -3,20 +3,25 @@
 //! Invariant: the same checks decide whether a definition is accepted and whether it keeps running,
 //! and they ask the authority that the user's client would.
 
-use std::fmt;
-use std::sync::Arc;
+mod topics;
 
-use menzil_core::{Inclusion, Pattern};
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use menzil_core::{Inclusion, Pattern, TopicRights, shared_queue_hint};
 use menzil_model::{Escaped, Name};
 use tokio::runtime::Handle;
 
-use super::{Identity, PermissionCheck, Right, Subject, absent};
+use super::backlog::BacklogAuthority;
+use super::{Authority as _, Identity, PermissionCheck, Right, Subject, absent};
 use crate::users::{Tag, Users};
 
 /// A user with the current tags and permissions.
 pub struct Owner {
     identity: Identity,
     users: Arc<Users>,
+    authority: BacklogAuthority,
+    topic_rights: OnceLock<Option<TopicRights>>,
     /// What a [`Denial`] calls the user.
     role: &'static str,
 }
@@ -49,6 +54,8 @@ impl Owner {
                 ..identity.clone()
             },
             users: Arc::clone(users),
+            authority: BacklogAuthority::new(users, identity),
+            topic_rights: OnceLock::new(),
             role: "user",
         }
     }
@@ -177,8 +184,12 @@ impl Owner {
             subject,
             ..PermissionCheck::virtual_host(vhost)
         };
-        let look_up = || Handle::try_current().ok()?.block_on(self.identity.may(ask));
-        match self.identity.authority.answer(ask).or_else(look_up) {
+        let look_up = || {
+            Handle::try_current()
+                .ok()?
+                .block_on(self.authority.look_up(ask))
+        };
+        match self.authority.answer(ask).or_else(look_up) {
             Some(true) => Ok(()),
             Some(false) => Err(self.lacks(vhost, subject)),
             None => Err(Denial::Unreachable),
@@ -211,13 +222,17 @@ impl Owner {
                 "set_topic_permissions",
             ),
         };
+        let hint = match subject {
+            Subject::Queue(name, _) => shared_queue_hint(name),
+            Subject::VirtualHost | Subject::Exchange(..) | Subject::Topic { .. } => "",
+        };
         let vhost = Escaped(vhost);
         let is_known = self
             .users
             .look(|all| all.account(self.identity.name.as_bytes()).is_some());
         if is_known {
             self.refuse(format_args!(
-                "has no {what} vhost '{vhost}': grant it with `menzil ctl {command}`"
+                "has no {what} vhost '{vhost}': grant it with `menzil ctl {command}`{hint}"
             ))
         } else {
             self.refuse(format_args!(

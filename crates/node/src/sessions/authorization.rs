@@ -74,7 +74,13 @@ impl Authorization {
         let topics = rules.and_then(|rules| rules.rights_of(scope, client_id, user, is_anonymous));
         let now_ms = node.clock.now_ms();
         let guard = vhost.and_then(|vhost| {
-            PermissionCache::of(&identity, vhost, Some(client_id.clone()), now_ms)
+            PermissionCache::of(
+                &node.users,
+                &identity,
+                vhost,
+                Some(client_id.clone()),
+                now_ms,
+            )
         });
         let translation = node.settings.topic_translation();
         let new = |guard| Permissions::new(guard, exchange, translation, client_id);

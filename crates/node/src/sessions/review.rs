@@ -168,6 +168,7 @@ fn apply_permissions(
     };
     let translation = node.settings.topic_translation();
     let mut permissions = PermissionCache::of(
+        &node.users,
         &identity,
         vhost,
         Some(client_id.clone()),

@@ -33,7 +33,13 @@ impl Permissions {
         let Some((identity, shard)) = link.identity().zip(link.shard()) else {
             return Ok(());
         };
-        self.guard = PermissionCache::of(&identity, &shard.name, None, node.clock.now_ms());
+        self.guard = PermissionCache::of(
+            &node.users,
+            &identity,
+            &shard.name,
+            None,
+            node.clock.now_ms(),
+        );
         let has_expired = identity.has_expired(&node.clock);
         if let Some(text) = close_reason(node, link, &identity) {
             self.expires_at_ms = None;

@@ -180,7 +180,7 @@ impl Start {
     ) -> Result<(), String> {
         let shard = &self.offered.shard;
         await_promotion(node, shard).await;
-        check_access(link, &shard.name).await?;
+        check_access(node, link, &shard.name).await?;
         if let Some((ticket, resumption)) = self.ticket.take().zip(link.resumption()) {
             handler.rejoin().await?;
             resumption.set_ticket(ticket);
@@ -228,7 +228,7 @@ async fn await_promotion(node: &Node, shard: &ShardDriver) {
 }
 
 /// Checks the access to the virtual host, as for a new login.
-async fn check_access(link: &ConnectionHandle, vhost: &Name) -> Result<(), String> {
+async fn check_access(node: &Node, link: &ConnectionHandle, vhost: &Name) -> Result<(), String> {
     let opened = link.opened.lock().clone();
     let (identity, opened) = (link.identity().zip(opened)).ok_or("the connection has ended")?;
     let client_id = match &opened.handshake.client {
@@ -239,7 +239,7 @@ async fn check_access(link: &ConnectionHandle, vhost: &Name) -> Result<(), Strin
         client_id,
         ..PermissionCheck::virtual_host(vhost.as_bytes())
     };
-    match identity.may(ask).await {
+    match identity.may(&node.users, ask).await {
         Some(true) => Ok(()),
         Some(false) => Err(format!(
             "access to vhost '{vhost}' refused for user '{}'",

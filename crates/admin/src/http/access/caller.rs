@@ -202,7 +202,10 @@ impl Caller {
             for vhost in node.vhost_names() {
                 let ask = PermissionCheck::virtual_host(vhost.as_bytes());
                 if !identity.may_now(ask)
-                    && identity.may(ask).await.ok_or(LoginRefused::Unreachable)?
+                    && identity
+                        .may(&node.users, ask)
+                        .await
+                        .ok_or(LoginRefused::Unreachable)?
                 {
                     granted.push(vhost);
                 }

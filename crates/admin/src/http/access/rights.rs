@@ -20,8 +20,8 @@ struct Rights {
 /// Returns the user's own permissions on a queue or exchange, which need not exist.
 ///
 /// Without a name, each field says whether the user has that permission on any name. An HTTP
-/// authorization backend cannot answer that, so its users get true. Topic permissions are not
-/// considered.
+/// authorization backend cannot answer that, so its users get true. Topic permissions count only
+/// for the queue of an MQTT shared subscription.
 #[cfg_attr(test, utoipa::path(get, path = "/api/rights/{vhost}", tag = "permissions", params(
     ("queue" = Option<String>, Query, description = "A queue name"),
     ("exchange" = Option<String>, Query, description = "An exchange name; the default exchange is `amq.default` or empty"),
@@ -35,11 +35,14 @@ pub(crate) async fn show(
     caller.check_sees(&node, &vhost)?;
     let (identity, vhost) = (&caller.identity, vhost.as_bytes());
     let target = Target::of(&query)?;
-    let has_access = may(identity, vhost, Subject::VirtualHost).await?;
+    let has_access = may(&node, identity, vhost, Subject::VirtualHost).await?;
     ok(&Rights {
-        configure: has_access && target.allows(identity, vhost, Right::Configure).await?,
-        write: has_access && target.allows(identity, vhost, Right::Write).await?,
-        read: has_access && target.allows(identity, vhost, Right::Read).await?,
+        configure: has_access
+            && target
+                .allows(&node, identity, vhost, Right::Configure)
+                .await?,
+        write: has_access && target.allows(&node, identity, vhost, Right::Write).await?,
+        read: has_access && target.allows(&node, identity, vhost, Right::Read).await?,
         policies: caller.has(Tag::Policymaker) && caller.enters(vhost),
     })
 }
@@ -71,22 +74,33 @@ impl<'a> Target<'a> {
 
     async fn allows(
         self,
+        node: &Node,
         identity: &Identity,
         vhost: &[u8],
         right: Right,
     ) -> Result<bool, ApiError> {
         match self {
             Self::AnyName => Ok(identity.authority.allows_some_name(vhost, right)),
-            Self::Queue(name) => may(identity, vhost, Subject::Queue(name, right)).await,
-            Self::Exchange(name) => may(identity, vhost, Subject::exchange(name, right)).await,
+            Self::Queue(name) => may(node, identity, vhost, Subject::Queue(name, right)).await,
+            Self::Exchange(name) => {
+                may(node, identity, vhost, Subject::exchange(name, right)).await
+            }
         }
     }
 }
 
-async fn may(identity: &Identity, vhost: &[u8], subject: Subject<'_>) -> Result<bool, ApiError> {
+async fn may(
+    node: &Node,
+    identity: &Identity,
+    vhost: &[u8],
+    subject: Subject<'_>,
+) -> Result<bool, ApiError> {
     let ask = PermissionCheck {
         subject,
         ..PermissionCheck::virtual_host(vhost)
     };
-    Ok(identity.may(ask).await.ok_or(LoginRefused::Unreachable)?)
+    Ok(identity
+        .may(&node.users, ask)
+        .await
+        .ok_or(LoginRefused::Unreachable)?)
 }

@@ -221,7 +221,7 @@ async fn answer(admin: &Admin, question: Question) -> Option<Value> {
                 subject,
                 client_id: client_id.as_deref(),
             };
-            identity.may(ask).await.map(Value::Bool)
+            identity.may(&admin.node.users, ask).await.map(Value::Bool)
         }
     }
 }

@@ -35,7 +35,8 @@ pub(crate) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiErr
     let shown = Escaped(name.as_bytes());
     if !change.may(subject).await? {
         return Err(ApiError::not_authorised(format_args!(
-            "reading messages needs read permission on queue '{shown}'"
+            "reading messages needs read permission on queue '{shown}'{}",
+            menzil_core::shared_queue_hint(name.as_bytes())
         )));
     }
     let queue = queues::find(&change.shard, name).map_err(|_| missing("queue_not_found"))?;

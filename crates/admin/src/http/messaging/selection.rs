@@ -93,7 +93,8 @@ pub(super) async fn check_may_read(change: &Change, name: &Short) -> Result<(), 
         return Ok(());
     }
     Err(ApiError::not_authorised(format_args!(
-        "this needs read permission on queue '{}'",
-        Escaped(name.as_bytes())
+        "this needs read permission on queue '{}'{}",
+        Escaped(name.as_bytes()),
+        menzil_core::shared_queue_hint(name.as_bytes())
     )))
 }

@@ -45,7 +45,10 @@ impl<'a> MqttClient<'a> {
             ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
         allowed(
-            identity.may(ask).await.ok_or(LoginRefused::Unreachable)?,
+            identity
+                .may(&node.users, ask)
+                .await
+                .ok_or(LoginRefused::Unreachable)?,
             "the user has no permissions in this virtual host: grant them with set_permissions",
         )?;
         let objection = (node.users.table()).objection(identity.name.as_bytes(), &[], &client_id);

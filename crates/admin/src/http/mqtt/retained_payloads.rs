@@ -1,7 +1,7 @@
 //! Reads the payloads of retained messages for a caller that may read their topics.
 
 use base64ct::{Base64, Encoding as _};
-use menzil_core::{RetainedView, Subject, TopicRights};
+use menzil_core::{RetainedView, Subject};
 use menzil_model::Message;
 use menzil_node::access::{Denial, Owner};
 use menzil_node::peek;
@@ -9,9 +9,6 @@ use menzil_node::peek;
 use crate::http::messaging::payload::{PayloadEncoding, body_start};
 use crate::http::prelude::*;
 use crate::http::request::read_request::ReadRequest;
-
-/// Topic rules cannot fill this in, so those with `{client_id}` allow nothing and deny for all.
-const NO_CLIENT_ID: &[u8] = b"+";
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -46,39 +43,18 @@ impl RetainedContent {
 
 /// Tells which MQTT messages of a virtual host a caller may read. Its checks block.
 pub(crate) struct TopicReader<'a> {
-    node: &'a Node,
     vhost: &'a [u8],
     pub(crate) owner: Owner,
-    rights: Option<TopicRights>,
 }
 
 impl<'a> TopicReader<'a> {
-    pub(crate) fn new(node: &'a Node, caller: &Caller, vhost: &'a [u8]) -> Self {
-        let identity = &caller.identity;
-        let rules = node
-            .topic_rules
-            .lock()
-            .clone()
-            .filter(|_| !identity.is_owner);
-        Self {
-            node,
-            vhost,
-            owner: Owner::present(&node.users, identity),
-            rights: rules.and_then(|rules| {
-                rules.rights_of(&[], NO_CLIENT_ID, identity.name.as_bytes(), false)
-            }),
-        }
+    pub(crate) fn new(node: &Node, caller: &Caller, vhost: &'a [u8]) -> Self {
+        let owner = Owner::present(&node.users, &caller.identity);
+        Self { vhost, owner }
     }
 
     pub(crate) fn may_read(&self, topic: &[u8]) -> Result<bool, Denial> {
-        let (settings, mut key) = (&self.node.settings, Vec::new());
-        settings.topic_translation().write_key(topic, &mut key);
-        let exchange = settings.mqtt_exchange.as_bytes();
-        Ok(self
-            .rights
-            .as_ref()
-            .is_none_or(|rights| rights.may_read(topic))
-            && is_allowed(self.owner.check_binds(self.vhost, exchange, &key))?)
+        is_allowed(self.owner.check_reads_topic(self.vhost, topic))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use menzil_core::{PolicyError, PolicyReach, Right, Subject};
-use menzil_model::fact::PolicyDefinition;
+use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_node::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
 
@@ -236,6 +236,11 @@ fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), D
         owner.check_reads_all(vhost, &policy.pattern)?;
         if key == "alternate-exchange" {
             owner.check_reads_all_topics(vhost, &policy.pattern)?;
+        } else if matches!(
+            policy.apply_to,
+            ApplyTo::All | ApplyTo::Queues | ApplyTo::ClassicQueues
+        ) {
+            owner.check_reads_all_backlogs(vhost, &policy.pattern)?;
         }
     }
     Ok(())

@@ -52,7 +52,7 @@ impl Change {
             subject,
             ..PermissionCheck::virtual_host(self.shard.name.as_bytes())
         };
-        let answer = self.caller.identity.may(ask).await;
+        let answer = self.caller.identity.may(&self.node.users, ask).await;
         Ok(answer.ok_or(LoginRefused::Unreachable)?)
     }
 

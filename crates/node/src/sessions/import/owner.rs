@@ -60,7 +60,13 @@ impl SessionAccess {
         let may_enter = identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes()));
         require(may_enter || !is_internal, Reason::Denied)?;
         let client_id = client.client_id.as_bytes();
-        let guard = PermissionCache::of(&identity, vhost, Some(client_id.to_vec().into()), 0);
+        let guard = PermissionCache::of(
+            &node.users,
+            &identity,
+            vhost,
+            Some(client_id.to_vec().into()),
+            0,
+        );
         let exchange = Name::cut(listener.settings.mqtt_exchange.as_bytes());
         let translation = node.settings.topic_translation();
         Ok(Self {

@@ -50,7 +50,10 @@ pub(super) async fn of(
     );
     let subject = Subject::exchange(exchange, right);
     if !request.caller.enters(shard.name.as_bytes())
-        || identity.may(PermissionCheck { subject, ..vhost }).await != Some(true)
+        || identity
+            .may(&request.node.users, PermissionCheck { subject, ..vhost })
+            .await
+            != Some(true)
     {
         return Ok(None);
     }
@@ -63,7 +66,10 @@ pub(super) async fn of(
             right,
         };
         if definition.routes_as() != ExchangeKind::Topic
-            || identity.may(PermissionCheck { subject, ..vhost }).await == Some(true)
+            || identity
+                .may(&request.node.users, PermissionCheck { subject, ..vhost })
+                .await
+                == Some(true)
         {
             shown.push(message(request, &sample));
         }

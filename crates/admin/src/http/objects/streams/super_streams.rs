@@ -94,7 +94,13 @@ pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)
 /// Makes the request with the caller's permissions, as a connection that gets no reply.
 async fn carry_out(change: &Change, action: &StreamAction<'_>) -> Reply {
     let (vhost, now_ms) = (&change.shard.name, change.node.clock.now_ms());
-    let mut guard = PermissionCache::of(&change.caller.identity, vhost, None, now_ms);
+    let mut guard = PermissionCache::of(
+        &change.node.users,
+        &change.caller.identity,
+        vhost,
+        None,
+        now_ms,
+    );
     loop {
         let outcome = commit(change, |batch, touched| {
             let may = &mut |subject: Subject<'_>| {

@@ -1,0 +1,57 @@
+//! An owner's access to MQTT topics.
+
+use menzil_core::{Inclusion, TopicRights};
+use menzil_model::Escaped;
+
+use super::{Denial, Owner};
+
+/// Matches the names that do not begin with `mqtt.share/`. [`Inclusion`] cannot use a look-ahead.
+const OTHER_QUEUES: &[u8] = b"^(.{0,10}$|[^m]|.[^q]|.{2}[^t]|.{3}[^t]|.{4}[^.]|.{5}[^s]|.{6}[^h]|\
+                              .{7}[^a]|.{8}[^r]|.{9}[^e]|.{10}[^/])";
+
+impl Owner {
+    /// Checks the topic rules and the permissions for a topic name or a topic filter.
+    pub fn check_reads_topic(&self, vhost: &[u8], topic: &[u8]) -> Result<(), Denial> {
+        if self
+            .topic_rights()
+            .is_none_or(|rights| rights.may_read(topic))
+            && self.may_bind_topic(vhost, topic)?
+        {
+            return Ok(());
+        }
+        Err(self.refuse(format_args!(
+            "may not read the topic filter '{}': narrow it, or extend the user's permissions, \
+             topic permissions or topic rules",
+            Escaped(topic)
+        )))
+    }
+
+    /// A pattern that can match the queue of a shared subscription needs access to every topic.
+    pub fn check_reads_all_backlogs(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
+        // No topic rule covers every topic, because `#` leaves out those that begin with `$`.
+        if self.topic_rights().is_none() && self.may_bind_topic(vhost, b"#")?
+            || matches!(Inclusion::of(pattern, OTHER_QUEUES), Inclusion::Complete)
+        {
+            return Ok(());
+        }
+        Err(self.refuse(
+            "is restricted to some MQTT topics by permissions, topic permissions or topic rules, and \
+             the pattern can match the queue of a shared subscription (mqtt.share/...): begin it \
+             with ^ and another prefix, or ask an administrator",
+        ))
+    }
+
+    fn may_bind_topic(&self, vhost: &[u8], topic: &[u8]) -> Result<bool, Denial> {
+        let topics = &self.users.topics;
+        match self.check_binds(vhost, topics.exchange.as_bytes(), &topics.key_of(topic)) {
+            Err(Denial::Refused(_)) => Ok(false),
+            known => known.map(|()| true),
+        }
+    }
+
+    fn topic_rights(&self) -> Option<&TopicRights> {
+        self.topic_rights
+            .get_or_init(|| self.authority.topic_rights())
+            .as_ref()
+    }
+}

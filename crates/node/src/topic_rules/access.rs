@@ -1,0 +1,48 @@
+//! What decides whether a user may read MQTT messages without being an MQTT client.
+
+use std::sync::Arc;
+
+use menzil_base::config::Settings;
+use menzil_core::{TopicRights, Translation};
+use menzil_model::Name;
+use parking_lot::Mutex;
+
+use super::TopicRules;
+
+/// Topic rules cannot fill this in, so those with `{client_id}` allow nothing and deny for all.
+const NO_CLIENT_ID: &[u8] = b"+";
+
+/// The topic rules, and how topics map to topic permissions.
+pub struct TopicAccess {
+    /// The node shares this value, and a reload replaces it.
+    pub(crate) rules: Arc<Mutex<Option<Arc<TopicRules>>>>,
+    pub(crate) exchange: Name,
+    translation: Translation,
+}
+
+impl TopicAccess {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self {
+            rules: Arc::default(),
+            exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
+            translation: settings.topic_translation(),
+        }
+    }
+
+    pub(crate) fn has_rules(&self) -> bool {
+        self.rules.lock().is_some()
+    }
+
+    /// What the common topic rules allow a user; `None` if there are none.
+    pub fn rights_of(&self, user: &[u8]) -> Option<TopicRights> {
+        let rules = self.rules.lock().clone()?;
+        rules.rights_of(&[], NO_CLIENT_ID, user, false)
+    }
+
+    /// The key with which topic permissions are checked for a topic name or a topic filter.
+    pub(crate) fn key_of(&self, topic: &[u8]) -> Vec<u8> {
+        let mut key = Vec::new();
+        self.translation.write_key(topic, &mut key);
+        key
+    }
+}
