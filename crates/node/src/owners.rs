@@ -1,7 +1,9 @@
-//! Suspends the ingest rules and stops the captures whose creators have lost the right to them.
-//! The supervisor of links makes the same checks for shovels and federation.
+//! Suspends the ingest rules and stops the captures and traces whose creators have lost the right
+//! to them. The supervisor of links makes the same checks for shovels and federation.
 //!
 //! Invariant: a rule is never deleted here, and a capture keeps its queue.
+
+pub mod traces;
 
 use std::collections::BTreeSet;
 
@@ -92,6 +94,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
     if users.is_empty() {
         return;
     }
+    traces::stop_recording(node);
     let owned = changed.links.iter().filter(|(_, state)| {
         (state.creator.as_ref()).is_some_and(|user| users.contains(&Name::cut(user.as_bytes())))
     });

@@ -6,11 +6,16 @@ pub mod text;
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_base::log;
 use menzil_core::story::{RECORD_BYTES_MAX, RETENTION_MS, TraceKind};
+use menzil_model::{Name, text_of};
+use tokio::task::JoinHandle;
 
 use crate::catalog::MessageTrace;
-use crate::changes::{CatalogDraft, ChangeError};
+use crate::changes::{CatalogDraft, ChangeError, change};
 use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::owners::traces::{end_invalid, stored};
 
 /// The most traces that run in a virtual host. As many ended ones are kept.
 const TRACES_MAX: usize = 8;
@@ -31,7 +36,8 @@ pub fn start(
     let running = earlier.filter(|earlier| earlier.ends_at > now);
     if traces.iter().filter(|other| other.ends_at > now).count() >= TRACES_MAX {
         return Err(format!(
-            "a virtual host can run at most {TRACES_MAX} traces: stop one with `menzil trace stop`"
+            "a virtual host can run at most {TRACES_MAX} traces: stop one with `menzil trace stop`, \
+             or ask an administrator, because you see only the traces of what you may read"
         )
         .into());
     }
@@ -63,12 +69,50 @@ pub fn stop(
     Ok(was_running)
 }
 
-/// Keeps the stories within their limits and exports their steps, until the server stops.
+/// Ends the traces that have lost their object or their creator's right. It blocks.
+pub fn review(node: &Node, shard: &ShardDriver) -> Result<(), ChangeError> {
+    if end_invalid(node, shard, &mut stored(node, shard)).is_empty() {
+        return Ok(());
+    }
+    let mut ended = Vec::new();
+    change(node, &Name::from("menzil"), |draft| {
+        draft.change_vhost(&text_of(shard.name.as_bytes()), |entry| {
+            ended = end_invalid(node, shard, &mut entry.message_traces);
+        })
+    })?;
+    for (name, why) in ended {
+        log::info(
+            "a message trace was stopped",
+            &[
+                ("virtual_host", &shard.name),
+                ("name", &name),
+                ("why", &why),
+            ],
+        );
+    }
+    Ok(())
+}
+
+fn review_all(node: &Node) {
+    for shard in node.shards.all().filter(|shard| shard.has_stories()) {
+        // A change that fails is repeated in the next round.
+        let _ = review(node, &shard);
+    }
+}
+
+/// Reviews the traces, keeps the stories within their limits and exports their steps, until the
+/// server stops.
 pub(crate) async fn maintain(node: Arc<Node>) {
     let mut exporter = export::Exporter::default();
+    let mut reviewing: Option<JoinHandle<()>> = None;
     while node.sleep(MAINTENANCE_INTERVAL).await {
         let shards: Vec<_> = (node.shards.all().filter(|shard| shard.has_stories())).collect();
         let bytes_max = RECORD_BYTES_MAX.min(NODE_BYTES_MAX / shards.len().max(1));
+        // A review may wait for a quorum, which must not delay the limits.
+        if !shards.is_empty() && reviewing.as_ref().is_none_or(JoinHandle::is_finished) {
+            let node = Arc::clone(&node);
+            reviewing = Some(tokio::task::spawn_blocking(move || review_all(&node)));
+        }
         for shard in shards {
             exporter.add(&shard.name, shard.take_exported_steps());
             while shard.trim_stories(&node, bytes_max) {

@@ -1,4 +1,4 @@
-//! The user on whose behalf a link, an ingest rule, a capture or a query acts (ADR 0019).
+//! The user on whose behalf a link, an ingest rule, a capture, a trace or a query acts (ADR 0019).
 //!
 //! Invariant: the same checks decide whether a definition is accepted and whether it keeps running,
 //! and they ask the authority that the user's client would.

@@ -13,6 +13,12 @@ pub struct MessageTrace {
     pub started_at: u64,
     pub ends_at: u64,
     pub user: String,
+    /// The stored user whose rights it needs. It is written from feature level 3, as is `object`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub creator: Option<String>,
+    /// The identifier of its queue or exchange, which differs for a later one of the same name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]

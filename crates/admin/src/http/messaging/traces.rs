@@ -9,10 +9,11 @@ use menzil_core::story::{MESSAGES_PER_SECOND_MAX, RETENTION_MS, Trace, TraceKind
 use menzil_core::{Shard, Subject};
 use menzil_model::{Escaped, Name};
 use menzil_mqtt::codec::{TextPolicy, TopicFilter};
+use menzil_node::access::Owner;
 use menzil_node::catalog::MessageTrace;
 use menzil_node::changes;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::traces;
+use menzil_node::{owners, traces};
 
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing, missing_object};
@@ -132,15 +133,24 @@ pub(crate) async fn start(change: Change, Body(asked): Body<TraceRequest>) -> Re
     };
     blocking(move || {
         let (kind, name) = permitted(&change, asked.kind, &asked.name)?;
-        check_target(&change, kind, name)?;
+        let object = check_target(&change, kind, name)?;
+        traces::review(&change.node, &change.shard)?;
         let now = change.shard.system_time_ms(&change.node);
-        let trace = MessageTrace {
+        let mut trace = MessageTrace {
             kind,
             name: name.to_owned(),
             started_at: now,
             ends_at: now + seconds * 1000,
             user: change.caller.name(),
+            creator: None,
+            object: None,
         };
+        if change.node.has_feature_level(3) {
+            // The rights of a backend's user are unknown after the login, so it is not a creator.
+            let owner = Owner::present(&change.node.users, &change.caller.identity);
+            trace.creator = owner.creator().ok().flatten();
+            trace.object = object;
+        }
         changes::change(&change.node, &change.caller.identity.name, |draft| {
             traces::start(draft, &text(&change.shard.name), trace)
         })?;
@@ -202,8 +212,9 @@ fn permitted<'n>(
     Ok((kind, name))
 }
 
-/// Checks that the exchange or queue exists, and is not exclusive to another user.
-fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<(), ApiError> {
+/// Checks that the exchange or queue exists, and is not exclusive to another user. Returns its
+/// identifier.
+fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<Option<u64>, ApiError> {
     let (shard, name) = (&*change.shard, name.as_bytes());
     let reader = StoryReader::new(&change.node, &change.caller, shard);
     if kind == TraceKind::Queue && reader.is_exclusive_to_other(name) {
@@ -212,14 +223,14 @@ fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<(), ApiE
             Escaped(name)
         )));
     }
-    let absent = shard.inspect(|shard| match kind {
-        TraceKind::Exchange => (shard.topology().exchange(name).is_none()).then_some("exchange"),
-        TraceKind::Queue => shard.topology().queue(name).is_none().then_some("queue"),
-        TraceKind::Topic => None,
-    });
-    absent.map_or(Ok(()), |what| {
-        Err(missing_object(what, name, &text(&shard.name)))
-    })
+    let what = match kind {
+        TraceKind::Exchange => "exchange",
+        TraceKind::Queue => "queue",
+        TraceKind::Topic => return Ok(None),
+    };
+    owners::traces::object(shard, kind, name)
+        .map(Some)
+        .ok_or_else(|| missing_object(what, name, &text(&shard.name)))
 }
 
 /// `None` if the virtual host has no traces, or the caller has no access to it. It blocks.

@@ -41,7 +41,7 @@ impl Default for StoryState {
 }
 
 impl ShardDriver {
-    pub(super) fn set_traces(&self, traces: &[MessageTrace]) {
+    pub(crate) fn set_traces(&self, traces: &[MessageTrace]) {
         let traces = traces.iter().map(MessageTrace::to_core).collect();
         let shard = &mut self.state.lock().shard;
         shard.set_traces(traces, menzil_base::spans::is_exported());

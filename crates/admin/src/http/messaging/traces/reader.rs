@@ -2,10 +2,11 @@
 
 use menzil_core::story::{Binding, Bindings, Detail, Place, PlaceKind, Story, TraceKind};
 use menzil_core::{Object, Right, Subject};
-use menzil_model::{ConnectionId, Escaped, Name};
+use menzil_model::{ConnectionId, Name};
 use menzil_node::access::Denial;
 use menzil_node::driver::connection_view::connection;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::owners;
 
 use crate::http::mqtt::retained_payloads::{TopicReader, is_allowed};
 use crate::http::prelude::*;
@@ -36,17 +37,7 @@ impl<'a> StoryReader<'a> {
     }
 
     pub(super) fn check_trace(&self, kind: TraceKind, name: &[u8]) -> Result<(), Denial> {
-        let owner = &self.topics.owner;
-        match kind {
-            TraceKind::Exchange => owner.check(self.vhost, Subject::exchange(name, Right::Read)),
-            TraceKind::Queue => owner.check(self.vhost, Subject::Queue(name, Right::Read)),
-            TraceKind::Topic if self.topics.may_read(name)? => Ok(()),
-            TraceKind::Topic => Err(owner.refuse(format_args!(
-                "may not read the topic filter '{}': narrow it, or extend the user's permissions, \
-                 topic permissions or topic rules",
-                Escaped(name)
-            ))),
-        }
+        owners::traces::check(&self.topics.owner, self.vhost, kind, name)
     }
 
     pub(super) fn may_trace(&self, kind: TraceKind, name: &Name) -> Result<bool, Denial> {
