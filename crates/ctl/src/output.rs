@@ -1,6 +1,6 @@
 //! What is printed, in rabbitmqctl's shapes.
 
-use std::io::Write as _;
+use std::io::{self, Write as _};
 
 use clap::{Args, ValueEnum};
 use csv::QuoteStyle;
@@ -53,6 +53,10 @@ impl Output {
         self.formatter == Formatter::Json
     }
 
+    pub(crate) fn is_csv(&self) -> bool {
+        self.formatter == Formatter::Csv
+    }
+
     /// What is about to be done.
     pub(crate) fn banner(&self, text: &str) {
         self.remark(&format!("{text} ..."));
@@ -75,7 +79,7 @@ impl Output {
     }
 
     fn has_remarks(&self) -> bool {
-        !(self.quiet || self.silent || self.is_json() || self.formatter == Formatter::Csv)
+        !(self.quiet || self.silent || self.is_json() || self.is_csv())
     }
 
     /// One outcome, for programs and for people.
@@ -83,8 +87,38 @@ impl Output {
         if self.is_json() {
             return line(&value.to_string());
         }
-        for text in lines {
-            line(&escaped(text));
+        // A closed pipe is not an error.
+        let _ = lines.iter().try_for_each(|text| self.text_line(text));
+    }
+
+    /// Prints a line that has no columns. In CSV it is a row with one cell.
+    pub(crate) fn text_line(&self, text: &str) -> io::Result<()> {
+        let text = escaped(text);
+        if !self.is_csv() {
+            return writeln!(io::stdout(), "{text}");
+        }
+        let mut writer = CsvWriter::new(io::stdout().lock(), QuoteStyle::Necessary);
+        writer.row(std::iter::once(Cell::new(&text, false)))?;
+        writer.flush()
+    }
+
+    /// Prints one item of a list that arrives gradually: the object in JSON, and otherwise the cells.
+    pub(crate) fn record(&self, object: &Value, cells: Vec<Value>) -> io::Result<()> {
+        match self.formatter {
+            Formatter::Json => writeln!(io::stdout(), "{object}"),
+            Formatter::Csv => Ok(print_csv(None, &[cells])?),
+            Formatter::Table | Formatter::PrettyTable => {
+                let row = joined(cells.iter().map(|cell| safe(&text(cell))), "\t");
+                writeln!(io::stdout(), "{row}")
+            }
+        }
+    }
+
+    /// Prints the column names before such a list, but only in CSV.
+    pub(crate) fn record_header(&self, columns: &[&str]) {
+        if self.is_csv() && !self.silent && !self.no_table_headers {
+            // A closed pipe is noticed at the first record.
+            let _ = print_csv(Some(columns), &[]);
         }
     }
 
@@ -142,7 +176,7 @@ fn json(columns: &[&str], rows: &[Vec<Value>]) -> Vec<String> {
 }
 
 fn print_csv(header: Option<&[&str]>, rows: &[Vec<Value>]) -> csv::Result<()> {
-    let mut writer = CsvWriter::new(std::io::stdout().lock(), QuoteStyle::Always);
+    let mut writer = CsvWriter::new(io::stdout().lock(), QuoteStyle::Always);
     if let Some(names) = header {
         writer.row(names.iter().map(|name| Cell::new(&escaped(name), false)))?;
     }
@@ -190,7 +224,7 @@ pub(crate) fn joined(parts: impl Iterator<Item = String>, between: &str) -> Stri
 
 /// Writes to standard output. A closed pipe is not an error.
 pub(crate) fn print(text: &str) {
-    let _ = std::io::stdout().lock().write_all(text.as_bytes());
+    let _ = io::stdout().lock().write_all(text.as_bytes());
 }
 
 pub(crate) fn line(text: &str) {
@@ -206,7 +240,7 @@ pub(crate) fn json_lines(values: &[Value]) {
 
 /// On standard error, whatever the flags are.
 pub(crate) fn warning(text: &str) {
-    let _ = writeln!(std::io::stderr().lock(), "{}", escaped(text));
+    let _ = writeln!(io::stderr().lock(), "{}", escaped(text));
 }
 
 /// What lies at a path such as `queue.name`; null where nothing does.

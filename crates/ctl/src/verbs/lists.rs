@@ -294,7 +294,7 @@ fn limits(context: &Context, owner: &str, name: &str) -> Result<(), Error> {
     if limits == json!({}) && owner == "vhost" && !context.output.is_json() {
         line("");
     } else {
-        line(&limits.to_string());
+        context.output.result(&limits, &[limits.to_string()]);
     }
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! The server's log and its events.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -11,7 +10,7 @@ use serde_json::{Value, json};
 use super::lists::{add_field, fetch};
 use super::{Context, parse_pattern};
 use crate::error::{Error, Exit};
-use crate::output::{escaped, field, items, text, warning};
+use crate::output::{field, items, text, warning};
 
 const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -86,11 +85,15 @@ impl Verb {
 
 impl Period {
     /// Prints what `next` returns until the period ends or standard output is closed.
-    fn follow(&self, mut next: impl FnMut() -> Result<Vec<String>, Error>) -> Result<(), Error> {
+    fn follow(
+        &self,
+        context: &Context,
+        mut next: impl FnMut() -> Result<Vec<String>, Error>,
+    ) -> Result<(), Error> {
         let (began, duration) = (Instant::now(), self.duration.map(Duration::from_secs));
         loop {
             let is_over = duration.is_some_and(|duration| began.elapsed() >= duration);
-            let print = |line: &String| writeln!(std::io::stdout(), "{}", escaped(line));
+            let print = |line: &String| context.output.text_line(line);
             if next()?.iter().try_for_each(print).is_err() || is_over {
                 return Ok(());
             }
@@ -112,7 +115,7 @@ fn follow_log(context: &Context, period: &Period) -> Result<(), Error> {
     let last_of = |log: &Value| field(log, "last").as_u64().unwrap_or(0);
     let mut last = last_of(&log_after(context, u64::MAX)?);
     context.output.banner("Streaming the log");
-    period.follow(|| {
+    period.follow(context, || {
         let log = log_after(context, last)?;
         let lines = lines_of(&log);
         let missed = last_of(&log).saturating_sub(last + lines.len() as u64);
@@ -145,7 +148,7 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
     let binding = ["bindings", vhost, "e", EVENT_EXCHANGE, "q", queue];
     client.post(&binding, &json!({"routing_key": "#"}))?;
     let get = json!({"count": EVENTS_PER_POLL, "ackmode": "ack_requeue_false", "encoding": "auto"});
-    let outcome = period.follow(|| {
+    let outcome = period.follow(context, || {
         let messages = client.post(&["queues", vhost, queue, "get"], &get)?;
         let events = items(&messages).iter().filter_map(|message| {
             let kind = text(field(message, "routing_key")).replace('.', "_");

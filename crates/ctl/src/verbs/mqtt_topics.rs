@@ -1,6 +1,5 @@
 //! Publishes and subscribes as an MQTT client, and prints the tree of retained topics.
 
-use std::io::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -83,6 +82,9 @@ impl Verb {
             Self::MqttSubscribe(subscription) => subscription.run(context),
             Self::MqttTree { topic, depth } => {
                 let prefix = topic.map_or_else(String::new, |topic| format!("{topic}/"));
+                context
+                    .output
+                    .record_header(&["topic", "topics_below", "payload"]);
                 print_levels(context, &prefix, 0, depth.into())
                     .or_missing(Exit::Data, &vhost(context))
             }
@@ -134,6 +136,7 @@ impl Subscribe {
         context
             .output
             .banner(&format!("Subscribed to {}", self.filters.join(", ")));
+        context.output.record_header(&["topic", "payload"]);
         let outcome = self.print(context, &id);
         // If this fails, the subscription expires.
         let _ = client.delete(&["mqtt", "subscriptions", context.vhost(), &id]);
@@ -158,7 +161,8 @@ impl Subscribe {
                 dropped = total;
             }
             for message in items(field(&batch, "messages")).iter().take(left) {
-                if writeln!(std::io::stdout(), "{}", message_line(context, message)).is_err() {
+                let cells = vec![field(message, "topic").clone(), payload(message).into()];
+                if context.output.record(message, cells).is_err() {
                     return Ok(());
                 }
                 left -= 1;
@@ -181,17 +185,6 @@ fn stop_flag() -> Arc<AtomicBool> {
     flag
 }
 
-fn message_line(context: &Context, message: &Value) -> String {
-    if context.output.is_json() {
-        return message.to_string();
-    }
-    format!(
-        "{}\t{}",
-        safe(&text(field(message, "topic"))),
-        payload(message)
-    )
-}
-
 /// Prints the levels below a prefix, each before its own levels. JSON has one object for each.
 fn print_levels(context: &Context, prefix: &str, indent: usize, depth: usize) -> Result<(), Error> {
     let (client, vhost) = (&context.client, path(&[context.vhost()]));
@@ -209,6 +202,9 @@ fn print_levels(context: &Context, prefix: &str, indent: usize, depth: usize) ->
                 let mut object = level.as_object().cloned().unwrap_or_default();
                 object.insert("topic".to_owned(), topic.as_str().into());
                 line(&Value::Object(object).to_string());
+            } else if context.output.is_csv() {
+                // A closed pipe is not an error.
+                let _ = context.output.record(level, level_cells(&topic, level));
             } else {
                 line(&format!("{}{}", "  ".repeat(indent), level_line(level)));
             }
@@ -219,6 +215,16 @@ fn print_levels(context: &Context, prefix: &str, indent: usize, depth: usize) ->
         next = field(&page, "next").as_str().map(str::to_owned);
     }
     Ok(())
+}
+
+fn level_cells(topic: &str, level: &Value) -> Vec<Value> {
+    let retained = field(level, "retained");
+    let value = (!retained.is_null()).then(|| payload(retained));
+    vec![
+        topic.into(),
+        field(level, "topics_below").clone(),
+        value.into(),
+    ]
 }
 
 fn level_line(level: &Value) -> String {

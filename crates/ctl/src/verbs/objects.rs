@@ -252,6 +252,9 @@ fn definitions_path(context: &Context) -> String {
 
 /// The server's very bytes. They have hashes of passwords, so a new file is its owner's alone.
 pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
+    if context.output.is_csv() && file == "-" {
+        return Err(Exit::Usage.because("definitions are JSON: omit --formatter csv"));
+    }
     let whole = io::read_to_string(context.client.stream(&definitions_path(context))?);
     let whole = whole.map_err(|error| Exit::Unavailable.because(error))?;
     let written = if file == "-" {

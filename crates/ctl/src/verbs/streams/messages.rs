@@ -1,6 +1,5 @@
 //! Searches and follows the messages of a stream.
 
-use std::io::{self, Write as _};
 use std::time::Duration;
 
 use clap::Args;
@@ -11,7 +10,7 @@ use super::table;
 use crate::client::path;
 use crate::commands::messages::conditions::Conditions;
 use crate::error::Error;
-use crate::output::{field, items, safe, text, warning};
+use crate::output::{field, items, warning};
 use crate::verbs::Context;
 
 /// The most messages that one request asks for.
@@ -101,6 +100,8 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
     context
         .output
         .banner(&format!("Following {named} from offset {next}"));
+    let columns: Vec<_> = COLUMNS.split(' ').collect();
+    context.output.record_header(&columns);
     loop {
         let page = request_page(
             context,
@@ -110,13 +111,8 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
             PAGE_MESSAGES_MAX,
         )?;
         for message in items(field(&page, "messages")) {
-            let line = if context.output.is_json() {
-                message.to_string()
-            } else {
-                let cell = |name| safe(&text(field(message, name)));
-                COLUMNS.split(' ').map(cell).collect::<Vec<_>>().join("\t")
-            };
-            if writeln!(io::stdout().lock(), "{line}").is_err() {
+            let cells = columns.iter().map(|name| field(message, name).clone());
+            if context.output.record(message, cells.collect()).is_err() {
                 return Ok(());
             }
         }
