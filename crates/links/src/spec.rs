@@ -48,6 +48,8 @@ pub(crate) struct Upstream {
     /// This site in the name of the queue.
     pub(crate) site: String,
     pub(crate) cleans_up: bool,
+    /// Whether `max-hops` is reduced, because loops cannot be detected without a cluster name.
+    pub(crate) is_limited_to_one_hop: bool,
 }
 
 #[derive(Clone, PartialEq)]
@@ -141,6 +143,10 @@ impl Options {
 }
 
 impl Source {
+    pub(crate) fn is_limited_to_one_hop(&self) -> bool {
+        matches!(self, Self::Upstream(upstream) if upstream.is_limited_to_one_hop)
+    }
+
     /// The queue that the link consumes from, in that virtual host.
     pub(crate) fn queue(&self, vhost: &Name) -> Queue {
         match self {

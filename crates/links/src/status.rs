@@ -153,6 +153,8 @@ pub struct Status {
     /// The URIs that were tried last.
     pub source_uri: String,
     pub destination_uri: String,
+    /// Whether `max-hops` is reduced, because the cluster has no name.
+    pub is_limited_to_one_hop: bool,
 }
 
 impl Status {

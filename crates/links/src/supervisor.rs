@@ -299,6 +299,7 @@ fn show(link: &Link, plan: &Plan) {
                 .unwrap_or_default()
         };
         let mut status = link.status.lock();
+        status.is_limited_to_one_hop = spec.source.is_limited_to_one_hop();
         (status.source_uri, status.destination_uri) =
             (first(&spec.source_uris), first(&spec.destination_uris));
     }

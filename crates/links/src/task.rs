@@ -258,6 +258,11 @@ fn log_warnings(link: &Link, spec: &Spec) {
         let message = "a key of the shovel has no effect, as in RabbitMQ since 4.2: remove it";
         link.log(log::warn, message, Some(("key", key)));
     }
+    if spec.source.is_limited_to_one_hop() {
+        let message = "max-hops is limited to 1, because loops are detected by cluster name: give \
+                       each site its own with `menzil ctl set_cluster_name NAME`";
+        link.log(log::warn, message, None);
+    }
     let uris = spec.source_uris.iter().chain(&spec.destination_uris);
     for uri in uris.filter(|uri| uri.is_unverified()) {
         let message = "the link does not verify the broker's certificate: replace \

@@ -122,13 +122,7 @@ impl Upstream {
     ) -> Result<Spec, String> {
         // The virtual hosts of one broker differ by their own names.
         let is_local = self.uris.iter().all(|uri| uri.protocol == Protocol::Local);
-        if self.hops_max > 1 && !site.is_named && !is_local {
-            return Err(
-                "max-hops: above 1, loops are detected by cluster name: give each site its \
-                        own with `menzil ctl set_cluster_name NAME`"
-                    .to_owned(),
-            );
-        }
+        let is_limited = self.hops_max > 1 && !site.is_named && !is_local;
         let name = self
             .exchange
             .clone()
@@ -138,7 +132,7 @@ impl Upstream {
             is_named: site.is_named,
             vhost: site.vhost.clone(),
             exchange: exchange.name.clone(),
-            hops_max: self.hops_max,
+            hops_max: if is_limited { 1 } else { self.hops_max },
         };
         let source = Source::Upstream(Box::new(spec::Upstream {
             exchange: ExchangeDefinition {
@@ -153,6 +147,7 @@ impl Upstream {
                 format!("{}-{:08x}", site.cluster, site.id)
             },
             cleans_up: self.cleans_up,
+            is_limited_to_one_hop: is_limited,
         }));
         let mut spec = self.spec(site, source, Mark::Exchange(name, downstream))?;
         spec.rewrite.exchange = Some(exchange.name.clone());

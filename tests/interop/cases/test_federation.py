@@ -112,7 +112,7 @@ def test_sites_with_the_default_name_do_not_share_a_queue(node, up):
     up.publish("", numbers(0, 10), "amq.fanout")
     assert [site.bodies("q", 10) for site in sites] == [numbers(0, 10)] * 2
     sites[0].define("federation-upstream", "up", uri=up.uri, max_hops=2)
-    until(lambda: "set_cluster_name" in sites[0].api.get("federation-links")[0].get("error", ""))
+    until(lambda: "set_cluster_name" in sites[0].server.logged())
 
 
 @pytest.mark.parametrize(("shape", "upstreams", "hops", "copies"), COPIES, ids=[f"{one[0]}-{one[2]}" for one in COPIES])

@@ -74,6 +74,11 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
                 format!("{subject} moves no messages: {}.", why.trim_end_matches('.')),
                 "Correct its definition, or the broker that the error names. Its messages wait at the source.".to_owned(),
             ),
+            (State::Running, ..) if status.is_limited_to_one_hop => (
+                Kind::LinkFailing,
+                format!("{subject} receives no messages that have crossed another link: max-hops is limited to 1, because loops are detected by cluster name."),
+                "Give each site its own name with `menzil ctl set_cluster_name NAME`, or set max-hops to 1.".to_owned(),
+            ),
             (State::Starting | State::Running | State::Failed, ..) => continue,
         };
         let mut finding = Finding::new(kind, &name, text, fix).serious_if(kind == Kind::Suspended);
