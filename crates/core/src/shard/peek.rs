@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Destination, ExchangeKind};
+use menzil_model::fact::{Destination, ExchangeKind, Ranges};
 use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 
 use super::requeue::properties_with_delivery_count;
@@ -205,6 +205,13 @@ impl Shard {
     /// Returns the arrival number ([`PeekedEntry::arrival`]) of the queue's next new message.
     pub fn next_arrival(&self, queue: QueueId) -> Option<u64> {
         Some(self.queues.by_id.get(&queue)?.next_sequence)
+    }
+
+    /// Returns ascending ranges that cover every ready entry of a queue, and no entry in another
+    /// state.
+    #[doc(hidden)]
+    pub fn ready_ranges(&self, queue: QueueId) -> Option<Ranges> {
+        Some(self.queues.by_id.get(&queue)?.index.ready_sequence_ranges())
     }
 
     /// Finds the channels that hold the unacknowledged entries `sequences` (ascending), in a batch

@@ -57,6 +57,12 @@ impl StreamMessages {
         }
     }
 
+    /// Whether the next message is in the same compressed batch as the previous one.
+    #[doc(hidden)]
+    pub fn is_within_compressed_batch(&self) -> bool {
+        self.records_left > 0 && self.compressed.is_some()
+    }
+
     /// Gets the sub-entry batch with the next message from the shard's decompression cache, so that
     /// `next` need not decompress it. Returns false if it is not decompressed yet.
     #[inline]
