@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use base64ct::{Base64, Encoding as _};
 use menzil_model::table::Fields;
 use menzil_model::{Properties, Value};
-use serde::ser::{Serialize, SerializeMap as _, Serializer};
+use serde::ser::{Serialize, SerializeMap, Serializer};
 
 /// The parts of a message that a line has.
 pub struct MessageLine<'a> {
@@ -27,12 +27,19 @@ struct Table<'a>(Fields<'a>);
 
 struct Field<'a>(Value<'a>);
 
+impl MessageLine<'_> {
+    /// Writes all members except the payload and its encoding.
+    pub fn serialize_head<M: SerializeMap>(&self, line: &mut M) -> Result<(), M::Error> {
+        line.serialize_entry("exchange", &Text(self.exchange))?;
+        line.serialize_entry("routing_key", &Text(self.routing_key))?;
+        line.serialize_entry("properties", &PropertyList(&self.properties))
+    }
+}
+
 impl Serialize for MessageLine<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut line = to.serialize_map(None)?;
-        line.serialize_entry("exchange", &Text(self.exchange))?;
-        line.serialize_entry("routing_key", &Text(self.routing_key))?;
-        line.serialize_entry("properties", &PropertyList(&self.properties))?;
+        self.serialize_head(&mut line)?;
         if let Ok(text) = std::str::from_utf8(self.body) {
             line.serialize_entry("payload", text)?;
             line.serialize_entry("payload_encoding", "string")?;
