@@ -5,6 +5,7 @@
 
 mod pace;
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
 use axum::Router;
@@ -81,7 +82,7 @@ pub(crate) async fn live(
         uri,
         share: admin.pace.share(),
         checked: None,
-        sent: Answer::default(),
+        sent: None,
     });
     let stream = Stream {
         watches: watches.collect(),
@@ -130,10 +131,11 @@ struct Watch {
     uri: Uri,
     share: Share,
     checked: Option<Instant>,
-    sent: Answer,
+    /// The hash of the last answer that was sent.
+    sent: Option<u64>,
 }
 
-#[derive(Default, PartialEq)]
+#[derive(Hash)]
 struct Answer {
     status: StatusCode,
     missing_vhosts: Option<HeaderValue>,
@@ -147,21 +149,24 @@ impl Stream {
             snapshots: Arc::clone(&self.admin.snapshots),
             stream_opened: std::time::Instant::now(),
         };
+        let hasher = RandomState::new();
         loop {
             let now = Instant::now();
             for (number, watch) in self.watches.iter_mut().enumerate() {
                 if (watch.checked).is_some_and(|checked| now < checked + watch.share.interval()) {
                     continue;
                 }
+                // No answer is built while a slow client has not read the previous one.
+                let room = self.events.reserve().await.ok()?;
                 let answer = answer(&mut self.router, &self.caller, &watched, &watch.uri);
                 let (answer, cost) = metered(answer).await;
                 // The first response cannot use shared copies, so its cost says little.
                 if watch.checked.replace(now).is_some() {
                     watch.share.record(cost + UNMEASURED_COST);
                 }
-                if answer != watch.sent {
-                    self.events.send(event(number, &answer)).await.ok()?;
-                    watch.sent = answer;
+                let hash = hasher.hash_one(&answer);
+                if watch.sent.replace(hash) != Some(hash) {
+                    room.send(event(number, &answer));
                 }
             }
             sleep(INTERVAL_MIN).await;
