@@ -33,6 +33,8 @@ use crate::http::request::body::Kept;
 const SERVICE: &str = "http";
 /// Twice the longest names of all virtual hosts, as lists of numbers.
 const ENVELOPE_BYTES_MAX: usize = 16 << 20;
+/// What each node buffers of a response that its client reads slowly. The head of a request fits.
+const BUFFER_BYTES_MAX: usize = 128 << 10;
 const DISCARD_MAX: Duration = Duration::from_secs(1);
 /// Headers that concern one connection, and the credentials.
 static NOT_FORWARDED: [HeaderName; 7] = [
@@ -79,7 +81,11 @@ pub(super) async fn open(
         (leads.first() == Some(&1)).then_some(stream)
     });
     let stream = TokioIo::new(cluster.while_alive(to, agreed).await?);
-    let (sender, connection) = client::conn::http1::handshake(stream).await.ok()?;
+    let (sender, connection) = client::conn::http1::Builder::new()
+        .max_buf_size(BUFFER_BYTES_MAX)
+        .handshake(stream)
+        .await
+        .ok()?;
     tokio::spawn(cluster.while_alive(to, async move {
         let _loan = loan;
         connection.await.ok()
@@ -163,8 +169,8 @@ async fn serve_one(
             Ok::<_, Infallible>(answered.await.into_response())
         }
     });
-    let builder = server::conn::http1::Builder::new();
-    let served = builder
+    let served = server::conn::http1::Builder::new()
+        .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(&mut stream), service)
         .await;
     drop(admissions);
