@@ -8,6 +8,7 @@
 mod access;
 mod admin;
 mod audit;
+mod budget;
 mod clients;
 mod cluster;
 mod compatibility;

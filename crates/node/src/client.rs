@@ -13,6 +13,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod turns;
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use tokio::sync::mpsc;
 use crate::access::{Identity, PermissionCache, Subject};
 use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, FlushList, ShardDriver};
+use crate::reader::Reader;
 use crate::users::Tag;
 
 pub use audit::Attribution;
@@ -58,6 +60,7 @@ pub struct Client {
     turn: Turn,
     /// The unacknowledged deliveries from [`Client::get`].
     unsettled: Vec<DeliveryTag>,
+    reader: Option<Arc<Reader>>,
 }
 
 /// Why a request failed.
@@ -126,6 +129,7 @@ impl Client {
             confirmed: 0,
             turn: Turn::default(),
             unsettled: Vec::new(),
+            reader: None,
         };
         client.execute(Command::ConnectionOpened {
             connection,

@@ -25,7 +25,9 @@ pub mod events;
 pub mod ingest_rules;
 pub mod login;
 pub mod maintenance;
+mod message_id;
 pub mod meters;
+pub mod moment;
 pub mod monitor;
 pub mod moves;
 pub mod null_log;
@@ -33,6 +35,7 @@ pub mod operations;
 pub mod owners;
 pub mod pager;
 pub mod peek;
+pub mod reader;
 pub mod replication;
 #[doc(hidden)]
 pub mod selection;

@@ -53,6 +53,19 @@ impl Cursor {
         self.read(entries)
     }
 
+    /// The next entries, with an empty message in place of each that has not expired.
+    pub(crate) fn next_run_unread(&self) -> Vec<Peeked> {
+        let empty = Arc::new(Message::copied(b"", b"", &[0, 0], b""));
+        let now = self.shard.now_ms(&self.node);
+        self.entries(RUN_MESSAGES_MAX)
+            .into_iter()
+            .map(|entry| Peeked {
+                message: (!entry.has_expired(now)).then(|| Arc::clone(&empty)),
+                entry,
+            })
+            .collect()
+    }
+
     /// Reads the entry at a position, if it is in the cursor's state.
     pub fn find(&mut self, sequence: Sequence) -> Option<Peeked> {
         self.after = Sequence(sequence.0.checked_sub(1)?);
@@ -104,8 +117,16 @@ fn truncate_to_run(entries: &mut Vec<PeekedEntry>) {
     entries.truncate(fitting.max(1));
 }
 
-/// An offset, the time it was appended, and its message unless that cannot be read.
-pub type StreamMessage = (u64, u64, Option<Arc<Message>>);
+/// A message of a stream.
+pub struct StreamMessage {
+    pub offset: u64,
+    /// When it was appended.
+    pub time_ms: u64,
+    /// `None` if it cannot be read. It then also stands for the offsets since the previous one.
+    pub message: Option<Arc<Message>>,
+    /// Whether a read that starts behind this message would decompress its batch again.
+    pub is_within_batch: bool,
+}
 
 /// The offset at which reading a stream starts, and its messages from there. Runs are sized for `count` messages.
 pub fn stream_messages<'a>(
@@ -128,11 +149,20 @@ pub fn stream_messages<'a>(
             .zip(times)
             .map(move |(entry, time)| (run.from, entry, time))
     });
-    let messages = entries.flat_map(move |(from, (end, entry), time)| {
-        let lost = entry.is_none().then(|| (end.0 - 1, None));
-        let messages = entry.map(|entry| StreamMessages::new(&name, &entry, from, end.0));
-        let all = messages.into_iter().flatten().chain(lost);
-        all.map(move |(offset, message)| (offset, time, message))
+    let messages = entries.flat_map(move |(from, (end, entry), time_ms)| {
+        let mut lost = entry.is_none().then(|| (end.0 - 1, None));
+        let mut messages = entry.map(|entry| StreamMessages::new(&name, &entry, from, end.0));
+        std::iter::from_fn(move || {
+            let (offset, message) = lost.take().or_else(|| messages.as_mut()?.next())?;
+            Some(StreamMessage {
+                offset,
+                time_ms,
+                message,
+                is_within_batch: messages
+                    .as_ref()
+                    .is_some_and(StreamMessages::is_within_compressed_batch),
+            })
+        })
     });
     Some((from, messages))
 }

@@ -1,18 +1,25 @@
 //! Reads the ready messages that an operator has selected in a queue or stream, in order.
 //!
 //! Invariant: a selection contains no message that arrived after it began, so work on it ends even
-//! if it adds messages to the same queue.
+//! if it adds messages to the same queue. With its `ready` ranges, it also contains no message that
+//! a consumer had then.
 
 use std::sync::Arc;
 
 use menzil_core::{PeekedEntry, QueueSlice, StartOffset};
+use menzil_model::fact::Range;
 use menzil_model::{Message, Name, Sequence};
 
+use crate::moment::Moment;
 use crate::peek::{Cursor, Peeked, stream_messages};
 
-/// The most messages and bytes of a stream that are read at once.
+/// The most messages and bytes of a stream that are read at once. A compressed batch is read to
+/// its end.
 const STREAM_RUN_MESSAGES_MAX: u64 = 256;
 const STREAM_RUN_BYTES_MAX: u64 = 4 << 20;
+
+/// The memory of a selected message beside its bytes, approximately.
+const MESSAGE_OVERHEAD_BYTES: u64 = 250;
 
 /// Tells whether a message is selected, from its properties with delivery counts and its body size.
 pub type Predicate = dyn Fn(&Message, Option<&[u8]>, u64) -> bool + Send + Sync;
@@ -26,6 +33,11 @@ pub struct Selection {
     pub cursor: Cursor,
     /// The arrival number, or the offset, of the first message that is too new.
     pub end: u64,
+    pub began: Moment,
+    /// Only the entries in these ascending ranges, which were ready at the beginning.
+    pub ready: Option<Arc<[Range]>>,
+    /// If false, the selected messages may be empty.
+    pub needs_messages: bool,
     /// Only these entries, in ascending order.
     pub ids: Option<Arc<[Sequence]>>,
     pub is_wanted: Arc<Predicate>,
@@ -41,6 +53,8 @@ pub struct Run {
     pub skipped: u64,
     /// The ID or offset of the first message that is still there but cannot be read.
     pub unreadable: Option<u64>,
+    /// From the first to the last offset of a stream that was removed before it could be read.
+    pub removed: Option<std::ops::Range<u64>>,
     /// The cursor's `after` for the next run; `None` at the end.
     pub next: Option<Sequence>,
 }
@@ -76,7 +90,12 @@ impl Selection {
 
     fn read_queue(&self) -> Run {
         let mut run = Run::default();
-        for peeked in self.cursor.clone().next_run(usize::MAX) {
+        let entries = if self.needs_messages {
+            self.cursor.clone().next_run(usize::MAX)
+        } else {
+            self.cursor.next_run_unread()
+        };
+        for peeked in entries {
             let entry = &peeked.entry;
             if entry.arrival() >= self.end {
                 // Older messages can follow only with a lower priority.
@@ -84,7 +103,9 @@ impl Selection {
                 break;
             }
             run.next = (entry.behind > 0).then(|| entry.sequence());
-            self.examine(Some(peeked), &mut run);
+            if self.was_ready(entry) {
+                self.examine(Some(peeked), &mut run);
+            }
         }
         run
     }
@@ -93,7 +114,7 @@ impl Selection {
         let mut run = Run::default();
         let at = ids.partition_point(|id| *id <= self.cursor.after);
         if let Some(&id) = ids.get(at) {
-            let is_old = |entry: &PeekedEntry| entry.arrival() < self.end;
+            let is_old = |entry: &PeekedEntry| entry.arrival() < self.end && self.was_ready(entry);
             let found = self.cursor.clone().find(id);
             self.examine(found.filter(|one| is_old(&one.entry)), &mut run);
             run.next = (at + 1 < ids.len()).then_some(id);
@@ -101,9 +122,19 @@ impl Selection {
         run
     }
 
+    fn was_ready(&self, entry: &PeekedEntry) -> bool {
+        self.ready.as_ref().is_none_or(|ranges| {
+            let at = ranges.partition_point(|range| range.last < entry.sequence());
+            ranges
+                .get(at)
+                .is_some_and(|range| range.first <= entry.sequence())
+        })
+    }
+
     fn examine(&self, peeked: Option<Peeked>, run: &mut Run) {
         run.scanned += 1;
-        let Some(Peeked { entry, message }) = peeked else {
+        let is_known = |one: &Peeked| self.began.recognizes(&self.cursor.shard, &one.entry);
+        let Some(Peeked { entry, message }) = peeked.filter(is_known) else {
             run.skipped += 1;
             return;
         };
@@ -138,32 +169,72 @@ impl Selection {
 
     fn read_stream(&self) -> Option<Run> {
         let Cursor { node, shard, .. } = &self.cursor;
-        let (name, start) = (self.name.clone(), StartOffset::Offset(self.cursor.after.0));
-        let (_, all) = stream_messages(node, shard, name, start, STREAM_RUN_MESSAGES_MAX)?;
-        let (mut run, mut bytes) = (Run::default(), 0);
-        for (offset, _, message) in all.take_while(|(offset, ..)| *offset < self.end) {
-            let position = Sequence(offset + 1);
-            run.scanned += 1;
-            run.skipped += u64::from(message.is_none());
-            if message.is_none() && run.unreadable.is_none() && self.is_still_retained(offset) {
-                run.unreadable = Some(offset);
+        let mut expected = self.cursor.after.0;
+        let start = StartOffset::Offset(expected);
+        let (_, all) = stream_messages(
+            node,
+            shard,
+            self.name.clone(),
+            start,
+            STREAM_RUN_MESSAGES_MAX,
+        )?;
+        let mut run = Run::default();
+        let mut bytes = 0;
+        for one in all.take_while(|one| one.offset < self.end) {
+            let position = Sequence(one.offset + 1);
+            match one.message {
+                Some(message) if self.began.recognizes_time(node, shard, one.time_ms) => {
+                    self.skip_if_removed(expected..one.offset, &mut run);
+                    run.scanned += 1;
+                    bytes += message.total_bytes();
+                    if (self.is_wanted)(&message, None, message.body_bytes()) {
+                        run.select(position, message, true);
+                    }
+                }
+                Some(_) | None if self.is_still_retained(one.offset) => {
+                    run.unreadable.get_or_insert(one.offset);
+                    run.skip(position.0.saturating_sub(expected));
+                }
+                Some(_) | None => self.skip_if_removed(expected..position.0, &mut run),
             }
-            bytes += message.as_deref().map_or(0, Message::total_bytes);
-            if let Some(message) = message
-                && (self.is_wanted)(&message, None, message.body_bytes())
-            {
-                run.select(position, message, true);
-            }
-            if run.scanned >= STREAM_RUN_MESSAGES_MAX || bytes >= STREAM_RUN_BYTES_MAX {
+            expected = position.0;
+            let is_full = run.scanned >= STREAM_RUN_MESSAGES_MAX || bytes >= STREAM_RUN_BYTES_MAX;
+            if is_full && !one.is_within_batch {
                 run.next = (position.0 < self.end).then_some(position);
-                break;
+                return Some(run);
             }
         }
+        self.skip_if_removed(expected..self.end, &mut run);
         Some(run)
+    }
+
+    /// Counts offsets that a read has passed over, if retention or a truncation has removed them.
+    fn skip_if_removed(&self, offsets: std::ops::Range<u64>, run: &mut Run) {
+        if offsets.is_empty() || self.is_still_retained(offsets.start) {
+            return;
+        }
+        run.skip(offsets.end - offsets.start);
+        match &mut run.removed {
+            Some(removed) => removed.end = offsets.end,
+            None => run.removed = Some(offsets),
+        }
     }
 }
 
 impl Run {
+    /// The memory that the selected messages take.
+    pub fn memory_bytes(&self) -> u64 {
+        self.selected
+            .iter()
+            .map(|one| one.message.total_bytes() + MESSAGE_OVERHEAD_BYTES)
+            .sum()
+    }
+
+    fn skip(&mut self, count: u64) {
+        self.scanned += count;
+        self.skipped += count;
+    }
+
     fn select(&mut self, position: Sequence, message: Arc<Message>, is_durable: bool) {
         self.selected.push(Selected {
             position,

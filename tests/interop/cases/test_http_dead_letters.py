@@ -65,8 +65,10 @@ def test_one_group_goes_back_and_the_others_are_untouched(server, until):
     assert counts(rest) == {"replayed": 390, "skipped": 196, "remaining": 201}
     server.crash()
     assert (payloads(api, "work"), payloads(api, "audit")) == (expected, [])
-    left = [{**one, "message_count": 0} for one in api.get(f"{DEAD}/messages", count=1000)]
-    assert left == [{**one, "message_count": 0} for one in before if one["payload"] not in expected]
+    # A crash can move an arrival to the next second, which also changes the ID.
+    changing = dict.fromkeys(["message_count", "arrived_at", "id"])
+    left = [one | changing for one in api.get(f"{DEAD}/messages", count=1000)]
+    assert left == [one | changing for one in before if one["payload"] not in expected]
     [back] = api.get("queues/%2F/work/messages", count=1)
     headers = back["properties"]["headers"]
     assert (back["exchange"], back["routing_key"], headers["x-replay-count"]) == ("orders", "order.1.paid", 1)

@@ -10,6 +10,7 @@ pub(crate) mod message_filter;
 pub(crate) mod messages;
 pub(crate) mod payload;
 pub(crate) mod peek;
+mod position;
 pub(crate) mod properties;
 pub(crate) mod replay;
 pub(crate) mod scan;

@@ -18,6 +18,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::http::audit::pending::PendingRecord;
 use crate::http::audit::recorder;
+use crate::http::budget::Budget;
 use crate::http::cluster::dispatch::Rule;
 use crate::http::prelude::*;
 use effect::{Effect, Recording};
@@ -63,16 +64,6 @@ enum Access {
     Administrator,
 }
 
-/// Which limits apply to the work and the response of a route.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Budget {
-    /// Only the caller's limits on requests and their bodies.
-    Plain,
-    /// The route returns or scans messages.
-    Messages,
-}
-
 impl Route {
     /// Returns the route that the router chooses for a request. As in the router, the path is
     /// matched before the method, and a literal segment takes precedence over a parameter.
@@ -94,7 +85,8 @@ impl Route {
         let (mut parts, body) = request.into_parts();
         let body = self.admit(&admin, &mut parts, body).await?;
         let record = self.audit_record(&admin.node, &parts);
-        let handler = (self.handler)(Request::from_parts(parts, body), admin);
+        let request = Request::from_parts(parts, body);
+        let handler = Box::pin(self.budget.serve(self.handler, request, admin));
         Ok(match (&self.effect, record) {
             (Effect::Reads, _) | (_, None) => handler.await,
             (Effect::Exports(_), Some(record)) => recorder::export(record, handler).await,

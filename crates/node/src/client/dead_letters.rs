@@ -9,7 +9,9 @@ use menzil_model::{Message, Name, QueueId, Sequence};
 
 use super::replay::{Replayed, STAYING_MAX, as_publish};
 use super::{Client, Failure, STOPPING};
+use crate::moment::Moment;
 use crate::peek::{Cursor, Peeked};
+use crate::reader::spawn_blocking;
 
 /// Which dead letters to replay, and where to.
 pub struct DeadLetterReplay {
@@ -34,6 +36,7 @@ pub struct Resume {
     /// The position of the first message that arrived after the replay began. Messages from there
     /// on are skipped, or one that fails again would be replayed forever.
     pub end: u64,
+    pub began: Moment,
 }
 
 /// The result of [`Client::replay_dead_letters`].
@@ -69,6 +72,7 @@ impl Client {
         let start = replay.resume.unwrap_or_else(|| Resume {
             after: Sequence(0),
             end: next_arrival.unwrap_or_default(),
+            began: Moment::now(&self.node, &self.shard, replay.queue_id),
         });
         let mut done = DeadLettersReplayed::default();
         match &replay.ids {
@@ -89,8 +93,8 @@ impl Client {
             if done.tried() >= replay.count {
                 break;
             }
-            let found = self.read(replay, move |cursor| cursor.find(id)).await?;
-            match found {
+            let find = move |cursor: &mut Cursor| Vec::from_iter(cursor.find(id));
+            match self.read(replay, find).await?.pop() {
                 Some(peeked) => self.replay_one(replay, peeked, done).await,
                 None => done.skipped += 1,
             }
@@ -124,7 +128,7 @@ impl Client {
                     return Ok(Some(at));
                 }
                 at.after = peeked.entry.sequence();
-                if is_new {
+                if is_new || !at.began.recognizes(&self.shard, &peeked.entry) {
                     done.skipped += 1;
                 } else {
                     self.replay_one(replay, peeked, done).await;
@@ -134,14 +138,15 @@ impl Client {
     }
 
     /// Reads from the queue on a blocking thread, if the user may.
-    async fn read<T: Send + 'static>(
+    async fn read(
         &mut self,
         replay: &DeadLetterReplay,
-        read: impl FnOnce(&mut Cursor) -> T + Send + 'static,
-    ) -> Result<T, Failure> {
+        read: impl FnOnce(&mut Cursor) -> Vec<Peeked> + Send + 'static,
+    ) -> Result<Vec<Peeked>, Failure> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
+        self.take_turn().await?;
         let (queue, no_ack) = (replay.queue.clone(), false);
         self.if_permitted(Request::Get { queue, no_ack }, |_, _, _| ())
             .await?;
@@ -153,8 +158,10 @@ impl Client {
             after: Sequence(0),
             body_bytes: u64::MAX,
         };
-        let task = tokio::task::spawn_blocking(move || read(&mut cursor));
-        task.await.map_err(|_| STOPPING)
+        let task = spawn_blocking(self.reader.clone(), move || read(&mut cursor));
+        let run = task.await.map_err(|_| STOPPING)?;
+        self.keep(run.iter().map(|one| one.entry.total_bytes()).sum());
+        Ok(run)
     }
 
     async fn replay_one(

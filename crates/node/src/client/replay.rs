@@ -42,9 +42,11 @@ impl Client {
             if self.unsettled.len() >= STAYING_MAX {
                 break;
             }
+            self.take_turn().await?;
             let Some(got) = self.get(queue.clone()).await? else {
                 break;
             };
+            self.keep(got.message.total_bytes());
             let (delivery, message) = ((self.key, got.delivery_tag), &got.message);
             let moved = self.if_permitted(as_publish(message), |_, batch, touched| {
                 batch.reroute(delivery, message, touched)

@@ -3,6 +3,7 @@
 //! Other clients wait for at most one short hold of the shard, and for the commit of at most
 //! [`UNCOMMITTED_BYTES_MAX`] and one message.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_core::{Request, TransferError, TransferTarget};
@@ -11,6 +12,7 @@ use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 use super::replay::as_publish;
 use super::{Client, Failure, RETRY_AFTER, STOPPING};
 use crate::driver::shard_driver::{Batch, FlushList};
+use crate::reader::{Reader, spawn_blocking};
 use crate::selection::{Run, Selected, Selection};
 
 /// How long one call works before it returns its position.
@@ -80,17 +82,17 @@ impl Client {
     #[doc(hidden)]
     pub async fn transfer(&mut self, mut work: Transfer) -> Result<Transferred, Failure> {
         self.if_all_permitted(work.requests(), |_, _, _| ()).await?;
-        let deadline = Instant::now() + WORK_TIME_MAX;
+        let mut deadline = None;
         let mut done = Transferred {
             next: Some(work.selection.cursor.after),
             ..Transferred::default()
         };
         while let Some(after) = done.next
             && done.affected < work.count
-            && Instant::now() < deadline
+            && deadline.is_none_or(|deadline| Instant::now() < deadline)
         {
             work.selection.cursor.after = after;
-            if let Err(stop) = self.transfer_run(&work, deadline, &mut done).await {
+            if let Err(stop) = self.transfer_run(&work, &mut deadline, &mut done).await {
                 (done.next, done.stopped) = (None, Some(stop));
             }
         }
@@ -100,10 +102,14 @@ impl Client {
     async fn transfer_run(
         &mut self,
         work: &Transfer,
-        deadline: Instant,
+        deadline: &mut Option<Instant>,
         done: &mut Transferred,
     ) -> Result<(), TransferStop> {
-        let run = read_run(work.selection.clone()).await?;
+        self.take_turn().await.map_err(TransferStop::Failed)?;
+        let run = read_run(work.selection.clone(), self.reader.clone()).await?;
+        self.keep(run.memory_bytes());
+        // The first read does not count, because the next call may have to repeat it.
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
         let (scanned, mut skipped, mut rest) = (done.scanned, 0, run.selected.as_slice());
         let mut has_begun = false;
         while !rest.is_empty() {
@@ -156,11 +162,11 @@ impl Client {
     }
 }
 
-async fn read_run(selection: Selection) -> Result<Run, TransferStop> {
+async fn read_run(selection: Selection, reader: Option<Arc<Reader>>) -> Result<Run, TransferStop> {
     if *selection.cursor.node.stopping.borrow() {
         return Err(TransferStop::Failed(STOPPING));
     }
-    let read = tokio::task::spawn_blocking(move || selection.read_run()).await;
+    let read = spawn_blocking(reader, move || selection.read_run()).await;
     let read = read.map_err(|_| TransferStop::Failed(STOPPING))?;
     read.ok_or(TransferStop::SourceDeleted)
 }

@@ -20,6 +20,7 @@ use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing_object};
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::text;
+use crate::http::response::answer::ok_with_payloads;
 
 #[derive(Default, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -96,7 +97,7 @@ pub(crate) async fn delayed(
     let store = store.ok_or_else(|| missing_object("delayed exchange", name.as_bytes(), &vhost))?;
     let owner = Owner::present(&change.node.users, &change.caller.identity);
     scan::read(cursor_of(&change, store), move |cursor| {
-        ok(&page(cursor, &query, |message| {
+        respond(&page(cursor, &query, |message| {
             let key = message.routing_key();
             Ok(is_allowed(owner.check_binds(
                 vhost.as_bytes(),
@@ -140,11 +141,15 @@ pub(crate) async fn of_session(
     }
     scan::read(cursor_of(&change, queue), move |cursor| {
         let reader = TopicReader::new(&change.node, &change.caller, change.shard.name.as_bytes());
-        ok(&page(cursor, &query, |message| {
+        respond(&page(cursor, &query, |message| {
             Ok(reader.may_read(topic_of(message))?)
         })?)
     })
     .await
+}
+
+fn respond(page: &BacklogPage) -> Reply {
+    ok_with_payloads(page, page.messages.iter().map(|one| &one.message.payload))
 }
 
 fn cursor_of(change: &Change, queue: QueueId) -> Cursor {
@@ -184,7 +189,7 @@ fn page(
                 Ok(true) if filter.matches(message, None, entry.body_bytes()) => {
                     let one = shown(start, (entry, state), message, format);
                     found += 1;
-                    bytes += one.message.payload.len() + message.properties().len();
+                    bytes += one.message.payload.bytes() + message.properties().len();
                     page.messages.push(one);
                 }
                 Ok(is_readable) => page.withheld += u64::from(!is_readable),
@@ -193,7 +198,7 @@ fn page(
             failure.is_none() && found < count && bytes < MESSAGES_BYTES_MAX / 2
         });
         page.scanned += progress.scanned;
-        let end = progress.next.and_then(|next| next.parse().ok());
+        let end = progress.next.map(|entry| entry.sequence().0);
         last = last.min(end.unwrap_or(u64::MAX));
     }
     failure.map_or(Ok(()), Err)?;

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 
 use menzil_base::log::timestamp;
 use menzil_core::{LastDeath, QueueHead};
-use menzil_model::Sequence;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::peek::{self, Cursor};
 use serde::Serialize;
@@ -129,9 +128,12 @@ pub(crate) async fn groups(
     query: Query,
 ) -> Reply {
     let mut cursor = scan::open(&change, &name).await?;
-    cursor.after = Sequence(query.number("after")?.unwrap_or(0));
     cursor.body_bytes = 0;
-    scan::read(cursor, |cursor| ok(&grouped(cursor))).await
+    scan::read(cursor, move |cursor| {
+        scan::seek(cursor, &query)?;
+        ok(&grouped(cursor))
+    })
+    .await
 }
 
 fn queues_of(node: &Node, shard: &ShardDriver, reads_left: &mut usize) -> Vec<DeadLetterQueue> {
@@ -206,6 +208,6 @@ fn grouped(cursor: &mut Cursor) -> DeadLetterGroups {
     DeadLetterGroups {
         groups,
         scanned: progress.scanned,
-        next: progress.next,
+        next: progress.next.map(|entry| cursor.id_of(&entry).to_string()),
     }
 }

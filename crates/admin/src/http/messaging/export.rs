@@ -4,7 +4,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use axum::http::{HeaderName, header};
 use axum::response::IntoResponse as _;
@@ -12,36 +12,55 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use menzil_base::log;
 use menzil_base::message_line::MessageLine;
-use menzil_model::{Properties, Sequence};
-use menzil_node::selection::Selection;
-use tokio::sync::mpsc;
+use menzil_model::{Message, Properties};
+use menzil_node::reader::{Reader, spawn_blocking};
+use menzil_node::selection::{Run, Selection};
+use serde::ser::{SerializeMap as _, Serializer};
 
 use super::message_filter::Filter;
-use super::payload::body_start;
-use super::{scan, selection};
+use super::payload::PayloadEncoding;
+use super::selection::{self, Requeued};
+use crate::http::budget;
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing};
 use crate::http::request::fields::Short;
+use crate::http::response::answer::{Answer, KeptBytes};
+use crate::http::response::payload::Payload;
 
 /// A chunk of the response ends after this many bytes or examined messages.
-const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 const CHUNK_SCANNED_MAX: u64 = 10_000;
 
-/// Some lines, and where the next ones start.
-#[derive(Default)]
-struct Chunk {
-    bytes: Vec<u8>,
-    lines: u64,
-    next: Option<Sequence>,
+/// An export, with the chunk that is being sent.
+struct Export {
+    change: Change,
+    name: Short,
+    reader: Arc<Reader>,
+    selection: Selection,
+    /// How many more messages may be read; 0 at the end of the selection.
+    left: u64,
+    has_begun: bool,
+    chunk: Answer,
 }
 
-/// The response's body: chunks, and `None` after the last.
-struct Lines(mpsc::Receiver<Option<Vec<u8>>>);
+/// The response's body.
+enum Lines {
+    Sending(Box<Export>),
+    Reading(Pin<Box<dyn Future<Output = io::Result<Box<Export>>> + Send>>),
+    Ended,
+}
+
+/// A line whose payload is encoded later.
+struct Line<'a> {
+    head: MessageLine<'a>,
+    payload: Payload,
+}
 
 /// Exports the ready messages of a queue, or those of a stream, without consuming them.
 ///
 /// Each line is a message as `menzil publish --format json` reads it. Messages that arrive after the
-/// request are left out. If the export fails, the connection is closed before the body ends. The
+/// request are left out. If the export fails, as it does when a stream discards messages before
+/// they are read, the connection is closed before the body ends. The
 /// headers `Menzil-Ready` and `Menzil-Unacknowledged` give the queue's counts at the start. Needs
 /// read permission on the queue.
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/export", tag = "messages", params(
@@ -60,23 +79,20 @@ pub(crate) async fn export(
     query: Query,
 ) -> Reply {
     let count = query.number("count")?.unwrap_or(u64::MAX);
-    let (selection, queue) = selection::open(&change, &name, Filter::of(&query)?).await?;
-    // A failure of the first chunk can still be reported with its reason.
-    let first = next_chunk(&change, &name, selection.clone(), count).await?;
-    let (sender, receiver) = mpsc::channel(1);
-    tokio::spawn(async move {
-        match send(&change, &name, (selection, count), first, &sender).await {
-            Ok(()) => drop(sender.send(None).await),
-            Err(error) => log::warn(
-                "export of messages ended early",
-                &[
-                    ("virtual_host", &change.shard.name),
-                    ("queue", &name.name()),
-                    ("why", &error.reason()),
-                ],
-            ),
-        }
+    let filter = Filter::of(&query)?;
+    let (selection, queue) = selection::open(&change, &name, filter, Requeued::Include).await?;
+    let export = Box::new(Export {
+        change,
+        name,
+        reader: budget::reader()?,
+        selection,
+        left: count,
+        has_begun: false,
+        chunk: Answer::default(),
     });
+    // A failure of the first chunk can still be reported with its reason.
+    let export = export.with_next_chunk().await?;
+    let kept = axum::Extension(KeptBytes(export.chunk.memory_bytes()));
     let counts = [
         ("menzil-ready", queue.ready),
         ("menzil-unacknowledged", queue.unsettled),
@@ -86,77 +102,120 @@ pub(crate) async fn export(
         (header::CONTENT_TYPE, "application/x-ndjson"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
-    Ok((headers, counts, axum::body::Body::new(Lines(receiver))).into_response())
+    let body = axum::body::Body::new(Lines::Sending(export));
+    Ok((headers, counts, kept, body).into_response())
 }
 
-/// Sends `chunk` and those that follow, each once the client has read the previous one.
-async fn send(
-    change: &Change,
-    name: &Short,
-    (mut selection, mut count): (Selection, u64),
-    mut chunk: Chunk,
-    sender: &mpsc::Sender<Option<Vec<u8>>>,
-) -> Result<(), ApiError> {
-    loop {
-        let room = tokio::select! {
-            room = sender.reserve() => room.ok(),
-            () = change.node.stopped() => None,
-        };
-        let room = room.ok_or_else(|| ApiError::unavailable("the connection was closed"))?;
-        count -= chunk.lines;
-        if !chunk.bytes.is_empty() {
-            room.send(Some(chunk.bytes));
-        }
-        match chunk.next {
-            Some(after) if count > 0 => selection.cursor.after = after,
-            _ => return Ok(()),
-        }
-        chunk = next_chunk(change, name, selection.clone(), count).await?;
+impl Export {
+    /// Reads a chunk in a turn. It fails unless the caller may still read the queue.
+    async fn with_next_chunk(mut self: Box<Self>) -> Result<Box<Self>, ApiError> {
+        self.chunk = Answer::default();
+        self.reader.take_turn().await?;
+        let reader = Some(Arc::clone(&self.reader));
+        let export = spawn_blocking(reader, move || self.read_chunk().map(|()| self))
+            .await
+            .map_err(ApiError::internal)??;
+        export.reader.keep(export.chunk.memory_bytes());
+        let change = &export.change;
+        change.node.log.sync(&change.shard.marks).await?;
+        change.caller.confirm(&change.node)?;
+        selection::check_may_read(change, &export.name).await?;
+        Ok(export)
     }
-}
 
-/// Reads a chunk, and returns it if the caller may still read the queue.
-async fn next_chunk(
-    change: &Change,
-    name: &Short,
-    selection: Selection,
-    count: u64,
-) -> Result<Chunk, ApiError> {
-    let read = move || read_chunk(selection, count);
-    let chunk = scan::in_turn(&change.node, &change.shard.marks, read).await?;
-    change.caller.confirm(&change.node)?;
-    selection::check_may_read(change, name).await?;
-    Ok(chunk)
-}
+    /// Logs the reason of a failure, because the response has begun.
+    async fn resume(self: Box<Self>) -> io::Result<Box<Self>> {
+        let vhost = self.change.shard.name.clone();
+        let queue = self.name.name();
+        self.with_next_chunk().await.map_err(|error| {
+            log::warn(
+                "export of messages ended early",
+                &[
+                    ("virtual_host", &vhost),
+                    ("queue", &queue),
+                    ("why", &error.reason()),
+                ],
+            );
+            io::Error::other("the export failed")
+        })
+    }
 
-fn read_chunk(mut selection: Selection, count: u64) -> Result<Chunk, ApiError> {
-    let (mut chunk, mut scanned) = (Chunk::default(), 0);
-    loop {
-        let run = selection.read_run();
-        let run = run.ok_or_else(|| missing("the queue was deleted"))?;
+    fn read_chunk(&mut self) -> Result<(), ApiError> {
+        let mut scanned = 0;
+        while self.left > 0
+            && self.chunk.memory_bytes() < CHUNK_BYTES
+            && scanned < CHUNK_SCANNED_MAX
+        {
+            let run = self
+                .selection
+                .read_run()
+                .ok_or_else(|| missing("the queue was deleted"))?;
+            self.check_complete(&run)?;
+            self.has_begun = true;
+            scanned += run.scanned;
+            let count = usize::try_from(self.left).unwrap_or(usize::MAX);
+            for one in run.selected.into_iter().take(count) {
+                self.push_line(&one.message)?;
+            }
+            match run.next {
+                Some(after) => self.selection.cursor.after = after,
+                None => self.left = 0,
+            }
+        }
+        Ok(())
+    }
+
+    fn check_complete(&self, run: &Run) -> Result<(), ApiError> {
         if let Some(id) = run.unreadable {
             return Err(ApiError::unavailable(format_args!(
                 "message {id} cannot be read: its record is damaged, or only an offline replica has it"
             )));
         }
-        let left = usize::try_from(count - chunk.lines).unwrap_or(usize::MAX);
-        for one in run.selected.iter().take(left) {
-            let line = MessageLine {
-                exchange: one.message.exchange(),
-                routing_key: one.message.routing_key(),
-                properties: Properties::of_stored(one.message.properties()),
-                body: &body_start(&one.message, u64::MAX),
-            };
-            serde_json::to_writer(&mut chunk.bytes, &line).map_err(ApiError::internal)?;
-            chunk.bytes.push(b'\n');
-            chunk.lines += 1;
+        let Some(removed) = &run.removed else {
+            return Ok(());
+        };
+        // A busy stream discards its oldest messages all the time, so the export starts behind them.
+        if !self.has_begun
+            && run
+                .selected
+                .first()
+                .is_none_or(|first| first.position.0 > removed.end)
+        {
+            return Ok(());
         }
-        (chunk.next, scanned) = (run.next, scanned + run.scanned);
-        let is_full = chunk.bytes.len() >= CHUNK_BYTES || scanned >= CHUNK_SCANNED_MAX;
-        match run.next {
-            Some(after) if !is_full && chunk.lines < count => selection.cursor.after = after,
-            _ => return Ok(chunk),
-        }
+        Err(ApiError::unavailable(format_args!(
+            "the stream discarded the offsets {} to {} before they were exported; read the \
+             export faster, or raise the stream's retention limits",
+            removed.start,
+            removed.end - 1
+        )))
+    }
+
+    fn push_line(&mut self, message: &Message) -> Result<(), ApiError> {
+        let line = Line {
+            head: MessageLine {
+                exchange: message.exchange(),
+                routing_key: message.routing_key(),
+                properties: Properties::of_stored(message.properties()),
+                body: &[],
+            },
+            payload: Payload::text_or_base64(message, u64::MAX),
+        };
+        self.chunk.push_json(&line, [&line.payload])?;
+        self.chunk
+            .push(Payload::verbatim([Bytes::from_static(b"\n")]));
+        self.left -= 1;
+        Ok(())
+    }
+}
+
+impl Serialize for Line<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut line = to.serialize_map(None)?;
+        self.head.serialize_head(&mut line)?;
+        line.serialize_entry("payload", &self.payload)?;
+        line.serialize_entry("payload_encoding", &PayloadEncoding::of(&self.payload))?;
+        line.end()
     }
 }
 
@@ -168,9 +227,25 @@ impl hyper::body::Body for Lines {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        self.0.poll_recv(cx).map(|received| match received {
-            Some(chunk) => chunk.map(|bytes| Ok(Frame::data(bytes.into()))),
-            None => Some(Err(io::Error::other("the export failed"))),
-        })
+        loop {
+            match &mut *self {
+                Self::Sending(export) => {
+                    if let Some(piece) = export.chunk.next_piece() {
+                        return Poll::Ready(Some(Ok(Frame::data(piece))));
+                    }
+                    if let Self::Sending(export) = std::mem::replace(&mut *self, Self::Ended)
+                        && export.left > 0
+                    {
+                        *self = Self::Reading(Box::pin(export.resume()));
+                    }
+                }
+                Self::Reading(next) => {
+                    let next = ready!(next.as_mut().poll(cx));
+                    *self = Self::Ended;
+                    *self = Self::Sending(next?);
+                }
+                Self::Ended => return Poll::Ready(None),
+            }
+        }
     }
 }

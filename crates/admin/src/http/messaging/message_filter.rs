@@ -7,7 +7,6 @@ use menzil_core::LastDeath;
 use menzil_model::{Message, Name};
 
 use super::cause::DeadLetterCause;
-use super::payload::body_start;
 use super::properties;
 use crate::http::prelude::*;
 
@@ -74,8 +73,7 @@ impl Filter {
             LastDeath::of(message).is_some_and(|death| DeadLetterCause::of(&death) == *cause)
         };
         let has_key = |pattern: &String| is_match(pattern.as_bytes(), message.routing_key());
-        let has_text =
-            |text: &String| memmem::find(&body_start(message, size), text.as_bytes()).is_some();
+        let has_text = |text: &String| body_contains(message, text.as_bytes());
         self.size.contains(&size)
             && self.key.as_ref().is_none_or(has_key)
             && self.cause.as_ref().is_none_or(has_cause)
@@ -97,6 +95,21 @@ impl Filter {
             })
         })
     }
+}
+
+/// Searches the parts of a body, and the places where they meet, without joining them.
+fn body_contains(message: &Message, text: &[u8]) -> bool {
+    let finder = memmem::Finder::new(text);
+    let overlap = text.len().saturating_sub(1);
+    let mut seam = Vec::new();
+    message.body_parts().any(|part| {
+        let (start, rest) = part.split_at(overlap.min(part.len()));
+        seam.extend_from_slice(start);
+        let is_found = finder.find(&seam).is_some() || finder.find(&part).is_some();
+        seam.extend_from_slice(rest.split_at(rest.len().saturating_sub(overlap)).1);
+        seam.drain(..seam.len().saturating_sub(overlap));
+        is_found
+    })
 }
 
 /// Whether a routing key matches the binding key of a topic exchange.

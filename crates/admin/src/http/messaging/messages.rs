@@ -1,5 +1,7 @@
 //! Publishes and gets messages.
 
+use std::time::Duration;
+
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
 use menzil_core::{Output, Publish};
@@ -11,11 +13,13 @@ use super::payload::{
 };
 use super::properties;
 use crate::http::audit::pending::PendingRecord;
+use crate::http::budget::{self, OnlyCopy};
 use crate::http::objects::{exchanges, queues};
 use crate::http::prelude::*;
 use crate::http::request::body;
 use crate::http::request::change::{Change, missing};
 use crate::http::request::fields::{Count, Rest, Short};
+use crate::http::response::answer::ok_with_payloads;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -159,7 +163,19 @@ pub(crate) async fn get(
         Some(&vhost),
         name.as_bytes(),
     );
-    let work = |mut client: Client| async move {
+    let settle = match wanted.ackmode {
+        AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => Settle::Requeue,
+        AckMode::AckRequeueFalse => Settle::Acknowledge,
+        AckMode::RejectRequeueFalse => Settle::Reject,
+    };
+    let reader = budget::reader()?;
+    if settle != Settle::Requeue && reader.age() > REMOVAL_WAIT_MAX {
+        return Err(ApiError::unavailable(
+            "the request waited too long at the memory limit for responses with messages; \
+             nothing was removed, so try again",
+        ));
+    }
+    let work = move |mut client: Client| async move {
         let (mut messages, mut bytes) = (Vec::new(), 0);
         while (messages.len() as u64) < wanted.count.0.min(MESSAGES_MAX)
             && bytes < MESSAGES_BYTES_MAX as u64
@@ -168,11 +184,7 @@ pub(crate) async fn get(
             bytes += got.message.total_bytes();
             messages.push(got);
         }
-        let settle = match wanted.ackmode {
-            AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => Settle::Requeue,
-            AckMode::AckRequeueFalse => Settle::Acknowledge,
-            AckMode::RejectRequeueFalse => Settle::Reject,
-        };
+        reader.keep(bytes);
         if settle != Settle::Requeue
             && !messages.is_empty()
             && let Some(mut record) = record
@@ -186,7 +198,11 @@ pub(crate) async fn get(
     let (messages, wanted) = change.carry_out(work).await?;
     blocking(move || {
         let all: Vec<_> = messages.iter().map(|got| shown(got, &wanted)).collect();
-        ok(&all)
+        let mut response = ok_with_payloads(&all, all.iter().map(|one| &one.payload))?;
+        if settle != Settle::Requeue {
+            response.extensions_mut().insert(OnlyCopy);
+        }
+        Ok(response)
     })
     .await
 }
@@ -202,6 +218,9 @@ fn shown(got: &Got, wanted: &Wanted) -> QueueMessage {
         ..QueueMessage::of(&got.message, got.properties.as_deref(), format)
     }
 }
+
+/// A client that has waited longer for its turn may have left, and its messages would be lost.
+const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Around the properties (AMQP 0-9-1 §4.2.6.1).
 const HEADER_FRAME_BYTES: u64 = 20;

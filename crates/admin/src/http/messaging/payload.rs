@@ -1,11 +1,11 @@
 //! The JSON form of a queued message, which getting and peeking share.
 
-use base64ct::{Base64, Encoding as _};
 use menzil_model::{Message, text_of};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use super::properties;
 use crate::http::prelude::*;
+use crate::http::response::payload::Payload;
 
 /// Bytes of messages in one request or response.
 pub(crate) const MESSAGES_BYTES_MAX: usize = 20 << 20;
@@ -21,12 +21,14 @@ pub(crate) struct QueueMessage {
     /// The number of ready messages behind this one.
     pub(crate) message_count: u64,
     /// The body, up to `truncate` bytes.
-    pub(crate) payload: String,
+    #[cfg_attr(test, schema(value_type = String))]
+    pub(crate) payload: Payload,
     /// The size of the whole body.
     pub(crate) payload_bytes: u64,
     pub(crate) payload_encoding: PayloadEncoding,
     #[cfg_attr(test, schema(schema_with = properties::schema, required = true))]
-    pub(crate) properties: Value,
+    #[serde(serialize_with = "properties_as_json")]
+    pub(crate) properties: Vec<u8>,
     pub(crate) redelivered: bool,
     pub(crate) routing_key: String,
 }
@@ -58,22 +60,38 @@ pub(crate) struct Format {
 impl QueueMessage {
     /// A first delivery with no message behind it. `counted` replaces the message's properties.
     pub(crate) fn of(message: &Message, counted: Option<&[u8]>, format: Format) -> Self {
-        let body = body_start(message, format.truncate.unwrap_or(u64::MAX));
-        let (payload, payload_encoding) = match (format.encoding, std::str::from_utf8(&body)) {
-            (Encoding::Auto, Ok(text)) => (text.to_owned(), PayloadEncoding::String),
-            _ => (Base64::encode_string(&body), PayloadEncoding::Base64),
+        let bytes_max = format.truncate.unwrap_or(u64::MAX);
+        let payload = match format.encoding {
+            Encoding::Auto => Payload::text_or_base64(message, bytes_max),
+            Encoding::Base64 => Payload::base64(message, bytes_max),
         };
+        let payload_encoding = PayloadEncoding::of(&payload);
         Self {
             exchange: text_of(message.exchange()),
             message_count: 0,
             payload,
             payload_bytes: message.body_bytes(),
             payload_encoding,
-            properties: properties::json(counted.unwrap_or_else(|| message.properties())),
+            properties: counted.unwrap_or_else(|| message.properties()).to_vec(),
             redelivered: false,
             routing_key: text_of(message.routing_key()),
         }
     }
+}
+
+impl PayloadEncoding {
+    pub(crate) fn of(payload: &Payload) -> Self {
+        if payload.is_text() {
+            Self::String
+        } else {
+            Self::Base64
+        }
+    }
+}
+
+/// Parsed properties can be many times as large, so only one message has them at a time.
+fn properties_as_json<S: Serializer>(encoded: &[u8], to: S) -> Result<S::Ok, S::Error> {
+    properties::json(encoded).serialize(to)
 }
 
 /// Up to `bytes` bytes of a body, in one piece.

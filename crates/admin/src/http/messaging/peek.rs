@@ -10,14 +10,14 @@ use menzil_node::peek::Cursor;
 use serde::Serialize;
 
 use super::message_filter::Filter;
-use super::payload::{
-    Encoding, Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage, body_start,
-};
+use super::payload::{Encoding, Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
 use super::scan;
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing};
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::text;
+use crate::http::response::answer::{Answer, ok_with_payloads};
+use crate::http::response::payload::Payload;
 
 /// Messages that are returned if `count` is not given.
 pub(crate) const COUNT_DEFAULT: u64 = 10;
@@ -26,7 +26,7 @@ pub(crate) const COUNT_DEFAULT: u64 = 10;
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct PeekedMessage {
-    /// Identifies the message for as long as it is in this queue.
+    /// Identifies the message in this queue. A transient message gets a new ID when the leader changes.
     id: String,
     state: MessageState,
     /// The channel that has not acknowledged it. Absent if it waits to be dead-lettered.
@@ -117,10 +117,10 @@ pub(crate) async fn list(
     query: Query,
 ) -> Reply {
     let cursor = scan::open(&change, &name).await?;
-    scan::read(
-        cursor,
-        move |cursor| ok(&matching(cursor, &query)?.messages),
-    )
+    scan::read(cursor, move |cursor| {
+        let found = matching(cursor, &query)?.messages;
+        ok_with_payloads(&found, payloads(&found))
+    })
     .await
 }
 
@@ -133,7 +133,11 @@ pub(crate) async fn search(
     query: Query,
 ) -> Reply {
     let cursor = scan::open(&change, &name).await?;
-    scan::read(cursor, move |cursor| ok(&matching(cursor, &query)?)).await
+    scan::read(cursor, move |cursor| {
+        let found = matching(cursor, &query)?;
+        ok_with_payloads(&found, payloads(&found.messages))
+    })
+    .await
 }
 
 /// Returns one message in any state, without consuming or changing it.
@@ -153,7 +157,7 @@ pub(crate) async fn show(
         let (entry, message) = find(cursor, id)?;
         let mut found = [peeked(cursor, &entry, &message, format)];
         add_holders(cursor, &mut found);
-        ok(&found.first())
+        ok_with_payloads(&found.first(), payloads(&found))
     })
     .await
 }
@@ -167,28 +171,33 @@ pub(crate) async fn download(
 ) -> Reply {
     let cursor = scan::open(&change, &name).await?;
     scan::read(cursor, move |cursor| {
-        let body = body_start(&find(cursor, id)?.1, u64::MAX);
+        let (_, message) = find(cursor, id)?;
+        let mut body = Answer::default();
+        body.push(Payload::verbatim(message.body_parts()));
         let disposition = format!("attachment; filename=\"message-{id}.bin\"");
         let headers = [
-            (header::CONTENT_TYPE, "application/octet-stream"),
             (header::CONTENT_DISPOSITION, disposition.as_str()),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         ];
-        Ok((headers, body).into_response())
+        Ok((headers, body.respond("application/octet-stream")).into_response())
     })
     .await
+}
+
+fn payloads(messages: &[PeekedMessage]) -> impl Iterator<Item = &Payload> {
+    messages.iter().map(|one| &one.message.payload)
 }
 
 fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError> {
     let (format, filter) = (format_of(query)?, Filter::of(query)?);
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
     cursor.state = state_of(query)?;
-    cursor.after = Sequence(query.number("after")?.unwrap_or(0));
+    scan::seek(cursor, query)?;
     if count == 0 {
         return Ok(MessageScan {
             messages: Vec::new(),
             scanned: 0,
-            next: Some(cursor.after.0.to_string()),
+            next: Some(query.text("after").unwrap_or("0").to_owned()),
         });
     }
     let shown_bytes = format.truncate.filter(|_| !filter.reads_bodies());
@@ -200,7 +209,7 @@ fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError>
         let counted = entry.counted_properties(message);
         if filter.matches(message, counted.as_deref(), entry.body_bytes()) {
             let one = peeked(&start, entry, message, format);
-            bytes += one.message.payload.len() + message.properties().len();
+            bytes += one.message.payload.bytes() + message.properties().len();
             messages.push(one);
         }
         (messages.len() as u64) < count.min(MESSAGES_MAX) && bytes < MESSAGES_BYTES_MAX
@@ -209,19 +218,20 @@ fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError>
     Ok(MessageScan {
         messages,
         scanned: progress.scanned,
-        next: progress.next,
+        next: progress.next.map(|entry| cursor.id_of(&entry).to_string()),
     })
 }
 
 /// Leaves the cursor in the state in which the message is.
 fn find(cursor: &mut Cursor, id: u64) -> Result<(PeekedEntry, Arc<Message>), ApiError> {
     use EntryState::{Ready, Retrying, Unacknowledged};
+    let sequence = cursor.place_of(id);
     // Ready again at the end, in case it was requeued meanwhile.
     let found = [Ready, Unacknowledged, Retrying, Ready]
         .into_iter()
         .find_map(|state| {
             cursor.state = state;
-            let one = cursor.find(Sequence(id))?;
+            let one = cursor.find(sequence?)?;
             Some((one.entry, one.message?))
         });
     found.ok_or_else(|| missing(&format!("message {id} is not in the queue")))
@@ -240,7 +250,7 @@ fn peeked(
         EntryState::Retrying => (MessageState::Retrying, 0),
     };
     PeekedMessage {
-        id: entry.sequence().0.to_string(),
+        id: cursor.id_of(entry).to_string(),
         state,
         holder: None,
         arrived_at: (entry.arrival_time().filter(|one| one.is_exact))

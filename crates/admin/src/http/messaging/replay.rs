@@ -3,18 +3,18 @@
 use menzil_core::{ReplayTarget, Right, Subject};
 use menzil_model::Sequence;
 use menzil_node::client::{Client, DeadLetterReplay, Replayed, Resume};
+use menzil_node::moment::Moment;
+use menzil_node::peek::Cursor;
 use serde::Serialize;
 
 use super::cause::DeadLetterCause;
-use super::scan;
+use super::position::numbers_in;
+use super::{scan, selection};
 use crate::http::access::caller::allowed;
 use crate::http::objects::queues;
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
 use crate::http::request::fields::{Count, Short};
-
-/// Messages that one request can name.
-const IDS_MAX: usize = 10_000;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -106,48 +106,52 @@ pub(crate) async fn replay(
 }
 
 async fn replay_dead_letters(change: Change, name: &Short, asked: Replay) -> Reply {
+    let cursor = scan::open(&change, name).await?;
+    let named = selection::resolve(&cursor, asked.ids.as_deref()).await?;
+    let absent = named.as_ref().map_or(0, |named| named.absent);
     let cause = asked.cause;
     let replay = DeadLetterReplay {
         queue: name.name(),
-        queue_id: scan::open(&change, name).await?.queue,
+        queue_id: cursor.queue,
         target: match asked.to {
             None | Some(ReplayTo::Queue) => ReplayTarget::Queue,
             Some(ReplayTo::Exchange) => ReplayTarget::Exchange,
         },
-        ids: asked.ids.as_deref().map(sorted).transpose()?,
+        ids: named.map(|named| named.sequences),
         is_wanted: Box::new(move |death| {
             (cause.as_ref()).is_none_or(|cause| *cause == DeadLetterCause::of(death))
         }),
         count: asked.count.unwrap_or(u64::MAX),
-        resume: asked.after.as_deref().map(resume_of).transpose()?,
+        resume: asked
+            .after
+            .map(|text| resume_of(&text, &cursor))
+            .transpose()?,
     };
     let work = move |mut client: Client| async move { client.replay_dead_letters(replay).await };
     let done = change.carry_out(work).await?;
     ok(&ReplayResult {
-        skipped: Some(done.skipped),
-        next: done.next.map(|at| format!("{}-{}", at.after.0, at.end)),
+        skipped: Some(done.skipped + absent),
+        next: done
+            .next
+            .map(|at| format!("{}-{}-{}", at.after.0, at.end, at.began)),
         ..done.counts.into()
     })
 }
 
-pub(super) fn sorted(ids: &[Count]) -> Result<Vec<Sequence>, ApiError> {
-    if ids.len() > IDS_MAX {
-        return Err(ApiError::bad_request(format_args!(
-            "ids: at most {IDS_MAX} can be given at once"
-        )));
-    }
-    let mut ids: Vec<_> = ids.iter().map(|id| Sequence(id.0)).collect();
-    ids.sort_unstable();
-    ids.dedup();
-    Ok(ids)
-}
-
-fn resume_of(text: &str) -> Result<Resume, ApiError> {
-    let parsed = text.split_once('-').and_then(|(after, end)| {
+fn resume_of(text: &str, cursor: &Cursor) -> Result<Resume, ApiError> {
+    let parse = || {
+        let [after, end, began @ ..] = <[u64; 6]>::try_from(numbers_in(text)?).ok()?;
         Some(Resume {
-            after: Sequence(after.parse().ok()?),
-            end: end.parse().ok()?,
+            after: Sequence(after),
+            end,
+            began: Moment::from_numbers(began),
         })
-    });
-    parsed.ok_or_else(|| ApiError::bad_request("after: expected the `next` of an earlier replay"))
+    };
+    parse()
+        .filter(|resume| resume.began.is_of(&cursor.shard, cursor.queue))
+        .ok_or_else(|| {
+            ApiError::bad_request(
+                "after: expected the `next` of an earlier replay of this queue; omit it to start again",
+            )
+        })
 }

@@ -5,8 +5,8 @@ use menzil_model::{Escaped, Message, Sequence};
 use menzil_node::commit_log::CommitMarks;
 use menzil_node::driver::connection_view::connection;
 use menzil_node::peek::Cursor;
-use tokio::sync::Semaphore;
 
+use crate::http::budget;
 use crate::http::objects::queues;
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing};
@@ -18,14 +18,11 @@ pub(crate) const SCANNED_MAX: u64 = 10_000;
 /// Bytes of messages that one request reads.
 pub(crate) const SCANNED_BYTES_MAX: u64 = 64 << 20;
 
-/// Requests that read messages at one time. Others wait.
-static TURNS: Semaphore = Semaphore::const_new(4);
-
 /// How far a scan came.
 pub(crate) struct Progress {
     pub(crate) scanned: u64,
-    /// The `after` that continues it; `None` at the end of the queue.
-    pub(crate) next: Option<String>,
+    /// The entry behind which it continues; `None` at the end of the queue.
+    pub(crate) next: Option<PeekedEntry>,
 }
 
 /// A cursor at the head of a queue that the caller may read. An exclusive queue is open only to
@@ -61,30 +58,37 @@ pub(crate) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiErr
     })
 }
 
+/// Places the cursor behind the message that the option `after` names. It blocks.
+pub(crate) fn seek(cursor: &mut Cursor, query: &Query) -> Result<(), ApiError> {
+    let id = query.number("after")?.unwrap_or(0);
+    cursor.after = cursor.place_of(id).ok_or_else(|| {
+        ApiError::bad_request("after: this queue has no such message; omit it to start again")
+    })?;
+    Ok(())
+}
+
 /// As [`in_turn`], with a cursor.
-pub(crate) async fn read<T: Send + 'static>(
+pub(crate) async fn read(
     mut cursor: Cursor,
-    work: impl FnOnce(&mut Cursor) -> Result<T, ApiError> + Send + 'static,
-) -> Result<T, ApiError> {
-    let (node, marks) = (Arc::clone(&cursor.node), cursor.shard.marks.clone());
+    work: impl FnOnce(&mut Cursor) -> Reply + Send + 'static,
+) -> Reply {
+    let node = Arc::clone(&cursor.node);
+    let marks = cursor.shard.marks.clone();
     in_turn(&node, &marks, move || work(&mut cursor)).await
 }
 
-/// Runs `work` on a blocking thread when it is its turn. Like a delivery, the result is returned
-/// only once what it reveals is on disk.
-pub(crate) async fn in_turn<T: Send + 'static>(
+/// Runs `work` on a blocking thread, and ends the request's turn. Like a delivery, the response is
+/// returned only once what it reveals is on disk.
+pub(crate) async fn in_turn(
     node: &Node,
     marks: &CommitMarks,
-    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-) -> Result<T, ApiError> {
-    let turn = TURNS.acquire().await;
-    let done = blocking(move || {
-        let _turn = turn;
-        work()
-    });
-    let done = done.await?;
+    work: impl FnOnce() -> Reply + Send + 'static,
+) -> Reply {
+    let reader = budget::reader()?;
+    let response =
+        blocking(move || work().inspect(|response| reader.keep(budget::kept_by(response)))).await?;
     node.log.sync(marks).await?;
-    Ok(done)
+    Ok(response)
 }
 
 /// Calls `visit` with each message until it returns false or the budget is used. Entries are read
@@ -105,7 +109,7 @@ pub(crate) fn walk(
             let goes_on = message.is_none_or(|message| visit(&one.entry, message));
             is_last = one.entry.behind == 0;
             if !is_last && (!goes_on || scanned >= SCANNED_MAX || bytes >= SCANNED_BYTES_MAX) {
-                let next = Some(one.entry.sequence().0.to_string());
+                let next = Some(one.entry);
                 return Progress { scanned, next };
             }
         }

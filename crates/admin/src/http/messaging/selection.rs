@@ -1,7 +1,10 @@
 //! Opens the messages of a queue or stream that a request moves, copies, exports or deletes.
 
+use std::collections::BTreeSet;
+
 use menzil_core::{EntryState, QueueView, Right, Subject};
 use menzil_model::{Escaped, Message, Sequence};
+use menzil_node::moment::Moment;
 use menzil_node::peek::Cursor;
 use menzil_node::selection::Selection;
 
@@ -10,8 +13,11 @@ use super::message_filter::Filter;
 use super::scan;
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing_object};
-use crate::http::request::fields::Short;
+use crate::http::request::fields::{Count, Short};
 use crate::http::request::read_request::text;
+
+/// Messages that one request can name.
+const IDS_MAX: usize = 10_000;
 
 /// The options of `…/scan`. A message must meet all that are given.
 #[derive(Default, Deserialize, Serialize)]
@@ -49,18 +55,62 @@ impl MessageConditions {
     }
 }
 
+/// The messages that a list of IDs names.
+pub(super) struct Named {
+    /// In ascending order.
+    pub(super) sequences: Vec<Sequence>,
+    /// The number of IDs that name no message of the queue.
+    pub(super) absent: u64,
+}
+
+pub(super) async fn resolve(
+    cursor: &Cursor,
+    ids: Option<&[Count]>,
+) -> Result<Option<Named>, ApiError> {
+    let Some(ids) = ids else { return Ok(None) };
+    if ids.len() > IDS_MAX {
+        return Err(ApiError::bad_request(format_args!(
+            "ids: at most {IDS_MAX} can be given at once"
+        )));
+    }
+    let ids: BTreeSet<_> = ids.iter().map(|id| id.0).collect();
+    let cursor = cursor.clone();
+    blocking(move || {
+        let mut sequences: Vec<_> = ids
+            .iter()
+            .filter_map(|id| cursor.sequence_of(*id))
+            .collect();
+        sequences.sort_unstable();
+        let absent = (ids.len() - sequences.len()) as u64;
+        Ok(Some(Named { sequences, absent }))
+    })
+    .await
+}
+
+/// What a selection does with a message that a consumer has now and returns later.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Requeued {
+    Include,
+    Exclude,
+}
+
 /// The messages that are ready now and match the filter, if the caller may read the queue.
 pub(super) async fn open(
     change: &Change,
     name: &Short,
     filter: Filter,
+    requeued: Requeued,
 ) -> Result<(Selection, QueueView), ApiError> {
     check_may_read(change, name).await?;
     let found = change.shard.inspect(|shard| {
         let queue = shard.view_queue(name.as_bytes())?;
-        Some((shard.next_arrival(queue.definition.id)?, queue))
+        let ready = match requeued {
+            Requeued::Include => None,
+            Requeued::Exclude => shard.ready_ranges(queue.definition.id),
+        };
+        Some((shard.next_arrival(queue.definition.id)?, ready, queue))
     });
-    let (next_arrival, queue) =
+    let (next_arrival, ready, queue) =
         found.ok_or_else(|| missing_object("queue", name.as_bytes(), &text(&change.shard.name)))?;
     if queue.owner.is_some() {
         scan::open(change, name).await?;
@@ -77,10 +127,13 @@ pub(super) async fn open(
             shard: Arc::clone(&change.shard),
             queue: queue.definition.id,
             state: EntryState::Ready,
-            after: Sequence(0),
+            after: Sequence(stream.map_or(0, |stream| stream.first_offset)),
             body_bytes: u64::MAX,
         },
         end: stream.map_or(next_arrival, |stream| stream.next_offset),
+        began: Moment::now(&change.node, &change.shard, queue.definition.id),
+        ready: ready.as_deref().map(Arc::from),
+        needs_messages: true,
         ids: None,
         is_wanted: Arc::new(is_wanted),
     };

@@ -1,7 +1,5 @@
 //! Moves, copies and deletes the messages of a queue, in requests of limited duration.
 
-use std::fmt;
-
 use axum::http::Uri;
 use menzil_core::{QueueView, Right, Subject, TransferError, TransferTarget};
 use menzil_model::{Escaped, QueueId, Sequence};
@@ -11,8 +9,8 @@ use menzil_node::client::{
 use menzil_node::users::Tag;
 
 use super::message_filter::Filter;
-use super::replay::sorted;
-use super::selection::{self, MessageConditions};
+use super::position::Position;
+use super::selection::{self, MessageConditions, Requeued};
 use crate::http::access::caller::allowed;
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing_object};
@@ -52,7 +50,8 @@ struct TransferResult {
     scanned: u64,
     /// Messages that were delivered meanwhile, have expired or cannot be read.
     skipped: u64,
-    /// Ready messages in the source afterwards.
+    /// Ready messages in the source afterwards. After a first request with a `count` of 0, the work
+    /// covers none but these.
     remaining: u64,
     /// Messages of the source that were left because they are unacknowledged or wait for a retry.
     unacknowledged: u64,
@@ -84,15 +83,14 @@ enum Kind {
     Delete,
 }
 
-/// Where the work continues. It names the queues by ID, so it does not continue on a queue that was
-/// deleted and declared again.
-#[derive(Clone, Copy)]
-struct Position {
-    source: QueueId,
-    /// 0 for a deletion.
-    destination: QueueId,
-    after: Sequence,
-    end: u64,
+/// The work of one request.
+struct Prepared {
+    work: Transfer,
+    position: Position,
+    /// The source, at the moment at which the selection was opened.
+    source: QueueView,
+    /// The IDs that name no message, if no earlier request has counted them.
+    absent: u64,
 }
 
 /// Moves ready messages to another queue, in order and unchanged.
@@ -100,7 +98,8 @@ struct Position {
 /// Needs read permission on the source and write permission on `amq.default`. Each message moves in
 /// one journal record, so a crash cannot lose or duplicate it. A request works for half a second and
 /// responds once that is on disk; repeat it with `after` until `next` is null. Messages that arrive
-/// after the first request stay. The move stops at the first message that the destination cannot take.
+/// or are requeued after the first request stay.
+/// The move stops at the first message that the destination cannot take.
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/move", tag = "messages", request_body = TransferRequest,
     responses((status = 200, body = TransferResult))))]
 pub(crate) async fn move_messages(
@@ -153,14 +152,25 @@ async fn transfer(
         ));
     }
     let resumed = asked.after.as_deref().map(Position::parse).transpose()?;
-    let (work, position) = match prepare(&change, name, &asked, (kind, resumed)).await? {
+    let Prepared {
+        work,
+        position,
+        source,
+        absent,
+    } = match prepare(&change, name, &asked, kind, resumed).await? {
         Ok(prepared) => prepared,
         Err(stop) => return ok(&stopped_at_once(stop, name, &asked)),
     };
     let shard = Arc::clone(&change.shard);
     let work = move |mut client: Client| async move { client.transfer(work).await };
-    let done = change.carry_out(work).await?;
-    let left = shard.inspect(|shard| shard.view_queue(name.as_bytes()));
+    let mut done = change.carry_out(work).await?;
+    done.scanned += absent;
+    done.skipped += absent;
+    let left = if asked.count == Some(0) {
+        Some(source)
+    } else {
+        shard.inspect(|shard| shard.view_queue(name.as_bytes()))
+    };
     let next = done.next.map(|after| Position { after, ..position });
     ok(&TransferResult {
         remaining: left.as_ref().map_or(0, |queue| queue.ready),
@@ -175,45 +185,67 @@ async fn prepare(
     change: &Change,
     name: &Short,
     asked: &TransferRequest,
-    (kind, resumed): (Kind, Option<Position>),
-) -> Result<Result<(Transfer, Position), TransferStop>, ApiError> {
+    kind: Kind,
+    resumed: Option<Position>,
+) -> Result<Result<Prepared, TransferStop>, ApiError> {
     let conditions = asked.filter.as_ref();
     let filter =
         conditions.map_or_else(|| Filter::of(&Query::default()), MessageConditions::filter)?;
     let needs_bodies = kind != Kind::Delete || filter.reads_bodies();
+    let needs_messages = kind != Kind::Delete || !filter.is_empty();
     let is_gone = |id| (change.shard).inspect(|shard| shard.next_arrival(id).is_none());
     selection::check_may_read(change, name).await?;
-    if resumed.is_some_and(|at| is_gone(at.source)) {
+    if resumed
+        .as_ref()
+        .is_some_and(|at| is_gone(at.source) || !at.began.is_of(&change.shard, at.source))
+    {
         return Ok(Err(TransferStop::SourceDeleted));
     }
-    if resumed.is_some_and(|at| kind != Kind::Delete && is_gone(at.destination)) {
+    if resumed
+        .as_ref()
+        .is_some_and(|at| kind != Kind::Delete && is_gone(at.destination))
+    {
         return Ok(Err(TransferStop::Refused(TransferError::TargetDeleted)));
     }
-    let (mut selection, queue) = selection::open(change, name, filter).await?;
+    // A position brings its own ranges.
+    let requeued = if resumed.is_some() {
+        Requeued::Include
+    } else {
+        Requeued::Exclude
+    };
+    let (mut selection, queue) = selection::open(change, name, filter, requeued).await?;
     check_source(&queue, asked, kind)?;
     let action = action_of(change, &queue, asked, kind).await?;
-    let start = Position {
-        source: queue.definition.id,
-        destination: (action.destination()).map_or(QueueId(0), |to| to.target.queue),
-        after: Sequence(0),
-        end: selection.end,
-    };
-    let position = resumed.unwrap_or(start);
-    if (position.source, position.destination) != (start.source, start.destination) {
+    let destination = action
+        .destination()
+        .map_or(QueueId(0), |to| to.target.queue);
+    let position = resumed.map_or_else(|| Position::start(&selection, destination), Ok)?;
+    if position.source != queue.definition.id || position.destination != destination {
         return Err(ApiError::bad_request(
             "after: it belongs to other queues; omit it to start again",
         ));
     }
-    (selection.cursor.after, selection.end) = (position.after, position.end.min(start.end));
+    position.restrict(&mut selection);
+    selection.needs_messages = needs_messages;
     selection.cursor.body_bytes = if needs_bodies { u64::MAX } else { 0 };
-    selection.ids = asked.ids.as_deref().map(sorted).transpose()?.map(Arc::from);
+    let named = selection::resolve(&selection.cursor, asked.ids.as_deref()).await?;
+    let absent = match &named {
+        Some(named) if position.after == Sequence(0) && asked.count != Some(0) => named.absent,
+        Some(_) | None => 0,
+    };
+    selection.ids = named.map(|named| named.sequences.into());
     let work = Transfer {
         selection,
         action,
         count: asked.count.unwrap_or(u64::MAX),
         is_dry_run: asked.dry_run == Some(true),
     };
-    Ok(Ok((work, position)))
+    Ok(Ok(Prepared {
+        work,
+        position,
+        source: queue,
+        absent,
+    }))
 }
 
 fn check_source(queue: &QueueView, asked: &TransferRequest, kind: Kind) -> Result<(), ApiError> {
@@ -346,29 +378,5 @@ fn explain(stop: TransferStop, source: &[u8], to: &[u8]) -> (StopCause, String) 
             StopCause::Denied,
             ApiError::from(refused).reason().to_owned(),
         ),
-    }
-}
-
-impl Position {
-    fn parse(text: &str) -> Result<Self, ApiError> {
-        let numbers: Option<Vec<u64>> = text.split('-').map(|one| one.parse().ok()).collect();
-        let Some(&[source, destination, after, end]) = numbers.as_deref() else {
-            return Err(ApiError::bad_request(
-                "after: expected the `next` of an earlier response",
-            ));
-        };
-        Ok(Self {
-            source: QueueId(source),
-            destination: QueueId(destination),
-            after: Sequence(after),
-            end,
-        })
-    }
-}
-
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (source, destination) = (self.source.0, self.destination.0);
-        write!(f, "{source}-{destination}-{}-{}", self.after.0, self.end)
     }
 }

@@ -14,8 +14,8 @@ use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::read_request::{found, vhost_of};
-use crate::http::Admin;
 use crate::http::prelude::*;
+use crate::http::{Admin, budget};
 
 /// Who asks, in the path's `{vhost}`.
 pub(crate) struct Change {
@@ -72,11 +72,16 @@ impl Change {
         self,
         work: impl FnOnce(Client) -> F + Send + 'static,
     ) -> Result<T, ApiError> {
+        let reader = budget::reader().ok();
         let task = tokio::spawn(async move {
             let (node, marks) = (Arc::clone(&self.node), self.shard.marks.clone());
-            let client = Client::open(self.node, self.shard, &self.caller.identity).await?;
+            let mut client = Client::open(self.node, self.shard, &self.caller.identity).await?;
+            client.set_reader(reader.clone());
             let _attribution = client.attribute_to(self.caller.actor());
             let done = work(client).await;
+            if let Some(reader) = reader {
+                reader.end_turn();
+            }
             node.log.sync(&marks).await?;
             done
         });

@@ -11,10 +11,12 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use hyper::body::Frame;
+use menzil_node::reader::spawn_blocking;
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
 use super::error::ApiError;
+use crate::http::budget;
 
 /// What a handler returns.
 pub(crate) type Reply = Result<Response, ApiError>;
@@ -81,7 +83,7 @@ async fn run_charged(work: Box<dyn FnOnce() + Send>) {
         work();
         thread_time().saturating_sub(began)
     };
-    if let Ok(used) = tokio::task::spawn_blocking(timed).await {
+    if let Ok(used) = spawn_blocking(budget::reader().ok(), timed).await {
         charge(used);
     }
 }

@@ -5,7 +5,7 @@
 //! `Allow` header.
 
 use super::Access::{Administrator, Login, Monitoring, Policymaker, Public};
-use super::Budget::{Messages, Plain};
+use super::Budget::{Documents, Messages, Plain};
 use super::effect::Effect::{Changes, Destroys, Exports, Reads};
 use super::effect::{appended, audit, delegated, final_audit};
 use super::{Route, fields};
@@ -464,14 +464,14 @@ routes! {
             => collections::delete_index, Login, Leader,
             Destroys(audit("collection.index.deleted")), Plain, 1;
         POST "/api/collections/{vhost}/{name}/find" => collections::queries::find, Login, Leader,
-            Reads, Plain, 1;
+            Reads, Documents, 1;
         POST "/api/collections/{vhost}/{name}/count" => collections::queries::count, Login, Leader,
             Reads, Plain, 1;
         POST "/api/collections/{vhost}/{name}/aggregate"
-            => collections::queries::aggregate, Login, Leader, Reads, Plain, 1;
+            => collections::queries::aggregate, Login, Leader, Reads, Documents, 1;
         POST "/api/collections/{vhost}/{name}/export"
             => collections::queries::export, Login, Leader,
-            Exports(audit("collection.exported").with(fields::DOCUMENTS)), Plain, 1;
+            Exports(audit("collection.exported").with(fields::DOCUMENTS)), Documents, 1;
         GET "/api/series/{vhost}/{name}" => collections::series::buckets, Login, Leader,
             Reads, Plain, 1;
         GET "/api/series/{vhost}/{name}/latest" => collections::series::latest, Login, Leader,
@@ -480,7 +480,7 @@ routes! {
             Reads, Plain, 1;
         GET "/api/series/{vhost}/{name}/metrics" => collections::series::metrics, Login, Leader,
             Reads, Plain, 1;
-        POST "/api/sql/{vhost}" => collections::sql::run, Login, Leader, Reads, Plain, 1;
+        POST "/api/sql/{vhost}" => collections::sql::run, Login, Leader, Reads, Documents, 1;
 
         // Nodes
         GET "/api/nodes" => nodes::list, Monitoring, Local, Reads, Plain, 1, diagnostic;

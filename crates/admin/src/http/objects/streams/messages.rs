@@ -13,6 +13,7 @@ use crate::http::messaging::scan::{self, SCANNED_BYTES_MAX, SCANNED_MAX};
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
 use crate::http::request::fields::Short;
+use crate::http::response::answer::ok_with_payloads;
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -66,8 +67,13 @@ pub(crate) async fn list(
         filter: Filter::of(&query)?,
         format: format_of(&query)?,
     };
-    let (node, marks) = (Arc::clone(&change.node), change.shard.marks.clone());
-    scan::in_turn(&node, &marks, move || ok(&page(&change, &name, &search)?)).await
+    let node = Arc::clone(&change.node);
+    let marks = change.shard.marks.clone();
+    scan::in_turn(&node, &marks, move || {
+        let page = page(&change, &name, &search)?;
+        ok_with_payloads(&page, page.messages.iter().map(|one| &one.message.payload))
+    })
+    .await
 }
 
 struct Search {
@@ -99,15 +105,16 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
     let (mut next_offset, all) = found.ok_or_else(|| no_stream(shard, name))?;
     let (mut messages, mut scanned) = (Vec::new(), 0);
     let (mut found_bytes, mut scanned_bytes) = (0, 0);
-    for (offset, time_ms, message) in all.take(usize::try_from(scanned_max).unwrap_or_default()) {
-        (next_offset, scanned) = (offset + 1, scanned + 1);
-        let Some(message) = message else { continue };
+    for one in all.take(usize::try_from(scanned_max).unwrap_or_default()) {
+        next_offset = one.offset + 1;
+        scanned += 1;
+        let Some(message) = one.message else { continue };
         scanned_bytes += message.total_bytes();
         if filter.matches(&message, None, message.body_bytes()) {
             found_bytes += message.total_bytes();
             messages.push(StreamMessage {
-                offset,
-                time: timestamp(time_ms),
+                offset: one.offset,
+                time: timestamp(one.time_ms),
                 message: QueueMessage::of(&message, None, search.format),
             });
         }

@@ -1,0 +1,123 @@
+//! Runs a route that reads messages within the readers' budget ([`menzil_node::reader`]).
+//!
+//! Invariant: the handler starts in a turn, and its response is charged until it is sent or dropped.
+
+mod charged;
+
+use std::time::Duration;
+
+use axum::body::HttpBody as _;
+use axum::extract::Request;
+use axum::response::{IntoResponse as _, Response};
+use menzil_node::reader::{Reader, Stopping};
+use tokio::time::timeout;
+
+use self::charged::Charged;
+use crate::http::prelude::*;
+use crate::http::request::body::JSON_BYTES_MAX;
+use crate::http::response::answer::KeptBytes;
+use crate::http::transport::quota::Place;
+
+/// How long a request waits for its first turn.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+tokio::task_local! {
+    static READER: Arc<Reader>;
+}
+
+/// Marks a response that has the only copy of its messages. It is never ended to make room.
+#[derive(Clone, Copy)]
+pub(crate) struct OnlyCopy;
+
+/// Which limits apply to the work and the response of a route.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Budget {
+    /// Only the caller's limits on requests and their bodies.
+    Plain,
+    /// The route returns or scans messages.
+    Messages,
+    /// The route returns documents. A query has its own limits while it runs, which may be long, so
+    /// it gives its turn back at once.
+    Documents,
+}
+
+impl Budget {
+    /// Runs a handler within this budget.
+    pub(crate) async fn serve<F: Future<Output = Response>>(
+        self,
+        handler: fn(Request, Admin) -> F,
+        request: Request,
+        admin: Admin,
+    ) -> Response {
+        if self == Self::Plain {
+            return handler(request, admin).await;
+        }
+        let node = Arc::clone(&admin.node);
+        let run = move |request| async move {
+            if self == Self::Documents {
+                READER.with(|reader| reader.end_turn());
+            }
+            handler(request, admin).await
+        };
+        charge(&node, request, run).await.into_response()
+    }
+}
+
+/// Runs a handler in a turn, and charges its response.
+async fn charge<F: Future<Output = Response>>(
+    node: &Arc<Node>,
+    request: Request,
+    handler: impl FnOnce(Request) -> F,
+) -> Reply {
+    // A client that sends its body slowly must not do so during a turn.
+    let (parts, body) = request.into_parts();
+    let unread = Request::from_parts(parts.clone(), body);
+    let body = read_body(node, unread, JSON_BYTES_MAX).await?;
+    let caller = parts.extensions.get::<Caller>();
+    let reader = admit(node, caller.ok_or_else(ApiError::login_needed)?).await?;
+    let place = parts.extensions.get::<Place>();
+    let slot = place.map(|place| Arc::downgrade(&place.slot));
+    let request = Request::from_parts(parts, body.into());
+    let response = READER.scope(Arc::clone(&reader), handler(request)).await;
+    reader.keep(kept_by(&response));
+    let (head, body) = response.into_parts();
+    let body = Charged::new(body, reader);
+    if head.extensions.get::<OnlyCopy>().is_none() {
+        body.allow_eviction(slot.unwrap_or_default());
+    }
+    Ok(Response::from_parts(head, axum::body::Body::new(body)))
+}
+
+/// The reader of the running handler. It fails if the route is declared without this budget.
+pub(crate) fn reader() -> Result<Arc<Reader>, ApiError> {
+    READER.try_with(Arc::clone).map_err(|_| {
+        ApiError::internal("this route has no budget for messages; please report this as a bug")
+    })
+}
+
+/// The memory that a response keeps until it is sent.
+pub(crate) fn kept_by(response: &Response) -> u64 {
+    match response.extensions().get() {
+        Some(KeptBytes(bytes)) => *bytes,
+        None => response.body().size_hint().lower(),
+    }
+}
+
+async fn admit(node: &Arc<Node>, caller: &Caller) -> Result<Arc<Reader>, ApiError> {
+    let reader = Arc::new(Reader::new(node, &caller.identity));
+    timeout(WAIT_MAX, reader.take_turn()).await.map_err(|_| {
+        ApiError::unavailable(
+            "the memory limit for responses with messages is reached; read or close the \
+             responses that are open, and try again",
+        )
+    })??;
+    caller.confirm(node)?;
+    Ok(reader)
+}
+
+impl From<Stopping> for ApiError {
+    fn from(_: Stopping) -> Self {
+        Self::unavailable("the server is shutting down")
+    }
+}

@@ -1,0 +1,97 @@
+//! A response body that counts towards the readers' budget until it is sent.
+//!
+//! hyper does not poll a body while its client reads nothing, so an eviction takes the content away.
+//! That also works for a forwarded request, whose client is connected to another node.
+
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, ready};
+
+use axum::body::{Body, HttpBody};
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use menzil_node::reader::Reader;
+use parking_lot::Mutex;
+
+use crate::http::response::answer::PIECE_BYTES;
+use crate::http::transport::slots::Slot;
+
+/// The content is `None` after an eviction.
+pub(super) struct Charged(Arc<Mutex<Option<Content>>>);
+
+struct Content {
+    body: Body,
+    /// What is left of the last frame.
+    rest: Bytes,
+    has_yielded: bool,
+    reader: Arc<Reader>,
+}
+
+type Polled = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
+
+impl Charged {
+    pub(super) fn new(body: Body, reader: Arc<Reader>) -> Self {
+        Self(Arc::new(Mutex::new(Some(Content {
+            body,
+            rest: Bytes::new(),
+            has_yielded: true,
+            reader,
+        }))))
+    }
+
+    /// An eviction also closes the client's connection, if this node has it.
+    pub(super) fn allow_eviction(&self, slot: Weak<Slot>) {
+        let shared = Arc::downgrade(&self.0);
+        let evict = move || {
+            let content = shared.upgrade().and_then(|shared| shared.lock().take());
+            if content.is_some()
+                && let Some(slot) = slot.upgrade()
+            {
+                slot.evict();
+            }
+        };
+        if let Some(content) = &*self.0.lock() {
+            content.reader.allow_eviction(evict);
+        }
+    }
+}
+
+impl Content {
+    fn poll_piece(&mut self, cx: &mut Context<'_>) -> Polled {
+        // Encoding for a fast client would otherwise keep other connections from this thread.
+        if !std::mem::replace(&mut self.has_yielded, true) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        self.reader.record_progress();
+        if self.rest.is_empty() {
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+                Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),
+                end => return Poll::Ready(end),
+            }
+        }
+        self.has_yielded = false;
+        let piece = self.rest.split_to(self.rest.len().min(2 * PIECE_BYTES));
+        // A slice in hyper's buffer would keep the whole frame in memory.
+        Poll::Ready(Some(Ok(Frame::data(Bytes::copy_from_slice(&piece)))))
+    }
+}
+
+impl HttpBody for Charged {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        match &mut *self.0.lock() {
+            Some(content) => content.poll_piece(cx),
+            None => Poll::Ready(Some(Err(axum::Error::new("the client is too slow")))),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let bytes = self.0.lock().as_ref().and_then(|content| {
+            Some(content.body.size_hint().exact()? + content.rest.len() as u64)
+        });
+        bytes.map(SizeHint::with_exact).unwrap_or_default()
+    }
+}

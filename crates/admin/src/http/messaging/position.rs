@@ -1,0 +1,107 @@
+//! Where a move, copy or deletion continues, and which messages it began with.
+//!
+//! ```text
+//! source-destination-after-end-moment{4}-(distance-length)*
+//! ```
+//! The pairs are the ranges of the entries that were ready at the start. The client keeps all of the
+//! state, so the work continues after a restart and on the next leader.
+
+use std::fmt;
+
+use menzil_model::fact::Range;
+use menzil_model::{QueueId, Sequence};
+use menzil_node::moment::Moment;
+use menzil_node::selection::Selection;
+
+use crate::http::prelude::*;
+
+/// A position must fit in the body of a request, beside the IDs.
+const TEXT_BYTES_MAX: usize = 512 << 10;
+
+pub(super) struct Position {
+    pub(super) source: QueueId,
+    /// 0 for a deletion.
+    pub(super) destination: QueueId,
+    pub(super) after: Sequence,
+    pub(super) end: u64,
+    pub(super) began: Moment,
+    pub(super) ready: Arc<[Range]>,
+}
+
+impl Position {
+    /// The position of a selection that was just opened.
+    pub(super) fn start(selection: &Selection, destination: QueueId) -> Result<Self, ApiError> {
+        let start = Self {
+            source: selection.cursor.queue,
+            destination,
+            after: selection.cursor.after,
+            end: selection.end,
+            began: selection.began,
+            ready: selection.ready.clone().unwrap_or_default(),
+        };
+        if start.to_string().len() > TEXT_BYTES_MAX {
+            return Err(ApiError::unavailable(
+                "too many unacknowledged messages lie between the ready ones; try again when the \
+                 consumers have acknowledged them, or stop the consumers",
+            ));
+        }
+        Ok(start)
+    }
+
+    /// Limits a selection of the source to the messages that are left.
+    pub(super) fn restrict(&self, selection: &mut Selection) {
+        selection.cursor.after = self.after;
+        selection.end = selection.end.min(self.end);
+        selection.began = self.began;
+        selection.ready = Some(Arc::clone(&self.ready));
+    }
+
+    pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
+        numbers_in(text)
+            .and_then(|numbers| Self::from_numbers(&numbers))
+            .ok_or_else(|| {
+                ApiError::bad_request(
+                    "after: expected the `next` of an earlier response; omit it to start again",
+                )
+            })
+    }
+
+    fn from_numbers(numbers: &[u64]) -> Option<Self> {
+        let (&[source, destination, after, end], rest) = numbers.split_first_chunk::<4>()?;
+        let (began, rest) = rest.split_first_chunk()?;
+        let (pairs, []) = rest.as_chunks::<2>() else {
+            return None;
+        };
+        let mut last = Sequence(0);
+        let ranges = pairs.iter().map(|&[distance, length]| {
+            let first = Sequence(last.0.checked_add(distance)?);
+            last = Sequence(first.0.checked_add(length)?);
+            Some(Range { first, last })
+        });
+        Some(Self {
+            source: QueueId(source),
+            destination: QueueId(destination),
+            after: Sequence(after),
+            end,
+            began: Moment::from_numbers(*began),
+            ready: ranges.collect::<Option<_>>()?,
+        })
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.source.0, self.destination.0)?;
+        write!(f, "-{}-{}-{}", self.after.0, self.end, self.began)?;
+        let mut previous = 0;
+        for Range { first, last } in self.ready.iter() {
+            write!(f, "-{}-{}", first.0 - previous, last.0 - first.0)?;
+            previous = last.0;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn numbers_in(text: &str) -> Option<Vec<u64>> {
+    text.split('-').map(|one| one.parse().ok()).collect()
+}

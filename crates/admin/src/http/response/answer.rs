@@ -1,0 +1,130 @@
+//! A response whose payloads are encoded piece by piece, while the client reads it.
+//!
+//! Invariant: an answer keeps each payload once, as it is stored. As JSON it can be six times as large.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use axum::body::{Body, HttpBody};
+use axum::http::header;
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use hyper::body::{Frame, SizeHint};
+use serde::Serialize;
+use serde_json::ser::{Formatter, Serializer};
+
+use super::error::ApiError;
+use super::payload::Payload;
+
+/// A piece ends once it has this size.
+pub(crate) const PIECE_BYTES: usize = 32 << 10;
+
+/// Marks the place of a payload. JSON has this byte only in its escaped form.
+const MARK: u8 = 0;
+
+/// The part of a body that is not sent yet.
+#[derive(Default)]
+pub(crate) struct Answer {
+    parts: VecDeque<Payload>,
+    memory_bytes: u64,
+    unsent_bytes: u64,
+}
+
+/// The memory that a response keeps until it is sent, if that is not the length of its body.
+#[derive(Clone, Copy)]
+pub(crate) struct KeptBytes(pub(crate) u64);
+
+/// Writes a [`MARK`] for each [`Payload`].
+struct Marking;
+
+impl Answer {
+    /// Appends a value as JSON. `payloads` must be those in the value, in their order.
+    pub(crate) fn push_json<'a>(
+        &mut self,
+        value: &impl Serialize,
+        payloads: impl IntoIterator<Item = &'a Payload>,
+    ) -> Result<(), ApiError> {
+        let mut text = Vec::new();
+        value
+            .serialize(&mut Serializer::with_formatter(&mut text, Marking))
+            .map_err(ApiError::internal)?;
+        let text = Bytes::from(text.into_boxed_slice());
+        let mut payloads = payloads.into_iter();
+        let mut start = 0;
+        for mark in memchr::memchr_iter(MARK, &text) {
+            let payload = payloads
+                .next()
+                .ok_or_else(|| ApiError::internal("the response lacks a payload"))?;
+            self.push(Payload::verbatim([text.slice(start..mark)]));
+            self.push(payload.clone());
+            start = mark + 1;
+        }
+        self.push(Payload::verbatim([text.slice(start..)]));
+        Ok(())
+    }
+
+    pub(crate) fn push(&mut self, part: Payload) {
+        self.memory_bytes += part.memory_bytes();
+        self.unsent_bytes += part.encoded_bytes();
+        self.parts.push_back(part);
+    }
+
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    /// Returns `None` at the end.
+    pub(crate) fn next_piece(&mut self) -> Option<Bytes> {
+        let mut piece = Vec::new();
+        while piece.len() < PIECE_BYTES
+            && let Some(part) = self.parts.front_mut()
+        {
+            if !part.encode_next(&mut piece) {
+                self.parts.pop_front();
+            }
+        }
+        self.unsent_bytes = self.unsent_bytes.saturating_sub(piece.len() as u64);
+        (!piece.is_empty()).then(|| piece.into())
+    }
+
+    pub(crate) fn respond(self, content_type: &'static str) -> Response {
+        let kept = axum::Extension(KeptBytes(self.memory_bytes));
+        let headers = [(header::CONTENT_TYPE, content_type)];
+        (headers, kept, Body::new(self)).into_response()
+    }
+}
+
+/// 200 with a value that contains these payloads, in this order.
+pub(crate) fn ok_with_payloads<'a>(
+    value: &impl Serialize,
+    payloads: impl IntoIterator<Item = &'a Payload>,
+) -> Result<Response, ApiError> {
+    let mut answer = Answer::default();
+    answer.push_json(value, payloads)?;
+    Ok(answer.respond("application/json"))
+}
+
+impl HttpBody for Answer {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Poll::Ready(self.next_piece().map(|piece| Ok(Frame::data(piece))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.unsent_bytes)
+    }
+}
+
+impl Formatter for Marking {
+    fn write_byte_array<W: ?Sized + io::Write>(&mut self, to: &mut W, _: &[u8]) -> io::Result<()> {
+        to.write_all(&[b'"', MARK, b'"'])
+    }
+}

@@ -1,0 +1,158 @@
+//! The body of a message in a response, which shares its bytes with the message.
+
+use std::collections::VecDeque;
+
+use base64ct::{Base64, Encoding as _};
+use bytes::Bytes;
+use menzil_model::Message;
+use serde::{Serialize, Serializer};
+
+/// The bytes that are encoded at once. It is a multiple of 3, so only the last step has padding.
+const STEP_BYTES: usize = 6 << 10;
+
+/// The memory of a payload and its message beside their bytes, approximately.
+const OVERHEAD_BYTES: u64 = 128;
+
+/// Bytes that are not encoded yet. Only an [`Answer`](super::answer::Answer) can serialize it.
+#[derive(Clone)]
+pub(crate) struct Payload {
+    parts: VecDeque<Bytes>,
+    form: Form,
+    memory_bytes: u64,
+    encoded_bytes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Verbatim,
+    /// The content of a JSON string.
+    Text,
+    Base64,
+}
+
+impl Payload {
+    /// Bytes that are sent as they are.
+    pub(crate) fn verbatim(parts: impl IntoIterator<Item = Bytes>) -> Self {
+        let parts: VecDeque<_> = parts.into_iter().collect();
+        let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
+        Self {
+            parts,
+            form: Form::Verbatim,
+            memory_bytes: bytes + OVERHEAD_BYTES,
+            encoded_bytes: bytes,
+        }
+    }
+
+    /// The first `bytes_max` bytes of a body, as base64.
+    pub(crate) fn base64(message: &Message, bytes_max: u64) -> Self {
+        // A slice would keep the whole message in memory.
+        let mut payload = if bytes_max.min(message.body_bytes()) < message.total_bytes() / 2 {
+            Self::verbatim(start_of(message, bytes_max).map(|part| Bytes::copy_from_slice(&part)))
+        } else {
+            Self {
+                memory_bytes: message.total_bytes() + OVERHEAD_BYTES,
+                ..Self::verbatim(start_of(message, bytes_max))
+            }
+        };
+        payload.form = Form::Base64;
+        payload.encoded_bytes = payload.encoded_bytes.div_ceil(3) * 4;
+        payload
+    }
+
+    /// The first `bytes_max` bytes of a body: as text if they are UTF-8, or else as base64.
+    pub(crate) fn text_or_base64(message: &Message, bytes_max: u64) -> Self {
+        let mut payload = Self::base64(message, bytes_max);
+        payload.form = Form::Text;
+        match payload.clone().text_bytes() {
+            Some(bytes) => payload.encoded_bytes = bytes,
+            None => payload.form = Form::Base64,
+        }
+        payload
+    }
+
+    pub(crate) fn is_text(&self) -> bool {
+        self.form == Form::Text
+    }
+
+    /// The size of the string, without escapes.
+    pub(crate) fn bytes(&self) -> usize {
+        let bytes: usize = self.parts.iter().map(Bytes::len).sum();
+        if self.form == Form::Base64 {
+            bytes.div_ceil(3) * 4
+        } else {
+            bytes
+        }
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    pub(super) fn encoded_bytes(&self) -> u64 {
+        self.encoded_bytes
+    }
+
+    /// Encodes one step. Returns false if nothing is left.
+    pub(super) fn encode_next(&mut self, to: &mut Vec<u8>) -> bool {
+        match self.form {
+            Form::Verbatim => to.append(&mut self.take_step()),
+            Form::Base64 => {
+                to.extend_from_slice(Base64::encode_string(&self.take_step()).as_bytes());
+            }
+            Form::Text => to.append(&mut self.take_escaped().unwrap_or_default()),
+        }
+        !self.parts.is_empty()
+    }
+
+    /// The size as text, or `None` if it is not UTF-8.
+    fn text_bytes(mut self) -> Option<u64> {
+        let mut bytes = 0;
+        while !self.parts.is_empty() {
+            bytes += self.take_escaped()?.len() as u64;
+        }
+        Some(bytes)
+    }
+
+    /// One step as the content of a JSON string, or `None` if it is not UTF-8.
+    fn take_escaped(&mut self) -> Option<Vec<u8>> {
+        let mut step = self.take_step();
+        if let Err(error) = std::str::from_utf8(&step)
+            && error.error_len().is_none()
+            && !self.parts.is_empty()
+        {
+            let incomplete = step.split_off(error.valid_up_to());
+            self.parts.push_front(incomplete.into());
+        }
+        let quoted = serde_json::to_vec(std::str::from_utf8(&step).ok()?).ok()?;
+        Some(quoted.get(1..quoted.len() - 1)?.to_vec())
+    }
+
+    fn take_step(&mut self) -> Vec<u8> {
+        let mut step = Vec::new();
+        while step.len() < STEP_BYTES
+            && let Some(part) = self.parts.front_mut()
+        {
+            let count = part.len().min(STEP_BYTES - step.len());
+            step.extend_from_slice(&part.split_to(count));
+            if part.is_empty() {
+                self.parts.pop_front();
+            }
+        }
+        step
+    }
+}
+
+impl Serialize for Payload {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(&[])
+    }
+}
+
+fn start_of(message: &Message, bytes: u64) -> impl Iterator<Item = Bytes> {
+    let mut left = usize::try_from(bytes).unwrap_or(usize::MAX);
+    message.body_parts().map_while(move |mut part| {
+        part.truncate(left);
+        left -= part.len();
+        (!part.is_empty()).then_some(part)
+    })
+}

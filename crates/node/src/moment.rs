@@ -1,0 +1,111 @@
+//! Tells the messages that a queue had at one moment from those that got their numbers later.
+//!
+//! A sequence is unique only while one shard driver runs. It is used again after a crash has lost
+//! transient messages, after a restore, and in a queue or virtual host that is created again.
+
+use std::fmt;
+use std::sync::LazyLock;
+
+use menzil_base::entropy::entropy;
+use menzil_core::PeekedEntry;
+use menzil_model::QueueId;
+
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+
+/// A moment in the life of a queue.
+#[derive(Clone, Copy)]
+pub struct Moment {
+    queue: u64,
+    driver: u64,
+    last_fact: u64,
+    time_ms: u64,
+}
+
+impl Moment {
+    pub fn now(node: &Node, shard: &ShardDriver, queue: QueueId) -> Self {
+        Self {
+            queue: queue_key(shard, queue),
+            driver: driver_key(shard),
+            last_fact: shard.marks.appended(),
+            time_ms: shard.now_ms(node),
+        }
+    }
+
+    /// The inverse of its text, which is four numbers with hyphens between them.
+    pub fn from_numbers([queue, driver, last_fact, time_ms]: [u64; 4]) -> Self {
+        Self {
+            queue,
+            driver,
+            last_fact,
+            time_ms,
+        }
+    }
+
+    pub fn is_of(&self, shard: &ShardDriver, queue: QueueId) -> bool {
+        self.queue == queue_key(shard, queue)
+    }
+
+    /// Whether it is certain that the entry's sequence belonged to no other message at this moment.
+    pub fn recognizes(&self, shard: &ShardDriver, entry: &PeekedEntry) -> bool {
+        if self.driver == driver_key(shard) {
+            return true;
+        }
+        let stored = entry.stored();
+        entry.is_durable()
+            && stored.is_some_and(|stored| stored.origin.index <= self.last_fact)
+            && arrival_ms(entry) <= self.time_ms
+    }
+
+    /// As [`Moment::recognizes`], for a message that a stream stored at this system time.
+    pub(crate) fn recognizes_time(&self, node: &Node, shard: &ShardDriver, time_ms: u64) -> bool {
+        self.driver == driver_key(shard) || time_ms <= shard.to_system_time(node, self.time_ms)
+    }
+}
+
+impl fmt::Display for Moment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.queue, self.driver)?;
+        write!(f, "-{}-{}", self.last_fact, self.time_ms)
+    }
+}
+
+/// Differs between entries that have had the same sequence. For a durable entry it is the same
+/// after a restart, and on every replica.
+pub(crate) fn entry_key(shard: &ShardDriver, queue: QueueId, entry: &PeekedEntry) -> u64 {
+    let source = match entry.stored() {
+        Some(stored) if entry.is_durable() => {
+            digest(&[stored.origin.index, entry.body_bytes(), arrival_ms(entry)])
+        }
+        Some(_) | None => driver_key(shard),
+    };
+    digest(&[queue_key(shard, queue), entry.sequence().0, source])
+}
+
+/// 0 if the time is unknown.
+fn arrival_ms(entry: &PeekedEntry) -> u64 {
+    let exact = entry.arrival_time().filter(|arrival| arrival.is_exact);
+    exact.map_or(0, |arrival| arrival.at)
+}
+
+/// A cluster never uses a group again. A single node uses a shard again, but not its fact indexes.
+fn queue_key(shard: &ShardDriver, queue: QueueId) -> u64 {
+    let leadership = shard.marks.leadership();
+    let vhost = leadership.map_or_else(|| u64::from(shard.id.0), |one| one.group.0);
+    digest(&[vhost, queue.0])
+}
+
+fn driver_key(shard: &ShardDriver) -> u64 {
+    static PROCESS: LazyLock<u64> = LazyLock::new(|| (entropy() >> u64::BITS) as u64);
+    digest(&[*PROCESS, shard.instance_id().1])
+}
+
+/// Mixes numbers with the finalizer of `SplitMix64`, which is the same in every release.
+fn digest(numbers: &[u64]) -> u64 {
+    numbers.iter().fold(0_u64, |state, number| {
+        let mut mixed = state.wrapping_add(0x9E37_79B9_7F4A_7C15) ^ number;
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        mixed ^ (mixed >> 31)
+    })
+}

@@ -1,0 +1,220 @@
+//! Decides which reader gets the next turn, and which slow answer must end to make room.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use menzil_model::Name;
+use tokio::sync::Notify;
+
+/// How long a client may read nothing while a request waits for its memory.
+const STALL_MAX: Duration = Duration::from_secs(5);
+
+/// How long an answer may keep the same messages while another user waits for their memory.
+const KEEP_MAX: Duration = Duration::from_secs(10);
+
+/// Whose readers have one share.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct User {
+    pub(super) name: Name,
+    /// The owner of the data directory differs from a user with the same name.
+    pub(super) is_owner: bool,
+}
+
+type Evict = Box<dyn FnOnce() + Send>;
+
+pub(super) struct Ledger {
+    accounts: BTreeMap<u64, Account>,
+    /// The readers that wait, in the order in which they are considered.
+    waiting: Vec<u64>,
+    share_bytes: u64,
+    last_number: u64,
+}
+
+/// What a reader that has asked for a turn does next.
+pub(super) enum Verdict {
+    Read,
+    Wait,
+    /// Call this without the ledger's lock, and ask again.
+    Evict(Evict),
+}
+
+struct Account {
+    user: User,
+    has_turn: bool,
+    bytes: u64,
+    kept_since: Instant,
+    read_at: Instant,
+    granted: Arc<Notify>,
+    evict: Option<Evict>,
+}
+
+/// The sums of the accounts.
+#[derive(Default)]
+struct Usage<'a> {
+    bytes: BTreeMap<&'a User, u64>,
+    turns: Vec<&'a User>,
+}
+
+impl Ledger {
+    pub(super) const fn new() -> Self {
+        Self {
+            accounts: BTreeMap::new(),
+            waiting: Vec::new(),
+            share_bytes: 0,
+            last_number: 0,
+        }
+    }
+
+    pub(super) fn open(&mut self, user: User, granted: Arc<Notify>) -> u64 {
+        let account = Account {
+            user,
+            has_turn: false,
+            bytes: 0,
+            kept_since: Instant::now(),
+            read_at: Instant::now(),
+            granted,
+            evict: None,
+        };
+        self.last_number += 1;
+        self.accounts.insert(self.last_number, account);
+        self.last_number
+    }
+
+    pub(super) fn close(&mut self, number: u64) {
+        self.keep(number, 0);
+        self.accounts.remove(&number);
+    }
+
+    pub(super) fn enqueue(&mut self, number: u64, share_bytes: u64) {
+        self.share_bytes = share_bytes;
+        if let Some(account) = self.accounts.get_mut(&number)
+            && !account.has_turn
+        {
+            account.bytes = 0;
+            self.waiting.push(number);
+            self.grant_turns();
+        }
+    }
+
+    pub(super) fn has_turn(&self, number: u64) -> bool {
+        self.accounts.get(&number).is_some_and(|one| one.has_turn)
+    }
+
+    pub(super) fn keep(&mut self, number: u64, bytes: u64) {
+        if let Some(account) = self.accounts.get_mut(&number) {
+            account.has_turn = false;
+            account.bytes = bytes;
+            account.kept_since = Instant::now();
+            account.read_at = account.kept_since;
+        }
+        self.waiting.retain(|other| *other != number);
+        self.grant_turns();
+    }
+
+    pub(super) fn record_progress(&mut self, number: u64) {
+        if let Some(account) = self.accounts.get_mut(&number) {
+            account.read_at = Instant::now();
+        }
+    }
+
+    pub(super) fn allow_eviction(&mut self, number: u64, evict: Evict) {
+        if let Some(account) = self.accounts.get_mut(&number) {
+            account.evict = Some(evict);
+        }
+    }
+
+    pub(super) fn verdict(&mut self, number: u64, now: Instant) -> Verdict {
+        let Some(account) = self.accounts.get(&number).filter(|one| !one.has_turn) else {
+            return Verdict::Read;
+        };
+        self.overdue_for(&account.user, now)
+            .and_then(|overdue| self.accounts.get_mut(&overdue)?.evict.take())
+            .map_or(Verdict::Wait, Verdict::Evict)
+    }
+
+    /// The largest answer that is too slow and whose memory this user waits for.
+    fn overdue_for(&self, user: &User, now: Instant) -> Option<u64> {
+        let usage = self.usage();
+        let has_used_share = usage.bytes_of(user) >= self.share_bytes;
+        if !has_used_share && usage.bytes_without_largest() < self.share_bytes {
+            return None;
+        }
+        let is_overdue = |account: &Account| {
+            let has_stalled = now >= account.read_at + STALL_MAX;
+            if account.user == *user {
+                has_stalled
+            } else {
+                !has_used_share && (has_stalled || now >= account.kept_since + KEEP_MAX)
+            }
+        };
+        self.accounts
+            .iter()
+            .filter(|(_, one)| one.bytes > 0 && one.evict.is_some() && is_overdue(one))
+            .max_by_key(|(_, one)| one.bytes)
+            .map(|(number, _)| *number)
+    }
+
+    fn grant_turns(&mut self) {
+        while let Some(at) = self.next_to_read() {
+            let number = self.waiting.remove(at);
+            let Some(account) = self.accounts.get_mut(&number) else {
+                continue;
+            };
+            account.has_turn = true;
+            account.granted.notify_one();
+            // The user's other requests go to the back, so that users alternate.
+            let user = account.user.clone();
+            self.waiting
+                .sort_by_key(|other| self.accounts.get(other).is_some_and(|one| one.user == user));
+        }
+    }
+
+    fn next_to_read(&self) -> Option<usize> {
+        let usage = self.usage();
+        let has_room = match usage.turns.len() {
+            0 => usage.bytes_without_largest() < self.share_bytes,
+            1 => {
+                usage.bytes_without_largest() < self.share_bytes
+                    && usage.total_bytes() < 2 * self.share_bytes
+            }
+            _ => false,
+        };
+        if !has_room {
+            return None;
+        }
+        let may_read = |account: &Account| {
+            !usage.turns.contains(&&account.user)
+                && usage.bytes_of(&account.user) < self.share_bytes
+        };
+        self.waiting
+            .iter()
+            .position(|number| self.accounts.get(number).is_some_and(may_read))
+    }
+
+    fn usage(&self) -> Usage<'_> {
+        let mut usage = Usage::default();
+        for account in self.accounts.values() {
+            if account.has_turn {
+                usage.turns.push(&account.user);
+            } else if account.bytes > 0 {
+                *usage.bytes.entry(&account.user).or_default() += account.bytes;
+            }
+        }
+        usage
+    }
+}
+
+impl Usage<'_> {
+    fn bytes_of(&self, user: &User) -> u64 {
+        self.bytes.get(user).copied().unwrap_or(0)
+    }
+
+    fn total_bytes(&self) -> u64 {
+        self.bytes.values().sum()
+    }
+
+    fn bytes_without_largest(&self) -> u64 {
+        self.total_bytes() - self.bytes.values().max().unwrap_or(&0)
+    }
+}
