@@ -53,6 +53,8 @@ pub(super) struct Job<'a> {
     route: &'static str,
     /// The fields that every request repeats.
     fields: Map<String, Value>,
+    /// The number of messages that the user has agreed to.
+    confirmed: Option<u64>,
     is_interrupted: Arc<AtomicBool>,
 }
 
@@ -78,6 +80,7 @@ impl<'a> Job<'a> {
             selection,
             route: "delete-messages",
             fields,
+            confirmed: None,
             is_interrupted: Arc::default(),
         }
     }
@@ -91,8 +94,8 @@ impl<'a> Job<'a> {
         self.send_to(to, ("copy", "copied"))
     }
 
-    /// Deletes no message that arrived while the question was open.
-    pub(super) fn delete(self, has_yes_flag: bool) -> Result<(), Error> {
+    /// Deletes no message that arrived or was requeued while the question was open.
+    pub(super) fn delete(mut self, has_yes_flag: bool) -> Result<(), Error> {
         let start = self.start()?;
         if !has_yes_flag && !self.selection.dry_run {
             let count = self.count_selected(&start)?;
@@ -103,6 +106,7 @@ impl<'a> Job<'a> {
                 return Ok(());
             }
             confirm(&question, false)?;
+            self.confirmed = Some(count);
         }
         self.finish(&start, "deleted")
     }
@@ -196,7 +200,7 @@ impl<'a> Job<'a> {
     }
 
     fn count_max(&self) -> u64 {
-        self.selection.count.unwrap_or(u64::MAX)
+        self.confirmed.or(self.selection.count).unwrap_or(u64::MAX)
     }
 }
 
