@@ -201,3 +201,37 @@ test.describe(() => {
     await expect(figure(page, 'Growth')).toHaveText('Unknown');
   });
 });
+
+const ordersIn = async (channel) => (await channel.checkQueue('orders')).messageCount;
+
+test('a purge keeps the messages that arrive or are requeued during its question', async ({ page, broker, open }) => {
+  const channel = await broker.channel();
+  await fill(channel, 'orders', 2);
+  const held = await channel.get('orders');
+  await open('#/queues/%2F/orders');
+  await page.getByRole('button', { name: 'Purge' }).click();
+  const purge = page.getByRole('button', { name: 'Purge 1 message' });
+  await expect(purge).toBeVisible();
+  channel.nack(held);
+  await fill(channel, 'orders', 3);
+  await expect.poll(() => ordersIn(channel)).toBe(5);
+  await purge.click();
+  await expect(page.getByText('Purged orders')).toBeVisible();
+  expect(await ordersIn(channel)).toBe(4);
+});
+
+test('deleting a queue asks again if it has grown', async ({ page, broker, open }) => {
+  const channel = await broker.channel();
+  await fill(channel, 'orders', 1);
+  await open('#/queues/%2F/orders');
+  await page.getByRole('button', { name: 'Delete' }).click();
+  await expect(page.getByRole('dialog')).toContainText('1 message');
+  await fill(channel, 'orders', 3);
+  await expect.poll(() => ordersIn(channel)).toBe(4);
+  await page.getByRole('button', { name: 'Delete queue' }).click();
+  await expect(page.getByRole('dialog')).toContainText('from 1 to 4');
+  expect(await ordersIn(channel)).toBe(4);
+  await page.getByLabel('Type delete to confirm').fill('delete');
+  await page.getByRole('button', { name: 'Delete all' }).click();
+  await expect(page.getByText('There are no queues')).toBeVisible();
+});

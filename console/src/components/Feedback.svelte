@@ -1,7 +1,7 @@
 <!-- @component Shows the current confirmation and notice of `lib/feedback`. -->
 <script lang="ts">
   import { untrack } from 'svelte';
-  import { feedback } from '../lib/feedback.svelte';
+  import { feedback, secondQuestion } from '../lib/feedback.svelte';
   import { visible } from '../lib/format';
   import { route } from '../lib/route.svelte';
   import Dialog from './Dialog.svelte';
@@ -14,6 +14,17 @@
     [feedback.confirmation, typed] = [undefined, ''];
   }
 
+  async function submit(): Promise<void> {
+    const asked = feedback.confirmation;
+    if (!asked) return;
+    const second = await secondQuestion(asked);
+    // The user may have cancelled while the number was read.
+    if (feedback.confirmation !== asked) return;
+    if (!second) return asked.run().then(close);
+    feedback.confirmation = second;
+    typed = '';
+  }
+
   $effect(() => {
     void route.path;
     if (untrack(() => feedback.toast?.tone) === 'error') feedback.toast = undefined;
@@ -23,15 +34,9 @@
 <svelte:window onhashchange={close} />
 
 {#if feedback.confirmation}
-  {const { title, text, action, mustType, run } = $derived(feedback.confirmation)}
+  {const { title, text, action, mustType } = $derived(feedback.confirmation)}
   <Dialog {title} onclose={close}>
-    <Form
-      {action}
-      danger
-      disabled={mustType !== undefined && typed !== mustType}
-      onsubmit={() => run().then(close)}
-      oncancel={close}
-    >
+    <Form {action} danger disabled={mustType !== undefined && typed !== mustType} onsubmit={submit} oncancel={close}>
       <p>{visible(text)}</p>
       {#if mustType !== undefined}
         <Field label="Type {mustType} to confirm"><input class="mono" autocomplete="off" bind:value={typed} /></Field>

@@ -1,6 +1,7 @@
 // Confirmation dialogs and short notices. `Feedback.svelte` shows them.
 
 import { messageOf } from '../api/http';
+import { count, plural } from './format';
 
 export interface Confirmation {
   title: string;
@@ -10,6 +11,8 @@ export interface Confirmation {
   action: string;
   /** Text that the user must type first. */
   mustType?: string;
+  /** The number that the text shows, if `run` would also destroy what is added during the question. */
+  counted?: { noun: string; shown: number; current: () => Promise<number> };
   /** The change. If it throws, the dialog shows the error and stays open. */
   run: () => Promise<unknown>;
 }
@@ -18,6 +21,23 @@ export const feedback = $state<{ confirmation?: Confirmation; toast?: { text: st
 
 export function confirm(confirmation: Confirmation): void {
   feedback.confirmation = confirmation;
+}
+
+/**
+ * The question to ask instead of running the change, if there is now more to destroy than was shown.
+ * It has no limit, or an object that keeps growing could never be deleted.
+ */
+export async function secondQuestion({ title, counted, run }: Confirmation): Promise<Confirmation | undefined> {
+  if (!counted) return undefined;
+  const now = await counted.current();
+  if (now <= counted.shown) return undefined;
+  return {
+    title,
+    text: `Nothing was deleted, because the number has grown from ${count(counted.shown)} to ${count(now)}. If you continue, this destroys ${plural(now, counted.noun)} and any that arrive before you confirm. It cannot be undone.`,
+    action: 'Delete all',
+    mustType: 'delete',
+    run,
+  };
 }
 
 /** Destroying more than 1,000 messages requires typing the object's name, if a keyboard can. */

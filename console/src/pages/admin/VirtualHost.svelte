@@ -20,12 +20,18 @@
   let isEditing = $state(false);
 
   async function remove(): Promise<void> {
-    const { object_totals: objects, queue_totals: totals } = await api.get('/api/overview', { vhost: name });
+    const overview = () => api.get('/api/overview', { vhost: name });
+    const { object_totals: objects, queue_totals: totals } = await overview();
     confirm({
       title: `Delete virtual host ${name}?`,
       text: `This destroys ${plural(objects.queues, 'queue')} with ${plural(totals.messages, 'message')}, and all of its exchanges, collections of documents, policies, permissions, MQTT sessions, and retained and delayed messages. It closes ${plural(objects.connections, 'connection')}. It cannot be undone.`,
       action: 'Delete virtual host',
       mustType: nameToType(name, Infinity),
+      counted: {
+        noun: 'message',
+        shown: totals.messages ?? 0,
+        current: async () => (await overview()).queue_totals.messages ?? 0,
+      },
       run: async () => {
         await api.delete('/api/vhosts/{vhost}', { vhost: name });
         toast(`Deleted virtual host ${name}.`);

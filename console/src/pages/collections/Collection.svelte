@@ -44,6 +44,11 @@
       text: `This destroys the collection, its indexes and ${contents}. It cannot be undone.`,
       action: 'Delete collection',
       mustType: nameToType(name, total ?? Infinity),
+      counted: {
+        noun: 'document',
+        shown: total ?? Infinity,
+        current: () => current(vhost, name).then((later) => (later?.count ?? 0) + (later?.backlog ?? 0)),
+      },
       run: async () => {
         await api.delete('/api/collections/{vhost}/{name}', target);
         toast(`Deleted ${name}.`);

@@ -58,7 +58,7 @@
 
   async function submit(allowsTransient = false): Promise<void> {
     if (action === 'export') return transfer.export();
-    const fields = action === 'delete' ? {} : { to, allow_transient: allowsTransient };
+    const fields = action === 'delete' ? { count: counted?.messages } : { to, allow_transient: allowsTransient };
     await transfer.run(action, counted?.start ?? (await transfer.start(action, fields)), fields);
   }
 </script>

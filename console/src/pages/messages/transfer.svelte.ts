@@ -76,7 +76,7 @@ export class Transfer {
     return this.#request(action, { ...fields, count: 0, dry_run: true });
   }
 
-  /** `start` is the result of that method. */
+  /** `start` is the result of that method. `fields.count` limits the whole run. */
   async run(
     action: keyof typeof PATHS,
     start: Schema['TransferResult'],
@@ -86,10 +86,12 @@ export class Transfer {
     let after = start.next;
     try {
       while (after && progress.state === 'running') {
-        const result = await this.#request(action, { ...fields, after });
+        const left = fields.count && fields.count - progress.affected;
+        const result = await this.#request(action, { ...fields, after, count: left });
         for (const count of ['affected', 'scanned', 'skipped'] as const) progress[count] += result[count];
         [progress.cause, progress.reason] = [result.stopped, result.reason];
         [progress.unacknowledged, after] = [result.unacknowledged, result.next];
+        if (progress.affected === fields.count) after = null;
       }
     } catch (error) {
       progress.reason = `${messageOf(error)} The last request may have handled more messages`;

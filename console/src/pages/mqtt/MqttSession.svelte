@@ -35,6 +35,11 @@
       text: sentences.filter(Boolean).join(' '),
       action: 'Delete session',
       mustType: nameToType(clientId, messages),
+      counted: {
+        noun: 'message',
+        shown: messages,
+        current: () => api.get(PATH, key).then((now) => now.queued + now.in_flight),
+      },
       run: async () => {
         await api.delete(PATH, key);
         toast(`Deleted the session of ${clientId}.`);

@@ -10,14 +10,15 @@ export function isFilter(text: string): boolean {
 
 /** A topic name is also the filter that matches only itself. */
 export async function deleteRetained(vhost: string, filter: string): Promise<void> {
-  const { count, more } = await api.get('/api/mqtt/retained/{vhost}/count', { vhost, filter });
+  const matches = () => api.get('/api/mqtt/retained/{vhost}/count', { vhost, filter });
+  const { count, more } = await matches();
   const messages = `${more ? 'more than ' : ''}${plural(count, 'retained message')}`;
-  const later = /[+#]/.test(filter) ? ', and any that match by the time you confirm' : '';
   confirm({
     title: `Delete ${filter}?`,
-    text: `This destroys ${messages} in virtual host ${vhost}${later}. Subscribers are not told. It cannot be undone.`,
+    text: `This destroys ${messages} in virtual host ${vhost}. Subscribers are not told. It cannot be undone.`,
     action: `Delete ${more ? 'all' : plural(count, 'message')}`,
     mustType: nameToType(filter, count),
+    counted: { noun: 'retained message', shown: count, current: async () => (await matches()).count },
     run: async () => {
       const { deleted } = await api.delete('/api/mqtt/retained/{vhost}', { vhost, filter });
       toast(`Deleted ${plural(deleted, 'retained message')}.`);

@@ -56,11 +56,11 @@
     const [all, kind, selected, verb] = [chosen, change, selection, isPurge ? 'Purged' : 'Deleted'];
     const failed: Target[] = [];
     let changed = 0;
-    await inTurn(all, async ({ queue }) => {
-      const failure = await apply(queue, kind);
-      if (failure !== undefined) return void failed.push({ queue, failure });
+    await inTurn(all, async (target) => {
+      const failure = await apply(target, kind);
+      if (failure !== undefined) return void failed.push({ ...target, failure });
       changed++;
-      selected.set([queue], false);
+      selected.set([target.queue], false);
     });
     stream.showChange();
     const part = `${verb} ${count(changed)} of ${plural(all.length, 'queue')}.`;
@@ -88,7 +88,7 @@
           None of them can be {isPurge ? 'purged' : 'deleted'}.
         {:else}
           {isPurge
-            ? `This destroys ${plural(messages, 'ready message')} (${size}) in ${queues}, and any that arrive before you confirm. Unacknowledged messages stay.`
+            ? `This destroys ${plural(messages, 'ready message')} (${size}) in ${queues}. Unacknowledged messages, and those that arrive later, stay.`
             : `This destroys ${queues} with their bindings and ${plural(messages, 'message')} (${size}), and cancels ${plural(
                 sum(({ consumers }) => consumers),
                 'consumer',

@@ -1,5 +1,6 @@
 <script lang="ts">
   import { api, live, rights, type Schema } from '../../api';
+  import { stream } from '../../api/stream.svelte';
   import Dialog from '../../components/Dialog.svelte';
   import Figures from '../../components/Figures.svelte';
   import Loaded from '../../components/Loaded.svelte';
@@ -20,6 +21,7 @@
   import { streamLag } from '../streams/lag.svelte';
   import TraceButton from '../traces/TraceButton.svelte';
   import Features from './Features.svelte';
+  import { preparePurge } from './purge';
   import QueueFindings from './QueueFindings.svelte';
   import QueueOverview from './QueueOverview.svelte';
   import StreamReaders from './StreamReaders.svelte';
@@ -44,14 +46,18 @@
   const current = (): Promise<Schema['Queue']> => api.get('/api/queues/{vhost}/{name}', { vhost, name });
 
   async function purge(): Promise<void> {
-    const { messages_ready: ready, message_bytes_ready } = await current();
+    const { message_bytes_ready } = await current();
+    const { messages: ready, run } = await preparePurge(vhost, name);
     confirm({
       title: `Purge ${visibleName(name)}?`,
-      text: `This destroys ${plural(ready, 'ready message')} (${bytes(message_bytes_ready)}) and any that arrive before you confirm. Unacknowledged messages stay. It cannot be undone.`,
+      text: `This destroys ${plural(ready, 'ready message')} (${bytes(message_bytes_ready)}). Unacknowledged messages, and those that arrive later, stay. It cannot be undone.`,
       action: `Purge ${plural(ready, 'message')}`,
       mustType: nameToType(name, ready),
-      run: () =>
-        api.delete('/api/queues/{vhost}/{name}/contents', { vhost, name }).then(() => toast(`Purged ${name}.`)),
+      run: async () => {
+        await run();
+        stream.showChange();
+        toast(`Purged ${name}.`);
+      },
     });
   }
 
@@ -62,6 +68,7 @@
       text: `This destroys the queue, its bindings and ${plural(messages, 'message')} (${bytes(message_bytes)}), and cancels ${plural(consumers, 'consumer')}. It cannot be undone.`,
       action: 'Delete queue',
       mustType: nameToType(name, messages),
+      counted: { noun: 'message', shown: messages, current: async () => (await current()).messages },
       run: async () => {
         await api.delete('/api/queues/{vhost}/{name}', { vhost, name });
         toast(`Deleted ${name}.`);

@@ -1,12 +1,16 @@
 // Purges or deletes several queues, with the requests that do it for one.
 
 import { address, api, ApiError, messageOf, session, type Schema } from '../../api';
+import { plural } from '../../lib/format';
+import { preparePurge, type Purge } from './purge';
 
 export type Change = 'Purge' | 'Delete';
 
 export interface Target {
   /** Its current state, unless it could not be read. */
   queue: Schema['Queue'];
+  /** The messages that a purge has counted. */
+  purge?: Purge;
   /** Why it is skipped. */
   obstacle?: string;
   /** Why the change failed. */
@@ -33,16 +37,29 @@ export async function examine(selected: Schema['Queue'], change: Change): Promis
     if (change === 'Purge' && queue.type === 'stream') return { queue, obstacle: 'it is a stream' };
     const right = change === 'Purge' ? 'read' : 'configure';
     const may = await api.get('/api/rights/{vhost}', { vhost, queue: name });
-    return may[right] ? { queue } : { queue, obstacle: `you lack ${right} permission` };
+    if (!may[right]) return { queue, obstacle: `you lack ${right} permission` };
+    if (change === 'Delete') return { queue };
+    const purge = await preparePurge(vhost, name);
+    return { queue: { ...queue, messages_ready: purge.messages }, purge };
   } catch (error) {
     return { queue: selected, obstacle: reasonOf(error) };
   }
 }
 
 /** Returns why it failed, if it did. Unlike `api.delete`, it does not refresh the page. */
-export function apply({ vhost, name }: Schema['Queue'], change: Change): Promise<string | undefined> {
-  const path = address(`/api/queues/{vhost}/{name}${change === 'Purge' ? '/contents' : ''}`, { vhost, name });
-  return session.send(path, { method: 'DELETE' }).then(() => undefined, reasonOf);
+export async function apply({ queue, purge }: Target, change: Change): Promise<string | undefined> {
+  try {
+    await (change === 'Delete' ? deleteUnlessGrown(queue) : purge?.run());
+    return undefined;
+  } catch (error) {
+    return reasonOf(error);
+  }
+}
+
+async function deleteUnlessGrown({ vhost, name, messages: shown }: Schema['Queue']): Promise<void> {
+  const { messages } = await api.get('/api/queues/{vhost}/{name}', { vhost, name, consumer_details: false });
+  if (messages > shown) throw new Error(`it has grown to ${plural(messages, 'message')}; delete it on its own page`);
+  await session.send(address('/api/queues/{vhost}/{name}', { vhost, name }), { method: 'DELETE' });
 }
 
 function reasonOf(error: unknown): string {
