@@ -68,6 +68,10 @@ def peak_bytes(node: Any) -> int:
     return int(status.split("VmHWM:")[1].split()[0]) << 10
 
 
+def reset_peak(node: Any) -> None:
+    pathlib.Path(f"/proc/{node.process.pid}/clear_refs").write_text("5")
+
+
 def amqp(node: Any) -> Any:
     return rawamqp.Conn.open(rawamqp.Target(node.host, node.port))
 
