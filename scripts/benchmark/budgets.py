@@ -251,15 +251,16 @@ def measure(row: Row, binary: Path, scale: float) -> tuple[str, str, str]:
         return f"{costly.peak_bytes(run.node) >> 20} MiB", f"{longest * 1000:.0f} ms", miss
 
 
-def main() -> int:
-    parser = argument_parser(__doc__, write=False)
-    parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="the rows to run")
+def report(description: str, rows: dict[str, tuple[str, Row]]) -> int:
+    """Measures the rows that the command line selects, prints their table, and returns the exit status."""
+    parser = argument_parser(description, write=False)
+    parser.add_argument("--only", nargs="+", choices=rows, default=list(rows), help="the rows to run")
     parser.add_argument("--scale", type=float, default=1, help="shrink the inputs by this factor, to try the script")
     arguments = parser.parse_args()
     has_missed = False
     print("| Row | Input | Peak memory | Longest confirm | Result |\n|---|---|---|---|---|")
     for name in arguments.only:
-        title, row = ROWS[name]
+        title, row = rows[name]
         if row is locked_table and not any(Path("/usr/lib/postgresql").glob("*/bin/initdb")):
             print(f"| {name} | {title} | | | not run: PostgreSQL is not installed |")
             continue
@@ -267,3 +268,7 @@ def main() -> int:
         print(f"| {name} | {title} | {memory} | {confirm} | {f'missed: {miss}' if miss else 'met'} |", flush=True)
         has_missed |= bool(miss)
     return int(has_missed)
+
+
+def main() -> int:
+    return report(__doc__, ROWS)
