@@ -74,6 +74,8 @@ def test_the_slow_readers_of_one_user_keep_only_its_share(site, readers, until, 
     site.queue("q", *[BINARY] * 12)
     site.queue("other", "a")
     ada = user(site.api, "ada", read=".*")
+    # The first login hashes the password, which takes memory too.
+    ada.get("whoami")
     with growth_below(site.node, 80 * MIB):
         readers.open(ada, f"queues/%2F/q/{route}", body, count=30)
         until(lambda: EVICTED in site.node.logged() or len(readers.read()) > 12)
