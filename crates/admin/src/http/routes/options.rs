@@ -131,14 +131,28 @@ impl Check {
         let meant = fields.find(|field| normalized(field.name) == normalized(name));
         let advice = match meant.map(|field| (field.source, field.name)) {
             Some((Source::Query, meant)) => format!("give it as `{meant}` in the URL"),
-            Some((Source::Body, meant)) => format!("give it as `{meant}` in the body"),
-            Some((Source::Response, _)) | None => {
-                "/api/docs lists the options that it takes in the URL and in the body".to_owned()
+            Some((Source::Body, meant)) => {
+                format!("give it as `{meant}` in the body, not in the URL")
             }
+            Some((Source::Response, _)) | None => self.alternatives(),
         };
         ApiError::bad_request(format_args!(
             "{name}: this route would ignore the option, so nothing was done; {advice}"
         ))
+    }
+
+    fn alternatives(&self) -> String {
+        let names: Vec<_> = self
+            .action
+            .fields
+            .iter()
+            .filter(|field| field.source != Source::Response && Kind::of(field.name).is_some())
+            .map(|field| format!("`{}`", field.name))
+            .collect();
+        if names.is_empty() {
+            return "it has no dry run and no selection".to_owned();
+        }
+        format!("it takes {}", names.join(", "))
     }
 }
 
