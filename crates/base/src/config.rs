@@ -569,7 +569,8 @@ pub struct Settings {
     /// The virtual host whose `amq.rabbitmq.event` gets the events of all virtual hosts. Default
     /// none.
     pub event_virtual_host: String,
-    /// The most records in each category of the audit trail; 0 stops recording. Default 5000.
+    /// The most audit records of one user in one virtual host and category; 0 stops recording.
+    /// Default 5000.
     pub audit_records_max: u64,
 
     /// Seconds that input from a blocked publisher that disconnected waits for the alarm to clear.
