@@ -142,6 +142,7 @@ def test_actions_on_messages_are_recorded_but_not_their_dry_runs(node):
     assert trail(api, "details", action="messages") == [
         ("messages.moved", "a", {"to": "b", "affected": 2}),
         ("messages.exported", "b", {}),
+        ("messages.requeued", "b", {"messages": 1}),
         ("messages.consumed", "b", {"messages": 1}),
         ("messages.deleted", "b", {"affected": 1})]
     assert trail(api, action="trace") + trail(api, action="stream.offset.reset") == [

@@ -19,6 +19,13 @@ pub const HTTP: &str = "http";
 pub const LOCAL_SOCKET: &str = "local-socket";
 const DEFINITIONS: &str = "definitions";
 
+/// Applications may repeat these through the API in a loop.
+const CLIENT_ACTIONS: [&str; 3] = [
+    "messages.published",
+    "messages.consumed",
+    "messages.requeued",
+];
+
 const TEXT_BYTES_MAX: usize = 512;
 
 /// Who performs an action, and from where.
@@ -159,10 +166,7 @@ impl Record {
             _ if ![HTTP, LOCAL_SOCKET, DEFINITIONS].contains(&self.protocol.as_str()) => {
                 Category::Client
             }
-            // Applications may publish and consume through the API in a loop.
-            _ if ["messages.published", "messages.consumed"].contains(&self.action.as_str()) => {
-                Category::Client
-            }
+            _ if CLIENT_ACTIONS.contains(&self.action.as_str()) => Category::Client,
             // Users who are not administrators cause it too, by starting traces.
             _ if self.action == "vhost.updated" => Category::Configuration,
             "user" | "permission" | "topic" | "vhost" | "auth" | "audit" => Category::Access,

@@ -156,18 +156,23 @@ pub(crate) async fn get(
     Body(wanted): Body<Wanted>,
 ) -> Reply {
     queues::find(&change.shard, &name).map_err(|_| missing("queue_not_found"))?;
-    let record = PendingRecord::new(
-        &change.node,
-        &change.caller,
-        "messages.consumed",
-        Some(&vhost),
-        name.as_bytes(),
-    );
     let settle = match wanted.ackmode {
         AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => Settle::Requeue,
         AckMode::AckRequeueFalse => Settle::Acknowledge,
         AckMode::RejectRequeueFalse => Settle::Reject,
     };
+    let action = if settle == Settle::Requeue {
+        "messages.requeued"
+    } else {
+        "messages.consumed"
+    };
+    let record = PendingRecord::new(
+        &change.node,
+        &change.caller,
+        action,
+        Some(&vhost),
+        name.as_bytes(),
+    );
     let reader = budget::reader()?;
     if settle != Settle::Requeue && reader.age() > REMOVAL_WAIT_MAX {
         return Err(ApiError::unavailable(
@@ -185,8 +190,7 @@ pub(crate) async fn get(
             messages.push(got);
         }
         reader.keep(bytes);
-        if settle != Settle::Requeue
-            && !messages.is_empty()
+        if !messages.is_empty()
             && let Some(mut record) = record
         {
             record.add_detail("messages", messages.len());

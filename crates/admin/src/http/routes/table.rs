@@ -318,7 +318,7 @@ routes! {
         POST "/api/exchanges/{vhost}/{name}/publish" => messages::publish, Login, Committing,
             Changes(appended("messages.published").upload(MESSAGES_BYTES_MAX)), Plain, 1;
         POST "/api/queues/{vhost}/{name}/get" => messages::get, Login, Committing,
-            Destroys(delegated("messages.consumed").with(fields::GET)), Messages, 1;
+            Destroys(delegated("messages").with(fields::GET)), Messages, 1;
         GET "/api/queues/{vhost}/{name}/messages" => peek::list, Login, Leader, Reads, Messages, 1;
         GET "/api/queues/{vhost}/{name}/scan" => peek::search, Login, Leader, Reads, Messages, 1;
         GET "/api/queues/{vhost}/{name}/messages/{id}" => peek::show, Login, Leader,
