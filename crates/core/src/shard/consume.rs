@@ -170,12 +170,9 @@ impl Shard {
         } else if durable {
             self.advance_delivery_watermark(cx, id, head);
         }
-        cx.send_reply(
-            key,
-            nowait,
-            self.topology_index,
-            Reply::ConsumeOk { consumer_tag: tag },
-        );
+        let offset_index = self.commit_offset(cx.log, id, consumer_id).unwrap_or(0);
+        let after = self.topology_index.max(offset_index);
+        cx.send_reply(key, nowait, after, Reply::ConsumeOk { consumer_tag: tag });
         self.queues.schedule_queue(id);
         Ok(())
     }

@@ -121,6 +121,7 @@ impl Shard {
                 return Ok(());
             }
             LinkRequest::Sync => {
+                self.check_room_for_offsets(cx.log, key)?;
                 self.queues.settle_batch.write_to_journal(cx.log);
                 (self.queues.settle_batch.written, LinkOutput::Synced)
             }

@@ -43,6 +43,7 @@ impl Shard {
         cx: &mut Context<'_>,
         key: ChannelKey,
     ) -> Result<(), Refusal> {
+        self.check_room_for_offsets(cx.log, key)?;
         let transaction = self.clients.take_transaction(key)?;
         self.budget.spend(transaction.weight * COMMIT_STEPS);
         let mut pending = PendingEntries::for_transaction();
@@ -102,6 +103,7 @@ impl Shard {
                     .apply_settlement(cx, &held.delivery, held.verdict);
             }
         }
+        let index = index.max(self.commit_offsets(cx.log, &transaction.settles));
         cx.send_reply(key, false, index, Reply::TxCommitOk);
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Streams in a shard: applying journal facts, seeking, retention and truncation.
 
+mod commit;
 mod consume;
 mod declare;
 mod deliver;

@@ -98,6 +98,8 @@ impl Shard {
         let fact = Fact::Group(facts.map(|change| Fact::Stream { queue, change }).collect());
         self.queues.settle_batch.write_to_journal(log);
         let index = log.append_lazy(&fact);
+        // A stored offset is the settlement of a stream's deliveries.
+        self.queues.settle_batch.written = index;
         self.apply(index, fact);
     }
 }
