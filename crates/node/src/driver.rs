@@ -372,6 +372,10 @@ impl Node {
             cluster.engine().set_draining(closes);
         }
         self.maintenance.set(stage, defers);
+        for shard in self.shards.all() {
+            // Each batch tells its shard whether clients are locked out.
+            drop(shard.batch(self));
+        }
         self.wake_connections();
     }
 
@@ -395,6 +399,7 @@ impl Node {
 
     /// Makes every task and connection begin to stop.
     pub fn begin_stop(&self) {
+        self.maintenance.begin_stop();
         self.stopping.send_replace(true);
         self.wake_connections();
     }

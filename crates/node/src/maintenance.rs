@@ -2,7 +2,7 @@
 //!
 //! The mode is not stored, so the restart that it usually prepares for ends it.
 
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use tokio::sync::Notify;
 
@@ -31,6 +31,7 @@ const DEFERRED: u8 = 0x80;
 #[derive(Debug, Default)]
 pub struct Maintenance {
     state: AtomicU8,
+    is_stopping: AtomicBool,
     /// Notified when the closing of connections is deferred.
     pub(crate) deferred: Notify,
 }
@@ -42,6 +43,18 @@ impl Maintenance {
         if defers {
             self.deferred.notify_one();
         }
+    }
+
+    pub(crate) fn begin_stop(&self) {
+        self.is_stopping.store(true, Ordering::Release);
+    }
+
+    /// Whether a stop or a drain keeps clients from this node's virtual hosts. While those are
+    /// being moved, other nodes still admit their clients.
+    #[inline]
+    pub(crate) fn locks_out(&self) -> bool {
+        (Stage::Refusing as u8..DEFERRED).contains(&self.state())
+            || self.is_stopping.load(Ordering::Acquire)
     }
 
     pub(crate) fn end_deferral(&self) {

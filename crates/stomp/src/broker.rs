@@ -20,6 +20,10 @@ pub trait Broker {
     /// Whether the user is known to lack a permission for a request. Nothing is refused.
     fn is_forbidden(&mut self, request: &Request) -> bool;
 
+    /// Keeps a durable queue from being deleted with a subscription that has lost its permission.
+    #[doc(hidden)]
+    fn hold_queue(&mut self, _name: &[u8]) {}
+
     /// Executes a request without checking permissions. It never has to wait.
     fn request(&mut self, request: Request) -> Result<(), Stop>;
 

@@ -193,6 +193,7 @@ impl Shard {
             return self.apply_resume_fact(value.unwrap_or_default());
         }
         self.audit.apply(section, key, value);
+        self.lockout.apply(section, key, value);
         if age::is_arrivals_section(section) {
             return self.queues.apply_arrivals(value.unwrap_or_default());
         }
@@ -265,6 +266,7 @@ impl Shard {
         };
         self.topology.delete_queue(id);
         self.ingest.unregister_ingest_queue(id);
+        self.lockout.forget_queue(id);
         if let Some(filter) = queue.role.shared_subscription_filter() {
             self.sessions
                 .apply_shared_queue_deleted(&mut self.topology, &queue.definition, filter);

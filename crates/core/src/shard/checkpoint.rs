@@ -30,6 +30,7 @@ pub struct Frozen {
     users_deleted_through: u64,
     audit: super::audit::AuditOutbox,
     transiently_bound: Vec<ExchangeId>,
+    on_hold: Vec<QueueId>,
     policies: Vec<PolicyDefinition>,
     exchanges: ExchangesSnapshot,
     queues: Vec<Option<QueueSnapshot>>,
@@ -107,6 +108,9 @@ impl Frozen {
             queue.write(self.page_entries, sink);
         }
         lent.iter().for_each(&mut *sink);
+        for queue in self.on_hold {
+            sink(&super::lockout::hold_fact(queue, true));
+        }
         for (topic, kept) in self
             .retained
             .iter()
@@ -347,6 +351,7 @@ impl Shard {
             users_deleted_through: self.users_deleted_through,
             audit: self.audit.clone(),
             transiently_bound: self.transiently_bound.iter().copied().collect(),
+            on_hold: self.lockout.journaled_holds(),
             policies: self.policies.all().cloned().collect(),
             exchanges: self.topology.snapshot_exchanges(),
             queues,

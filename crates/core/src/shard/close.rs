@@ -156,7 +156,8 @@ impl Shard {
         if let Some(parked) = &channel.blocked {
             self.replays.detach_closed_channel(parked);
         }
-        let releases = channel.forwards
+        let releases = self.lockout.channels.remove(&key)
+            || channel.forwards
             || channel.link.as_ref().is_some_and(|link| link.releases)
             || self.clients.is_closed_by_broker(key.connection);
         let verdict = if releases {

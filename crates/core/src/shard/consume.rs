@@ -159,6 +159,7 @@ impl Shard {
             channel.reads_streams |= reading.is_some();
         }
         self.record_queue_consumer(cx.log, id);
+        self.end_hold(id, cx.log);
         if let Some(arguments) = reading {
             self.streams.add_stream_consumer(
                 &self.queues,
@@ -222,7 +223,9 @@ impl Shard {
         }
         if queue.consumers.has_no_consumers() {
             queue.unused_since = cx.now;
-            if queue.definition.auto_delete && !(is_interrupted && queue.is_durable()) {
+            let is_kept =
+                is_interrupted && queue.is_durable() || self.lockout.is_on_hold(consumer.queue);
+            if queue.definition.auto_delete && !is_kept {
                 self.delete_queue(cx, consumer.queue);
                 return;
             }

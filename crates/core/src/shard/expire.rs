@@ -31,6 +31,7 @@ impl Shard {
             || self.replays.can_advance()
             || self.is_applying_policies()
             || self.resume.has_unclaimed_queues()
+            || self.lockout.has_timers_to_restart()
         {
             return Some(0);
         }
@@ -68,6 +69,7 @@ impl Shard {
         self.topology.run_cleanup_if_due(now);
         self.apply_policies(&mut cx);
         self.delete_unclaimed_queues(&mut cx);
+        self.restart_session_timers(&mut cx);
         let due: Vec<QueueId> = self
             .queues
             .timers
@@ -85,7 +87,7 @@ impl Shard {
                 self.queues.schedule_queue(queue);
             }
             if self.queues.is_queue_expired(queue, now) {
-                self.delete_queue(&mut cx, queue);
+                self.expire_queue(&mut cx, queue);
             } else {
                 self.queues.reset_queue_timer(queue);
             }

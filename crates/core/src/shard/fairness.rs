@@ -103,13 +103,16 @@ impl Queues {
 }
 
 impl Clients {
-    fn consumers_of_channel(&self, key: ChannelKey) -> impl Iterator<Item = &Consumer> {
+    pub(super) fn consumers_of_channel(&self, key: ChannelKey) -> impl Iterator<Item = &Consumer> {
         let channel = self.channels.get(&key).into_iter();
         let ids = channel.flat_map(|channel| channel.consumers.values());
         ids.filter_map(|id| self.consumers.get(id))
     }
 
-    fn consumers_of_connection(&self, connection: ConnectionId) -> impl Iterator<Item = &Consumer> {
+    pub(super) fn consumers_of_connection(
+        &self,
+        connection: ConnectionId,
+    ) -> impl Iterator<Item = &Consumer> {
         let state = self.connections.get(&connection).into_iter();
         let channels = state.flat_map(|state| state.channels.iter().copied());
         channels.flat_map(move |channel| {

@@ -38,6 +38,7 @@ mod handoff;
 mod ingest;
 mod limit;
 mod link;
+mod lockout;
 mod method;
 mod object_limits;
 mod outline;
@@ -221,6 +222,7 @@ pub struct Shard {
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
     transiently_bound: BTreeSet<ExchangeId>,
+    lockout: lockout::Lockout,
     resume: resume::Resumption,
     audit: audit::AuditOutbox,
 }
@@ -258,6 +260,7 @@ impl Shard {
             forwarded: forwarded::ForwardedIds::default(),
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
+            lockout: lockout::Lockout::default(),
             resume: resume::Resumption::default(),
             audit: audit::AuditOutbox::default(),
         }

@@ -66,6 +66,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         self.flush_blocked_channel_requests(&mut cx, key);
         if self.clients.channels.contains_key(&key) {
+            self.hold_queues_of_channel(key, cx.log);
             self.refuse_request(
                 &mut cx,
                 key,
@@ -136,7 +137,12 @@ impl Shard {
             else {
                 continue;
             };
+            if let Some(queue_id) = queue.map(|queue| queue.definition.id) {
+                self.hold_queue(queue_id, cx.log);
+            }
+            self.excuse_deliveries(key);
             if !cancel_notify {
+                self.hold_queues_of_channel(key, cx.log);
                 self.refuse_request(cx, key, refusal, (0, 0));
                 return;
             }

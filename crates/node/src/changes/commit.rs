@@ -193,6 +193,11 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
 fn publish(node: &Node, changed: &Catalog) {
     if changed.cluster.changes().next().is_some() && changed.cluster_entry().feature_level >= 2 {
         (node.shards.all()).for_each(|shard| shard.enable_quorum_priorities());
+        if changed.cluster_entry().feature_level >= 3 {
+            node.shards
+                .all()
+                .for_each(|shard| shard.enable_durable_holds());
+        }
     }
     for ([name], vhost) in changed.vhosts.changes() {
         match (node.shards.get(name.as_bytes()), vhost) {

@@ -89,7 +89,10 @@ struct State {
 }
 
 impl ShardDriver {
-    pub(crate) fn new(id: ShardId, name: Name, shard: Shard, marks: CommitMarks) -> Self {
+    pub(crate) fn new(id: ShardId, name: Name, mut shard: Shard, marks: CommitMarks) -> Self {
+        if marks.leadership().is_none() {
+            shard.enable_durable_holds();
+        }
         Self {
             id,
             name,
@@ -155,6 +158,9 @@ impl ShardDriver {
         let now_ms = self.now_ms(node);
         state.shard.set_arrival_time(now_ms);
         state.shard.set_trace_time(now_ms);
+        state
+            .shard
+            .set_locked_out(now_ms, node.maintenance.locks_out());
         let mut log = node.log.of(self.id, &self.marks);
         if state.shard.is_resumable()
             && let Some(proposal) = log.proposal()

@@ -96,6 +96,9 @@ fn promote(
     shard.set_replicated();
     shard.set_resumable(node.keeps_connections());
     shard.set_quorum_priorities(catalog.cluster_entry().feature_level >= 2);
+    if catalog.cluster_entry().feature_level >= 3 {
+        shard.enable_durable_holds();
+    }
     shard.set_clock_lead(leadership.clock_lead_ms);
     let mut log = node.log.of(leadership.shard, &marks);
     rules.apply(now_ms, &mut shard, &mut log);

@@ -43,6 +43,7 @@ impl Permissions {
         let has_expired = identity.has_expired(&node.clock);
         if let Some(text) = close_reason(node, link, &identity) {
             self.expires_at_ms = None;
+            state.revoke(has_expired);
             return Err(Revocation { text, has_expired });
         }
         self.expires_at_ms = identity.expires_at_ms;

@@ -245,6 +245,22 @@ impl<R> ConnectionState<R> {
         self.count_assembling(0);
     }
 
+    /// Call it before the broker closes the connection. See [`menzil_core::Shard::interrupt`].
+    pub(super) fn interrupt(&self) {
+        if let Some(shard) = self.link.shard() {
+            shard.batch(&self.node).interrupt(self.link.id);
+        }
+    }
+
+    /// As [`Self::interrupt`], for a login that is no longer valid. A client whose token has expired
+    /// can return with a new one; the queues of any other are put on hold.
+    pub(crate) fn revoke(&self, has_expired: bool) {
+        self.interrupt();
+        if !has_expired && let Some(shard) = self.link.shard() {
+            shard.batch(&self.node).hold_queues_of(self.link.id);
+        }
+    }
+
     /// Detaches from the shard, then runs the connection's last command, whose reply is discarded.
     pub(crate) fn leave_shard(&mut self, last: Option<Command>) {
         let Some(shard) = self.link.shard() else {

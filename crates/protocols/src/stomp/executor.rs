@@ -123,6 +123,12 @@ impl Broker for Executor<'_> {
         (batch.shard().permit(self.channel, request, &mut may)).is_err()
     }
 
+    fn hold_queue(&mut self, name: &[u8]) {
+        if let Some((batch, touched)) = self.batch.lock() {
+            batch.hold_queue(self.channel, name, touched);
+        }
+    }
+
     fn request(&mut self, request: Request) -> Result<(), Stop> {
         let (link, channel) = (self.batch.link, self.channel);
         if let Some((batch, touched)) = self.batch.lock() {

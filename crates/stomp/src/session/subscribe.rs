@@ -73,7 +73,9 @@ impl Session {
     pub fn review_subscriptions(broker: &mut impl Broker) -> Result<(), Stop> {
         let bindings = broker.outbound(|outbound| outbound.bindings());
         for (consumer_tag, binding) in bindings.unwrap_or_default() {
+            let queue = binding.queue.clone();
             if broker.is_forbidden(&Request::QueueBind(binding)) {
+                broker.hold_queue(queue.as_bytes());
                 broker.request(cancel(&consumer_tag))?;
                 broker.outbound(|outbound| outbound.cancel_by_server(&consumer_tag));
             }

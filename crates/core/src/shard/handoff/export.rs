@@ -292,7 +292,13 @@ impl Exporter<'_> {
             ends_with_owner: queue.definition.exclusive || session.is_some() && !queue.is_durable(),
             owner: queue.owner.or(client).filter(|id| self.moved.contains(id)),
             next_sequence: queue.next_sequence,
-            unused_since: (queue.consumers.has_no_consumers()).then_some(queue.unused_since),
+            unused_since: if queue.consumers.has_no_consumers() {
+                self.shard
+                    .lockout
+                    .unused_since(queue.definition.id, queue.unused_since)
+            } else {
+                None
+            },
             recovered: queue.index.recovered_marks(),
             entries: self.entries(queue),
             arrivals: arrivals.into_iter().map(Into::into).collect(),

@@ -65,6 +65,7 @@ impl Shard {
         let Some((at, after)) = at else {
             return;
         };
+        self.end_hold(at.0, cx.log);
         self.compact_previous_session(at.1);
         self.set_session_topic_rules(cx, at, open.rights.clone(), true);
         self.attach_connection(at, connection, (open.receive_max, open.repeats_refused));
@@ -229,6 +230,11 @@ impl Shard {
         if is_over {
             self.end_session(cx, at.0, false);
         } else {
+            if is_interrupted && with_will && self.lockout.is_active {
+                // As after a crash, its timers start when the client can return.
+                state.left_at = None;
+                self.lockout.sessions.insert(at.0);
+            }
             self.journal_session_state(cx, at, state);
             self.queues.reset_queue_timer(at.0);
         }
@@ -281,6 +287,12 @@ impl Shard {
         };
         let state = session.state.clone();
         if session_expires_at(&state).is_some_and(|end| end <= cx.now) {
+            if state.expiry > 0 && self.lockout.prevents_expiry(id) {
+                if self.lockout.is_active {
+                    self.lockout.sessions.insert(id);
+                }
+                return self.set_disconnect_time(cx, id, state, None);
+            }
             self.queues.counters.sessions_expired += 1;
             if state.expiry >= self.settings.sessions.expiry_max {
                 self.watch
@@ -325,26 +337,29 @@ impl Shard {
         // A disconnect time in the future means that the clock was set back.
         let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > cx.now);
         if let Some(state) = state.filter(leaves_now) {
-            let left_at = Some(cx.now);
-            let will_bytes = state
-                .will
-                .as_ref()
-                .map_or(0, |will| will.message.total_bytes());
-            let change = SessionChange::State(SessionState { left_at, ..state });
-            // On a full disk the disconnect time is not written now: the next checkpoint records
-            // it, or the next start sets it again.
-            let is_written = cx.log.has_room(will_bytes);
-            self.journal_and_apply(
-                cx,
-                Fact::Session {
-                    session: id,
-                    change,
-                },
-                is_written,
-            );
+            self.set_disconnect_time(cx, id, state, Some(cx.now));
         }
         self.handle_shared_member_disconnect(cx, id);
         self.queues.reset_queue_timer(id);
+    }
+
+    /// Sets the time from which an offline session's timers run. `None` stops them.
+    fn set_disconnect_time(
+        &mut self,
+        cx: &mut Context<'_>,
+        session: QueueId,
+        state: SessionState,
+        left_at: Option<u64>,
+    ) {
+        let will_bytes = state
+            .will
+            .as_ref()
+            .map_or(0, |will| will.message.total_bytes());
+        let change = SessionChange::State(SessionState { left_at, ..state });
+        // On a full disk the time is not written now: the next checkpoint records it, or the next
+        // start sets it again.
+        let is_written = cx.log.has_room(will_bytes);
+        self.journal_and_apply(cx, Fact::Session { session, change }, is_written);
     }
 }
 

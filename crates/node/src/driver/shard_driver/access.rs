@@ -32,6 +32,11 @@ impl ShardDriver {
         self.state.lock().shard.set_quorum_priorities(true);
     }
 
+    /// See [`Shard::enable_durable_holds`].
+    pub(crate) fn enable_durable_holds(&self) {
+        self.state.lock().shard.enable_durable_holds();
+    }
+
     /// Returns once the current policies apply to every queue and exchange. Not for tasks.
     pub fn finish_policies(&self, node: &Node) {
         let mut is_applying = true;
@@ -89,6 +94,22 @@ impl Batch<'_> {
     /// See [`Shard::interrupt`].
     pub fn interrupt(&mut self, connection: ConnectionId) {
         self.state.shard.interrupt(connection);
+    }
+
+    /// See [`Shard::hold_queues_of`].
+    pub fn hold_queues_of(&mut self, connection: ConnectionId) {
+        let mut touched = FlushList::new();
+        let (shard, _, log) = self.parts(&mut touched);
+        shard.hold_queues_of(connection, log);
+    }
+
+    /// Call it before the channel's consumer of that queue is cancelled for lack of a permission.
+    pub fn hold_queue(&mut self, channel: ChannelKey, name: &[u8], touched: &mut FlushList) {
+        let (shard, _, log) = self.parts(touched);
+        shard.excuse_deliveries(channel);
+        if let Some(id) = shard.topology().queue(name) {
+            shard.hold_queue(id, log);
+        }
     }
 
     /// See [`Shard::interrupt_all`].

@@ -176,8 +176,10 @@ impl Connection {
         let user = identity.name.as_bytes();
         let end = if let Some(why) = self.access.revocation(node, link, self.address()) {
             self.warn("login is no longer valid", user, &[("why", &why)]);
+            let has_expired = identity.has_expired(&node.clock);
+            self.state.revoke(has_expired);
             // This tells the client to reconnect with a new token.
-            Some(if identity.has_expired(&node.clock) {
+            Some(if has_expired {
                 ReasonCode::MaximumConnectTime
             } else {
                 ReasonCode::NotAuthorized

@@ -1,0 +1,187 @@
+//! Keeps the queues and MQTT sessions of clients that the broker has locked out (ADR 0042).
+//!
+//! A stop or a drain locks out all clients. A lost permission locks out one, and puts its durable
+//! queues *on hold* until they have a consumer again. Invariant: nothing expires during a lockout,
+//! and a queue on hold is neither expired nor auto-deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use menzil_model::{ConnectionId, Fact, Name, QueueId};
+
+use super::Shard;
+use super::expire::EXPIRED_PER_CALL;
+use crate::api::{ChannelKey, Context, Log};
+
+const SECTION: &str = "queue-on-hold";
+
+/// Keeps a very short `x-expires` from occupying the timer while the queue cannot expire.
+const RECHECK_DELAY_MS: u64 = 1000;
+
+#[derive(Debug, Default)]
+pub(super) struct Lockout {
+    /// Whether the node refuses clients.
+    pub(super) is_active: bool,
+    /// When it last began to accept them again.
+    ended_at: u64,
+    /// The offline sessions whose timers start when the lockout ends.
+    pub(super) sessions: BTreeSet<QueueId>,
+    /// See [`Shard::excuse_deliveries`].
+    pub(super) channels: BTreeSet<ChannelKey>,
+    /// The queues on hold, and for each whether the journal records that.
+    holds: BTreeMap<QueueId, bool>,
+    journals_holds: bool,
+}
+
+impl Shard {
+    /// Sets whether the node refuses clients.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_locked_out(&mut self, now: u64, is_active: bool) {
+        if std::mem::replace(&mut self.lockout.is_active, is_active) {
+            self.lockout.ended_at = now;
+        }
+    }
+
+    /// Lets holds survive a restart or a failover, which needs feature level 3.
+    #[doc(hidden)]
+    pub fn enable_durable_holds(&mut self) {
+        self.lockout.journals_holds = true;
+    }
+
+    /// Puts the session and the queues that a connection consumes from on hold.
+    #[doc(hidden)]
+    pub fn hold_queues_of(&mut self, connection: ConnectionId, log: &mut dyn Log) {
+        let consumers = self.clients.consumers_of_connection(connection);
+        let mut queues: Vec<_> = consumers.map(|consumer| consumer.queue).collect();
+        queues.extend(self.session_of_connection(connection));
+        for id in queues {
+            self.hold_queue(id, log);
+        }
+    }
+
+    pub(super) fn hold_queues_of_channel(&mut self, key: ChannelKey, log: &mut dyn Log) {
+        let consumers = self.clients.consumers_of_channel(key);
+        let queues: Vec<_> = consumers.map(|consumer| consumer.queue).collect();
+        for id in queues {
+            self.hold_queue(id, log);
+        }
+    }
+
+    /// Call it before a consumer of the queue is cancelled for lack of a permission.
+    #[doc(hidden)]
+    pub fn hold_queue(&mut self, id: QueueId, log: &mut dyn Log) {
+        let is_at_risk = self.queues.by_id.get(&id).is_some_and(|queue| {
+            let may_expire = queue.settings.expires.is_some() || queue.role.session().is_some();
+            queue.is_durable() && (queue.definition.auto_delete || may_expire)
+        });
+        if !is_at_risk || self.lockout.is_on_hold(id) {
+            return;
+        }
+        if self.lockout.journals_holds && log.may_grow(0) {
+            let fact = hold_fact(id, true);
+            self.queues.settle_batch.write_to_journal(log);
+            self.topology_index = log.append(&fact, 0);
+            self.apply(self.topology_index, fact);
+        } else {
+            self.lockout.holds.insert(id, false);
+        }
+    }
+
+    /// A consumer of the channel has lost its permission, so the channel's close fails no delivery.
+    #[doc(hidden)]
+    pub fn excuse_deliveries(&mut self, key: ChannelKey) {
+        if self.clients.channels.contains_key(&key) {
+            self.lockout.channels.insert(key);
+        }
+    }
+
+    /// The queue has a new consumer, or the session's client has returned.
+    pub(super) fn end_hold(&mut self, id: QueueId, log: &mut dyn Log) {
+        self.lockout.sessions.remove(&id);
+        if let Some(is_journaled) = self.lockout.holds.get(&id).copied() {
+            self.journal_without_fsync(log, hold_fact(id, false), is_journaled);
+        }
+    }
+
+    /// Deletes a queue whose `x-expires` has passed, unless its clients were locked out meanwhile.
+    pub(super) fn expire_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
+            return;
+        };
+        match self.lockout.unused_since(id, queue.unused_since) {
+            Some(since) if since == queue.unused_since => {
+                self.delete_queue(cx, id);
+                return;
+            }
+            Some(since) => queue.unused_since = since,
+            None => queue.unused_since = cx.now + RECHECK_DELAY_MS,
+        }
+        self.queues.reset_queue_timer(id);
+    }
+
+    /// After a lockout, starts the timers of a bounded number of sessions.
+    pub(super) fn restart_session_timers(&mut self, cx: &mut Context<'_>) {
+        if self.lockout.is_active {
+            return;
+        }
+        for _ in 0..EXPIRED_PER_CALL {
+            let Some(id) = self.lockout.sessions.pop_first() else {
+                return;
+            };
+            self.mark_session_offline(cx, id);
+        }
+    }
+}
+
+impl Lockout {
+    pub(super) fn is_on_hold(&self, id: QueueId) -> bool {
+        self.holds.contains_key(&id)
+    }
+
+    pub(super) fn prevents_expiry(&self, id: QueueId) -> bool {
+        self.is_active || self.is_on_hold(id)
+    }
+
+    /// Since when clients could have used a queue and did not. `None` while they cannot.
+    pub(super) fn unused_since(&self, id: QueueId, used_at: u64) -> Option<u64> {
+        (!self.prevents_expiry(id)).then(|| used_at.max(self.ended_at))
+    }
+
+    pub(super) fn has_timers_to_restart(&self) -> bool {
+        !self.sessions.is_empty() && !self.is_active
+    }
+
+    /// Applies a metadata fact, if it begins or ends a hold.
+    pub(super) fn apply(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
+        if section.as_bytes() != SECTION.as_bytes() {
+            return;
+        }
+        let Some(number) = key.first().and_then(|id| id.to_string().parse().ok()) else {
+            return;
+        };
+        if value.is_some() {
+            self.holds.insert(QueueId(number), true);
+        } else {
+            self.holds.remove(&QueueId(number));
+        }
+    }
+
+    pub(super) fn forget_queue(&mut self, id: QueueId) {
+        self.holds.remove(&id);
+        self.sessions.remove(&id);
+    }
+
+    /// The holds that belong in a checkpoint.
+    pub(super) fn journaled_holds(&self) -> Vec<QueueId> {
+        let journaled = self.holds.iter().filter(|(_, is_journaled)| **is_journaled);
+        journaled.map(|(id, _)| *id).collect()
+    }
+}
+
+pub(super) fn hold_fact(id: QueueId, is_on_hold: bool) -> Fact {
+    Fact::Catalogued {
+        section: Name::from(SECTION),
+        key: vec![Name::cut(id.0.to_string().as_bytes())],
+        value: is_on_hold.then(|| "true".into()),
+    }
+}
