@@ -6,6 +6,7 @@
 //! them.
 
 mod channel_buffer;
+mod close;
 mod confirms;
 mod encode;
 mod suspend;
@@ -30,7 +31,7 @@ use crate::handshake::PROTOCOL_HEADER;
 use crate::method::MethodId;
 use crate::methods::{
     BasicAck, BasicCancel, BasicDeliver, BasicGetOk, BasicNack, BasicReturn, ChannelCloseOk,
-    ConnectionBlocked, ConnectionCloseOk, ConnectionOpenOk, ConnectionUnblocked, Method,
+    ConnectionBlocked, ConnectionOpenOk, ConnectionUnblocked, Method,
 };
 use crate::refusal;
 use crate::violation::{Code, Violation};
@@ -64,6 +65,7 @@ enum CloseState {
     /// This error will be sent once the core has closed the connection.
     Exception(Violation),
     /// The core has closed the connection; the final frame waits for this index to be committed.
+    /// An error also waits for the pending output of all channels.
     AwaitingCommit(u64, Option<Violation>),
     /// The final frame has been encoded.
     Sent,
@@ -289,11 +291,6 @@ impl Outbound {
     /// Releases the output that was waiting for the journal to commit up to `index`.
     pub fn committed(&mut self, index: u64) {
         self.committed = self.committed.max(index);
-        if let CloseState::AwaitingCommit(after, _) = self.close_state
-            && after <= self.committed
-        {
-            self.send_final_frame();
-        }
         for channel in std::mem::take(&mut self.pending_channels) {
             if let Some(buffer) = self.buffers.get_mut(channel) {
                 buffer.is_listed = false;
@@ -301,12 +298,13 @@ impl Outbound {
             self.release(channel);
             self.mark_pending(channel);
         }
+        self.close_if_due();
     }
 
     /// Returns the lowest journal index that pending output is waiting for.
     pub fn waits_for(&self) -> Option<u64> {
         let close_state = match self.close_state {
-            CloseState::AwaitingCommit(after, _) => Some(after),
+            CloseState::AwaitingCommit(after, _) => (after > self.committed).then_some(after),
             CloseState::Open | CloseState::Exception(_) | CloseState::Sent => None,
         };
         let buffers = self
@@ -440,6 +438,7 @@ impl Outbound {
         }
         self.release(channel);
         self.mark_pending(channel);
+        self.close_if_due();
     }
 
     fn release(&mut self, channel: ChannelId) {
@@ -489,9 +488,7 @@ impl Outbound {
                 encode::method(&mut self.outbox, channel.number(), &close_ok);
             }
             Item::Close(violation) if violation.code.is_hard() => {
-                self.outbox
-                    .write(|out| violation.write_connection_close(out));
-                self.finish_close();
+                self.close_state = CloseState::AwaitingCommit(0, Some(violation.clone()));
             }
             Item::Close(violation) => self
                 .outbox
@@ -606,61 +603,6 @@ impl Outbound {
     fn drop_output(&mut self, output: &Output) {
         if let Output::Deliver { message, .. } | Output::GetOk { message, .. } = output {
             self.credit += credit_bytes(message);
-        }
-    }
-
-    fn connection_exception(&mut self, violation: Violation, is_open: bool) {
-        match &self.close_state {
-            CloseState::Open | CloseState::Exception(_) if is_open => {
-                self.close_state = CloseState::Exception(violation);
-            }
-            CloseState::Open | CloseState::Exception(_) | CloseState::AwaitingCommit(..) => {
-                self.outbox
-                    .write(|out| violation.write_connection_close(out));
-                self.finish_close();
-            }
-            CloseState::Sent => {}
-        }
-    }
-
-    /// Handles the core's notice that it has closed the connection.
-    fn core_closed(&mut self, after: u64) {
-        let violation = match std::mem::replace(&mut self.close_state, CloseState::Sent) {
-            CloseState::Open => None,
-            CloseState::Exception(violation) => Some(violation),
-            CloseState::AwaitingCommit(_, violation) => violation,
-            CloseState::Sent => return,
-        };
-        self.close_state = CloseState::AwaitingCommit(after, violation);
-        if after <= self.committed {
-            self.send_final_frame();
-        }
-    }
-
-    fn send_final_frame(&mut self) {
-        let CloseState::AwaitingCommit(_, violation) =
-            std::mem::replace(&mut self.close_state, CloseState::Sent)
-        else {
-            return;
-        };
-        if let Some(violation) = violation {
-            self.outbox
-                .write(|out| violation.write_connection_close(out));
-        } else {
-            let close_ok = Method::ConnectionCloseOk(ConnectionCloseOk {});
-            encode::method(&mut self.outbox, 0, &close_ok);
-        }
-        self.finish_close();
-    }
-
-    /// Marks the final frame as sent, and drops the pending output of all channels.
-    fn finish_close(&mut self) {
-        self.close_state = CloseState::Sent;
-        self.pending_channels.clear();
-        for mut buffer in std::mem::take(&mut self.buffers).drain() {
-            for item in buffer.drain() {
-                self.drop_item(&item);
-            }
         }
     }
 }

@@ -4,6 +4,7 @@
 //! opening        entry: Open            leader: Accepted | Refused, then Ticket, Progress…
 //! planned move   old leader: Pause      entry: Paused      old leader: Moved
 //!                new leader: Offer without progress, on a new substream
+//! entry stops    entry: Interrupt, and closes its end     leader: confirms, and closes its end
 //! crash          new leader: Offer with progress, on a new substream
 //!                entry: Resume          new leader: Refused | Ticket, Progress…
 //! ```
@@ -47,6 +48,9 @@ pub enum TunnelMessage {
         ticket: Vec<u8>,
         state: Vec<u8>,
     },
+    /// The input ends because the entry node closes the client, and not because the client has left.
+    /// It needs feature level 3.
+    Interrupt,
 }
 
 impl TunnelMessage {
@@ -76,6 +80,7 @@ impl TunnelMessage {
             Self::Pause => out.put_u8(6),
             Self::Paused => out.put_u8(7),
             Self::Moved => out.put_u8(8),
+            Self::Interrupt => out.put_u8(11),
             Self::Offer {
                 client,
                 term,
@@ -135,6 +140,7 @@ impl TunnelMessage {
                 ticket: string(reader)?,
                 state: string(reader)?,
             },
+            11 => Self::Interrupt,
             _ => return None,
         })
     }

@@ -10,6 +10,7 @@
 mod batch;
 mod blocked;
 mod boundary;
+mod closing;
 mod entry;
 mod events;
 mod framed;
@@ -31,6 +32,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use menzil_base::log;
 use menzil_base::websocket::WebSocket;
@@ -42,6 +44,7 @@ use menzil_node::driver::link::Refused;
 use menzil_node::moves::Exported;
 use tokio::time::{Instant, Sleep};
 
+use self::closing::Closing;
 use self::events::{Event, Events};
 
 pub(crate) use batch::LazyBatch;
@@ -56,6 +59,8 @@ pub(crate) use resumable::{Negotiation, Origin, Restored, Suspended};
 pub(crate) use route::{Route, await_catalog};
 pub(crate) use state::{ConnectionState, discard_uncommitted};
 pub(crate) use virtual_host::{NotOpened, log_denial, why_not_opened};
+
+const WRITE_FAILED: &str = "writing to the socket failed";
 
 /// The protocol's part of a connection. Any method may end it by setting [`ConnectionState::end`].
 pub(crate) trait Handler: Send + Sync + Sized + 'static {
@@ -75,6 +80,9 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
 
     /// Whether to read from the socket.
     fn wants_input(&self) -> bool;
+
+    /// Whether input that was read has yet to be executed. An incomplete frame does not count.
+    fn has_waiting_input(&self) -> bool;
 
     /// Reading has stopped or resumed. Keep-alive timeouts do not run while it is stopped.
     fn set_paused(&mut self, now_ms: u64, is_paused: bool);
@@ -117,8 +125,13 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// May be called early.
     fn on_timer(&mut self, now_ms: u64);
 
-    /// Starts the protocol's closing handshake.
+    /// Starts the protocol's closing handshake. Its frame must follow the pending confirms.
     fn close(&mut self, cause: ServerClose<'_>);
+
+    /// Whether the broker has closed the connection, which stays for the client's answer.
+    fn awaits_close_reply(&self) -> bool {
+        false
+    }
 
     /// Releases what the connection holds in its shard. May be called more than once.
     fn leave(&mut self);
@@ -182,7 +195,7 @@ pub(crate) enum End<R> {
     Described(Logger, String),
     /// The transport (WebSocket) closed it. Pending output is still sent.
     Transport(String),
-    /// The peer is gone or is dropped. Nothing more is sent.
+    /// The peer is gone or is dropped. It gets no closing frame, and no time to read.
     Aborted(String),
 }
 
@@ -196,6 +209,8 @@ pub(crate) enum ServerClose<'a> {
     Maintenance,
     /// With the operator's reason.
     Operator(&'a str),
+    /// The connection cannot follow its virtual host to the next leader.
+    Transfer(&'a str),
 }
 
 impl<'a> ServerClose<'a> {
@@ -204,7 +219,7 @@ impl<'a> ServerClose<'a> {
         match self {
             Self::Shutdown => "broker forced connection closure with reason 'shutdown'",
             Self::Maintenance => menzil_node::maintenance::CLOSE_TEXT,
-            Self::Operator(reason) => reason,
+            Self::Operator(reason) | Self::Transfer(reason) => reason,
         }
     }
 }
@@ -310,11 +325,8 @@ fn on_timer(handler: &mut impl Handler) {
 /// Ends a connection whose stream has failed. An entry node closes a tunnel in order only when its
 /// client has left, so any other end was caused by that node's stop or failure.
 fn lose_socket<R>(state: &mut ConnectionState<R>, why: &str) {
-    if state.link.tunnel_origin.is_some()
-        && !state.link.writer().is_closed_by_peer()
-        && let Some(shard) = state.link.shard()
-    {
-        shard.batch(&state.node).interrupt(state.link.id);
+    if state.link.tunnel_origin.is_some() && !state.link.writer().is_closed_by_peer() {
+        state.interrupt();
     }
     state.abort(why);
 }
@@ -339,18 +351,30 @@ impl<H: Handler> Task<H> {
     }
 
     async fn finish(&mut self, mut end: End<H::CloseReason>) {
+        let is_closed_by_entry = closing::is_closed_by_entry(self.0.state());
+        if is_closed_by_entry {
+            self.0.state().interrupt();
+        }
         self.0.leave();
         let state = self.0.state();
         suspension::await_last_commit(&state.node, &state.link).await;
         if let Some(tunnel) = self.0.state().tunnel.take() {
             end = End::Transport(Box::pin(tunnel.run(&mut self.0)).await);
             self.0.state().linger().await;
-        } else if !matches!(end, End::Aborted(_)) {
-            self.0.before_linger();
+        } else if is_closed_by_entry || !matches!(end, End::Aborted(_)) {
+            closing::send_confirms(&mut self.0).await;
+            if !is_closed_by_entry {
+                self.0.before_linger();
+            }
             self.0.state().linger().await;
-        } else if self.0.state().is_resumable() {
-            // After a reset, the entry node would wait for another leader.
-            pipe::close_write(self.0.state().link.writer());
+        } else {
+            if !blocked::has_peer_closed(&self.0.state().link) {
+                closing::send_confirms(&mut self.0).await;
+            }
+            if self.0.state().is_resumable() {
+                // After a reset, the entry node would wait for another leader.
+                pipe::close_write(self.0.state().link.writer());
+            }
         }
         self.0.log_end(&end);
     }
@@ -362,7 +386,10 @@ impl<H: Handler> Task<H> {
         let woken = pin!(link.wake.notified());
         let timer = pin!(tokio::time::sleep_until(deadline(&mut self.0)));
         let mut events = Events::new(&link, woken, timer);
-        let (mut is_stopping, mut gathers, mut yields) = (false, false, false);
+        let mut gathers = false;
+        let mut yields = false;
+        let mut has_sent_confirms = false;
+        let mut closing = None;
         let mut is_asked_to_move = false;
         if *self.0.state().node.stopping.borrow() {
             link.wake.notify_one();
@@ -381,6 +408,13 @@ impl<H: Handler> Task<H> {
                 self.0.state().end_admission();
                 continue;
             }
+            if closing.is_some() && self.close_if_due(&mut closing) {
+                continue;
+            }
+            if self.0.awaits_close_reply() && !has_sent_confirms {
+                has_sent_confirms = true;
+                Box::pin(closing::send_confirms(&mut self.0)).await;
+            }
             if self.0.handle_alarms() {
                 continue;
             }
@@ -393,7 +427,7 @@ impl<H: Handler> Task<H> {
                 yields = true;
                 continue;
             }
-            if is_asked_to_move && suspension::can_answer(&mut self.0) {
+            if is_asked_to_move && closing.is_none() && suspension::can_answer(&mut self.0) {
                 is_asked_to_move = false;
                 Box::pin(suspension::take_part(&mut self.0)).await;
                 continue;
@@ -405,6 +439,10 @@ impl<H: Handler> Task<H> {
                 self.0.set_paused(now_ms, events.is_paused);
             }
             arm(events.timer.as_mut(), deadline(&mut self.0));
+            if closing.is_some() {
+                let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
+                arm(events.timer.as_mut(), Instant::now() + interval);
+            }
             events.awaits_turn = events.turn.start_if_needed(&self.0.state().node, &link);
             match poll_fn(|cx| events.poll(cx, |cx| self.poll_read(cx))).await {
                 Event::Turn => {}
@@ -417,12 +455,13 @@ impl<H: Handler> Task<H> {
                     self.0.state().flush();
                 }
                 Event::Woken => {
-                    if !is_stopping && *self.0.state().node.stopping.borrow() {
-                        is_stopping = true;
-                        self.0.close(ServerClose::Shutdown);
-                        link.wake.notify_one();
-                    } else {
-                        self.on_wake();
+                    if closing.is_none() && !self.0.awaits_close_reply() {
+                        closing = Closing::begin(self.0.state());
+                    }
+                    // First, so that the client is told this cause and not one that follows from it.
+                    self.close_if_due(&mut closing);
+                    if self.0.state().end.is_none() {
+                        self.on_wake(closing.is_some());
                     }
                     (yields, is_asked_to_move) = (true, link.has_move_request());
                 }
@@ -436,6 +475,18 @@ impl<H: Handler> Task<H> {
             return;
         };
         finish.await;
+    }
+
+    /// Completes a close that no longer waits for input. Returns whether it did.
+    fn close_if_due(&mut self, closing: &mut Option<Box<Closing>>) -> bool {
+        let Some(due) = closing.take_if(|closing| closing.is_due(&mut self.0)) else {
+            return false;
+        };
+        due.complete(&mut self.0);
+        if self.0.state().link.broken.load(Ordering::Acquire) && self.0.state().end.is_none() {
+            self.0.state().abort(WRITE_FAILED);
+        }
+        true
     }
 
     /// Reads and processes input. Returns how many bytes.
@@ -455,30 +506,16 @@ impl<H: Handler> Task<H> {
     }
 
     /// Another task has changed something on the link, or reading may resume.
-    fn on_wake(&mut self) {
+    fn on_wake(&mut self, is_closing: bool) {
         let handler = &mut self.0;
         if handler.state().is_entry_lost() {
             return lose_socket(handler.state(), "the client's node is unreachable");
         }
-        let state = handler.state();
-        if state.node.is_drained(&state.link) {
-            // Not at the start of the drain, because the node may be revived before this client's turn.
-            if let Some(shard) = state
-                .link
-                .shard()
-                .filter(|_| state.node.keeps_connections())
-            {
-                shard.batch(&state.node).interrupt(state.link.id);
-            }
-            handler.close(ServerClose::Maintenance);
-        }
-        if !H::READS_AFTER_WRITE_ERROR && handler.state().link.broken.load(Ordering::Acquire) {
-            return lose_socket(handler.state(), "writing to the socket failed");
+        let reads_on = H::READS_AFTER_WRITE_ERROR || is_closing;
+        if !reads_on && handler.state().link.broken.load(Ordering::Acquire) {
+            return lose_socket(handler.state(), WRITE_FAILED);
         }
         apply_refusals(handler);
-        if let Some(reason) = handler.state().link.take_closing() {
-            handler.close(ServerClose::Operator(&reason));
-        }
         handler.review_permissions();
         handler.check_outbound();
         handler.state().flush();

@@ -137,6 +137,14 @@ impl ChannelBuffer {
         self.waiting.drain(..).map(|waiting| waiting.item)
     }
 
+    /// Returns the connection error among the pending items, if there is one.
+    pub(super) fn connection_error(&self) -> Option<&Violation> {
+        self.waiting.iter().find_map(|pending| match &pending.item {
+            Item::Close(violation) if violation.code.is_hard() => Some(violation),
+            Item::Close(_) | Item::Output(_) | Item::Frame(_) | Item::CloseOk => None,
+        })
+    }
+
     /// Whether no items or confirms are pending.
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty() && self.confirms.is_empty()

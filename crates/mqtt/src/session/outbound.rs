@@ -9,6 +9,7 @@
 //! holds deliveries and PUBREL (MQTT-4.6.0-4).
 
 mod aliases;
+mod close;
 mod compact;
 mod reasons;
 mod response;
@@ -20,8 +21,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::{
-    Body, Copy, CopyContent, Effect, EndReason, Outbox, OwnedCopy, SendBuffer, SessionOutput,
-    SessionRequest, TopicRights, Verdict,
+    Body, Copy, CopyContent, Effect, Outbox, OwnedCopy, SendBuffer, SessionOutput, SessionRequest,
+    TopicRights, Verdict,
 };
 use menzil_model::ConnectionId;
 use menzil_model::wire::Writer;
@@ -33,7 +34,7 @@ use super::action::{Accepted, Outgoing};
 use super::config::Denied;
 use super::fault::Fault;
 use super::traffic::Traffic;
-use crate::codec::{Disconnect, PacketType, Properties, ReasonCode, Version};
+use crate::codec::{ReasonCode, Version};
 
 pub use self::compact::CompactOutbound;
 pub use self::reasons::Reasons;
@@ -77,6 +78,8 @@ struct Extras {
     mount_point: Bytes,
     /// As in [`Outgoing::UnsubscribeDenied`].
     unsubscribe_denied: Vec<usize>,
+    /// The final packet, while responses wait for their commit. It may be empty.
+    final_packet: Option<Vec<u8>>,
 }
 
 /// The state of the outbound half.
@@ -294,21 +297,8 @@ impl Outbound {
             }
             Outgoing::PingResp => self.packet(&[0xD0, 0]),
             Outgoing::Packet(packet) => self.packet(&packet),
-            Outgoing::Last(packet) => {
-                // No packet may precede CONNACK (MQTT-3.2.0-1).
-                if matches!(self.phase, Phase::Connecting | Phase::Open) {
-                    self.write_final(&packet);
-                }
-                self.failure = None;
-                self.finish_close();
-            }
+            Outgoing::Last(packet) => self.close(packet),
         }
-    }
-
-    fn write_final(&mut self, packet: &[u8]) {
-        self.reasons.count_final(packet);
-        self.traffic.packets += 1;
-        self.outbox.write(|out| out.put(packet));
     }
 
     /// Sends a packet ahead of all pending output except CONNACK.
@@ -320,40 +310,6 @@ impl Outbound {
             self.traffic.packets += 1;
             self.outbox.write(|out| out.put(packet));
         }
-    }
-
-    /// Sends the final packet after the core has ended the connection.
-    fn ended(&mut self, reason: EndReason) {
-        if matches!(self.phase, Phase::Closed) {
-            return;
-        }
-        if reason == EndReason::NoRoom {
-            self.write_final(&response::conn_ack_disk_full(
-                self.version,
-                self.packet_bytes_max,
-            ));
-        } else if self.version.is_5() && self.is_open() {
-            let reason = match reason {
-                EndReason::TakenOver => ReasonCode::SessionTakenOver,
-                EndReason::TooManyAtOnce => ReasonCode::ReceiveMaximumExceeded,
-                EndReason::WrongAck => ReasonCode::ProtocolError,
-                EndReason::LimitReached | EndReason::NoRoom => ReasonCode::QuotaExceeded,
-                EndReason::UserDeleted => ReasonCode::NotAuthorized,
-                EndReason::Administrative => ReasonCode::AdministrativeAction,
-            };
-            self.reasons
-                .add((PacketType::Disconnect, reason.number()), 1);
-            let disconnect = Disconnect {
-                reason,
-                properties: Properties::EMPTY,
-            };
-            self.traffic.packets += 1;
-            // DISCONNECT has three bytes, so it fits any size limit that allowed CONNACK.
-            self.outbox.write(|out| {
-                let _ = disconnect.encode(Version::V5, out);
-            });
-        }
-        self.finish_close();
     }
 
     /// Releases the output that was waiting for the journal to commit up to `index`.
@@ -507,6 +463,7 @@ impl Outbound {
                 self.write_response(&response);
             }
         }
+        self.send_deferred_final_packet();
     }
 
     fn release_deliveries(&mut self) {
@@ -643,16 +600,12 @@ impl Outbound {
         self.failure = Some(fault);
     }
 
-    /// Marks the final packet as sent, and drops all pending output.
-    fn finish_close(&mut self) {
-        self.phase = Phase::Closed;
-        self.drop_waiting();
-        self.template = None;
-        self.aliases = None;
-    }
-
     fn drop_waiting(&mut self) {
         self.responses = VecDeque::new();
+        self.drop_deliveries();
+    }
+
+    fn drop_deliveries(&mut self) {
         for (after, pending) in std::mem::take(&mut self.deliveries) {
             if let PendingDelivery::Copy(copy) = pending {
                 self.credit += copy.borrowed(ConnectionId(0), after).credit_bytes();

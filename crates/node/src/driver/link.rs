@@ -4,6 +4,7 @@
 //! socket is full. Lock order: the shard or `sending`, then the outbound, then the shard's list of
 //! waiting links. No lock is held across an await.
 
+mod closing;
 mod resumption;
 
 use std::io::IoSlice;
@@ -122,6 +123,8 @@ struct Notices {
     refusals: Vec<Refused>,
     /// The reason, if an operator has asked to close the connection.
     closing: Option<Box<str>>,
+    /// The leader is about to change, and the connection cannot follow.
+    closes_for_transfer: bool,
     move_request: Option<MoveRequest>,
 }
 

@@ -137,15 +137,9 @@ impl Outbound {
         each!(self, outbound => outbound.committed(index));
     }
 
-    /// Drops the output that waits for a commit. AMQP 0-9-1 and MQTT do so with their last frame.
+    /// Drops a closing connection's output that waits for a commit.
     pub fn discard_waiting(&mut self) {
-        match self {
-            Self::Amqp(_) | Self::Mqtt(_) => {}
-            Self::Amqp1(endpoint) => endpoint.discard_waiting(),
-            Self::Resp(outbound) => outbound.discard_waiting(),
-            Self::Stomp(outbound) => outbound.discard_waiting(),
-            Self::Stream(outbound) => outbound.discard_waiting(),
-        }
+        each!(self, outbound => outbound.discard_waiting());
     }
 
     /// Encodes the output that is ready to be sent.

@@ -65,7 +65,11 @@ impl Handler for Connection {
     }
 
     fn wants_input(&self) -> bool {
-        !self.has_deferred() && self.has_room()
+        !self.has_waiting_input() && self.has_room()
+    }
+
+    fn has_waiting_input(&self) -> bool {
+        !self.actions.is_empty() || self.inbound.is_blocked()
     }
 
     fn set_paused(&mut self, now_ms: u64, is_paused: bool) {
@@ -78,7 +82,7 @@ impl Handler for Connection {
     }
 
     fn resume(&mut self) -> bool {
-        if !self.has_deferred() || !self.has_room() {
+        if !self.has_waiting_input() || !self.has_room() {
             return false;
         }
         if self.actions.is_empty() {
@@ -154,6 +158,7 @@ impl Handler for Connection {
             Refused::Connection => {
                 self.is_closing = true;
                 self.inbound.connection_refused();
+                self.state.leave_shard(None);
             }
             Refused::Session(_) => {}
         }
@@ -186,6 +191,10 @@ impl Handler for Connection {
 
     fn close(&mut self, cause: ServerClose<'_>) {
         self.force_close(cause.text());
+    }
+
+    fn awaits_close_reply(&self) -> bool {
+        self.is_closing
     }
 
     fn leave(&mut self) {
@@ -259,10 +268,6 @@ impl Connection {
             is_closing: false,
             blocked_sent: false,
         }
-    }
-
-    fn has_deferred(&self) -> bool {
-        !self.actions.is_empty() || self.inbound.is_blocked()
     }
 
     fn has_room(&self) -> bool {

@@ -157,10 +157,7 @@ impl FrameHandler for Connection {
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {
-        let ConnectionState { node, link, .. } = &self.state;
-        if !(matches!(cause, ServerClose::Maintenance) && node.survives_drain(link)) {
-            self.finish(Some(&forced(cause.text())), log::info);
-        }
+        self.finish(Some(&forced(cause.text())), log::info);
     }
 
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {

@@ -32,6 +32,7 @@ use self::downstream::Downstream;
 use self::memory::Memory;
 use self::upstream::{Stage, Upstream};
 use self::wait::Wait;
+use super::closing::{self, ArrivedInput};
 use super::state::{CLOSED_BY_PEER, with_buffer};
 use super::{ConnectionState, Handler, ServerClose, arm, blocked};
 use crate::handover::Ticket;
@@ -73,6 +74,8 @@ struct ResumableTunnel {
     heard_ms: u64,
     /// While input is held up: when to check next whether the client is gone.
     stall_check_ms: Option<u64>,
+    /// This node closes the client, once the leader has executed and confirmed that input.
+    closing: Option<Box<(ServerClose<'static>, ArrivedInput)>>,
 }
 
 impl ResumableTunnel {
@@ -93,6 +96,12 @@ impl ResumableTunnel {
                 () = offered.notified() => {}
                 end = poll_fn(|cx| self.poll(cx, state, timer.as_mut())) => break end,
             }
+        };
+        let end = match self.closing.as_deref() {
+            Some((cause, _)) if self.downstream.why_left().is_none() => {
+                End::Forced(cause.text().to_owned())
+            }
+            Some(_) | None => end,
         };
         let (patience, status) = match end {
             End::Closed => (LINGER_PATIENCE, NORMAL),
@@ -150,11 +159,16 @@ impl ResumableTunnel {
     /// Acts on what other tasks have changed: an offer, the cluster, a drain or a stop.
     fn review<R>(&mut self, state: &ConnectionState<R>) -> Result<(), End> {
         let node = &state.node;
-        if *node.stopping.borrow() {
-            return Err(End::Forced(ServerClose::Shutdown.text().to_owned()));
-        }
-        if node.is_drained(&state.link) {
-            return Err(End::Forced(ServerClose::Maintenance.text().to_owned()));
+        if self.closing.is_none()
+            && let Some(cause) = closing::stop_or_drain(state)
+        {
+            let forced = || End::Forced(cause.text().to_owned());
+            let input = ArrivedInput::of_tunnel(state).ok_or_else(forced)?;
+            if self.wait.is_some() && self.upstream.buffered_bytes() == 0 && input.is_read(state) {
+                // There is nothing for a leader to execute or confirm.
+                return Err(forced());
+            }
+            self.closing = Some(Box::new((cause, input)));
         }
         if let Some(reason) = state.link.take_closing() {
             return Err(End::Forced(reason.into()));
@@ -235,6 +249,12 @@ impl ResumableTunnel {
     ) -> Result<bool, End> {
         let now_ms = state.now_ms();
         self.upstream.poll_control(cx, now_ms)?;
+        if let Some((cause, input)) = self.closing.as_deref()
+            && input.is_overdue(state)
+        {
+            closing::log_unfinished(state);
+            return Err(End::Forced(cause.text().to_owned()));
+        }
         if let Some(ticket) = self.upstream.take_new_ticket() {
             let user = Ticket::decode(ticket).and_then(|ticket| voucher::user(&ticket.voucher));
             self.registration.set_user(user);
@@ -297,6 +317,12 @@ impl ResumableTunnel {
             self.stall_check_ms = (unsent > 0).then_some(at_ms);
             return false;
         }
+        if let Some((_, input)) = self.closing.as_deref()
+            && (self.upstream.is_interrupted() || input.is_read(state))
+        {
+            self.upstream.poll_interrupt(cx);
+            return false;
+        }
         let has_room = self.upstream.wants_input() && self.downstream.may_reply();
         if !has_room || !self.memory.allows_read(now_ms, self.wait.is_some()) {
             (self.stall_check_ms).get_or_insert_with(|| now_ms + stall_interval_ms(&state.node));
@@ -323,6 +349,9 @@ impl ResumableTunnel {
             self.wait.as_ref().map(Wait::due_ms),
             self.stall_check_ms,
             self.memory.due_ms(now_ms),
+            self.closing
+                .is_some()
+                .then_some(now_ms + closing::CHECK_INTERVAL_MS),
             self.downstream.due_ms(now_ms),
         ];
         all.into_iter().flatten().min()

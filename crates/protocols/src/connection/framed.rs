@@ -168,6 +168,10 @@ impl<P: FrameHandler> Handler for P {
         framed.wait.is_none() && state.has_room()
     }
 
+    fn has_waiting_input(&self) -> bool {
+        self.parts().1.wait.is_some()
+    }
+
     fn set_paused(&mut self, now_ms: u64, is_paused: bool) {
         self.parts_mut().1.is_paused = is_paused && self.is_open();
         restart_idle_timer(self, now_ms);

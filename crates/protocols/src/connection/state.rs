@@ -352,10 +352,11 @@ impl<R> Drop for ConnectionState<R> {
     }
 }
 
-/// Sends what is committed, after the shard's last commit, and drops what still waits.
+/// Sends what is committed, and drops what still waits. The connection must be closing.
 pub(crate) fn discard_uncommitted(node: &Node, link: &Arc<ConnectionHandle>) {
-    link.flush(node);
+    link.release_committed(node);
     link.outbound().discard_waiting();
+    link.flush(node);
 }
 
 pub(super) const CLOSED_BY_PEER: &str = "closed by the peer";

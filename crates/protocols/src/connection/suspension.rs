@@ -66,7 +66,7 @@ async fn try_move(
     let ticket = state.ticket(client, &negotiation)?;
     if let Some(substream) = link.substream() {
         tokio::select! {
-            is_paused = pause(substream) => is_paused.then_some(())?,
+            is_paused = pause(link, substream) => is_paused.then_some(())?,
             () = request.expired() => return None,
         }
     }
@@ -87,10 +87,17 @@ fn client_id(node: &Node, link: &ConnectionHandle) -> Option<ClientId> {
 }
 
 /// Returns whether all input has arrived. The input of a client that has left moves too.
-async fn pause(substream: &Substream) -> bool {
+async fn pause(link: &ConnectionHandle, substream: &Substream) -> bool {
     substream.send_control(&TunnelMessage::Pause.encode());
     match substream.control().await {
-        Some(answer) => TunnelMessage::decode(&answer) == Some(TunnelMessage::Paused),
+        Some(answer) => {
+            let answer = TunnelMessage::decode(&answer);
+            if answer == Some(TunnelMessage::Interrupt) {
+                // The entry node was already closing the client.
+                link.close_for_transfer();
+            }
+            answer == Some(TunnelMessage::Paused)
+        }
         None => !substream.is_reset(),
     }
 }

@@ -16,12 +16,14 @@ use menzil_base::transport::{Reader, Writer};
 use menzil_model::Name;
 use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::slot::lost_leader_text;
+use menzil_node::tunnel_message::TunnelMessage;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::boundary::Boundary;
+use super::closing::{self, ArrivedInput};
 use super::pipe::{Pipe, close_write};
 use super::state::{CLOSED_BY_PEER, with_buffer};
-use super::{ConnectionState, Handler, ServerClose, blocked};
+use super::{ConnectionState, Handler, blocked};
 
 /// How long the leader may take to finish its current frame when the tunnel is to close.
 const FRAME_PATIENCE: Duration = Duration::from_millis(250);
@@ -41,6 +43,8 @@ pub(crate) struct Tunnel {
     has_leader_closed: bool,
     /// Runs while the leader does not read, because the client's close would then go unnoticed.
     stall: Option<Pin<Box<Sleep>>>,
+    /// While this node closes the client: the input that the leader still gets.
+    last_input: Option<ArrivedInput>,
 }
 
 impl Tunnel {
@@ -56,6 +60,7 @@ impl Tunnel {
             has_client_left: false,
             has_leader_closed: false,
             stall: None,
+            last_input: None,
         })
     }
 
@@ -92,17 +97,35 @@ impl Tunnel {
         let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
         let cluster = node.cluster.as_ref()?;
         while !cluster.has_replaced(self.vhost.as_bytes(), self.leader) {
-            if node.is_drained(&link) {
-                return Some(ServerClose::Maintenance.text().to_owned());
+            if let Some(cause) = closing::stop_or_drain(handler.state()) {
+                Box::pin(self.finish_input(handler, &link)).await;
+                return Some(cause.text().to_owned());
             }
             tokio::select! {
-                () = poll_fn(|cx| self.poll_copy(cx, handler, &link)) => break,
-                () = link.wake.notified() => {}
-                () = node.stopped() => return Some(ServerClose::Shutdown.text().to_owned()),
-            }
+                            () = poll_fn(|cx| self.poll_copy(cx, handler, &link)) => break,
+                            () = link.wake.notified() => {}
+            () = node.stopped() => {}
+                        }
         }
         let is_orderly = self.has_client_left || self.has_leader_closed;
         (!is_orderly).then(|| lost_leader_text(&self.vhost))
+    }
+
+    /// Copies until the leader has executed and confirmed the input that has arrived.
+    async fn finish_input(&mut self, handler: &mut impl Handler, link: &ConnectionHandle) {
+        if self.writer.substream().is_some() {
+            self.last_input = ArrivedInput::of_tunnel(handler.state());
+        }
+        let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
+        while let Some(input) = &self.last_input {
+            if input.is_overdue(handler.state()) {
+                return closing::log_unfinished(handler.state());
+            }
+            let copied = poll_fn(|cx| self.poll_copy(cx, handler, link));
+            if timeout(interval, copied).await.is_ok() {
+                return;
+            }
+        }
     }
 
     /// Ready when the leader has closed, or the client has left a stalled tunnel. The directions
@@ -129,6 +152,13 @@ impl Tunnel {
         self.stall = None;
         if self.has_client_left {
             return Poll::Pending;
+        }
+        if let Some((input, substream)) = self.last_input.as_ref().zip(self.writer.substream())
+            && input.is_read(handler.state())
+        {
+            substream.send_control(&TunnelMessage::Interrupt.encode());
+            self.close_write();
+            return Poll::Ready(());
         }
         with_buffer(|buffer| {
             match ready!(handler.state().poll_read(cx, buffer)) {

@@ -92,6 +92,10 @@ impl Handler for Connection {
             && (self.inbound.is_scanning_for_disconnect() || self.state.has_room())
     }
 
+    fn has_waiting_input(&self) -> bool {
+        !self.inbound.wants_bytes()
+    }
+
     fn set_paused(&mut self, now_ms: u64, is_paused: bool) {
         self.inbound.expand().hold(now_ms, is_paused);
         self.inbound.compact();
@@ -193,6 +197,7 @@ impl Handler for Connection {
             ServerClose::Shutdown | ServerClose::Maintenance => {
                 self.redirect_or(ReasonCode::ShuttingDown);
             }
+            ServerClose::Transfer(text) => self.close_for_now(text),
             ServerClose::Operator(_) => {
                 // A revoked login has the more specific reason code.
                 self.review();

@@ -83,6 +83,10 @@ impl Handler for Connection {
         self.wait.is_none() && self.state.has_room()
     }
 
+    fn has_waiting_input(&self) -> bool {
+        self.wait.is_some()
+    }
+
     fn set_paused(&mut self, _now_ms: u64, _is_paused: bool) {}
 
     fn receive(&mut self, bytes: &mut [u8]) {
@@ -182,6 +186,7 @@ impl Handler for Connection {
             ServerClose::Shutdown => "shutdown",
             ServerClose::Maintenance => "maintenance",
             ServerClose::Operator(reason) => reason,
+            ServerClose::Transfer(text) => return self.end_with_temporary_error(text),
         };
         self.end(log::info, &format!("closed by the server: {why}"));
     }
@@ -240,9 +245,13 @@ impl Connection {
 
     /// Ends the connection with an error that makes the client connect again.
     pub(super) fn close_for_now(&mut self, text: &str) {
-        let (node, link) = (&self.state.node, &self.state.link);
-        connection::discard_uncommitted(node, link);
-        if let Some(outbound) = link.outbound().resp() {
+        connection::discard_uncommitted(&self.state.node, &self.state.link);
+        self.end_with_temporary_error(text);
+    }
+
+    fn end_with_temporary_error(&mut self, text: &str) {
+        self.leave();
+        if let Some(outbound) = self.state.link.outbound().resp() {
             outbound.reply(Reply::Error(&temporary_error(text)));
         }
         self.end(log::debug, text);

@@ -120,6 +120,14 @@ impl CompactOutbound {
         }
     }
 
+    /// See [`Outbound::discard_waiting`].
+    #[doc(hidden)]
+    pub fn discard_waiting(&mut self) {
+        if let Some(outbound) = self.busy_mut() {
+            outbound.discard_waiting();
+        }
+    }
+
     /// See [`Outbound::has_sent`].
     pub fn has_sent(&mut self, now_ms: u64) {
         let (last_sent_ms, writes) = match &mut self.0 {

@@ -84,6 +84,10 @@ impl Resumption {
         Some(count)
     }
 
+    pub(super) fn moved_input_bytes(&self) -> usize {
+        self.moved_input.lock().len()
+    }
+
     /// Takes the rest of that input.
     pub fn take_moved_input(&self) -> Vec<u8> {
         std::mem::take(&mut *self.moved_input.lock()).into()

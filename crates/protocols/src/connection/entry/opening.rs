@@ -179,6 +179,7 @@ impl Start {
             wait: None,
             heard_ms: now_ms,
             stall_check_ms: None,
+            closing: None,
         }))
     }
 }

@@ -59,6 +59,8 @@ pub(super) struct Upstream {
     ticket: Ticket,
     /// The offer after a move, if it has overtaken `Moved`.
     early_offer: Option<Box<Offer>>,
+    /// What precedes the end of the input, on whichever substream that is sent.
+    last_message: Option<Box<TunnelMessage>>,
     is_relay_waiting: bool,
     has_resumed: bool,
     has_new_ticket: bool,
@@ -87,6 +89,7 @@ impl Upstream {
             term,
             ticket: Ticket::Granted(ticket),
             early_offer: None,
+            last_message: None,
             is_relay_waiting: false,
             has_resumed: false,
             has_new_ticket: true,
@@ -205,8 +208,22 @@ impl Upstream {
         let sent = (self.unsent).poll_flush(cx, write, |cx| substream.poll_write_ready(cx));
         // A failure is a reset, which `poll_control` reports. A waiting relay may hold input back.
         if is_last && !self.is_relay_waiting && matches!(sent, Poll::Ready(Ok(()))) {
+            if let Some(message) = &self.last_message {
+                substream.send_control(&message.encode());
+            }
             substream.close();
         }
+    }
+
+    /// As [`Upstream::poll_send`], for the last input of a client that this node closes.
+    pub(super) fn poll_interrupt(&mut self, cx: &mut Context<'_>) {
+        self.last_message
+            .get_or_insert_with(|| Box::new(TunnelMessage::Interrupt));
+        self.poll_send(cx, true);
+    }
+
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.last_message.is_some()
     }
 
     /// Gives the relay one read from the leader. Returns whether there was one.
@@ -277,6 +294,7 @@ impl Upstream {
             TunnelMessage::Open { .. }
             | TunnelMessage::Accepted
             | TunnelMessage::Paused
+            | TunnelMessage::Interrupt
             | TunnelMessage::Offer { .. }
             | TunnelMessage::Resume { .. } => return Err(End::Lost),
         }

@@ -144,7 +144,7 @@ impl Connection {
         None
     }
 
-    fn close_for_now(&mut self, text: &str) {
+    pub(super) fn close_for_now(&mut self, text: &str) {
         let now_ms = self.state.now_ms();
         self.in_batch(|inbound, executor| inbound.close_for_now(now_ms, text, executor));
     }

@@ -1,0 +1,81 @@
+//! The final frame of a connection.
+//!
+//! Invariant: the broker's `connection.close` follows the confirms of all channels, unless the driver
+//! stops waiting for their commit. As in RabbitMQ, `connection.close-ok` waits for no confirm.
+
+use super::{CloseState, Outbound, encode};
+use crate::methods::{ConnectionCloseOk, Method};
+use crate::violation::Violation;
+
+impl Outbound {
+    /// Sends a pending `connection.close` now, without the output that still waits for a commit.
+    #[doc(hidden)]
+    pub fn discard_waiting(&mut self) {
+        let violation = if let CloseState::AwaitingCommit(_, violation) = &self.close_state {
+            violation.as_ref()
+        } else {
+            self.buffers.values().find_map(|one| one.connection_error())
+        };
+        if let Some(violation) = violation.cloned() {
+            self.send_final_frame(Some(&violation));
+        }
+    }
+
+    pub(super) fn connection_exception(&mut self, violation: Violation, is_open: bool) {
+        match &self.close_state {
+            CloseState::Open | CloseState::Exception(_) if is_open => {
+                self.close_state = CloseState::Exception(violation);
+            }
+            CloseState::AwaitingCommit(_, Some(_)) if is_open => {}
+            CloseState::Open | CloseState::Exception(_) | CloseState::AwaitingCommit(..) => {
+                self.send_final_frame(Some(&violation));
+            }
+            CloseState::Sent => {}
+        }
+    }
+
+    /// Handles the core's notice that it has closed the connection.
+    pub(super) fn core_closed(&mut self, after: u64) {
+        let violation = match std::mem::replace(&mut self.close_state, CloseState::Sent) {
+            CloseState::Open => None,
+            CloseState::Exception(violation) => Some(violation),
+            CloseState::AwaitingCommit(_, violation) => violation,
+            CloseState::Sent => return,
+        };
+        self.close_state = CloseState::AwaitingCommit(after, violation);
+        self.close_if_due();
+    }
+
+    #[inline]
+    pub(super) fn close_if_due(&mut self) {
+        if let CloseState::AwaitingCommit(after, violation) = &self.close_state
+            && *after <= self.committed
+        {
+            let violation = violation.clone();
+            self.flush();
+            if violation.is_none() || self.pending_channels.is_empty() {
+                self.send_final_frame(violation.as_ref());
+            }
+        }
+    }
+
+    /// Sends the confirms that are ready and the final frame, and drops all other output.
+    #[cold]
+    fn send_final_frame(&mut self, violation: Option<&Violation>) {
+        self.flush();
+        if let Some(violation) = violation {
+            self.outbox
+                .write(|out| violation.write_connection_close(out));
+        } else {
+            let close_ok = Method::ConnectionCloseOk(ConnectionCloseOk {});
+            encode::method(&mut self.outbox, 0, &close_ok);
+        }
+        self.close_state = CloseState::Sent;
+        self.pending_channels.clear();
+        for mut buffer in std::mem::take(&mut self.buffers).drain() {
+            for item in buffer.drain() {
+                self.drop_item(&item);
+            }
+        }
+    }
+}

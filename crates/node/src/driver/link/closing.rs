@@ -1,0 +1,58 @@
+//! What the orderly close of a connection needs from its link (ADR 0042).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use menzil_base::trunk::Substream;
+
+use super::{ConnectionHandle, Resumption};
+use crate::driver::Node;
+
+impl ConnectionHandle {
+    /// Asks the connection's task to close it, because it cannot continue on the next leader.
+    pub fn close_for_transfer(&self) {
+        self.notices
+            .lock()
+            .get_or_insert_default()
+            .closes_for_transfer = true;
+        self.wake.notify_one();
+    }
+
+    pub fn closes_for_transfer(&self) -> bool {
+        let notices = self.notices.lock();
+        notices.as_ref().is_some_and(|one| one.closes_for_transfer)
+    }
+
+    /// The bytes that have arrived and are not read yet. The kernel is asked, because the runtime
+    /// learns of them later.
+    pub fn unread_bytes(&self) -> u64 {
+        if let Some(socket) = self.socket() {
+            return rustix::io::ioctl_fionread(socket).unwrap_or(0);
+        }
+        let moved = self.resumption().map_or(0, Resumption::moved_input_bytes);
+        (moved + self.substream().map_or(0, Substream::buffered_bytes)) as u64
+    }
+
+    /// Completes when no output waits for a commit. Returns false if some can never be sent.
+    pub async fn output_committed(self: &Arc<Self>, node: &Node) -> bool {
+        let Some(marks) = self.shard().map(|shard| &shard.marks) else {
+            return true;
+        };
+        let has_ended = || marks.leadership().is_some_and(|one| one.has_ended());
+        loop {
+            let is_final = has_ended() || self.broken.load(Ordering::Acquire);
+            let committed = marks.committed();
+            self.release_committed(node);
+            let awaited = self.outbound().awaited_index();
+            let Some(index) = awaited.filter(|index| *index > committed) else {
+                return true;
+            };
+            if is_final {
+                return false;
+            }
+            node.log
+                .wait_until(|| marks.committed() >= index || has_ended())
+                .await;
+        }
+    }
+}

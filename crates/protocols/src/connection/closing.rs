@@ -1,0 +1,166 @@
+//! The orderly close of a connection, in every protocol (ADR 0042).
+//!
+//! ```text
+//! stop, drain, transfer, operator ─► execute arrived input ─┐
+//! revoked login, protocol error ────────────────────────────┴─► leave ─► confirms ─► last frame
+//! ```
+//! Invariants: the arrived input passes through the ordinary loop, with its permission checks and
+//! flow control. Each wait has a limit, and output whose commit is unknown is never sent.
+
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_node::slot::lost_leader_text;
+use menzil_node::tunnel_message::TunnelMessage;
+use tokio::time::timeout;
+
+use super::{ConnectionState, Handler, ServerClose, apply_refusals, discard_uncommitted};
+
+/// How long the last frame waits for the commits of earlier output.
+const COMMIT_PATIENCE: Duration = Duration::from_secs(30);
+
+/// How often a closing connection checks its input, because part of a TLS record causes no event.
+pub(super) const CHECK_INTERVAL_MS: u64 = 20;
+
+/// A close that waits until the arrived input is executed.
+pub(super) struct Closing {
+    cause: Cause,
+    input: ArrivedInput,
+}
+
+enum Cause {
+    Node(ServerClose<'static>),
+    Operator(Box<str>),
+    Transfer(String),
+}
+
+impl Closing {
+    /// Begins the close that another task has asked for, if there is one.
+    pub(super) fn begin<R>(state: &ConnectionState<R>) -> Option<Box<Self>> {
+        let cause = if let Some(cause) = stop_or_drain(state) {
+            Cause::Node(cause)
+        } else if let Some(reason) = state.link.take_closing() {
+            Cause::Operator(reason)
+        } else if state.link.closes_for_transfer() {
+            Cause::Transfer(lost_leader_text(&state.link.shard()?.name))
+        } else {
+            return None;
+        };
+        state.interrupt();
+        // The rest of a stop's time is for the commit and the closing handshake.
+        let input = ArrivedInput::new(state, stop_ms(state) / 2);
+        Some(Box::new(Self { cause, input }))
+    }
+
+    /// Whether the arrived input is executed, or cannot be.
+    pub(super) fn is_due(&self, handler: &mut impl Handler) -> bool {
+        let state = handler.state();
+        let link = &state.link;
+        let cannot_execute = link.shard().is_none_or(|shard| shard.is_deleted())
+            || link.has_move_request()
+            || state.node.alarms.blocked_reason(&link.flow).is_some();
+        cannot_execute || self.input.is_overdue(state) || self.is_executed(handler)
+    }
+
+    /// Starts the protocol's closing handshake.
+    pub(super) fn complete(&self, handler: &mut impl Handler) {
+        if self.input.is_overdue(handler.state()) && !self.is_executed(handler) {
+            log_unfinished(handler.state());
+        }
+        apply_refusals(handler);
+        handler.close(match &self.cause {
+            Cause::Node(cause) => *cause,
+            Cause::Operator(reason) => ServerClose::Operator(reason),
+            Cause::Transfer(text) => ServerClose::Transfer(text),
+        });
+    }
+
+    fn is_executed(&self, handler: &mut impl Handler) -> bool {
+        !handler.has_waiting_input() && self.input.is_read(handler.state())
+    }
+}
+
+/// The input that had reached this node when a close began, and the time that it may take.
+pub(super) struct ArrivedInput {
+    /// Its end in the client's byte stream. The overhead of TLS puts this a little further.
+    end_bytes: u64,
+    deadline_ms: u64,
+}
+
+impl ArrivedInput {
+    fn new<R>(state: &ConnectionState<R>, patience_ms: u64) -> Self {
+        Self {
+            end_bytes: state.link.bytes_in.load(Ordering::Relaxed) + state.link.unread_bytes(),
+            deadline_ms: state.now_ms() + patience_ms,
+        }
+    }
+
+    /// For an entry node, whose time includes the leader's commit. `None` if the leader may not know
+    /// [`TunnelMessage::Interrupt`], and would take the end of the input for the client's own close.
+    pub(super) fn of_tunnel<R>(state: &ConnectionState<R>) -> Option<Self> {
+        let is_supported = state.node.has_feature_level(3);
+        is_supported.then(|| Self::new(state, stop_ms(state) * 3 / 4))
+    }
+
+    pub(super) fn is_read<R>(&self, state: &ConnectionState<R>) -> bool {
+        let link = &state.link;
+        link.bytes_in.load(Ordering::Relaxed) >= self.end_bytes || link.unread_bytes() == 0
+    }
+
+    pub(super) fn is_overdue<R>(&self, state: &ConnectionState<R>) -> bool {
+        state.now_ms() >= self.deadline_ms
+    }
+}
+
+/// The cause, if this node's stop or drain closes the connection now.
+pub(super) fn stop_or_drain<R>(state: &ConnectionState<R>) -> Option<ServerClose<'static>> {
+    let node = &state.node;
+    if *node.stopping.borrow() {
+        return Some(ServerClose::Shutdown);
+    }
+    let is_drained = node.is_drained(&state.link) && !node.survives_drain(&state.link);
+    is_drained.then_some(ServerClose::Maintenance)
+}
+
+/// On the leader, after a tunnel's input has ended: whether its entry node is closing the client.
+pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
+    let Some(substream) = state.link.substream() else {
+        return false;
+    };
+    let mut cx = Context::from_waker(Waker::noop());
+    while let Poll::Ready(Some(message)) = substream.poll_control(&mut cx) {
+        if TunnelMessage::decode(&message) == Some(TunnelMessage::Interrupt) {
+            return true;
+        }
+    }
+    // A move may have taken the message.
+    state.link.closes_for_transfer() && state.link.writer().is_closed_by_peer()
+}
+
+/// Sends the output that commits in time, and drops the rest. The connection has left its shard.
+pub(super) async fn send_confirms(handler: &mut impl Handler) {
+    let ConnectionState { node, link, .. } = handler.state();
+    if timeout(COMMIT_PATIENCE, link.output_committed(node)).await == Ok(true) {
+        link.flush(node);
+    } else {
+        discard_uncommitted(node, link);
+    }
+}
+
+/// Logs that the time for the arrived input has run out, subject to a rate limit.
+pub(super) fn log_unfinished<R>(state: &ConnectionState<R>) {
+    let node = &state.node;
+    if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
+        log::warn(
+            "a closing connection did not finish its input in time, so its unconfirmed messages \
+             may be lost; raise stop_seconds to wait longer",
+            &state.link.fields(&[]),
+        );
+    }
+}
+
+fn stop_ms<R>(state: &ConnectionState<R>) -> u64 {
+    state.node.settings.stop_seconds * 1000
+}
