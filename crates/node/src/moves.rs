@@ -31,16 +31,16 @@ use crate::driver::Node;
 
 /// Answers other nodes, and completes drains.
 pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
-    apply_feature_level(node, cluster);
+    cluster.engine().set_prepares_transfers(true);
+    apply_feature_level(node);
     transport::serve(node, cluster);
     obstacles::serve(node, cluster);
     (cluster.runtime).spawn(hand_over::complete_drains(Arc::clone(node)));
 }
 
-/// Makes the engine and the shards keep connections, if the feature level now allows that.
-pub(crate) fn apply_feature_level(node: &Node, cluster: &Cluster) {
+/// Makes the shards keep connections, if the feature level now allows that.
+pub(crate) fn apply_feature_level(node: &Node) {
     if node.keeps_connections() {
-        cluster.engine().set_prepares_transfers(true);
         (node.shards.all()).for_each(|shard| shard.set_resumable(node));
     }
 }

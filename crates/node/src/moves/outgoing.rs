@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::transport::{self, Refusal, Successor};
 use super::{connections, obstacles, promotion, step_patience};
 use crate::cluster::Cluster;
+use crate::driver::link::ConnectionHandle;
 use crate::driver::move_state::{Handoff, ShardState};
 use crate::driver::shard_driver::{ShardDriver, ShardExport};
 use crate::driver::{Node, fetcher};
@@ -26,6 +27,9 @@ const OFFER_PATIENCE: Duration = Duration::from_secs(10);
 const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
 /// How long new clients and HTTP requests that are under way may take. No connection pauses yet.
 const ADMISSION_PATIENCE: Duration = Duration::from_millis(250);
+/// How long the connections that cannot follow may take to execute their input. No other pauses yet.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const COMMIT_PATIENCE: Duration = Duration::from_secs(10);
 /// A handoff must be sent at this rate, apart from a fixed time.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
@@ -48,8 +52,7 @@ struct Move {
 
 /// Starts the move. Call it on the thread that starts shards.
 pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
-    let shard = node.shards.of_group(plan.leadership.group);
-    let Some(shard) = shard.filter(|_| !*node.stopping.borrow()) else {
+    let Some(shard) = node.shards.of_group(plan.leadership.group) else {
         cluster.engine().complete_transfer(&plan.leadership);
         return;
     };
@@ -70,6 +73,9 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
 
 impl Move {
     async fn run(mut self, node: &Node, cluster: &Cluster) {
+        if !node.keeps_connections() || *node.stopping.borrow() {
+            return self.transfer_without_handoff(cluster).await;
+        }
         let _turn = node.moves.turns.acquire().await;
         let (bytes, _reserved) = match self.blocking(obstacles::estimate).await {
             Some(Ok(bytes)) => (bytes, node.moves.sending.reserve(bytes).await),
@@ -83,6 +89,7 @@ impl Move {
         };
         self.plan.leadership.pause_admission();
         let _ = timeout(ADMISSION_PATIENCE, self.shard.admissions_ended()).await;
+        self.close_connections(ConnectionHandle::can_move).await;
         let own_copy = self.hand_off(node, cluster, successor).await;
         drop(self);
         if let Some(own_copy) = own_copy {
@@ -112,14 +119,31 @@ impl Move {
         if !cluster.engine().confirm_transfer(&self.plan.leadership) {
             return;
         }
-        let transfers = self.report_failure(cluster, refusal, false);
-        if transfers {
-            let record = |node: &Node, shard: &ShardDriver| {
-                shard.with_batch(node, |batch, _| batch.record_undelivered());
-            };
-            self.blocking(record).await;
+        if self.report_failure(cluster, refusal, false) {
+            self.transfer_without_handoff(cluster).await;
+        } else {
+            self.settle(cluster, false);
         }
-        self.settle(cluster, transfers);
+    }
+
+    async fn transfer_without_handoff(&mut self, cluster: &Cluster) {
+        self.close_connections(ConnectionHandle::can_resume).await;
+        let record = |node: &Node, shard: &ShardDriver| {
+            shard.with_batch(node, |batch, _| batch.record_undelivered());
+        };
+        self.blocking(record).await;
+        // The closed connections get no confirm once the leadership has ended.
+        let _ = timeout(COMMIT_PATIENCE, self.node.log.sync(&self.shard.marks)).await;
+        self.settle(cluster, true);
+    }
+
+    /// Closes the other connections in order, while this node can still execute their input.
+    async fn close_connections(&self, survives: fn(&ConnectionHandle) -> bool) {
+        let deadline = Instant::now() + CLOSE_PATIENCE;
+        let close = move |_: &Node, shard: &ShardDriver| shard.close_for_transfer(survives);
+        while self.blocking(close).await == Some(true) && Instant::now() < deadline {
+            sleep(CLOSE_CHECK_INTERVAL).await;
+        }
     }
 
     /// The pause, at whose end the leadership is over.

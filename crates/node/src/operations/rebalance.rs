@@ -42,7 +42,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     (cluster.peers).answer(TRANSFER, move |_, transfers: Vec<(u64, NodeId)>| {
         if let Some(cluster) = &node.cluster {
-            transfer_here(&node, cluster, &transfers);
+            transfer_here(cluster, &transfers);
         }
         std::future::ready(())
     });
@@ -65,7 +65,7 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
     if let Some(groups) = unsettled(&catalog, &view) {
         return Ok(Step::Waiting(groups));
     }
-    let mut step = spread_leaders(node, cluster, &catalog, &all_groups(&catalog), &obstacles);
+    let mut step = spread_leaders(cluster, &catalog, &all_groups(&catalog), &obstacles);
     if let Step::Balanced(balance) = &mut step
         && !fixed.is_empty()
         && move_replicas(&mut Catalog::clone(&catalog), &nodes, &[])
@@ -89,7 +89,7 @@ pub fn step_of(node: &Node, cluster: &Cluster, vhosts: &[String]) -> Result<Step
     let groups: BTreeSet<_> = groups.map(|one| GroupId(one.id)).collect();
     let obstacles = ask_obstacles(node, cluster, groups.iter().copied());
     Ok(logged(spread_leaders(
-        node, cluster, &catalog, &groups, &obstacles,
+        cluster, &catalog, &groups, &obstacles,
     )))
 }
 
@@ -106,7 +106,6 @@ fn logged(step: Step) -> Step {
 }
 
 fn spread_leaders(
-    node: &Node,
     cluster: &Cluster,
     catalog: &Catalog,
     groups: &BTreeSet<GroupId>,
@@ -123,7 +122,7 @@ fn spread_leaders(
     let movable = claims.iter().filter(|one| !is_fixed(one.group));
     moves.extend(movable.filter_map(|one| leave_alarm(one, &view, &nodes)));
     if let Some(groups) = name_groups(catalog, |group| moves.contains_key(&group)) {
-        transfer(node, cluster, &view, &moves);
+        transfer(cluster, &view, &moves);
         return Step::Waiting(groups);
     }
     let counts = catalog.members.iter().map(|(_, member)| {
@@ -163,7 +162,7 @@ pub fn move_leader(
     if let Some(why) = ask_obstacles(node, cluster, [group]).remove(&group) {
         return Err(why);
     }
-    transfer(node, cluster, &cluster.view(), &[(group, to)].into());
+    transfer(cluster, &cluster.view(), &[(group, to)].into());
     Ok(true)
 }
 
@@ -208,7 +207,7 @@ fn unsettled(catalog: &Catalog, view: &View) -> Option<String> {
 }
 
 /// A transfer that fails is planned again by the next step.
-fn transfer(node: &Node, cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
+fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
     let mut by_leader: BTreeMap<NodeId, Vec<(u64, NodeId)>> = BTreeMap::new();
     for (group, to) in moves {
         if let Some(claim) = view.claims.get(group) {
@@ -217,7 +216,7 @@ fn transfer(node: &Node, cluster: &Cluster, view: &View, moves: &BTreeMap<GroupI
     }
     for (leader, transfers) in by_leader {
         if leader == cluster.me() {
-            transfer_here(node, cluster, &transfers);
+            transfer_here(cluster, &transfers);
         } else {
             let peers = Arc::clone(&cluster.peers);
             cluster
@@ -226,13 +225,8 @@ fn transfer(node: &Node, cluster: &Cluster, view: &View, moves: &BTreeMap<GroupI
     }
 }
 
-fn transfer_here(node: &Node, cluster: &Cluster, transfers: &[(u64, NodeId)]) {
+fn transfer_here(cluster: &Cluster, transfers: &[(u64, NodeId)]) {
     for (group, to) in transfers {
-        let shard = node.shards.of_group(GroupId(*group));
-        // A move does that as its last step.
-        if let Some(shard) = shard.filter(|_| !node.keeps_connections()) {
-            shard.with_batch(node, |batch, _| batch.record_undelivered());
-        }
         cluster.engine().transfer(GroupId(*group), *to);
     }
 }

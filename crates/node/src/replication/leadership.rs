@@ -171,7 +171,7 @@ fn apply_catalog(
     let kept_connections = node.keeps_connections();
     node.catalog.replace(&changed, &facts);
     if !kept_connections {
-        moves::apply_feature_level(node, cluster);
+        moves::apply_feature_level(node);
     }
     let has_members = is_whole || changed.members.changes().next().is_some();
     if has_members && changed.members.iter().next().is_some() {

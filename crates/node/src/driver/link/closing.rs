@@ -3,12 +3,23 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use menzil_base::config::Protocol;
 use menzil_base::trunk::Substream;
 
 use super::{ConnectionHandle, Resumption};
 use crate::driver::Node;
 
 impl ConnectionHandle {
+    /// Whether a handoff can take the connection to the next leader.
+    pub(crate) fn can_move(&self) -> bool {
+        self.protocol.is_mqtt() || self.client_protocol() == Protocol::Amqp
+    }
+
+    /// Whether the connection can continue on the next leader without a handoff.
+    pub(crate) fn can_resume(&self) -> bool {
+        self.resumption().is_some_and(Resumption::is_registered)
+    }
+
     /// Asks the connection's task to close it, because it cannot continue on the next leader.
     pub fn close_for_transfer(&self) {
         self.notices

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_base::config::Protocol;
 use menzil_cluster::ClosedLog;
 use menzil_core::resume::ClientId;
 use menzil_core::{Export, Shard};
@@ -12,6 +11,7 @@ use tokio::sync::{OwnedRwLockReadGuard, oneshot};
 
 use super::ShardDriver;
 use crate::driver::Node;
+use crate::driver::link::ConnectionHandle;
 use crate::driver::move_request::{MoveRequest, Quiesced, RelaySeed};
 use crate::meters::Totals;
 
@@ -43,13 +43,25 @@ impl ShardDriver {
         drop(self.admissions.write().await);
     }
 
+    /// Asks the connections that would not survive a transfer to close. Returns whether there are any.
+    pub(crate) fn close_for_transfer(&self, survives: fn(&ConnectionHandle) -> bool) -> bool {
+        let state = self.state.lock();
+        let mut has_any = false;
+        for link in state.connections.values().filter(|link| !survives(link)) {
+            has_any = true;
+            if !link.closes_for_transfer() {
+                link.close_for_transfer();
+            }
+        }
+        has_any
+    }
+
     /// Asks the AMQP 0-9-1 and MQTT connections to quiesce. One that leaves the shard drops its
     /// request.
     pub(crate) fn request_move(&self) -> Vec<(ConnectionId, oneshot::Receiver<Quiesced>)> {
         let state = self.state.lock();
         let links = state.connections.values();
-        let links = links
-            .filter(|link| link.protocol.is_mqtt() || link.client_protocol() == Protocol::Amqp);
+        let links = links.filter(|link| link.can_move());
         let asked = links.map(|link| {
             let (request, answer) = MoveRequest::new();
             link.request_move(request);
