@@ -268,7 +268,19 @@ pub(crate) async fn await_login<T>(
 /// Applies what other tasks have decided about the connection. This must precede any input.
 pub(crate) fn catch_up(handler: &mut impl Handler) {
     apply_refusals(handler);
+    // Input may be ready before the timer is.
+    review_if_expired(handler);
     handler.review_permissions();
+}
+
+fn review_if_expired(handler: &mut impl Handler) {
+    if let Some(at_ms) = handler.expires_at_ms()
+        && at_ms <= handler.state().now_ms()
+        && handler.state().end.is_none()
+    {
+        handler.state().link.request_permission_check();
+        handler.review_permissions();
+    }
 }
 
 fn apply_refusals(handler: &mut impl Handler) {
@@ -314,10 +326,7 @@ fn arm(timer: Pin<&mut Sleep>, due: Instant) {
 
 fn on_timer(handler: &mut impl Handler) {
     let now_ms = handler.state().now_ms();
-    if handler.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms) {
-        handler.state().link.request_permission_check();
-        handler.review_permissions();
-    }
+    review_if_expired(handler);
     handler.on_timer(now_ms);
     handler.state().flush();
 }

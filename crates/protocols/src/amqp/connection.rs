@@ -89,6 +89,7 @@ impl Handler for Connection {
             self.inbound.unblock();
             connection::receive(self, &mut []);
         } else {
+            connection::catch_up(self);
             self.execute_actions();
         }
         true

@@ -153,7 +153,7 @@ impl Handler for Connection {
     fn on_permissions_known(&mut self) {
         self.review_subscriptions();
         self.inbound.expand().enable_permission_precheck();
-        self.decode(&[]);
+        self.decode_buffered();
     }
 
     fn handle_alarms(&mut self) -> bool {
@@ -186,8 +186,7 @@ impl Handler for Connection {
     fn on_timer(&mut self, now_ms: u64) {
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
         if self.inbound.throttled_until_ms().is_some() {
-            self.decode(&[]);
-            self.count_assembling();
+            self.decode_buffered();
         }
         self.state.link.on_idle(now_ms);
     }
