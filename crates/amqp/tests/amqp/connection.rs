@@ -47,6 +47,25 @@ fn close_ok_waits_for_its_commit() {
 }
 
 #[test]
+fn close_follows_the_committed_confirms_and_omits_the_others() {
+    let mut broker = running();
+    let channel = menzil_model::ChannelId::new(1).unwrap();
+    broker.session.outbound.confirm(channel, 8, 1, true);
+    broker.session.outbound.confirm(channel, 9, 2, true);
+    let mut out = Vec::new();
+    broker.session.inbound.close(0, "stop", &mut out);
+    broker.perform(out);
+    assert_eq!(broker.take_frames(), []);
+    broker.session.committed(8);
+    let frames = broker.take_frames();
+    assert!(matches!(frames.as_slice(), [(1, ack)] if ack.contains("ack")));
+    broker.session.outbound.discard_waiting();
+    broker.session.committed(9);
+    let close = "connection.close 320 CONNECTION_FORCED - stop [0.0]";
+    assert_eq!(texts(&broker.take_frames()), [close]);
+}
+
+#[test]
 fn the_operator_closes_with_320() {
     let mut broker = running();
     let mut out = Vec::new();

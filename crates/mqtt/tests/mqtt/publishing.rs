@@ -429,7 +429,7 @@ fn responses_wait_for_their_commit_and_keep_their_order() {
 }
 
 #[test]
-fn pending_output_is_dropped_when_the_connection_closes() {
+fn disconnect_follows_the_pending_acknowledgements() {
     let mut clients = Clients::with(no_reason_strings());
     let peer = clients.connect(&v5("c").persistent());
     clients.subscribe(peer, &["t"], 1);
@@ -437,13 +437,10 @@ fn pending_output_is_dropped_when_the_connection_closes() {
     let received = clients.publish(peer, (1, 1), "t", "1");
     assert_eq!(received, ["PUBLISH q1 #1 [t] 1"]);
     let received = clients.send(peer, &[0xD0, 0]);
-    assert_eq!(received, ["DISCONNECT 82", "closed"]);
+    assert_eq!(received, ["closed"]);
     clients.broker.commit();
-    assert_eq!(
-        clients.take_packets(peer),
-        ["closed"],
-        "its PUBACK came too late"
-    );
+    let received = clients.take_packets(peer);
+    assert_eq!(received, ["PUBACK 1", "DISCONNECT 82", "closed"]);
     clients.broker.commits = true;
     let (again, received) = clients.send_connect(&v5("c").persistent());
     assert!(
