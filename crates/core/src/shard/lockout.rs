@@ -1,4 +1,4 @@
-//! Keeps the queues and MQTT sessions of clients that the broker has locked out (ADR 0042).
+//! Keeps the queues and MQTT sessions of clients that the broker has locked out (ADR 0043).
 //!
 //! A stop or a drain locks out all clients. A lost permission locks out one, and puts its durable
 //! queues *on hold* until they have a consumer again. Invariant: nothing expires during a lockout,

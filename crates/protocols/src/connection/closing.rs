@@ -1,4 +1,4 @@
-//! The orderly close of a connection, in every protocol (ADR 0042).
+//! The orderly close of a connection, in every protocol (ADR 0043).
 //!
 //! ```text
 //! stop, drain, transfer, operator ─► execute arrived input ─┐

@@ -1,4 +1,4 @@
-//! What the orderly close of a connection needs from its link (ADR 0042).
+//! What the orderly close of a connection needs from its link (ADR 0043).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
