@@ -266,11 +266,14 @@ fn nothing_is_sent_after_a_connection_error() {
             method: (60, 10),
         },
     );
-    put(&mut session, 2, 0, numbered_reply(1));
     session.committed(9);
+    put(&mut session, 2, 0, numbered_reply(1));
     let (bytes, credit) = session.poll_transmit(0);
     let reply_text = "connection.close 540 NOT_IMPLEMENTED - prefetch_size!=0 (1) [60.10]";
-    assert_eq!(texts(&describe(&bytes)), [reply_text]);
+    assert_eq!(
+        texts(&describe(&bytes)),
+        ["deliver 1", "header 0", reply_text]
+    );
     assert_eq!(credit, credit_bytes(&small));
     assert_eq!(session.outbound.waits_for(), None);
 }

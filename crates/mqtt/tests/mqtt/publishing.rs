@@ -258,8 +258,13 @@ fn client_exceeding_the_receive_maximum_is_disconnected() {
     clients.broker.commits = false;
     assert!(clients.publish(peer, (1, 1), "t", "").is_empty());
     assert!(clients.publish(peer, (1, 2), "t", "").is_empty());
-    let received = clients.publish(peer, (1, 3), "t", "");
-    assert_eq!(received, ["DISCONNECT 93", "closed"]);
+    assert_eq!(clients.publish(peer, (1, 3), "t", ""), ["closed"]);
+    clients.broker.commit();
+    let received = clients.take_packets(peer);
+    assert_eq!(
+        received,
+        ["PUBACK 1", "PUBACK 2", "DISCONNECT 93", "closed"]
+    );
 }
 
 #[test]
