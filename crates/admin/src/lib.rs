@@ -14,6 +14,7 @@ mod finding;
 mod history;
 pub mod http;
 mod links;
+pub mod message_lines;
 mod metrics;
 mod policies;
 pub mod salvage;

@@ -186,7 +186,7 @@ pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Viola
 }
 
 /// The capabilities that the broker announces. All of them are implemented.
-const CAPABILITIES: [&str; 10] = [
+const CAPABILITIES: [&str; 11] = [
     "publisher_confirms",
     "exchange_exchange_bindings",
     "basic.nack",
@@ -197,6 +197,7 @@ const CAPABILITIES: [&str; 10] = [
     "per_consumer_qos",
     "direct_reply_to",
     menzil_core::forwarding::CAPABILITY,
+    menzil_core::import::CAPABILITY,
 ];
 
 #[cfg(test)]

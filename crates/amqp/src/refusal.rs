@@ -238,6 +238,22 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 b"' exceeds the 64-byte limit",
             ]),
         ),
+        Refusal::Impersonation(given) => (
+            Code::PreconditionFailed,
+            join(&[
+                b"the message has the user_id '",
+                given.as_bytes(),
+                b"', which needs the impersonator tag",
+            ]),
+        ),
+        Refusal::InvalidImport(reason) => (
+            Code::PreconditionFailed,
+            join(&[b"cannot import the message: ", reason.as_bytes()]),
+        ),
+        Refusal::Destination { queue, error } => (
+            Code::PreconditionFailed,
+            error.describe(queue.as_bytes()).into_bytes(),
+        ),
         Refusal::UserId { given, user } => (
             Code::PreconditionFailed,
             join(&[

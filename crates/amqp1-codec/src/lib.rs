@@ -21,6 +21,7 @@ mod selector;
 #[cfg(test)]
 mod tests;
 mod to_basic;
+mod validation;
 mod value;
 mod wrapping;
 
@@ -36,5 +37,7 @@ pub use from_basic::write_table;
 pub use sections::{ENCODED_BODY_TYPE, Sections, content_after, plain_body};
 pub use selector::Selector;
 pub use to_basic::{SECTIONS_BYTES_MAX, from_stream, to_basic, to_table, write_stored};
+#[doc(hidden)]
+pub use validation::check_extension;
 pub use value::{DEPTH_MAX, Items, Malformed, Value, read_described, read_value};
 pub use wrapping::{Envelope, Wrapping, from_basic};

@@ -88,7 +88,8 @@ impl Properties {
     }
 
     /// Appends the flags and the list.
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<(), Error> {
+    #[doc(hidden)]
+    pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), Error> {
         let headers = self.headers.as_ref().map(|one| one.checked("headers"));
         let properties = menzil_model::Properties {
             content_type: checked(self.content_type.as_ref(), "content_type")?,

@@ -59,6 +59,8 @@ pub use api::{
     Rejection, Reply, Request, Right, SendBuffer, Subject, Warning, credit_bytes,
 };
 pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus, forwarding};
+#[doc(hidden)]
+pub use api::{TransferError, import};
 pub use deprecated::*;
 pub use headers::LastDeath;
 pub use memory::{Pager, Scratch};
@@ -80,6 +82,8 @@ pub use queue::{EntryState, QueueCounters};
 #[doc(hidden)]
 pub use shard::OldestView;
 pub use shard::StreamOutcome;
+#[doc(hidden)]
+pub use shard::TransferTarget;
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
@@ -99,8 +103,6 @@ pub use shard::{Export, Handoff};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 #[doc(hidden)]
 pub use shard::{ObjectLimit, ObjectLimits, ResumedSessionClient, ShardRules, Stamp, Stamps};
-#[doc(hidden)]
-pub use shard::{TransferError, TransferTarget};
 #[doc(hidden)]
 pub use shard::{batch_split_fact, is_resume_fact};
 pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};

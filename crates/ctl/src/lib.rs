@@ -8,6 +8,7 @@ mod audit;
 mod client;
 mod commands;
 mod error;
+mod importer;
 mod output;
 mod prompt;
 mod spreadsheet;
@@ -29,6 +30,8 @@ pub use commands::definitions::import as import_definitions;
 pub use commands::messages::Messages;
 pub use commands::trace::Trace;
 pub use error::{Error, Exit};
+#[doc(hidden)]
+pub use importer::{ImportBatch, Importer};
 use output::Output;
 pub use top::Top;
 pub use verbs::read_file;

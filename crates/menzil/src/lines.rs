@@ -4,13 +4,12 @@ pub(crate) mod broker;
 pub(crate) mod consume;
 mod decoder;
 mod input;
-mod json;
-mod json_read;
 mod notices;
 mod outbox;
 mod output;
 pub(crate) mod publish;
 mod report;
+mod restore;
 mod rows;
 mod window;
 

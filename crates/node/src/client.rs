@@ -8,6 +8,8 @@
 mod audit;
 mod batches;
 mod dead_letters;
+mod import;
+mod provenance;
 mod replay;
 mod session;
 #[cfg(test)]
@@ -37,6 +39,8 @@ use crate::users::Tag;
 
 pub use audit::Attribution;
 pub use dead_letters::{DeadLetterReplay, DeadLettersReplayed, Resume};
+#[doc(hidden)]
+pub use import::ImportError;
 pub use replay::Replayed;
 pub use session::Session;
 #[doc(hidden)]

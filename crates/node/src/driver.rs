@@ -325,7 +325,8 @@ impl Node {
     }
 
     /// The reason that `connection.blocked` reports, if publishers are blocked.
-    pub(crate) fn blocked_reason(&self) -> Option<&'static str> {
+    #[doc(hidden)]
+    pub fn blocked_reason(&self) -> Option<&'static str> {
         self.alarms.reason()
     }
 

@@ -132,6 +132,7 @@ REQUESTS = {
     "POST cluster/removals": Request({"node": "other"}, status=400),
 
     "POST queues/{vhost}/{name}/get": Request({"count": 1, "ackmode": "ack_requeue_false"}),
+    "POST queues/{vhost}/{name}/import": Request({"payload": SECRET}, name="target"),
     "POST queues/{vhost}/{name}/move": Request({"to": "target", "count": 1}),
     "POST queues/{vhost}/{name}/delete-messages": Request({"count": 1, "filter": {"contains": SECRET}}),
     "POST queues/{vhost}/{name}/replay": Request({"to": "queue"}, name="dead"),

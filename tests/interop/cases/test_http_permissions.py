@@ -141,6 +141,7 @@ NEEDS = {
         POST exchanges/{vhost}/{name=secret-x}/publish
         POST mqtt/publish/{vhost}
         POST queues/{vhost}/{name}/copy
+        POST queues/{vhost}/{name}/import
         POST queues/{vhost}/{name}/move
         PUT,DELETE exchanges/{vhost}/{name=secret-x}/capture
     """,

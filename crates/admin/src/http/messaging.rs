@@ -6,6 +6,7 @@ mod cause;
 pub(crate) mod dead_letters;
 pub(crate) mod delays;
 pub(crate) mod export;
+pub(crate) mod import;
 pub(crate) mod message_filter;
 pub(crate) mod messages;
 pub(crate) mod payload;

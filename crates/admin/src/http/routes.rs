@@ -8,7 +8,7 @@ mod table;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 
-use axum::body::Body as Content;
+use axum::body::{Body as Content, HttpBody as _};
 use axum::extract::{FromRequestParts as _, Request};
 use axum::http::Method;
 use axum::http::request::Parts;
@@ -108,13 +108,18 @@ impl Route {
         let Some(action) = self.effect.action() else {
             return Ok(body);
         };
-        let request = Request::from_parts(parts.clone(), body);
-        let body = read_body(&admin.node, request, action.body_bytes_max).await?;
         let check = Check {
             effect: &self.effect,
             action,
             options: self.options_in_uri(parts),
         };
+        let bytes = body.size_hint().upper().unwrap_or(u64::MAX);
+        if action.is_streamed() && bytes > INLINE_BODY_BYTES_MAX as u64 {
+            parts.extensions.insert(check.run(&[])?);
+            return Ok(body);
+        }
+        let request = Request::from_parts(parts.clone(), body);
+        let body = read_body(&admin.node, request, action.body_bytes_max).await?;
         let options = if body.len() <= INLINE_BODY_BYTES_MAX {
             check.run(&body)?
         } else {

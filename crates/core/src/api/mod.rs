@@ -6,6 +6,7 @@ mod context;
 mod effect;
 pub mod forwarding;
 mod generated_name;
+pub mod import;
 mod link;
 mod log;
 pub(crate) mod mqtt;
@@ -15,6 +16,7 @@ mod refusal;
 pub mod resume;
 pub mod story;
 pub(crate) mod stream;
+mod transfer;
 mod warning;
 
 pub use command::{
@@ -34,5 +36,6 @@ pub use log::Log;
 pub use outbox::{Outbox, SendBuffer};
 pub use permission::{Right, Subject};
 pub use refusal::{ArgumentValue, Object, Refusal};
+pub use transfer::TransferError;
 pub use warning::Warning;
 pub(crate) use warning::Warnings;

@@ -4,6 +4,7 @@
 use menzil_model::{ChannelId, DeliveryTag, Name};
 
 use super::permission::Right;
+use super::transfer::TransferError;
 
 /// A queue or an exchange, by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -169,6 +170,20 @@ pub enum Refusal {
     /// The channel has reached this limit of consumers. Closes the connection.
     #[doc(hidden)]
     ConsumerLimit(u64),
+    /// A moved or imported message has this `user_id`, which the user may not publish.
+    #[doc(hidden)]
+    Impersonation(Name),
+    /// An imported message is invalid, for this reason.
+    #[doc(hidden)]
+    InvalidImport(&'static str),
+    /// The destination of an import cannot take the message.
+    #[doc(hidden)]
+    Destination {
+        /// The destination.
+        queue: Name,
+        /// The reason.
+        error: TransferError,
+    },
     /// The `user_id` property differs from the authenticated user.
     UserId {
         /// The value of the `user_id` property.

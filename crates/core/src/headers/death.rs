@@ -1,5 +1,4 @@
-//! Dead-letter history: RabbitMQ 4's `x-death`, `x-first-death-*` and `x-last-death-*` headers, and
-//! cycle detection.
+//! Dead-letter history: RabbitMQ 4's `x-death`, `x-first-death-*` and `x-last-death-*` headers.
 //!
 //! The history is stored in the headers. The message's notes (internal metadata that no client can
 //! write) record that the broker wrote those headers, and keep the keys of a removed `BCC` header.
@@ -94,13 +93,16 @@ const BROKER_HISTORY: u8 = 1;
 const HISTORY_OMITTED: u8 = 2;
 const PENDING_QUEUES: u8 = 4;
 const TRACE: u8 = 8;
+/// The `BCC` keys are followed by two bytes: the number of deaths since an operator's action.
+/// Releases up to 0.3.0 ignore them, because they are too short to be a key.
+const TRANSFERRED: u8 = 16;
 
 /// In a message's notes (its internal metadata), separates the `BCC` keys from the queue ids that
 /// follow. Each key has a length prefix, which can never have this value.
 const KEYS_END: [u8; 4] = [0xFF; 4];
 
 const X_DEATH: &[u8] = b"x-death";
-const REJECTED: &[u8] = b"rejected";
+pub(super) const REJECTED: &[u8] = b"rejected";
 const CC: &[u8] = b"CC";
 const BCC: &[u8] = b"BCC";
 
@@ -113,6 +115,8 @@ pub(crate) struct DeadLetterMetadata<'a> {
     is_lost: bool,
     /// Whether the message was a firehose trace before it was dead-lettered.
     is_trace: bool,
+    /// How many `x-death` entries are newer than the last move by an operator, if there was one.
+    deaths_since_transfer: Option<u16>,
     /// The routing keys of the removed `BCC` header.
     keys: &'a [u8],
     /// The encoded ids of the target queues that have yet to receive this dead letter, if only some
@@ -122,10 +126,11 @@ pub(crate) struct DeadLetterMetadata<'a> {
 
 impl<'a> DeadLetterMetadata<'a> {
     pub(crate) fn from_message(message: &'a Message) -> Self {
-        let notes = match TopicNotes::read(message.notes()) {
-            Some(of_topic) => of_topic.others,
-            None => message.notes(),
-        };
+        Self::from_notes(message.notes())
+    }
+
+    pub(crate) fn from_notes(notes: &'a [u8]) -> Self {
+        let notes = TopicNotes::read(notes).map_or(notes, |of_topic| of_topic.others);
         match notes.split_first() {
             Some((flags, rest)) => {
                 let (keys, left) = if *flags & PENDING_QUEUES == 0 {
@@ -133,10 +138,17 @@ impl<'a> DeadLetterMetadata<'a> {
                 } else {
                     split_keys_and_queue_ids(rest).unwrap_or_default()
                 };
+                let (keys, deaths_since_transfer) = match keys.split_last_chunk() {
+                    Some((keys, count)) if *flags & TRANSFERRED != 0 => {
+                        (keys, Some(u16::from_be_bytes(*count)))
+                    }
+                    _ => (keys, None),
+                };
                 Self {
                     has_broker_history: *flags & BROKER_HISTORY != 0,
                     is_lost: *flags & HISTORY_OMITTED != 0,
                     is_trace: *flags & TRACE != 0,
+                    deaths_since_transfer,
                     keys,
                     pending_queue_ids: left,
                 }
@@ -155,7 +167,11 @@ impl<'a> DeadLetterMetadata<'a> {
     /// Encodes this metadata with `queues` as the target queues that have yet to receive the dead
     /// letter. The caller must keep the list within 64 KiB.
     pub(crate) fn encode_with_pending_queues(&self, queues: &[QueueId]) -> Vec<u8> {
-        let mut notes = Self::encode(self.encode_flags() | PENDING_QUEUES, self.keys);
+        let mut notes = Self::encode(
+            self.encode_flags() | PENDING_QUEUES,
+            self.keys,
+            self.deaths_since_transfer,
+        );
         notes.put(&KEYS_END);
         for queue in queues {
             notes.put(&queue.0.to_be_bytes());
@@ -169,9 +185,41 @@ impl<'a> DeadLetterMetadata<'a> {
     /// letter.
     pub(crate) fn encode_without_pending_queues(&self) -> Vec<u8> {
         match self.encode_flags() {
-            0 if self.keys.is_empty() => Vec::new(),
-            flags => Self::encode(flags, self.keys),
+            0 if self.keys.is_empty() && self.deaths_since_transfer.is_none() => Vec::new(),
+            flags => Self::encode(flags, self.keys, self.deaths_since_transfer),
         }
+    }
+
+    /// Encodes this metadata for a message that an operator moves now.
+    pub(super) fn encode_for_transfer(&self) -> Vec<u8> {
+        Self::encode(
+            self.encode_flags() & !HISTORY_OMITTED,
+            self.whole_keys(),
+            Some(0),
+        )
+    }
+
+    /// Encodes only the parts that an imported message may have.
+    pub(crate) fn encode_for_import(&self) -> Vec<u8> {
+        let imported = Self {
+            has_broker_history: self.has_broker_history,
+            keys: self.whole_keys(),
+            ..Self::default()
+        };
+        imported.encode_without_pending_queues()
+    }
+
+    /// The encoded `BCC` keys, without any bytes that follow the last one.
+    fn whole_keys(&self) -> &'a [u8] {
+        let bytes: usize = self
+            .bcc_keys()
+            .map(|key| size_of::<u32>() + key.len())
+            .sum();
+        self.keys.get(..bytes).unwrap_or_default()
+    }
+
+    pub(super) fn deaths_since_transfer(&self) -> Option<u16> {
+        self.deaths_since_transfer
     }
 
     fn encode_flags(&self) -> u8 {
@@ -202,9 +250,12 @@ impl<'a> DeadLetterMetadata<'a> {
         self.is_lost
     }
 
-    fn encode(flags: u8, keys: &[u8]) -> Vec<u8> {
-        let mut notes = vec![flags];
+    fn encode(flags: u8, keys: &[u8], deaths_since_transfer: Option<u16>) -> Vec<u8> {
+        let mut notes = vec![flags | deaths_since_transfer.map_or(0, |_| TRANSFERRED)];
         notes.put(keys);
+        if let Some(count) = deaths_since_transfer {
+            notes.put_u16(count);
+        }
         notes
     }
 }
@@ -225,7 +276,7 @@ pub(crate) fn encode_bcc_metadata(properties: &[u8]) -> Vec<u8> {
     for key in routing_keys_in_header(&properties, BCC) {
         keys.put_long_string(key);
     }
-    DeadLetterMetadata::encode(0, &keys)
+    DeadLetterMetadata::encode(0, &keys, None)
 }
 
 /// Returns the routing keys in a `CC` or `BCC` header.
@@ -279,8 +330,15 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
         Some(key) => (key.as_bytes(), &[][..]),
         None => (message.routing_key(), notes.keys),
     };
-    with_routing_and_properties(message, death.exchange.as_bytes(), key, &written)
-        .with_notes(&DeadLetterMetadata::encode(flags, keys))
+    // The entry of this death is now the first, so the newer entries stay in front.
+    let deaths_since_transfer = notes.deaths_since_transfer.map(|count| {
+        let mut newer = x_death_entries(&properties).take(count.into());
+        let is_repeated = newer.any(|entry| is_entry_of(death, entry));
+        count.saturating_add(u16::from(!is_repeated))
+    });
+    with_routing_and_properties(message, death.exchange.as_bytes(), key, &written).with_notes(
+        &DeadLetterMetadata::encode(flags, keys, deaths_since_transfer),
+    )
 }
 
 /// Whether stored properties fit into a content header.
@@ -484,24 +542,14 @@ pub(crate) fn merge_tables(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -
     table
 }
 
-/// Whether routing a dead letter to `target` would form a cycle: that queue dead-lettered it
-/// before, and no consumer has rejected it since.
-pub(crate) fn is_dead_letter_cycle(properties: &Properties<'_>, target: &Name) -> bool {
-    for fields in x_death_entries(properties) {
-        if find_string_field(fields, b"reason") == Some(REJECTED) {
-            return false;
-        }
-        if find_string_field(fields, b"queue") == Some(target.as_bytes()) {
-            return true;
-        }
-    }
-    false
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use menzil_model::{Table, TableBuilder};
+
+    fn is_dead_letter_cycle(properties: &Properties<'_>, target: &Name) -> bool {
+        crate::headers::is_dead_letter_cycle(properties, DeadLetterMetadata::default(), target)
+    }
 
     fn encode_array(items: &[Value<'_>]) -> Vec<u8> {
         let mut content = Vec::new();
@@ -694,8 +742,8 @@ mod tests {
         let (queue, exchange, key) = (Name::from("q"), Name::from("dlx"), Name::from("new"));
         let mut notes = Vec::new();
         notes.put_long_string(b"hidden");
-        let message =
-            message_with_headers(None, None).with_notes(&DeadLetterMetadata::encode(0, &notes));
+        let message = message_with_headers(None, None)
+            .with_notes(&DeadLetterMetadata::encode(0, &notes, None));
         let kept = build_dead_letter(
             &message,
             &dead_letter_event(&queue, DeadLetterReason::Expired, &exchange),

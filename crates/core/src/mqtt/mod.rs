@@ -35,7 +35,8 @@ pub use group::{shared_filter_of_name, shared_queue_hint};
 pub(crate) use in_flight::{InFlightMessage, InFlightWindow};
 pub use properties::mqtt_properties_as_amqp;
 pub(crate) use properties::{
-    PublisherIdentity, RETAIN_HEADER, as_valid_mqtt_string, from_amqp, to_amqp,
+    PublisherIdentity, RETAIN_HEADER, are_valid_properties, as_valid_mqtt_string, from_amqp,
+    to_amqp,
 };
 pub(crate) use retained::{
     RetainedSearchBudget, RetainedSearchResult, RetainedTopics, SortedTopicBlock,

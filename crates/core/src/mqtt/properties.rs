@@ -79,6 +79,18 @@ impl<'a> MqttProperties<'a> {
     }
 }
 
+/// Whether these are whole properties of the kinds that are forwarded to subscribers.
+pub(crate) fn are_valid_properties(properties: &[u8]) -> bool {
+    let mut read = MqttProperties::default();
+    let mut reader = Reader::new(properties);
+    while !reader.is_empty() {
+        if read.read_property(&mut reader).is_none() {
+            return false;
+        }
+    }
+    true
+}
+
 /// Reads a string with a two-byte length prefix.
 fn read_mqtt_string<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     let length = reader.u16().ok()?;

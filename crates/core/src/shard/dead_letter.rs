@@ -21,7 +21,8 @@ use super::{DiscardReason, Shard};
 use crate::api::Context;
 use crate::delivery::RoutedPublish;
 use crate::headers::{
-    DeadLetterEvent, DeadLetterMetadata, DeadLetterReason, death, message_delay_ms,
+    DeadLetterEvent, DeadLetterMetadata, DeadLetterReason, death, is_dead_letter_cycle,
+    message_delay_ms,
 };
 use crate::memory::SlotIndex;
 use crate::queue::{
@@ -222,6 +223,22 @@ impl Shard {
         }
     }
 
+    /// Returns the queues that a message would reach if it expired in queue `id` now.
+    pub(super) fn targets_on_expiry(
+        &mut self,
+        cx: &Context<'_>,
+        id: QueueId,
+        message: &Message,
+    ) -> Vec<QueueId> {
+        let route = self.with_router(|router, targets| {
+            router.route_dead_letter(cx, id, DeadLetterReason::Expired, (message, true), targets)
+        });
+        let DeadLetterRoute::Queues { held, .. } = route else {
+            return Vec::new();
+        };
+        held.targets
+    }
+
     /// Makes room in the target queues of a dead letter or delayed message: delivers entries that
     /// were enqueued or requeued in this call, and removes those that have expired or exceed the
     /// limit.
@@ -377,6 +394,7 @@ impl Router<'_> {
             if DeadLetterMetadata::from_message(message).is_x_death_omitted() {
                 return DeadLetterRoute::Cycle;
             }
+            let notes = DeadLetterMetadata::from_message(&dead_letter);
             let is_onward = |id: &QueueId| {
                 let name = self
                     .queues
@@ -385,7 +403,7 @@ impl Router<'_> {
                     .map(|queue| &queue.definition.name);
                 id.is_store()
                     || id.is_backlog()
-                    || name.is_some_and(|name| !death::is_dead_letter_cycle(&properties, name))
+                    || name.is_some_and(|name| !is_dead_letter_cycle(&properties, notes, name))
             };
             held.targets.retain(is_onward);
             held.groups.retain(|(id, _)| is_onward(id));

@@ -23,6 +23,7 @@ mod define;
 mod delays;
 mod deleted_users;
 mod deliver;
+mod destination;
 mod due;
 mod effective;
 mod exchange;
@@ -35,6 +36,7 @@ mod forwarded;
 mod get;
 mod groups;
 mod handoff;
+mod import;
 mod ingest;
 mod limit;
 mod link;
@@ -96,6 +98,7 @@ pub use age::OldestView;
 pub use checkpoint::{Draft, Frozen, QUEUES_PER_SCAN};
 pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, UnroutableDelayed};
+pub use destination::TransferTarget;
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use handoff::{Export, Handoff};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
@@ -113,7 +116,6 @@ pub use session::{
 pub use stream::StreamOutcome;
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use terms::VirtualHostOptions;
-pub use transfer::{TransferError, TransferTarget};
 pub use view::{ChannelView, ConsumerView, QueueView};
 pub use watch::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,

@@ -17,7 +17,7 @@ use crate::api::{
     ChannelKey, DIRECT_REPLY_TO, Effects, ExchangeDeclare, Log, Output, PublishRef, QueueDeclare,
     Request,
 };
-use crate::api::{Context, LinkRequest, Object, Refusal, Subject, Terminus};
+use crate::api::{Context, LinkRequest, Object, Refusal, Subject, Terminus, import};
 use crate::topology::RoutingKeys;
 
 /// Returns whether the user has a permission.
@@ -279,6 +279,9 @@ impl PermissionChecker<'_> {
     }
 
     fn check_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
+        if publish.exchange == import::EXCHANGE.as_bytes() {
+            return self.check_import(publish);
+        }
         self.check_exchange_permission(publish.exchange, Write)?;
         if !self.needs_topic_permission_check(publish.exchange) {
             return Ok(());
@@ -287,6 +290,17 @@ impl PermissionChecker<'_> {
         let keys = RoutingKeys::new(publish.routing_key, &properties)?;
         keys.iter()
             .try_for_each(|key| self.check_topic_permission(publish.exchange, key, Write))
+    }
+
+    fn check_import(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
+        self.check_exchange_permission(b"", Write)?;
+        for (exchange, key) in self.shard.claims_of_import(publish)? {
+            self.check_exchange_permission(exchange.as_bytes(), Write)?;
+            if self.needs_topic_permission_check(exchange.as_bytes()) {
+                self.check_topic_permission(exchange.as_bytes(), &key, Write)?;
+            }
+        }
+        Ok(())
     }
 
     fn check_exchange_declare(&mut self, declare: &ExchangeDeclare) -> Result<(), Refusal> {

@@ -11,7 +11,7 @@ use menzil_model::{Fact, Message};
 
 use super::session::with_mqtt_metadata;
 use super::{Queues, Shard, ShardSettings};
-use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
+use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal, import};
 use crate::delivery::{AnnouncedMessageIds, ChannelMode, ForwardedMessageId, RoutedPublish};
 use crate::headers::encode_bcc_metadata;
 use crate::memory::SlotIndex;
@@ -28,6 +28,9 @@ impl Shard {
         channel: (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> Result<(), Refusal> {
+        if publish.exchange == import::EXCHANGE.as_bytes() {
+            return self.publish_import(cx, channel.0, publish);
+        }
         let changed;
         let stamped = self.settings.stamped(cx.now, publish.properties, None);
         let publish = match stamped.as_deref() {

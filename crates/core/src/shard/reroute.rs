@@ -6,16 +6,14 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::Why;
-use menzil_model::{DeliveryTag, ExchangeId, Fact, Message, Name, Properties, QueueId, Sequence};
+use menzil_model::{DeliveryTag, ExchangeId, Message, Name, Properties, QueueId, Sequence};
 
 use super::Shard;
-use super::publish::PendingEntries;
+use super::destination::Source;
 use super::route::Router;
 use super::session::with_mqtt_metadata;
-use crate::api::{ChannelKey, Context, Effects, Log};
-use crate::arguments::parse_expiration;
-use crate::delivery::{Delivery, RoutedPublish, sequences_to_ranges};
+use crate::api::{ChannelKey, Context, Effects, Log, TransferError};
+use crate::delivery::{Delivery, RoutedPublish};
 use crate::headers::DeadLetterMetadata;
 use crate::queue::QueueItem;
 use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_ingest_queues};
@@ -25,7 +23,7 @@ use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_i
 pub enum MoveError {
     /// The message has no route, or its route leads back to its own queue.
     Unroutable,
-    /// A target queue or the disk is full.
+    /// A target queue or the disk is full, or every target would discard the message at once.
     Refused,
 }
 
@@ -92,17 +90,7 @@ impl Shard {
             ReplayTarget::Exchange => self
                 .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
         };
-        let moved = held.and_then(|held| {
-            // A full queue with `drop-head` would make room by discarding another message.
-            let is_full = |id: &QueueId| {
-                self.queues
-                    .is_queue_full(&self.clients, *id, &PendingEntries::default(), message)
-            };
-            if held.targets.iter().any(is_full) {
-                return Err(MoveError::Refused);
-            }
-            self.move_entry_to_queues(&mut cx, (source, &item), held)
-        });
+        let moved = held.and_then(|held| self.replay_entry(&mut cx, source, &item, held));
         self.queues.schedule_queue(source);
         self.process_pending_work(&mut cx);
         Some(moved)
@@ -119,49 +107,25 @@ impl Shard {
         let item = item.ok_or(MoveError::Unroutable)?;
         let held =
             self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
-        self.move_entry_to_queues(cx, (delivery.queue, &item), held)
+        self.replay_entry(cx, delivery.queue, &item, held)
     }
 
     /// Settles an entry and puts its message into all of the targets, in one record.
-    pub(super) fn move_entry_to_queues(
+    fn replay_entry(
         &mut self,
         cx: &mut Context<'_>,
-        (source, item): (QueueId, &QueueItem),
-        mut held: RoutedPublish,
+        source: QueueId,
+        item: &QueueItem,
+        held: RoutedPublish,
     ) -> Result<(), MoveError> {
         if held.has_no_recipients() || held.targets.contains(&source) {
             return Err(MoveError::Unroutable);
         }
-        let properties = Properties::of_stored(held.message.properties());
-        held.ttl = properties
-            .expiration
-            .and_then(|text| parse_expiration(text).ok());
-        let mut pending = PendingEntries::default();
-        if item.is_on_disk() {
-            pending.chunks = self.queues.reusable_body_chunks(item);
+        match self.transfer_to_targets(cx, Source::Entry(source, item), held) {
+            Ok(_) => Ok(()),
+            Err(TransferError::TargetDeleted) => Err(MoveError::Unroutable),
+            Err(_) => Err(MoveError::Refused),
         }
-        let admission = self
-            .admission_checker()
-            .check_admission(cx, &held, true, &mut pending);
-        if admission.is_refused() {
-            return Err(MoveError::Refused);
-        }
-        if !admission.reaches_a_queue() {
-            return Err(MoveError::Unroutable);
-        }
-        let settled = Fact::Settled {
-            queue: source,
-            ranges: sequences_to_ranges(vec![item.sequence]),
-            why: Why::Acknowledged,
-        };
-        self.enqueue_message(
-            cx,
-            held.message,
-            admission,
-            &pending,
-            (vec![settled], item.durable),
-        );
-        Ok(())
     }
 }
 

@@ -314,7 +314,11 @@ impl Clients {
     }
 
     /// Checks that the `user_id` property names the connection's user, unless it may impersonate.
-    fn check_user_id_property(&self, key: ChannelKey, given: &[u8]) -> Result<(), Refusal> {
+    pub(super) fn check_user_id_property(
+        &self,
+        key: ChannelKey,
+        given: &[u8],
+    ) -> Result<(), Refusal> {
         match self
             .connections
             .get(&key.connection)

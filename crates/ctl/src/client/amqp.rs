@@ -16,6 +16,7 @@ use super::local::variable;
 use super::target::decoded;
 use super::{Client, Target, listeners, of_folder};
 use crate::error::{Error, Exit};
+use crate::importer::Importer;
 use crate::output::{field, items};
 use crate::verbs::poll;
 
@@ -169,14 +170,7 @@ impl AmqpTarget {
         if let Some(dir) = &self.data_dir {
             return Ok(vec![self.ask(&of_folder(dir, TIMEOUT), None, &connect)?]);
         }
-        let mut named = self.urls.clone();
-        if named.is_empty() {
-            let list = variable("MENZIL_AMQP_URL").unwrap_or_default();
-            named.extend(list.split_whitespace().map(str::to_owned));
-        }
-        if named.is_empty() {
-            named.extend(variable("MENZIL_URL"));
-        }
+        let named = self.named_urls();
         if named.is_empty() {
             let client = self.api(None).local(TIMEOUT)?;
             return Ok(vec![self.ask(&client, None, &connect)?]);
@@ -195,6 +189,31 @@ impl AmqpTarget {
             }
         }
         (unreachable.filter(|_| urls.is_empty())).map_or(Ok(urls), Err)
+    }
+
+    /// Imports through the control socket, if the flags select a local server and name no user.
+    pub fn local_importer(&self, queue: &str, timeout: Duration) -> Option<Importer> {
+        let client = match &self.data_dir {
+            _ if self.username.is_some() => return None,
+            Some(dir) => of_folder(dir, timeout),
+            None if self.named_urls().is_empty() => self.api(None).local(timeout).ok()?,
+            None => return None,
+        };
+        client.folder()?;
+        let vhost = self.vhost.as_deref().unwrap_or("/");
+        Some(Importer::new(client, vhost, queue, timeout))
+    }
+
+    fn named_urls(&self) -> Vec<String> {
+        let mut named = self.urls.clone();
+        if named.is_empty() {
+            let list = variable("MENZIL_AMQP_URL").unwrap_or_default();
+            named.extend(list.split_whitespace().map(str::to_owned));
+        }
+        if named.is_empty() {
+            named.extend(variable("MENZIL_URL"));
+        }
+        named
     }
 
     fn api(&self, url: Option<&str>) -> Target {

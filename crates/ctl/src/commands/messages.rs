@@ -1,7 +1,8 @@
-//! `menzil messages`: lists, moves, copies, exports and deletes queued messages.
+//! `menzil messages`: lists, moves, copies, exports, imports and deletes queued messages.
 
 pub(crate) mod conditions;
 mod export;
+mod import;
 mod list;
 mod transfer;
 
@@ -41,7 +42,7 @@ enum Action {
     ///
     /// It moves the messages that are ready when it starts, in order and unchanged. A
     /// crash neither loses nor duplicates one. It stops, with exit code 1, if the
-    /// destination is full or deleted.
+    /// destination is full or deleted, or would discard a message at once.
     #[command(verbatim_doc_comment)]
     Move {
         #[command(flatten)]
@@ -62,8 +63,14 @@ enum Action {
     },
     /// Write messages as JSON lines without consuming them
     ///
-    /// Publish them again with: menzil publish --format json --queue QUEUE FILE
+    /// Restore them with: menzil messages import QUEUE FILE
     Export(export::Arguments),
+    /// Restore exported messages into a queue
+    ///
+    /// Each message enters only this queue, with its exchange, routing key, metadata
+    /// and durability. Lines that were not stored are named, and the exit code is 1.
+    #[command(verbatim_doc_comment)]
+    Import(import::Arguments),
     /// Delete messages without dead-lettering them
     Delete {
         #[command(flatten)]
@@ -91,6 +98,7 @@ impl Messages {
                 destination,
             } => job(selection).copy_to(destination),
             Action::Export(arguments) => arguments.run(client, vhost),
+            Action::Import(arguments) => arguments.run(client, vhost),
             Action::Delete { selection, yes } => job(selection).delete(*yes),
         }
     }

@@ -225,7 +225,10 @@ fn replay(
             "unroutable",
             "are still unroutable or would return to this queue (see `menzil explain route`)",
         ),
-        ("refused", "were refused"),
+        (
+            "refused",
+            "were refused by a full disk, or by a queue that is full or has a TTL of 0",
+        ),
         ("denied", "may not be published by this user"),
         ("skipped", "are not dead letters"),
     ];

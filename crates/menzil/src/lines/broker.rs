@@ -75,6 +75,12 @@ impl Probe {
         let channel = Some(channel.map_err(|error| error.text)?);
         Ok(Self { channel, runtime })
     }
+
+    pub(super) fn has_capability(&self, name: &str) -> bool {
+        self.channel
+            .as_ref()
+            .is_some_and(|channel| channel.has_capability(name))
+    }
 }
 
 impl Drop for Probe {

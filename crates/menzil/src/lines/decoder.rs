@@ -1,40 +1,81 @@
 //! Turns a line or a JSON object of the input of `publish` into a message.
 
+use menzil_admin::message_lines::{self, MARKED_LINE_START, ParsedLine};
 use menzil_client::{Bytes, Message, ShortString};
 
-use super::{Format, json};
+use super::Format;
+use super::restore::{Content, Restore};
+
+/// The limits without `--line-bytes-max`. An export has messages of any size that a broker takes.
+const LINE_BYTES_MAX: u64 = 32 << 20;
+const MARKED_LINE_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) struct Decoder {
     pub(super) format: Format,
     pub(super) exchange: Option<ShortString>,
     pub(super) key: Option<ShortString>,
     pub(super) skips_empty: bool,
-    pub(super) line_bytes_max: u64,
+    pub(super) line_bytes_max: Option<u64>,
+    /// `None` without `--queue`.
+    pub(super) restore: Option<Restore>,
 }
 
 impl Decoder {
+    /// The limit of a line that begins with `start`.
+    pub(super) fn bytes_max(&self, start: &[u8]) -> u64 {
+        match self.line_bytes_max {
+            Some(given) => given,
+            None if self.format == Format::Json && start.starts_with(MARKED_LINE_START) => {
+                MARKED_LINE_BYTES_MAX
+            }
+            None => LINE_BYTES_MAX,
+        }
+    }
+
     /// Returns `None` for a blank line of JSON.
-    pub(super) fn decode(&self, text: &[u8]) -> Option<Result<Message, String>> {
-        let message = match self.format {
-            _ if text.len() as u64 > self.line_bytes_max => Err(format!(
-                "longer than {} bytes; raise --line-bytes-max",
-                self.line_bytes_max
+    pub(super) fn decode(&self, text: &[u8]) -> Option<Result<ParsedLine, String>> {
+        let bytes_max = self.bytes_max(text);
+        Some(match self.format {
+            _ if text.len() as u64 > bytes_max => Err(format!(
+                "longer than {bytes_max} bytes; raise --line-bytes-max"
             )),
-            Format::Text => Ok(Message::new("", "", Bytes::copy_from_slice(text))),
+            Format::Text => Ok(ParsedLine {
+                message: Message::new("", "", Bytes::copy_from_slice(text)),
+                mark: None,
+            }),
             Format::Json if text.trim_ascii().is_empty() => return None,
-            Format::Json => json::read(text),
-        };
-        Some(message.map(|mut message| {
-            if let Some(exchange) = &self.exchange {
-                message.exchange = exchange.clone();
-            }
-            if let Some(key) = &self.key {
-                message.routing_key = key.clone();
-            }
-            if message.exchange == "amq.default" {
-                message.exchange = ShortString::default();
-            }
-            message
-        }))
+            Format::Json => message_lines::read(text),
+        })
+    }
+
+    /// Addresses the message of a decoded line.
+    pub(super) fn content_of(
+        &self,
+        number: u64,
+        text: &[u8],
+        parsed: ParsedLine,
+    ) -> Result<Content, String> {
+        if let Some(restore) = &self.restore
+            && parsed.mark.is_some()
+            && restore.is_supported()
+        {
+            return restore
+                .content_of(number, text, &parsed)
+                .map_err(|error| error.to_string());
+        }
+        let mut message = parsed.message;
+        if parsed.mark.is_some_and(|mark| mark.durable) {
+            message.properties.delivery_mode = Some(2);
+        }
+        if let Some(exchange) = &self.exchange {
+            message.exchange = exchange.clone();
+        }
+        if let Some(key) = &self.key {
+            message.routing_key = key.clone();
+        }
+        if message.exchange == "amq.default" {
+            message.exchange = ShortString::default();
+        }
+        Ok(Content::Message(message))
     }
 }

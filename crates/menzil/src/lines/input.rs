@@ -9,12 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use menzil_client::Message;
 use serde::Deserialize as _;
 use serde_json::value::RawValue;
 use tokio::sync::mpsc;
 
 use super::decoder::Decoder;
+use super::restore::Content;
 use super::{Format, counted, without_password};
 use crate::Failure;
 
@@ -40,7 +40,7 @@ pub(super) struct Line {
     pub(super) number: u64,
     /// Its size in the input.
     pub(super) bytes: u64,
-    pub(super) message: Result<Message, String>,
+    pub(super) content: Result<Content, String>,
 }
 
 /// What the thread has learned about the input.
@@ -175,7 +175,7 @@ impl Splitter {
     /// Reads at least the first line that counts, which shows how the input is divided.
     fn read_head(&mut self) -> io::Result<Vec<u8>> {
         let (mut head, mut chunk) = (Vec::new(), vec![0; BUFFER_BYTES]);
-        let limit = LOOKAHEAD_BYTES.max(self.decoder.line_bytes_max.saturating_add(5));
+        let limit = LOOKAHEAD_BYTES.max(self.decoder.bytes_max(&[]).saturating_add(5));
         while (head.len() as u64) < limit {
             let source = self.reader.get_mut();
             let count = source.read(&mut chunk)?;
@@ -197,25 +197,31 @@ impl Splitter {
 
     fn split_lines(&mut self, end: u8) -> io::Result<()> {
         let mut buffer = Vec::new();
-        // CRLF does not count towards the limit.
-        let limit = self.decoder.line_bytes_max.saturating_add(2);
         for number in 1.. {
-            buffer.clear();
-            let mut bytes = self
-                .reader
-                .by_ref()
-                .take(limit)
-                .read_until(end, &mut buffer)? as u64;
+            let bytes = self.read_line(end, &mut buffer)?;
             if bytes == 0 {
                 break;
-            }
-            if bytes == limit && !buffer.ends_with(&[end]) {
-                bytes += self.reader.skip_until(end)? as u64;
             }
             let ended = (buffer.strip_suffix(b"\r\n")).or_else(|| buffer.strip_suffix(&[end]));
             self.push(number, bytes, ended.unwrap_or(&buffer))?;
         }
         Ok(())
+    }
+
+    /// Returns the line's size in the input. Of a line that is too long, only the start is kept.
+    fn read_line(&mut self, end: u8, buffer: &mut Vec<u8>) -> io::Result<u64> {
+        buffer.clear();
+        loop {
+            // CRLF does not count towards the limit, which depends on how the line begins.
+            let room = self.decoder.bytes_max(buffer).saturating_add(2) - buffer.len() as u64;
+            if room == 0 {
+                return Ok((buffer.len() + self.reader.skip_until(end)?) as u64);
+            }
+            let bytes = self.reader.by_ref().take(room).read_until(end, buffer)? as u64;
+            if bytes < room || buffer.ends_with(&[end]) {
+                return Ok(buffer.len() as u64);
+            }
+        }
     }
 
     /// Reads objects and arrays of objects. After a syntax error, the next object cannot be found.
@@ -253,7 +259,7 @@ impl Splitter {
 
     fn read_object(&mut self, number: u64) -> io::Result<Box<RawValue>> {
         // An object that is only slightly too long fails alone.
-        let bytes_max = self.decoder.line_bytes_max;
+        let bytes_max = self.decoder.bytes_max(&[]);
         let limit = bytes_max.saturating_add(BUFFER_BYTES as u64);
         let mut limited = self.reader.by_ref().take(limit);
         let object = Box::deserialize(&mut serde_json::Deserializer::from_reader(&mut limited));
@@ -269,12 +275,12 @@ impl Splitter {
     }
 
     fn push(&mut self, number: u64, bytes: u64, text: &[u8]) -> io::Result<()> {
-        let Some(message) = self.decoder.decode(text) else {
+        let Some(parsed) = self.decoder.decode(text) else {
             return Ok(());
         };
-        if message
+        if parsed
             .as_ref()
-            .is_ok_and(|message| message.body.is_empty())
+            .is_ok_and(|parsed| parsed.message.body.is_empty())
         {
             if self.decoder.skips_empty {
                 self.tally.skipped.fetch_add(1, Relaxed);
@@ -288,7 +294,7 @@ impl Splitter {
         source.batch.push(Line {
             number,
             bytes,
-            message,
+            content: parsed.and_then(|parsed| self.decoder.content_of(number, text, parsed)),
         });
         if source.batch.len() >= BATCH_LINES_MAX {
             source.hand_over()?;

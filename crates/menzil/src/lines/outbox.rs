@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 
 use super::input::{Input, Line};
 use super::publish::{Run, Stop, TICK};
+use super::restore::Content;
 use super::rows::{PAGE_ROWS, Rows};
 use super::{Signals, counted, notices::note};
 use crate::Failure;
@@ -180,7 +181,7 @@ impl Writer<'_> {
         let (mut next_line, mut bytes) = (1, 0);
         for line in lines {
             (next_line, bytes) = (line.number + 1, bytes + line.bytes);
-            match (line.message).and_then(|one| NewRow::new(one).map_err(|error| error.text)) {
+            match line.content.and_then(row_of) {
                 Ok(row) => rows.push(row.with_number(line.number)),
                 Err(reason) => invalid.push((line.number, reason + "; not in the outbox")),
             }
@@ -219,6 +220,13 @@ impl Writer<'_> {
         }
         report.next_line = Some(added.next_line);
         Ok(())
+    }
+}
+
+fn row_of(content: Content) -> Result<NewRow, String> {
+    match content {
+        Content::Message(message) => NewRow::new(message).map_err(|error| error.text),
+        Content::Export(_) => Err("an outbox cannot use the control socket".to_owned()),
     }
 }
 

@@ -6,10 +6,11 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use menzil_admin::message_lines;
 use menzil_client::Message;
 
+use super::Format;
 use super::notices::note;
-use super::{Format, json};
 
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -47,7 +48,7 @@ impl Output {
 
     pub(super) fn push(&mut self, message: &Message) -> io::Result<()> {
         match self.format {
-            Format::Json => json::write(message, &mut self.buffer)?,
+            Format::Json => message_lines::write(message, &mut self.buffer)?,
             Format::Text => {
                 if !self.has_warned && message.body.contains(&b'\n') {
                     self.has_warned = true;

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use menzil_client::{Publisher, PublisherOptions};
-use menzil_ctl::AmqpTarget;
+use menzil_ctl::{AmqpTarget, Importer};
 
 use super::decoder::Decoder;
 use super::input::Input;
 use super::notices::{self, note};
 use super::report::Report;
+use super::restore::Restore;
 use super::window::Window;
 use super::{
     AFTER_HELP, Format, Signals, block_on, broker, counted, outbox, queue_name, short_string,
@@ -62,9 +63,10 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "TIME", value_parser = duration, verbatim_doc_comment)]
     #[arg(default_value = "60s", hide_default_value = true)]
     timeout: Duration,
-    /// Lines of more bytes fail [default: 33554432]
-    #[arg(long, value_name = "N", default_value_t = 32 << 20, hide_default_value = true)]
-    line_bytes_max: u64,
+    /// Lines of more bytes fail [default: 33554432, and
+    /// 1 GiB in an export]
+    #[arg(long, value_name = "N", verbatim_doc_comment)]
+    line_bytes_max: Option<u64>,
     /// Input; standard input if omitted or -
     file: Option<PathBuf>,
     #[command(flatten)]
@@ -105,6 +107,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let urls = broker::urls(&arguments.server)?;
     let broker = broker::options_of(&urls, "menzil publish")?;
     let exchange = arguments.queue.as_ref().map(|_| "");
+    let importer = match &arguments.queue {
+        Some(queue) if arguments.format == Format::Json && arguments.outbox.is_none() => {
+            arguments.server.local_importer(queue, arguments.timeout)
+        }
+        _ => None,
+    };
     let decoder = Decoder {
         format: arguments.format,
         exchange: (exchange.or(arguments.exchange.as_deref()))
@@ -112,6 +120,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         key: key.map(Into::into),
         skips_empty: arguments.skip_empty,
         line_bytes_max: arguments.line_bytes_max,
+        restore: arguments
+            .queue
+            .as_ref()
+            .map(|queue| Restore::new(queue, &urls, importer.is_some())),
     };
     let input = Input::open(arguments.file.as_deref(), decoder)?;
     block_on(async {
@@ -135,13 +147,18 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             Some(path) => {
                 outbox::publish(&run, input, (path, arguments.discard_failed), signals).await
             }
-            None => publish(&run, input, signals).await,
+            None => publish(&run, input, importer, signals).await,
         }
     })
 }
 
-async fn publish(run: &Run, input: Input, mut signals: Signals) -> Result<(), Failure> {
-    let mut window = Window::new(run);
+async fn publish(
+    run: &Run,
+    input: Input,
+    importer: Option<Importer>,
+    mut signals: Signals,
+) -> Result<(), Failure> {
+    let mut window = Window::new(run, importer);
     let result = tokio::select! {
         biased;
         stop = run.watch(&mut signals) => Err(stop),

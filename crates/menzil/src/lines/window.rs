@@ -2,11 +2,13 @@
 
 use std::collections::VecDeque;
 
-use menzil_client::Confirmation;
+use menzil_client::{Confirmation, Message};
+use menzil_ctl::{ImportBatch, Importer};
 
 use super::input::{Input, Line};
 use super::publish::Run;
 use super::report::reason;
+use super::restore::Content;
 
 /// A failed message holds its body until its turn, so the publisher's window is not enough to
 /// bound memory.
@@ -17,6 +19,9 @@ pub(super) struct Window<'a> {
     run: &'a Run,
     open: VecDeque<OpenLine>,
     bytes: u64,
+    importer: Option<Importer>,
+    /// Exported lines that wait for the importer.
+    exports: ImportBatch,
 }
 
 struct OpenLine {
@@ -26,11 +31,13 @@ struct OpenLine {
 }
 
 impl<'a> Window<'a> {
-    pub(super) fn new(run: &'a Run) -> Self {
+    pub(super) fn new(run: &'a Run, importer: Option<Importer>) -> Self {
         Self {
             run,
             open: VecDeque::new(),
             bytes: 0,
+            importer,
+            exports: ImportBatch::default(),
         }
     }
 
@@ -46,8 +53,9 @@ impl<'a> Window<'a> {
             match batch {
                 Ok(Some(lines)) => {
                     for line in lines {
-                        self.send(line).await;
+                        self.send(line).await?;
                     }
+                    self.send_exports().await?;
                 }
                 Ok(None) => break Ok(()),
                 Err(reason) => break Err(reason),
@@ -69,21 +77,72 @@ impl<'a> Window<'a> {
         }
     }
 
-    async fn send(&mut self, line: Line) {
+    async fn send(&mut self, line: Line) -> Result<(), String> {
+        let message = match line.content {
+            Ok(Content::Export(text)) => {
+                if !self.exports.accepts(line.number) {
+                    self.send_exports().await?;
+                }
+                self.exports.push(line.number, &text);
+                self.run.report.borrow_mut().bytes += line.bytes;
+                return Ok(());
+            }
+            Ok(Content::Message(message)) => Ok(message),
+            Err(reason) => Err(reason),
+        };
+        self.send_exports().await?;
+        self.publish(line.number, line.bytes, message).await;
+        Ok(())
+    }
+
+    async fn publish(&mut self, number: u64, bytes: u64, message: Result<Message, String>) {
         while self.open.len() >= LINES_MAX || self.bytes >= BYTES_MAX {
             self.settle_first().await;
         }
-        let confirmation = match line.message {
+        let confirmation = match message {
             Ok(message) => Ok(self.run.publisher.send(message).await),
             Err(reason) => Err(reason),
         };
-        self.bytes += line.bytes;
-        self.open.push_back(OpenLine {
-            number: line.number,
-            bytes: line.bytes,
+        self.add(OpenLine {
+            number,
+            bytes,
             confirmation,
         });
+    }
+
+    /// Imports the waiting lines after the open ones are confirmed, so that they keep their order.
+    async fn send_exports(&mut self) -> Result<(), String> {
+        let count = self.exports.numbers().len();
+        let Some(mut importer) = self.importer.take_if(|_| count > 0) else {
+            return Ok(());
+        };
+        self.drain().await;
+        let batch = std::mem::take(&mut self.exports);
+        // This is their outcome if the run ends before the response.
+        for &number in batch.numbers() {
+            self.add(OpenLine {
+                number,
+                bytes: 0,
+                confirmation: Err("not confirmed; may have been stored".to_owned()),
+            });
+        }
+        let task = tokio::task::spawn_blocking(move || (importer.send(&batch), importer));
+        let (sent, importer) = task.await.map_err(|error| error.to_string())?;
+        let failures = sent.map_err(|error| error.to_string())?;
+        self.importer = Some(importer);
+        self.open.clear();
+        let mut report = self.run.report.borrow_mut();
+        report.delivered += count.saturating_sub(failures.len()) as u64;
+        for (number, reason) in failures {
+            report.fail(number, &reason);
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, line: OpenLine) {
         self.run.report.borrow_mut().next_line = Some(line.number + 1);
+        self.bytes += line.bytes;
+        self.open.push_back(line);
     }
 
     async fn settle_first(&mut self) {

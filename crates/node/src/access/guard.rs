@@ -95,6 +95,10 @@ impl PermissionCache {
         if let Some(is_open) = self.exchanges.get(exchange) {
             return *is_open;
         }
+        // The permissions of an import depend on its message.
+        if exchange == menzil_core::import::EXCHANGE.as_bytes() {
+            return false;
+        }
         let Some(may_write) = self.may(Subject::exchange(exchange, Right::Write)) else {
             return false;
         };

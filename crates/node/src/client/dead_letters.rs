@@ -172,12 +172,19 @@ impl Client {
     ) {
         let restored = peeked.message.as_deref().and_then(|letter| {
             let death = LastDeath::of(letter).filter(|death| (replay.is_wanted)(death))?;
-            Some((Name::cut(death.queue), Arc::new(death.restore(letter))))
+            let message = Arc::new(death.restore(letter));
+            Some((death, message))
         });
-        let Some((origin, message)) = restored else {
+        let Some((death, message)) = restored else {
             done.skipped += 1;
             return;
         };
+        // Only a history that the broker wrote proves that the message returns to where it was.
+        if death.is_from_client && self.check_provenance(&message).await.is_err() {
+            done.counts.denied += 1;
+            return;
+        }
+        let origin = Name::cut(death.queue);
         // Over AMQP, a message for one queue is published to the default exchange.
         let publish = match replay.target {
             ReplayTarget::Queue => as_publish(&Message::copied(b"", origin.as_bytes(), b"", b"")),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_core::{Request, TransferError, TransferTarget};
-use menzil_model::{Message, Name, Properties, QueueId, Sequence};
+use menzil_model::{Message, Name, QueueId, Sequence};
 
 use super::replay::as_publish;
 use super::{Client, Failure, RETRY_AFTER, STOPPING};
@@ -38,8 +38,6 @@ pub enum Action {
 pub struct Destination {
     pub name: Name,
     pub target: TransferTarget,
-    /// The only `user_id` that the user may publish; `None` for an impersonator.
-    pub user_id: Option<Name>,
 }
 
 /// The work of one call of [`Client::transfer`].
@@ -71,9 +69,7 @@ pub struct Transferred {
 pub enum TransferStop {
     SourceDeleted,
     Refused(TransferError),
-    /// The next message has this `user_id`, which the user may not publish.
-    UserId(Name),
-    /// A permission was revoked, publishers are blocked, or the node is stopping.
+    /// A permission is missing, publishers are blocked, or the node is stopping.
     Failed(Failure),
 }
 
@@ -106,8 +102,9 @@ impl Client {
         done: &mut Transferred,
     ) -> Result<(), TransferStop> {
         self.take_turn().await.map_err(TransferStop::Failed)?;
-        let run = read_run(work.selection.clone(), self.reader.clone()).await?;
+        let mut run = read_run(work.selection.clone(), self.reader.clone()).await?;
         self.keep(run.memory_bytes());
+        let denial = self.keep_permitted(work, &mut run.selected).await;
         // The first read does not count, because the next call may have to repeat it.
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
         let (scanned, mut skipped, mut rest) = (done.scanned, 0, run.selected.as_slice());
@@ -131,9 +128,30 @@ impl Client {
             rest = later;
             self.pace(done).await?;
         }
+        match denial {
+            Some(_) if done.affected >= work.count => return Ok(()),
+            Some(failure) => return Err(TransferStop::Failed(failure)),
+            None => {}
+        }
         (done.next, done.scanned) = (run.next, scanned + run.scanned);
         done.skipped += run.skipped - skipped;
         Ok(())
+    }
+
+    /// Removes the first message that the user may not send, and all later ones. Returns the reason.
+    async fn keep_permitted(
+        &mut self,
+        work: &Transfer,
+        selected: &mut Vec<Selected>,
+    ) -> Option<Failure> {
+        work.action.destination()?;
+        for (at, one) in selected.iter().enumerate() {
+            if let Err(failure) = self.check_provenance(&one.message).await {
+                selected.truncate(at);
+                return Some(failure);
+            }
+        }
+        None
     }
 
     /// Waits until a publisher could publish. Returns false at the deadline.
@@ -238,12 +256,6 @@ impl Transfer {
         (source, one): (QueueId, &Selected),
         to: &Destination,
     ) -> Result<(), TransferStop> {
-        if let Some(own) = &to.user_id
-            && let Some(given) = Properties::of_stored(one.message.properties()).user_id
-            && given != own.as_bytes()
-        {
-            return Err(TransferStop::UserId(Name::cut(given)));
-        }
         let sent = if matches!(self.action, Action::Move(_)) {
             batch.move_message((source, one.position), (&one.message, to.target), touched)
         } else {

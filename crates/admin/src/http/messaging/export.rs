@@ -26,6 +26,7 @@ use crate::http::request::change::{Change, missing};
 use crate::http::request::fields::Short;
 use crate::http::response::answer::{Answer, KeptBytes};
 use crate::http::response::payload::Payload;
+use crate::message_lines::Mark;
 
 /// A chunk of the response ends after this many bytes or examined messages.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -52,13 +53,14 @@ enum Lines {
 
 /// A line whose payload is encoded later.
 struct Line<'a> {
+    mark: Mark,
     head: MessageLine<'a>,
     payload: Payload,
 }
 
 /// Exports the ready messages of a queue, or those of a stream, without consuming them.
 ///
-/// Each line is a message as `menzil publish --format json` reads it. Messages that arrive after the
+/// Each line is a message as `…/import` reads it. Messages that arrive after the
 /// request are left out. If the export fails, as it does when a stream discards messages before
 /// they are read, the connection is closed before the body ends. The
 /// headers `Menzil-Ready` and `Menzil-Unacknowledged` give the queue's counts at the start. Needs
@@ -155,7 +157,7 @@ impl Export {
             scanned += run.scanned;
             let count = usize::try_from(self.left).unwrap_or(usize::MAX);
             for one in run.selected.into_iter().take(count) {
-                self.push_line(&one.message)?;
+                self.push_line(&one.message, one.is_durable)?;
             }
             match run.next {
                 Some(after) => self.selection.cursor.after = after,
@@ -191,8 +193,9 @@ impl Export {
         )))
     }
 
-    fn push_line(&mut self, message: &Message) -> Result<(), ApiError> {
+    fn push_line(&mut self, message: &Message, is_durable: bool) -> Result<(), ApiError> {
         let line = Line {
+            mark: Mark::of(message, is_durable),
             head: MessageLine {
                 exchange: message.exchange(),
                 routing_key: message.routing_key(),
@@ -212,6 +215,7 @@ impl Export {
 impl Serialize for Line<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut line = to.serialize_map(None)?;
+        line.serialize_entry("menzil", &self.mark)?;
         self.head.serialize_head(&mut line)?;
         line.serialize_entry("payload", &self.payload)?;
         line.serialize_entry("payload_encoding", &PayloadEncoding::of(&self.payload))?;

@@ -227,4 +227,4 @@ fn shown(got: &Got, wanted: &Wanted) -> QueueMessage {
 const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Around the properties (AMQP 0-9-1 §4.2.6.1).
-const HEADER_FRAME_BYTES: u64 = 20;
+pub(super) const HEADER_FRAME_BYTES: u64 = 20;

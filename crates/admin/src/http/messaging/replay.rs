@@ -50,7 +50,7 @@ struct ReplayResult {
     replayed: u64,
     /// Messages that have no route or target queue, or would return to this queue.
     unroutable: u64,
-    /// Messages that met a full queue or disk.
+    /// Messages that met a full queue or disk, or that every target would discard at once.
     refused: u64,
     /// Messages that the user may not publish.
     denied: u64,

@@ -6,7 +6,6 @@ use menzil_model::{Escaped, QueueId, Sequence};
 use menzil_node::client::{
     Action, Client, Destination, Failure, Transfer, TransferStop, Transferred,
 };
-use menzil_node::users::Tag;
 
 use super::message_filter::Filter;
 use super::position::Position;
@@ -71,9 +70,23 @@ enum StopCause {
     DestinationDeleted,
     DestinationFull,
     DestinationTransient,
+    DestinationDiscards,
     DiskFull,
     Denied,
     Unavailable,
+}
+
+impl From<TransferError> for StopCause {
+    fn from(error: TransferError) -> Self {
+        match error {
+            TransferError::NotReady => Self::SourceDeleted,
+            TransferError::TargetDeleted => Self::DestinationDeleted,
+            TransferError::TargetFull => Self::DestinationFull,
+            TransferError::DiskFull => Self::DiskFull,
+            TransferError::WouldBeTransient => Self::DestinationTransient,
+            TransferError::WouldExpire => Self::DestinationDiscards,
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -95,8 +108,9 @@ struct Prepared {
 
 /// Moves ready messages to another queue, in order and unchanged.
 ///
-/// Needs read permission on the source and write permission on `amq.default`. Each message moves in
-/// one journal record, so a crash cannot lose or duplicate it. A request works for half a second and
+/// Needs read permission on the source, and write permission on `amq.default` and on each message's
+/// exchange. Each message moves in one journal record, so a crash cannot lose or duplicate it.
+/// A request works for half a second and
 /// responds once that is on disk; repeat it with `after` until `next` is null. Messages that arrive
 /// or are requeued after the first request stay.
 /// The move stops at the first message that the destination cannot take.
@@ -299,7 +313,6 @@ async fn action_of(
             "to: the destination is the source; name another queue",
         ));
     }
-    let caller = &change.caller;
     let destination = Destination {
         name: to.name(),
         target: TransferTarget {
@@ -307,7 +320,6 @@ async fn action_of(
             // The original of a copy stays on disk.
             allows_transient: kind == Kind::Copy || asked.allow_transient == Some(true),
         },
-        user_id: (!caller.has(Tag::Impersonator)).then(|| caller.identity.name.clone()),
     };
     Ok(if kind == Kind::Move {
         Action::Move(destination)
@@ -341,38 +353,12 @@ fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> Transf
 }
 
 fn explain(stop: TransferStop, source: &[u8], to: &[u8]) -> (StopCause, String) {
-    let (source, to) = (Escaped(source), Escaped(to));
     match stop {
-        TransferStop::SourceDeleted | TransferStop::Refused(TransferError::NotReady) => (
+        TransferStop::SourceDeleted => (
             StopCause::SourceDeleted,
-            format!("queue '{source}' was deleted"),
+            format!("queue '{}' was deleted", Escaped(source)),
         ),
-        TransferStop::Refused(TransferError::TargetDeleted) => (
-            StopCause::DestinationDeleted,
-            format!("queue '{to}' was deleted"),
-        ),
-        TransferStop::Refused(TransferError::TargetFull) => (
-            StopCause::DestinationFull,
-            format!("queue '{to}' is full; consume from it or raise its length limit"),
-        ),
-        TransferStop::Refused(TransferError::WouldBeTransient) => (
-            StopCause::DestinationTransient,
-            format!(
-                "queue '{to}' is not durable, so a restart would lose messages that are now on \
-                 disk; choose a durable queue, or allow transient messages"
-            ),
-        ),
-        TransferStop::Refused(TransferError::DiskFull) => (
-            StopCause::DiskFull,
-            "the disk is full; free space, or consume or delete messages".to_owned(),
-        ),
-        TransferStop::UserId(given) => (
-            StopCause::Denied,
-            format!(
-                "the next message has the user_id '{}', which needs the impersonator tag",
-                Escaped(given.as_bytes())
-            ),
-        ),
+        TransferStop::Refused(error) => (error.into(), error.describe(to)),
         TransferStop::Failed(Failure::Unavailable(why)) => (StopCause::Unavailable, why.to_owned()),
         TransferStop::Failed(refused @ Failure::Refused(_)) => (
             StopCause::Denied,

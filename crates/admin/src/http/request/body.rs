@@ -153,5 +153,5 @@ pub(crate) async fn read_bounded(
 }
 
 pub(crate) const JSON_BYTES_MAX: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(10);
-const BYTES_A_SECOND_MIN: u64 = 8 << 10;
+pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const BYTES_A_SECOND_MIN: u64 = 8 << 10;

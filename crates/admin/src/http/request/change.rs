@@ -18,6 +18,7 @@ use crate::http::prelude::*;
 use crate::http::{Admin, budget};
 
 /// Who asks, in the path's `{vhost}`.
+#[derive(Clone)]
 pub(crate) struct Change {
     pub(crate) node: Arc<Node>,
     pub(crate) caller: Caller,

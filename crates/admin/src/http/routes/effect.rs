@@ -77,6 +77,16 @@ impl Action {
             ..self
         }
     }
+
+    /// Lets the handler read a long body as it arrives. It must limit its memory, and refuse unknown
+    /// fields.
+    pub(super) const fn streamed(self) -> Self {
+        self.upload(usize::MAX)
+    }
+
+    pub(super) fn is_streamed(&self) -> bool {
+        self.body_bytes_max == usize::MAX
+    }
 }
 
 /// An action with [`Recording::Committed`], which is right unless there is a reason for another.

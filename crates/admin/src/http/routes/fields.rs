@@ -131,6 +131,12 @@ pub(super) const TRANSFER: &[Field] = &[
     response("affected"),
     response("stopped"),
 ];
+pub(super) const MESSAGE_IMPORT: &[Field] = &[
+    query("first_line", Value),
+    response("affected"),
+    response("failed"),
+    response("stopped"),
+];
 pub(super) const EXPORT: &[Field] = &[
     query("count", Value),
     query("key", Presence),

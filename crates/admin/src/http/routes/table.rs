@@ -24,7 +24,8 @@ use crate::http::diagnostics::{
 use crate::http::documents::{collections, ingest_rules};
 use crate::http::messaging::payload::MESSAGES_BYTES_MAX;
 use crate::http::messaging::{
-    backlogs, capture, dead_letters, delays, export, messages, peek, replay, traces, transfer,
+    backlogs, capture, dead_letters, delays, export, import, messages, peek, replay, traces,
+    transfer,
 };
 use crate::http::mqtt::{
     mqtt_import, mqtt_publish, mqtt_retained, mqtt_sessions, mqtt_subscriptions, mqtt_tree,
@@ -345,6 +346,8 @@ routes! {
             Destroys(audit("messages.deleted").with(fields::TRANSFER)), Messages, 1;
         GET "/api/queues/{vhost}/{name}/export" => export::export, Login, Leader,
             Exports(audit("messages.exported").with(fields::EXPORT)), Messages, 1;
+        POST "/api/queues/{vhost}/{name}/import" => import::import_messages, Login, Leader,
+            Changes(audit("messages.imported").with(fields::MESSAGE_IMPORT).streamed()), Plain, 3;
         GET "/api/delayed-exchanges" => delays::list_exchanges, Login, All(List(&["vhost"])),
             Reads, Plain, 1;
         GET "/api/delayed-exchanges/{vhost}" => delays::list_exchanges_in, Login, Leader,

@@ -101,7 +101,11 @@ impl Queues {
     }
 
     /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
-    fn immediate_consumer_capacity(&self, clients: &Clients, id: QueueId) -> u64 {
+    pub(in crate::shard) fn immediate_consumer_capacity(
+        &self,
+        clients: &Clients,
+        id: QueueId,
+    ) -> u64 {
         let Some(queue) = self.by_id.get(&id).filter(|q| q.index.ready_count() == 0) else {
             return 0;
         };

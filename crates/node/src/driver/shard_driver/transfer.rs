@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use menzil_core::{TransferError, TransferTarget};
+use menzil_core::{ChannelKey, PublishRef, Refusal, TransferError, TransferTarget};
 use menzil_model::{Message, QueueId, Sequence};
 
 use super::{Batch, FlushList};
@@ -31,6 +31,18 @@ impl Batch<'_> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
         shard.copy_message(outlet.now_ms, original, target, log, &mut outlet)
+    }
+
+    /// See [`menzil_core::Shard::execute_import`].
+    pub(crate) fn execute_import(
+        &mut self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        touched: &mut FlushList,
+    ) -> Result<(), Refusal> {
+        self.state.yields = true;
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.execute_import(outlet.now_ms, key, publish, log, &mut outlet)
     }
 
     /// See [`menzil_core::Shard::delete_messages`].

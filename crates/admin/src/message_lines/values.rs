@@ -147,7 +147,10 @@ fn tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, Strin
     })
 }
 
-fn parse<'a, T: Deserialize<'a>>(value: &'a RawValue, expected: &str) -> Result<T, String> {
+pub(super) fn parse<'a, T: Deserialize<'a>>(
+    value: &'a RawValue,
+    expected: &str,
+) -> Result<T, String> {
     serde_json::from_str(value.get()).map_err(|_| format!("expected {expected}"))
 }
 

@@ -1,12 +1,18 @@
-//! The lines of `--format json`, with the names and encodings of the management API.
+//! The lines of an export and of `--format json`, with the names and encodings of the management API.
 //!
 //! Invariant: reading a line that was written here gives the same message.
+
+mod import;
+mod mark;
+mod values;
 
 use menzil_base::message_line::MessageLine;
 use menzil_client::{Bytes, Message, Properties, ShortString};
 use serde_json::value::RawValue;
 
-use super::json_read::{self as read, Object};
+pub use self::import::EncodeError;
+pub use self::mark::{MARKED_LINE_START, Mark};
+use self::values::{self as read, Object};
 
 const FIELDS: &str = "exchange, routing_key, properties, payload or payload_encoding";
 /// What the management API adds to a message that it shows, beside `payload_bytes`.
@@ -21,12 +27,19 @@ const API_FIELDS: [&str; 9] = [
     "offset",
     "time",
 ];
+const MARK: &str = "what `menzil messages export` of this or an earlier release writes";
 const PROPERTIES: &str = "content_type, content_encoding, headers, delivery_mode, priority, \
     correlation_id, reply_to, expiration, message_id, timestamp, type, user_id, app_id or \
     cluster_id; put other values in headers";
 
+pub struct ParsedLine {
+    pub message: Message,
+    /// `None` unless an export of release 0.4.0 or later wrote the line.
+    pub mark: Option<Mark>,
+}
+
 /// Reads an object. An omitted field is empty, except that the message is persistent.
-pub(super) fn read(line: &[u8]) -> Result<Message, String> {
+pub fn read(line: &[u8]) -> Result<ParsedLine, String> {
     let object: Object<'_> = serde_json::from_slice(line).map_err(|error| {
         // The position would be "line 1", and would keep equal errors from forming a range.
         let text = error.to_string();
@@ -43,11 +56,13 @@ pub(super) fn read(line: &[u8]) -> Result<Message, String> {
         )
     })?;
     let mut message = Message::new("", "", "");
+    let mut mark = None;
     let (mut is_base64, mut payload_bytes) = (false, None);
     // Without this mark, `{"id": 1}` is more likely a body that was meant as a payload.
     let is_from_api = object.has("payload_bytes");
     object.each(|name, value| {
         match name {
+            "menzil" => mark = Some(read::parse(value, MARK)?),
             "exchange" => message.exchange = read::text(value)?.into(),
             "routing_key" => message.routing_key = read::text(value)?.into(),
             "properties" if read::is_empty_array(value) => {}
@@ -76,7 +91,7 @@ pub(super) fn read(line: &[u8]) -> Result<Message, String> {
                 .into(),
         );
     }
-    Ok(message)
+    Ok(ParsedLine { message, mark })
 }
 
 fn read_payload(value: &RawValue) -> Result<Bytes, String> {
@@ -109,7 +124,7 @@ fn read_property(to: &mut Properties, name: &str, value: &RawValue) -> Result<()
 }
 
 /// Appends a line without its newline.
-pub(super) fn write(message: &Message, out: &mut Vec<u8>) -> serde_json::Result<()> {
+pub fn write(message: &Message, out: &mut Vec<u8>) -> serde_json::Result<()> {
     let line = MessageLine {
         exchange: message.exchange.as_bytes(),
         routing_key: message.routing_key.as_bytes(),

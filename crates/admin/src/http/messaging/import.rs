@@ -1,0 +1,185 @@
+//! Imports the lines of an export into a queue.
+
+mod result;
+mod upload;
+
+use menzil_core::import::{LINES_REMEMBERED, LineId};
+use menzil_core::{Publish, Right, Subject};
+use menzil_model::Name;
+use menzil_node::client::{Client, ImportError};
+
+use self::result::MessagesImported;
+use self::upload::Upload;
+use super::messages::HEADER_FRAME_BYTES;
+use crate::http::access::caller::allowed;
+use crate::http::prelude::*;
+use crate::http::request::change::{Change, missing_object};
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::text;
+use crate::message_lines;
+
+/// The largest integer that every JSON parser reads exactly.
+const FIRST_LINE_MAX: u64 = 1 << 53;
+
+/// Turns the lines of one request into publishes.
+#[derive(Clone)]
+struct Parser {
+    node: Arc<Node>,
+    queue: Name,
+    import_id: Option<u64>,
+    first_line: u64,
+}
+
+/// A line's number, and what imports it.
+type Line = (u64, Result<Publish, ImportError>);
+
+/// Imports the lines of an export into a queue, in order and unchanged.
+///
+/// Each message enters only this queue, and keeps its exchange, routing key, metadata and durability.
+/// Needs write permission on `amq.default` and on each message's exchange, and for another user's
+/// `user_id` the `impersonator` tag. An invalid or forbidden line fails alone; a full queue stops the
+/// import. The response is sent once the messages are on disk.
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/import", tag = "messages", params(
+    ("import_id" = Option<u64>, Query, description = "A random number. Repeating the latest request with this number stores nothing twice. The body can then have 8,192 lines"),
+    ("first_line" = Option<u64>, Query, description = "The number of the body's first line in the whole import; 1 by default"),
+), request_body(content = String, content_type = "application/x-ndjson"),
+    responses((status = 200, body = MessagesImported))))]
+pub(crate) async fn import_messages(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+    request: axum::extract::Request,
+) -> Reply {
+    check_destination(&change, &name).await?;
+    let parser = Parser {
+        node: Arc::clone(&change.node),
+        queue: name.name(),
+        import_id: query.number("import_id")?,
+        first_line: query.number("first_line")?.unwrap_or(1),
+    };
+    if parser.first_line > FIRST_LINE_MAX {
+        return Err(ApiError::bad_request(format_args!(
+            "first_line: the limit is {FIRST_LINE_MAX}"
+        )));
+    }
+    let mut upload = Upload::new(&change, request.into_body());
+    let mut result = MessagesImported::default();
+    let mut number = parser.first_line;
+    loop {
+        let mut batch = match upload.next_batch().await {
+            Ok(Some(batch)) => batch,
+            Ok(None) => return ok(&result),
+            Err(error) if number == parser.first_line => return Err(error),
+            // The caller and the audit trail must learn of the lines that were stored.
+            Err(error) => {
+                let error = ImportError::Unavailable(error.reason().to_owned());
+                result.fail(number, error, &parser.queue);
+                return ok(&result);
+            }
+        };
+        let texts = std::mem::take(&mut batch.lines);
+        let first = number;
+        number += texts.len() as u64;
+        let parser = parser.clone();
+        let lines = blocking(move || Ok(parser.parse_all(first, texts))).await?;
+        result = store(&change, name.name(), lines, result).await?;
+    }
+}
+
+async fn check_destination(change: &Change, name: &Short) -> Result<(), ApiError> {
+    let may_write = change.may(Subject::exchange(b"", Right::Write)).await?;
+    allowed(
+        may_write,
+        "this needs write permission on exchange 'amq.default'",
+    )?;
+    let queue = change
+        .shard
+        .inspect(|shard| shard.topology().queue(name.as_bytes()));
+    if queue.is_none() {
+        return Err(missing_object(
+            "queue",
+            name.as_bytes(),
+            &text(&change.shard.name),
+        ));
+    }
+    Ok(())
+}
+
+/// Each batch has its own client, and so the permissions that the caller has now.
+async fn store(
+    change: &Change,
+    queue: Name,
+    lines: Vec<Line>,
+    mut result: MessagesImported,
+) -> Result<MessagesImported, ApiError> {
+    let work = move |mut client: Client| async move {
+        for (number, publish) in lines {
+            if result.has_stopped() {
+                result.skip();
+                continue;
+            }
+            let outcome = match publish {
+                Ok(publish) => client.import(publish).await,
+                Err(error) => Err(error),
+            };
+            match outcome {
+                Ok(()) => result.affected += 1,
+                Err(error) => result.fail(number, error, &queue),
+            }
+        }
+        Ok(result)
+    };
+    change.clone().carry_out(work).await
+}
+
+impl Parser {
+    /// Blank lines are left out.
+    fn parse_all(&self, first: u64, texts: Vec<Result<Vec<u8>, ApiError>>) -> Vec<Line> {
+        let lines = (first..)
+            .zip(texts)
+            .filter_map(|(number, text)| match text {
+                Ok(text) if text.trim_ascii().is_empty() => None,
+                Ok(text) => Some((number, self.parse(number, &text))),
+                Err(error) => Some((number, Err(unread(&error)))),
+            });
+        lines.collect()
+    }
+
+    fn parse(&self, line: u64, text: &[u8]) -> Result<Publish, ImportError> {
+        if self.import_id.is_some() && line - self.first_line >= u64::from(LINES_REMEMBERED) {
+            return Err(ImportError::Refused(format!(
+                "a request with import_id can have {LINES_REMEMBERED} lines; send the others with first_line"
+            )));
+        }
+        let parsed = message_lines::read(text).map_err(ImportError::Refused)?;
+        let id = self.import_id.map(|import| LineId { import, line });
+        let publish = parsed
+            .to_import(&self.queue, id, self.node.settings.chunk_bytes())
+            .map_err(|error| ImportError::Refused(error.to_string()))?;
+        self.check_size(&parsed.message)?;
+        Ok(publish)
+    }
+
+    fn check_size(&self, message: &menzil_client::Message) -> Result<(), ImportError> {
+        let settings = &self.node.settings;
+        let mut properties = Vec::new();
+        message.properties.borrowed().write(&mut properties);
+        let problem = if message.body.len() as u64 > settings.message_bytes_max.0 {
+            "the payload is too large; raise the setting message_bytes_max"
+        } else if properties.len() as u64 + HEADER_FRAME_BYTES > settings.frame_max.0 {
+            "the properties are too large; raise the setting frame_max"
+        } else {
+            return Ok(());
+        };
+        Err(ImportError::Refused(problem.to_owned()))
+    }
+}
+
+fn unread(error: &ApiError) -> ImportError {
+    let reason = error.reason().to_owned();
+    if error.status() == StatusCode::SERVICE_UNAVAILABLE {
+        ImportError::Unavailable(reason)
+    } else {
+        ImportError::Refused(reason)
+    }
+}

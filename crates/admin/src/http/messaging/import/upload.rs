@@ -1,0 +1,145 @@
+//! Splits a request's body into batches of lines as it arrives, so that it may have any length.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use tokio::time::{Instant, timeout_at};
+
+use crate::http::prelude::*;
+use crate::http::request::body::{BYTES_A_SECOND_MIN, PATIENCE};
+use crate::http::request::body_memory::Reservation;
+use crate::http::request::change::Change;
+
+/// A batch ends with the line that reaches either limit. Other clients wait for its commit.
+const BATCH_BYTES: usize = 256 << 10;
+const BATCH_LINES_MAX: usize = 512;
+
+/// What a line may have beside its payload.
+const METADATA_BYTES_MAX: usize = 4 << 20;
+/// JSON writes a control character as `\u0000`.
+const ESCAPE_BYTES_MAX: usize = 6;
+
+pub(super) struct Upload<'a> {
+    change: &'a Change,
+    body: axum::body::Body,
+    /// What has arrived and is in no batch yet.
+    rest: Bytes,
+    has_ended: bool,
+}
+
+/// Consecutive lines, and their share of the memory for requests.
+pub(super) struct Batch {
+    /// A line that does not fit into memory is an error, and the last of its batch.
+    pub(super) lines: Vec<Result<Vec<u8>, ApiError>>,
+    reservation: Reservation,
+    bytes: usize,
+    began: Instant,
+}
+
+impl<'a> Upload<'a> {
+    pub(super) fn new(change: &'a Change, body: axum::body::Body) -> Self {
+        Self {
+            change,
+            body,
+            rest: Bytes::new(),
+            has_ended: false,
+        }
+    }
+
+    /// `None` at the end of the body. Fails if the caller has lost its login meanwhile.
+    pub(super) async fn next_batch(&mut self) -> Result<Option<Batch>, ApiError> {
+        let mut batch = Batch {
+            lines: Vec::new(),
+            reservation: Reservation::new(&self.change.caller.quota, BATCH_BYTES),
+            bytes: 0,
+            began: Instant::now(),
+        };
+        while !batch.is_full() && self.fill(&batch).await? {
+            self.read_line(&mut batch).await?;
+        }
+        self.change.caller.confirm(&self.change.node)?;
+        Ok((!batch.lines.is_empty()).then_some(batch))
+    }
+
+    async fn read_line(&mut self, batch: &mut Batch) -> Result<(), ApiError> {
+        let mut line: Result<_, ApiError> = Ok(Vec::new());
+        while self.fill(batch).await? {
+            let end = self.rest.iter().position(|byte| *byte == b'\n');
+            let piece = self.rest.split_to(end.map_or(self.rest.len(), |at| at + 1));
+            batch.bytes += piece.len();
+            line = line.and_then(|mut text| {
+                self.check_room(text.len() + piece.len())?;
+                batch.reservation.grow(&piece)?;
+                text.extend_from_slice(&piece);
+                Ok(text)
+            });
+            if end.is_some() {
+                break;
+            }
+        }
+        batch.lines.push(line);
+        Ok(())
+    }
+
+    fn check_room(&self, line_bytes: usize) -> Result<(), ApiError> {
+        let Change { node, caller, .. } = self.change;
+        let payload_bytes_max = node
+            .settings
+            .message_bytes_max
+            .as_usize()
+            .saturating_mul(ESCAPE_BYTES_MAX);
+        let setting = if line_bytes.saturating_sub(METADATA_BYTES_MAX) > payload_bytes_max {
+            "message_bytes_max"
+        } else if !caller.identity.is_owner
+            && line_bytes > node.settings.http_body_bytes_max.as_usize()
+        {
+            "http_body_bytes_max"
+        } else {
+            return node
+                .blocked_reason()
+                .map_or(Ok(()), |why| Err(ApiError::unavailable(why)));
+        };
+        Err(ApiError::bad_request(format_args!(
+            "the line is too long; raise the setting {setting}"
+        )))
+    }
+
+    /// Waits until there is something to read. Returns false at the end of the body.
+    async fn fill(&mut self, batch: &Batch) -> Result<bool, ApiError> {
+        while self.rest.is_empty() && !self.has_ended {
+            let frame = timeout_at(batch.deadline(), self.body.frame()).await;
+            match frame.map_err(|_| too_slow())? {
+                Some(frame) => {
+                    self.rest = frame
+                        .map_err(ApiError::bad_request)?
+                        .into_data()
+                        .unwrap_or_default();
+                }
+                None => self.has_ended = true,
+            }
+        }
+        Ok(!self.rest.is_empty())
+    }
+}
+
+impl Batch {
+    fn is_full(&self) -> bool {
+        self.bytes >= BATCH_BYTES
+            || self.lines.len() >= BATCH_LINES_MAX
+            || self.lines.last().is_some_and(Result::is_err)
+    }
+
+    fn deadline(&self) -> Instant {
+        let earned = Duration::from_secs(self.bytes as u64 / BYTES_A_SECOND_MIN);
+        (self.began + earned).min(Instant::now()) + PATIENCE
+    }
+}
+
+fn too_slow() -> ApiError {
+    ApiError::new(
+        StatusCode::REQUEST_TIMEOUT,
+        "timeout",
+        "timed out reading the request body",
+    )
+}

@@ -1,0 +1,89 @@
+//! Turns a line into the publish that imports its message.
+
+use std::fmt;
+
+use menzil_client::{FieldValue, Message, ShortString};
+use menzil_core::Publish;
+use menzil_core::import::{EXCHANGE, HEADER, Import, LineId};
+use menzil_model::{Name, Properties};
+
+use super::{Mark, ParsedLine};
+
+/// Why the message of a line cannot be encoded.
+pub enum EncodeError {
+    LongName,
+    Extension,
+    Properties(menzil_client::Error),
+}
+
+impl ParsedLine {
+    /// The import as an AMQP client sends it.
+    pub fn to_client_import(
+        &self,
+        queue: &ShortString,
+        id: LineId,
+    ) -> Result<Message, EncodeError> {
+        let header = self.with_import(Some(id), |import| import.encode())?;
+        let message = Message::new(EXCHANGE, queue.clone(), self.message.body.clone());
+        Ok(message.with_header(HEADER, FieldValue::Binary(header.into())))
+    }
+
+    /// The import as a shard executes it.
+    pub(crate) fn to_import(
+        &self,
+        queue: &Name,
+        id: Option<LineId>,
+        chunk_bytes: usize,
+    ) -> Result<Publish, EncodeError> {
+        let body = &self.message.body;
+        let parts = body.chunks(chunk_bytes).map(|chunk| body.slice_ref(chunk));
+        self.with_import(id, |import| {
+            import.to_publish(queue.clone(), parts.collect())
+        })
+    }
+
+    fn with_import<T>(
+        &self,
+        id: Option<LineId>,
+        encode: impl FnOnce(Import<'_>) -> T,
+    ) -> Result<T, EncodeError> {
+        let unknown = Mark::UNKNOWN;
+        let mark = self.mark.as_ref().unwrap_or(&unknown);
+        let exchange = match self.message.exchange.as_bytes() {
+            b"amq.default" => &[],
+            name => name,
+        };
+        let routing_key = self.message.routing_key.as_bytes();
+        if exchange.len().max(routing_key.len()) > Name::BYTES_MAX {
+            return Err(EncodeError::LongName);
+        }
+        if !Properties::split(&mark.amqp1).1.is_empty() {
+            return Err(EncodeError::Extension);
+        }
+        let mut properties = mark.amqp1.clone();
+        self.message
+            .properties
+            .encode(&mut properties)
+            .map_err(EncodeError::Properties)?;
+        Ok(encode(Import {
+            exchange,
+            routing_key,
+            properties: &properties,
+            notes: &mark.notes,
+            is_durable: mark.durable,
+            // The export stays on disk, like the original of a copy.
+            allows_transient: true,
+            id,
+        }))
+    }
+}
+
+impl fmt::Display for EncodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::LongName => f.write_str("exchange and routing_key can have at most 255 bytes"),
+            Self::Extension => f.write_str("menzil.amqp1 is malformed; remove it"),
+            Self::Properties(error) => f.write_str(&error.text),
+        }
+    }
+}

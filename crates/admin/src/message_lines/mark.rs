@@ -1,0 +1,50 @@
+//! The member `menzil` of an exported line, which has what the AMQP 0-9-1 form of a message lacks.
+
+use base64ct::{Base64, Encoding as _};
+use menzil_model::{Message, Properties};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// How a line of an export begins.
+pub const MARKED_LINE_START: &[u8] = br#"{"menzil":"#;
+
+/// Marks a line as exported. A member of a later release is refused, so that none is lost silently.
+#[derive(Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Mark {
+    /// Whether the message was on disk, whatever its delivery mode.
+    pub durable: bool,
+    /// The extension of the stored properties, with the sections of AMQP 1.0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(serialize_with = "write_base64", deserialize_with = "read_base64")]
+    pub(super) amqp1: Vec<u8>,
+    /// The MQTT topic name and properties, the `BCC` keys, and whether the broker wrote `x-death`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(serialize_with = "write_base64", deserialize_with = "read_base64")]
+    pub(super) notes: Vec<u8>,
+}
+
+impl Mark {
+    /// A line of release 0.3.0 does not say whether its message was on disk, so it is stored there.
+    pub(super) const UNKNOWN: Self = Self {
+        durable: true,
+        amqp1: Vec::new(),
+        notes: Vec::new(),
+    };
+
+    pub(crate) fn of(message: &Message, is_durable: bool) -> Self {
+        Self {
+            durable: is_durable,
+            amqp1: Properties::split(message.properties()).0.to_vec(),
+            notes: message.notes().to_vec(),
+        }
+    }
+}
+
+fn write_base64<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_str(&Base64::encode_string(bytes))
+}
+
+fn read_base64<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<u8>, D::Error> {
+    Base64::decode_vec(&String::deserialize(from)?).map_err(D::Error::custom)
+}

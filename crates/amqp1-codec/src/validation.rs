@@ -1,0 +1,75 @@
+//! Checks the original sections of a stored message that comes from outside the broker.
+
+use menzil_model::wire::Reader;
+use menzil_model::{Message, Properties};
+
+use crate::original::{Original, read_constructor, split_annotations};
+use crate::sections::Sections;
+use crate::value::{Malformed, Value, WIDE};
+
+/// Checks that a consumer would get a well-formed message, whose `user-id` is the `user_id` of the
+/// stored properties.
+pub fn check_extension(message: &Message) -> Result<(), Malformed> {
+    let stored = message.properties();
+    if Properties::split(stored).0.is_empty() {
+        return Ok(());
+    }
+    let (annotations, rest) = split_annotations(stored).ok_or(Malformed)?;
+    annotations.check()?;
+    if rest.is_empty() {
+        return Ok(());
+    }
+    let original = Original::of(stored).ok_or(Malformed)?;
+    check_bare(original.bare, Properties::of_stored(stored).user_id)?;
+    require(Sections::read(original.footer)?.footer.len() == original.footer.len())?;
+    if !original.framing.is_empty() {
+        return check_framing(original.framing, message.body_bytes());
+    }
+    match message.chunks() {
+        [] => check_encoded_body(message.inline_body()),
+        chunks => check_encoded_body(&chunks.concat()),
+    }
+}
+
+fn check_bare(bare: &[u8], user_id: Option<&[u8]>) -> Result<(), Malformed> {
+    let sections = Sections::read(bare)?;
+    sections.check()?;
+    let [properties, application_properties] = sections.bare;
+    require(properties.len() + application_properties.len() == bare.len())?;
+    match sections.properties.fields::<2>() {
+        [
+            _,
+            Value::Binary(user) | Value::String(user) | Value::Symbol(user),
+        ] => require(user == user_id.unwrap_or_default()),
+        _ => Ok(()),
+    }
+}
+
+fn check_encoded_body(body: &[u8]) -> Result<(), Malformed> {
+    require(Sections::read(body)?.body.len() == body.len())
+}
+
+/// Checks that the framing describes data sections that hold exactly the body.
+fn check_framing(framing: &[u8], mut body_bytes: u64) -> Result<(), Malformed> {
+    let mut reader = Reader::new(framing);
+    loop {
+        let (constructor, code) = read_constructor(&mut reader).ok_or(Malformed)?;
+        let is_wide = code & WIDE != 0;
+        let no_size: &[u8] = if is_wide { &[0; 4] } else { &[0] };
+        let empty_section = [constructor, no_size].concat();
+        require(Sections::read(&empty_section)?.only_data.is_some())?;
+        if reader.is_empty() {
+            return require(is_wide || u8::try_from(body_bytes).is_ok());
+        }
+        let size = if is_wide {
+            reader.u32()?
+        } else {
+            reader.u8()?.into()
+        };
+        body_bytes = body_bytes.checked_sub(size.into()).ok_or(Malformed)?;
+    }
+}
+
+fn require(is_valid: bool) -> Result<(), Malformed> {
+    if is_valid { Ok(()) } else { Err(Malformed) }
+}

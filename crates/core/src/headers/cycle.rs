@@ -1,0 +1,40 @@
+//! Detects dead-letter cycles. A rejection or an operator's action ends a cycle.
+
+use std::sync::Arc;
+
+use menzil_model::{Message, Name, Properties};
+
+use super::death::{DeadLetterMetadata, REJECTED, find_string_field, x_death_entries};
+use crate::api::mqtt::TopicNotes;
+
+/// Whether routing a dead letter to `target` would form a cycle: that queue dead-lettered it
+/// before, and since then no consumer has rejected it and no operator has moved it.
+pub(crate) fn is_dead_letter_cycle(
+    properties: &Properties<'_>,
+    notes: DeadLetterMetadata<'_>,
+    target: &Name,
+) -> bool {
+    x_death_entries(properties)
+        .take(
+            notes
+                .deaths_since_transfer()
+                .map_or(usize::MAX, usize::from),
+        )
+        .take_while(|entry| find_string_field(*entry, b"reason") != Some(REJECTED))
+        .any(|entry| find_string_field(entry, b"queue") == Some(target.as_bytes()))
+}
+
+/// Returns the message with notes that exclude its present `x-death` entries from any cycle.
+pub(crate) fn restart_cycle_detection(message: Arc<Message>) -> Arc<Message> {
+    let metadata = DeadLetterMetadata::from_message(&message);
+    let properties = Properties::of_stored(message.properties());
+    if !metadata.is_x_death_omitted() && x_death_entries(&properties).next().is_none() {
+        return message;
+    }
+    let mut notes = metadata.encode_for_transfer();
+    if let Some(of_topic) = TopicNotes::read(message.notes()) {
+        let others = &std::mem::take(&mut notes);
+        TopicNotes { others, ..of_topic }.write(&mut notes);
+    }
+    Arc::new(Arc::unwrap_or_clone(message).with_notes(&notes))
+}

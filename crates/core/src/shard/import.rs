@@ -1,0 +1,136 @@
+//! Imports a message from an export or from another broker; see [`crate::import`].
+
+mod claims;
+mod validation;
+
+use std::sync::Arc;
+
+use menzil_model::{Name, QueueId};
+
+use super::Shard;
+use super::destination::{Source, TransferTarget};
+use crate::api::forwarding::link_id;
+use crate::api::import::{Import, LINES_REMEMBERED, LineId};
+use crate::api::{ChannelKey, Context, Effects, Log, Object, PublishRef, Refusal};
+use crate::delivery::{AnnouncedMessageIds, ChannelMode, ForwardedMessageId};
+use crate::memory::SlotIndex;
+use crate::routing::Route;
+
+impl Shard {
+    /// Executes an import that [`Shard::permit`] has allowed. A refusal leaves the channel open.
+    #[doc(hidden)]
+    pub fn execute_import(
+        &mut self,
+        now: u64,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<(), Refusal> {
+        let mut cx = Context { now, log, effects };
+        let stored = self.store_import(&mut cx, key, publish, None);
+        self.process_pending_work(&mut cx);
+        stored.map(drop)
+    }
+
+    /// Executes an import on a channel. A lack of room closes the channel, because after a nack
+    /// later messages could overtake this one.
+    #[cold]
+    pub(super) fn publish_import(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+    ) -> Result<(), Refusal> {
+        let (sequence, announced) = self.count_import(key, publish)?;
+        let stored = self.store_import(cx, key, publish, announced);
+        self.queues.is_resending = false;
+        self.queues
+            .send_confirm(cx, key, Some(sequence), stored?, true);
+        Ok(())
+    }
+
+    /// Counts the publish. Returns the number of its confirm, and the identifier that a link gave it.
+    fn count_import(
+        &mut self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+    ) -> Result<(u64, Option<ForwardedMessageId>), Refusal> {
+        let unconfirmed = Refusal::InvalidImport("use an AMQP 0-9-1 channel in confirm mode");
+        if self.clients.is_amqp1_link(key) {
+            return Err(unconfirmed);
+        }
+        let Some(channel) = self.clients.channel(key) else {
+            return Err(unconfirmed);
+        };
+        let ChannelMode::Confirm { last } = &mut channel.mode else {
+            return Err(unconfirmed);
+        };
+        *last += 1;
+        let sequence = *last;
+        channel.publishes.count_publish(1, false);
+        let ids = channel.publish_ids.as_deref_mut();
+        let announced = ids.and_then(AnnouncedMessageIds::take_next_id);
+        self.queues.counters.published += 1;
+        if self.queues.is_replicated {
+            let mut route = Route::default();
+            let queue = self.topology.queue(publish.routing_key);
+            route
+                .targets
+                .extend(queue.map(|id| (id, SlotIndex::default())));
+            self.queues.is_resending = self.begin_replicated_publish(key, &route);
+        }
+        Ok((sequence, announced))
+    }
+
+    /// Returns the journal index at whose commit the message is stored.
+    fn store_import(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        announced: Option<ForwardedMessageId>,
+    ) -> Result<u64, Refusal> {
+        let import = Import::from_properties(publish.properties)?;
+        let name = Name::cut(publish.routing_key);
+        let Some(queue) = self.topology.queue(publish.routing_key) else {
+            return Err(Refusal::NotFound(Object::Queue(name)));
+        };
+        let message =
+            validation::checked_message(&import, publish.body, self.settings.chunk_bytes)?;
+        self.permit_user_id(key, &message)?;
+        let id = announced.or_else(|| self.id_of_line(key, queue, import.id?));
+        // A line does not say whether it was sent before, so each one is looked up.
+        let original = id.and_then(|id| {
+            let is_resent = id.is_resent || announced.is_none();
+            self.forwarded
+                .find_original_of_resend(ForwardedMessageId { is_resent, ..id })
+        });
+        if let Some(index) = original {
+            return Ok(index);
+        }
+        let source = id.map_or(Source::Copy, Source::Identified);
+        let target = TransferTarget {
+            queue,
+            allows_transient: import.allows_transient,
+        };
+        self.transfer_to_queue(cx, source, &Arc::new(message), import.is_durable, target)
+            .map_err(|error| Refusal::Destination { queue: name, error })
+    }
+
+    /// The lines of another user, or for a queue that was declared again, are not retries.
+    fn id_of_line(
+        &self,
+        key: ChannelKey,
+        queue: QueueId,
+        id: LineId,
+    ) -> Option<ForwardedMessageId> {
+        let user = &self.clients.connections.get(&key.connection)?.user;
+        Some(ForwardedMessageId {
+            link: link_id(id.import, &[user.as_bytes(), &queue.0.to_be_bytes()]),
+            keep: LINES_REMEMBERED,
+            number: id.line << 1,
+            is_resent: false,
+        })
+    }
+}

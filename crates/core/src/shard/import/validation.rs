@@ -1,0 +1,80 @@
+//! Checks an imported message, whose properties and internal metadata no protocol has validated.
+
+use menzil_amqp1_codec::check_extension;
+use menzil_model::{Message, Properties};
+
+use crate::api::import::{EXCHANGE, Import};
+use crate::api::mqtt::TopicNotes;
+use crate::api::{Body, PublishRef, Refusal};
+use crate::headers::DeadLetterMetadata;
+use crate::headers::death::fits_in_frame;
+use crate::mqtt::are_valid_properties;
+use crate::routing::EntryProperties;
+
+/// Builds the message that is stored.
+pub(super) fn checked_message(
+    import: &Import<'_>,
+    body: Body<'_>,
+    chunk_bytes: usize,
+) -> Result<Message, Refusal> {
+    check_envelope(import)?;
+    EntryProperties::of(&Properties::of_stored(import.properties))?;
+    let publish = PublishRef {
+        exchange: import.exchange,
+        routing_key: import.routing_key,
+        mandatory: false,
+        properties: import.properties,
+        body,
+    };
+    let message = publish.message(chunk_bytes);
+    check_extension(&message).map_err(|_| {
+        Refusal::InvalidImport(
+            "its AMQP 1.0 sections are malformed, or do not match its payload or user_id; if you \
+             edited the line, remove menzil.amqp1",
+        )
+    })?;
+    Ok(message.with_notes(&checked_notes(import.notes)?))
+}
+
+fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
+    let (_, list) = Properties::split(import.properties);
+    let problem = if import.exchange == EXCHANGE.as_bytes() {
+        "its exchange is reserved"
+    } else if Properties::check(list).is_err() {
+        "its properties are malformed"
+    } else if !fits_in_frame(import.properties) {
+        "its properties do not fit into a frame of 128 KiB; shorten its headers"
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::InvalidImport(problem))
+}
+
+/// The notes are encoded anew, so that they cannot name queues or mark a batch of a stream.
+fn checked_notes(notes: &[u8]) -> Result<Vec<u8>, Refusal> {
+    let others = DeadLetterMetadata::from_notes(notes).encode_for_import();
+    let Some(of_topic) = TopicNotes::read(notes) else {
+        return Ok(others);
+    };
+    if of_topic.qos > 2
+        || !is_topic_name(of_topic.topic)
+        || !are_valid_properties(of_topic.properties)
+    {
+        return Err(Refusal::InvalidImport(
+            "its MQTT topic name or properties are malformed; remove menzil.notes",
+        ));
+    }
+    let checked = TopicNotes {
+        others: &others,
+        ..of_topic
+    };
+    let mut encoded = Vec::new();
+    checked.write(&mut encoded);
+    Ok(encoded)
+}
+
+/// MQTT 5.0 §4.7.3.
+fn is_topic_name(topic: &[u8]) -> bool {
+    (1..=usize::from(u16::MAX)).contains(&topic.len())
+        && str::from_utf8(topic).is_ok_and(|text| !text.contains(['\0', '+', '#']))
+}

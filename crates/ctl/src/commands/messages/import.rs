@@ -1,0 +1,203 @@
+//! `menzil messages import`: restores an export into a queue.
+//!
+//! Invariant: it succeeds only if every line was stored, and names all other lines.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use clap::Args;
+use indicatif::ProgressBar;
+use signal_hook::consts::{SIGINT, SIGTERM};
+
+use super::{messages, progress_bar};
+use crate::client::Client;
+use crate::error::{Error, Exit};
+use crate::importer::{ImportBatch, Importer};
+use crate::output::{escaped, line, warning};
+
+const LINE_BYTES_MAX: u64 = 1 << 30;
+/// The exit code after a second interrupt, which does not wait for the request.
+const EXIT_INTERRUPTED: i32 = 130;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Destination queue or stream, which must exist
+    queue: String,
+    /// Output of `menzil messages export`; - is standard input
+    file: PathBuf,
+    /// How long to retry while the server is unavailable
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    timeout: u64,
+}
+
+struct Import {
+    importer: Importer,
+    batch: ImportBatch,
+    bar: ProgressBar,
+    imported: u64,
+    failed: u64,
+    /// The latest failures, which are not printed yet.
+    range: Option<FailedLines>,
+}
+
+/// Consecutive lines that failed for one reason.
+struct FailedLines {
+    first: u64,
+    last: u64,
+    reason: String,
+}
+
+impl Arguments {
+    pub(super) fn run(&self, client: &Client, vhost: &str) -> Result<(), Error> {
+        let input = open(&self.file)?;
+        let timeout = Duration::from_secs(self.timeout);
+        let mut importer = Importer::new(client.clone(), vhost, &self.queue, timeout);
+        importer.check()?;
+        let mut import = Import {
+            importer,
+            batch: ImportBatch::default(),
+            bar: progress_bar(None),
+            imported: 0,
+            failed: 0,
+            range: None,
+        };
+        let result = import.send_all(input);
+        import.print_failures();
+        import.bar.finish_and_clear();
+        let queue = escaped(&self.queue);
+        let mut summary = format!(
+            "{} imported into queue '{queue}'",
+            messages(import.imported)
+        );
+        if import.failed > 0 {
+            summary = format!("{summary}, {} failed", import.failed);
+        }
+        result.map_err(|error| error.exit.because(format!("{summary}; {error}")))?;
+        if import.failed > 0 {
+            return Err(Exit::Data.because(summary));
+        }
+        line(&summary);
+        Ok(())
+    }
+}
+
+impl Import {
+    fn send_all(&mut self, mut input: impl BufRead) -> Result<(), Error> {
+        let is_interrupted = watch_signals();
+        let mut text = Vec::new();
+        for number in 1.. {
+            match read_line(&mut input, &mut text, &is_interrupted) {
+                Ok(0) => break,
+                Ok(_) if text.trim_ascii().is_empty() => continue,
+                Ok(_) => {}
+                Err(error) => {
+                    self.send_batch()?;
+                    let reason = format!("line {number} and later were not read: {error}");
+                    return Err(Exit::Data.because(reason));
+                }
+            }
+            if !self.batch.accepts(number) {
+                self.send_batch()?;
+            }
+            self.batch.push(number, &text);
+        }
+        self.send_batch()
+    }
+
+    fn send_batch(&mut self) -> Result<(), Error> {
+        let batch = std::mem::take(&mut self.batch);
+        let Some((first, last)) = batch.numbers().first().zip(batch.numbers().last()) else {
+            return Ok(());
+        };
+        let failures = self.importer.send(&batch).map_err(|error| {
+            error.exit.because(format!(
+                "lines {first}-{last} may have been stored, and later ones were not sent: {error}"
+            ))
+        })?;
+        self.imported += batch.numbers().len().saturating_sub(failures.len()) as u64;
+        self.bar.set_position(self.imported);
+        for (number, reason) in failures {
+            self.fail(number, reason);
+        }
+        Ok(())
+    }
+
+    fn fail(&mut self, number: u64, reason: String) {
+        self.failed += 1;
+        if let Some(range) = &mut self.range
+            && range.last + 1 == number
+            && range.reason == reason
+        {
+            range.last = number;
+            return;
+        }
+        self.print_failures();
+        self.range = Some(FailedLines {
+            first: number,
+            last: number,
+            reason,
+        });
+    }
+
+    fn print_failures(&mut self) {
+        let Some(FailedLines {
+            first,
+            last,
+            reason,
+        }) = self.range.take()
+        else {
+            return;
+        };
+        let lines = if first == last {
+            format!("line {first}")
+        } else {
+            format!("lines {first}-{last}")
+        };
+        self.bar
+            .suspend(|| warning(&format!("menzil: {lines}: {reason}")));
+    }
+}
+
+fn open(path: &Path) -> Result<Box<dyn BufRead>, Error> {
+    if path == Path::new("-") {
+        return Ok(Box::new(io::stdin().lock()));
+    }
+    let file = File::open(path)
+        .map_err(|error| Exit::Data.because(format!("cannot read {}: {error}", path.display())))?;
+    Ok(Box::new(BufReader::new(file)))
+}
+
+/// Returns the length of the line, which is 0 at the end of the input.
+fn read_line(
+    input: impl BufRead,
+    text: &mut Vec<u8>,
+    is_interrupted: &AtomicBool,
+) -> io::Result<usize> {
+    text.clear();
+    let bytes = input.take(LINE_BYTES_MAX).read_until(b'\n', text)?;
+    if is_interrupted.load(Relaxed) {
+        return Err(io::Error::other("interrupted"));
+    }
+    if bytes as u64 == LINE_BYTES_MAX {
+        return Err(io::Error::other("a line must be shorter than 1 GiB"));
+    }
+    Ok(bytes)
+}
+
+/// Without the handlers, a signal ends the command before it says where to continue.
+fn watch_signals() -> Arc<AtomicBool> {
+    let flag = Arc::default();
+    for signal in [SIGINT, SIGTERM] {
+        let _ = signal_hook::flag::register_conditional_shutdown(
+            signal,
+            EXIT_INTERRUPTED,
+            Arc::clone(&flag),
+        );
+        let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
+    }
+    flag
+}

@@ -1,0 +1,76 @@
+//! Decides how `publish --queue` sends the lines that an export has marked.
+
+use std::cell::OnceCell;
+use std::hash::{BuildHasher as _, RandomState};
+
+use menzil_admin::message_lines::{EncodeError, ParsedLine};
+use menzil_client::{Message, ShortString};
+use menzil_core::import::{CAPABILITY, LineId};
+
+use super::broker::Probe;
+use super::notices::note;
+
+/// What is sent for a line.
+#[expect(clippy::large_enum_variant, reason = "most lines are messages")]
+pub(super) enum Content {
+    Message(Message),
+    /// A marked line for the control socket, where it has the rights of `menzil messages`.
+    Export(Vec<u8>),
+}
+
+pub(super) struct Restore {
+    queue: ShortString,
+    urls: Vec<String>,
+    uses_socket: bool,
+    import: u64,
+    is_supported: OnceCell<bool>,
+}
+
+impl Restore {
+    pub(super) fn new(queue: &str, urls: &[String], uses_socket: bool) -> Self {
+        Self {
+            queue: queue.into(),
+            urls: urls.to_vec(),
+            uses_socket,
+            import: RandomState::new().hash_one(std::process::id()),
+            is_supported: OnceCell::new(),
+        }
+    }
+
+    /// Asks the broker once. One that is down is taken to import, since it would refuse otherwise.
+    pub(super) fn is_supported(&self) -> bool {
+        *self.is_supported.get_or_init(|| {
+            let probe = self
+                .urls
+                .iter()
+                .find_map(|url| Probe::open(url, "menzil publish").ok());
+            let is_supported = probe.is_none_or(|probe| probe.has_capability(CAPABILITY));
+            if !is_supported {
+                note(
+                    "warning: this broker cannot import, so the messages are published: they lose \
+                     their exchange, routing key and MQTT or AMQP 1.0 metadata, and CC headers and \
+                     deduplication apply",
+                );
+            }
+            is_supported
+        })
+    }
+
+    pub(super) fn content_of(
+        &self,
+        line: u64,
+        text: &[u8],
+        parsed: &ParsedLine,
+    ) -> Result<Content, EncodeError> {
+        if self.uses_socket {
+            return Ok(Content::Export(text.to_vec()));
+        }
+        let id = LineId {
+            import: self.import,
+            line,
+        };
+        parsed
+            .to_client_import(&self.queue, id)
+            .map(Content::Message)
+    }
+}

@@ -1,0 +1,59 @@
+//! Imports messages one at a time, so that each has its own outcome.
+
+use menzil_core::{Publish, Refusal, Request, TransferError};
+use menzil_model::text_of;
+
+use super::{Client, Failure, RETRY_AFTER, STOPPING};
+
+/// Why a message was not imported.
+pub enum ImportError {
+    /// It is invalid, or the user may not publish it.
+    Refused(String),
+    Destination(TransferError),
+    /// The same import may succeed later.
+    Unavailable(String),
+}
+
+impl From<Failure> for ImportError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Refused(violation) => Self::Refused(text_of(&violation.detail)),
+            Failure::Unavailable(why) => Self::Unavailable(why.to_owned()),
+        }
+    }
+}
+
+impl Client {
+    /// Executes a publish of [`menzil_core::import`]. The caller must sync the log before it reports
+    /// the result.
+    #[doc(hidden)]
+    pub async fn import(&mut self, publish: Publish) -> Result<(), ImportError> {
+        self.wait_for_room().await?;
+        let key = self.key;
+        let request = Request::Publish(publish.clone());
+        let imported = self.if_permitted(request, |_, batch, touched| {
+            batch.execute_import(key, &publish.borrowed(), touched)
+        });
+        match imported.await? {
+            Ok(()) => Ok(()),
+            Err(Refusal::Destination { error, .. }) => Err(ImportError::Destination(error)),
+            Err(Refusal::NotFound(_)) => {
+                Err(ImportError::Destination(TransferError::TargetDeleted))
+            }
+            Err(refusal) => Err(self.refused(&refusal).into()),
+        }
+    }
+
+    async fn wait_for_room(&self) -> Result<(), Failure> {
+        tokio::task::consume_budget().await;
+        loop {
+            if *self.node.stopping.borrow() {
+                return Err(STOPPING);
+            }
+            if self.room().map_err(Failure::Unavailable)? > 0 {
+                return Ok(());
+            }
+            self.node.sleep(RETRY_AFTER).await;
+        }
+    }
+}
