@@ -38,6 +38,10 @@ pub fn permit(
     let settings = &node.settings;
     if component == SHOVEL {
         let spec = shovel::read(value, &shovel::Origin::default()).map_err(Denial::Refused)?;
+        if spec.rewrite.import_into.is_some() && !node.has_feature_level(3) {
+            let why = "dest-import needs feature level 3: upgrade every node of the cluster";
+            return Err(Denial::Refused(why.to_owned()));
+        }
         check_uris(owner, &spec.source_uris, settings)?;
         return check_uris(owner, &spec.destination_uris, settings);
     }

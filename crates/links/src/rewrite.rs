@@ -2,6 +2,7 @@
 
 use menzil_core::Publish;
 use menzil_core::federation::{RECEIVED_FROM, has_visited};
+use menzil_core::import::Import;
 use menzil_model::table::check_table;
 use menzil_model::{Name, Properties, Table, TableBuilder, Value};
 
@@ -22,6 +23,8 @@ pub(crate) struct Rewrite {
     /// The mark and the timestamp also get the names that RabbitMQ gives them as annotations.
     pub(crate) adds_annotations: bool,
     pub(crate) keeps_user_id: bool,
+    /// The queue into which messages are imported, with their own exchange and routing key.
+    pub(crate) import_into: Option<Name>,
 }
 
 /// The entry that a link adds to a message's headers.
@@ -65,7 +68,8 @@ impl Rewrite {
         // On the default exchange, `CC` would send copies to the queues that it names.
         let has_copies = self.exchange.as_ref().is_some_and(Name::is_empty)
             && properties.header_fields().any(|(name, _)| name == b"CC");
-        let persists = delivered.is_durable && !properties.is_persistent();
+        let persists =
+            delivered.is_durable && !properties.is_persistent() && self.import_into.is_none();
         if persists {
             properties.delivery_mode = Some(2);
         }
@@ -97,6 +101,9 @@ impl Rewrite {
                 merged(&Properties::of_stored(&self.properties), &properties).write(&mut encoded);
             }
             message.properties = encoded.into();
+        }
+        if let Some(queue) = &self.import_into {
+            return Ok(import_of(message, delivered, queue));
         }
         if let Some(exchange) = &self.exchange {
             message.exchange = exchange.clone();
@@ -169,6 +176,20 @@ impl Mark {
             }
         }
     }
+}
+
+fn import_of(message: Publish, delivered: Delivered, queue: &Name) -> Publish {
+    let import = Import {
+        exchange: message.exchange.as_bytes(),
+        routing_key: message.routing_key.as_bytes(),
+        properties: &message.properties,
+        notes: &[],
+        is_durable: delivered.is_durable
+            || Properties::of_stored(&message.properties).is_persistent(),
+        allows_transient: false,
+        id: None,
+    };
+    import.to_publish(queue.clone(), message.body)
 }
 
 /// Applies the hop limit and the loop detection of exchange federation.

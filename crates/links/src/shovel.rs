@@ -83,7 +83,12 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
         on_demand_of: None,
     };
     let queue = read_queue(&mut keys, "dest", to, origin)?;
-    let (exchange, key) = read_route(&mut keys, queue.as_ref(), to)?;
+    let import_into = read_import(&mut keys, queue.as_ref(), &destination_uris)?;
+    let (exchange, key) = if import_into.is_some() {
+        (None, None)
+    } else {
+        read_route(&mut keys, queue.as_ref(), to)?
+    };
     let is_loop =
         matches!((&source, &queue), (Source::Queue(from), Some(to)) if from.name == to.name);
     let lifetime = read_lifetime(&mut keys, from, origin.is_static)?;
@@ -99,6 +104,7 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
         adds_timestamp: keys.flag("dest-add-timestamp-header")?,
         adds_annotations: to != Protocol::Amqp091,
         keeps_user_id: true,
+        import_into,
     };
     let unroutable = read_unroutable(&mut keys, queue.as_ref())?;
     let options = Options::read(&mut keys, "src-prefetch-count")?;
@@ -157,6 +163,22 @@ fn read_route(
             Err("dest-exchange: set it or dest-queue, not both".to_owned())
         }
         (Some(queue), ..) => Ok((Some(Name::empty()), Some(queue.name.clone()))),
+    }
+}
+
+fn read_import(
+    keys: &mut Keys,
+    queue: Option<&Queue>,
+    uris: &[Uri],
+) -> Result<Option<Name>, String> {
+    if !keys.flag("dest-import")? {
+        return Ok(None);
+    }
+    match queue {
+        Some(queue) if uris.iter().all(|uri| uri.protocol == Protocol::Local) => {
+            Ok(Some(queue.name.clone()))
+        }
+        _ => Err("dest-import: it needs dest-queue, and a dest-uri without a host".to_owned()),
     }
 }
 

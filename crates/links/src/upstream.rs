@@ -198,6 +198,7 @@ impl Upstream {
                 adds_timestamp: false,
                 adds_annotations: false,
                 keeps_user_id: self.trusts_user_id,
+                import_into: None,
             },
             options: self.options,
             lifetime: Lifetime::default(),

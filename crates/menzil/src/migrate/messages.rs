@@ -12,8 +12,8 @@ use menzil_ctl::Client;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use super::Arguments;
 use super::source::{Source, flag, items, key, number, text};
+use super::{Arguments, EXIT_BLOCKERS};
 use crate::lines::Signals;
 use crate::{Failure, print};
 
@@ -109,7 +109,11 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
             "the source is also the target: select the target with --url or --data-dir",
         ));
     }
-    let (mut waiting, total) = choose(source);
+    let Choice {
+        queues: mut waiting,
+        total,
+        skipped,
+    } = choose(source);
     let classic = (source.queues.iter()).filter(|one| text(one, "type") == "classic");
     let classic: BTreeSet<_> = classic.map(key).collect();
     let bar = ProgressBar::new(total);
@@ -158,7 +162,7 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
         HumanCount(emptied)
     ));
     if failures.is_empty() {
-        return Ok(());
+        return check_none_skipped(skipped);
     }
     failures.push(
         "the other messages are still in the source: run the command again to continue".to_owned(),
@@ -175,14 +179,37 @@ fn describe((vhost, queue): (&str, &str)) -> String {
     format!("queue {queue:?} in vhost {vhost:?}")
 }
 
-/// The queues to empty, and how many messages they hold. Prints the others that hold some.
-fn choose(source: &Source) -> (VecDeque<(&str, &str)>, u64) {
+fn check_none_skipped(skipped: u64) -> Result<(), Failure> {
+    if skipped == 0 {
+        return Ok(());
+    }
+    Err(Failure {
+        text: format!(
+            "messages that were not moved: {}; consume them from the source before you remove it",
+            HumanCount(skipped)
+        ),
+        code: EXIT_BLOCKERS,
+    })
+}
+
+#[derive(Default)]
+struct Choice<'a> {
+    /// The virtual hosts and names of the queues to empty.
+    queues: VecDeque<(&'a str, &'a str)>,
+    /// The messages in these queues.
+    total: u64,
+    /// The messages in all others.
+    skipped: u64,
+}
+
+/// Prints the queues that hold messages and cannot be emptied.
+fn choose(source: &Source) -> Choice<'_> {
     let exported = source
         .section("queues")
         .iter()
         .filter(|one| !flag(one, "auto_delete"));
     let exported: BTreeSet<_> = exported.map(key).collect();
-    let (mut chosen, mut total) = (VecDeque::new(), 0);
+    let mut choice = Choice::default();
     for queue in &source.queues {
         let (place, count) = (
             (text(queue, "vhost"), text(queue, "name")),
@@ -204,15 +231,20 @@ fn choose(source: &Source) -> (VecDeque<(&str, &str)>, u64) {
                     describe(place)
                 ));
             }
-            chosen.push_back(place);
-            total += count;
+            choice.queues.push_back(place);
+            choice.total += count;
             continue;
         };
         if count > 0 {
-            print(&format!("Not moved: {}, because {why}.\n", describe(place)));
+            choice.skipped += count;
+            print(&format!(
+                "Not moved: {}, because {why}. Messages in it: {}.\n",
+                describe(place),
+                HumanCount(count)
+            ));
         }
     }
-    (chosen, total)
+    choice
 }
 
 impl<'a> Moving<'a> {
@@ -244,6 +276,7 @@ impl<'a> Moving<'a> {
             "dest-uri": format!("amqp:///{}", escaped(vhost)),
             "dest-queue": queue,
             "dest-predeclared": true,
+            "dest-import": true,
         });
         let put = target.put(
             &["parameters", "shovel", vhost, &shovel],
