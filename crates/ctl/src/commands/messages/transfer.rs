@@ -152,14 +152,14 @@ impl<'a> Job<'a> {
             return Err(Exit::Data.because(format!("stopped after {summary}: {why}")));
         }
         line(&summary);
-        if totals.skipped > 0 {
-            let count = messages(totals.skipped);
-            line(&format!(
-                "Not included: {count} no longer ready, expired or unreadable"
-            ));
-        }
         if let Some(note) = unacknowledged_note(totals.unacknowledged) {
             line(&note);
+        }
+        if totals.skipped > 0 {
+            let count = messages(totals.skipped);
+            return Err(Exit::Data.because(format!(
+                "Not included: {count} no longer ready, expired or unreadable"
+            )));
         }
         Ok(())
     }
