@@ -91,8 +91,8 @@
         {/if}
       {:else if action === 'export'}
         <p>
-          The file has a line of JSON for each message, and the messages stay in the queue. Publish it again with
-          <code>menzil publish --format json</code>.
+          The file has a line of JSON for each message, and the messages stay in the queue. Restore it with
+          <code>menzil messages import</code>.
         </p>
       {:else}
         <NameField label="To queue" {vhost} kind="queues" bind:value={to} />
