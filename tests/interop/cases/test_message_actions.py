@@ -411,7 +411,8 @@ def test_an_export_fails_at_a_damaged_message(tmp_path):
         site = Site(node)
         for name, number in ("q", 2), ("log", 1):
             assert f"message {number} cannot be read" in site.menzil("messages", "export", name, code=1)
-        assert "Not included: 1 message" in site.menzil("messages", "move", "q", "--to", "to", code=1)
+        said = site.menzil("messages", "move", "q", "--to", "to", code=1)
+        assert "Not included: 1 message" in said and "message 2 cannot be read" in said
         assert site.bodies("to") == ["first", "last"]
 
 

@@ -32,7 +32,7 @@
   </div>
 {:else if progress}
   {const { affected, skipped, unacknowledged, state, reason } = $derived(progress)}
-  <div class={['notice', state === 'done' ? 'ok' : 'warn']} role="status">
+  <div class={['notice', state === 'done' && !skipped ? 'ok' : 'warn']} role="status">
     <p>
       <b>
         {state === 'stopped' ? 'Stopped.' : ''}

@@ -58,6 +58,10 @@ pub struct Transferred {
     pub scanned: u64,
     /// Messages that have expired, are no longer ready or cannot be read.
     pub skipped: u64,
+    /// The ID or offset of the first message that cannot be read.
+    pub unreadable: Option<u64>,
+    /// The first offsets that a stream discarded before they were read.
+    pub removed: Option<std::ops::Range<u64>>,
     /// Where to continue; `None` at the end of the selection, or if `stopped` is set.
     pub next: Option<Sequence>,
     pub stopped: Option<TransferStop>,
@@ -104,6 +108,8 @@ impl Client {
         self.take_turn().await.map_err(TransferStop::Failed)?;
         let mut run = read_run(work.selection.clone(), self.reader.clone()).await?;
         self.keep(run.memory_bytes());
+        done.unreadable = done.unreadable.or(run.unreadable);
+        done.removed = done.removed.take().or_else(|| run.removed.take());
         let denial = self.keep_permitted(work, &mut run.selected).await;
         // The first read does not count, because the next call may have to repeat it.
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);

@@ -49,6 +49,8 @@ struct TransferResult {
     scanned: u64,
     /// Messages that were delivered meanwhile, have expired or cannot be read.
     skipped: u64,
+    /// Names the first unreadable message, and the first offsets that a stream discarded.
+    skipped_details: Vec<String>,
     /// Ready messages in the source afterwards. After a first request with a `count` of 0, the work
     /// covers none but these.
     remaining: u64,
@@ -338,18 +340,35 @@ fn stopped_at_once(stop: TransferStop, name: &Short, asked: &TransferRequest) ->
 
 fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> TransferResult {
     let to = asked.to.as_ref().map(Short::as_bytes).unwrap_or_default();
+    let skipped_details = skipped_details(&done);
     let explained = (done.stopped).map(|stop| explain(stop, name.as_bytes(), to));
     let (stopped, reason) = explained.unzip();
     TransferResult {
         affected: done.affected,
         scanned: done.scanned,
         skipped: done.skipped,
+        skipped_details,
         remaining: 0,
         unacknowledged: 0,
         next: None,
         stopped,
         reason,
     }
+}
+
+fn skipped_details(done: &Transferred) -> Vec<String> {
+    let mut details = Vec::new();
+    if let Some(id) = done.unreadable {
+        details.push(format!("message {id} cannot be read"));
+    }
+    if let Some(offsets) = &done.removed {
+        details.push(format!(
+            "the stream discarded the offsets {} to {}",
+            offsets.start,
+            offsets.end - 1
+        ));
+    }
+    details
 }
 
 fn explain(stop: TransferStop, source: &[u8], to: &[u8]) -> (StopCause, String) {

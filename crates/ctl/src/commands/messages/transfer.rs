@@ -11,7 +11,7 @@ use super::conditions::Conditions;
 use super::{messages, number, progress_bar, unacknowledged_note};
 use crate::client::Client;
 use crate::error::{Error, Exit};
-use crate::output::{escaped, field, line, text};
+use crate::output::{escaped, field, items, line, text, warning};
 use crate::prompt::confirm;
 
 /// The exit code after a second interrupt, which does not wait for the request.
@@ -176,6 +176,9 @@ impl<'a> Job<'a> {
             match self.request(&after, self.count_max() - totals.affected, is_dry_run) {
                 Ok(response) => {
                     bar.inc(number(&response, "scanned"));
+                    for detail in items(field(&response, "skipped_details")) {
+                        bar.suspend(|| warning(&format!("menzil: {}", escaped(&text(detail)))));
+                    }
                     totals.add(&response);
                     after = field(&response, "next").clone();
                 }
