@@ -185,3 +185,11 @@ def test_messages_may_arrive_during_an_inspection():
 def test_a_run_without_confirms_or_comparisons_fails():
     assert kinds(send("a"), *drain("a")) == {"too little progress"}
     assert "too little progress" in kinds(*A)
+
+
+@pytest.mark.parametrize(("count", "total", "is_right"), [
+    (2, 12, True), (3, 21, True), (1, 5, False), (4, 21, False), (3, 19, False)])
+def test_a_series_counts_each_stored_reading_once(count, total, is_right):
+    series = {"kind": "series", "place": "collection", "count": count, "total": total, "earlier": 2,
+              "readings": [5, 7, 9]}
+    assert kinds(*A, *drain("a"), series) == (set() if is_right else {"wrong series"})

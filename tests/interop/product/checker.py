@@ -14,6 +14,8 @@ A history has one JSON event on each line, in the order in which they occurred:
                inspection                                                         the inspection that received it
     inspect    inspection, place                                                  an inspection begins
     inspected  inspection, listed_before, shown, listed_after, received           what it saw, in this order
+    series     place, count, total                                                what a collection's series counted
+               readings, earlier                                                  all readings, and how many are older
     backup     site                                                               before the backup begins
     restore    site, one_instant                                                  the site's nodes have ended
     note       text                                                               ignored
@@ -31,6 +33,7 @@ KEEPERS = {"stream", "collection", "retained"}  # Reading removes nothing from t
 ALWAYS_ON_DISK = {"quorum", "stream", "collection", "delayed"}
 DIRECT = {"binding", "subscription", "rule", "retain"}  # The routes that a confirm covers.
 LINKS = {"shovel", "federation", "bridge"}
+REPEATING = {"bridge", "retain", "copy", "export"}  # An operator repeats a copy whose outcome is unknown.
 EXAMPLES_MAX = 5
 
 
@@ -179,6 +182,12 @@ class Checker:
         self.found += [("peek differs", f"{place} showed [{one}], but a consumer got [{other}]")
                        for one, other in wrong[:1]]
 
+    def _series(self, event: Event) -> None:
+        count, readings = event["count"], event["readings"]
+        if not event["earlier"] <= count <= len(readings) or event["total"] != sum(readings[:count]):
+            self.found.append(("wrong series", f"{event['place']} counted {count} readings with the sum "
+                               f"{event['total']}, but stored {readings}, and {event['earlier']} of them earlier"))
+
     def _missing(self, message: Message, place: str, on_disk: bool) -> list[str]:
         """The places from this one on that must have had the message, and did not."""
         kind, routes = self.places[place]["kind"], self.leaving[place]
@@ -224,7 +233,7 @@ class Checker:
         for route in self._path(place):
             source = self.places[route["source"]]
             on_disk = on_disk or source["kind"] in ALWAYS_ON_DISK
-            if route["via"] in ("bridge", "retain") or self._restored_since(message, source["site"]):
+            if route["via"] in REPEATING or self._restored_since(message, source["site"]):
                 return False
             if route["via"] in LINKS and not on_disk:
                 return False

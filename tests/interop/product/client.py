@@ -1,5 +1,6 @@
 """What all clients share: the record of events, the format of bodies, and a thread that reconnects."""
 
+import json
 import random
 import re
 import threading
@@ -22,9 +23,14 @@ def checksum(data: bytes) -> str:
     return f"{len(data)}:{zlib.crc32(data):08x}"
 
 
+def reading(value: int, text: str) -> bytes:
+    """A body that a collection counts in a series."""
+    return json.dumps({"reading": value, "payload": text}).encode()
+
+
 @dataclass
 class Message:
-    """The body ends with `<NAME>`."""
+    """The body, or the text of a reading, ends with `<NAME>`."""
 
     name: str
     number: int
@@ -46,7 +52,7 @@ class Recorder(History):
             self.checker.feed({"kind": kind, **fields})
 
     def delivery(self, place: Place, body: bytes, **fields: object) -> None:
-        match = re.search(rb"<([\w:-]+)>\Z", body[-NAME_BYTES_MAX:])
+        match = re.search(rb'<([\w:-]+)>("})?\Z', body[-NAME_BYTES_MAX:])
         self.record("deliver", place=place.name, message=match[1].decode() if match else repr(body[:60]),
                     checksum=checksum(body), **fields)
 

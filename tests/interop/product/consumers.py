@@ -65,7 +65,7 @@ class Consumer(Client):
 
 class QueueConsumer(Consumer):
     def consume(self, node: Node) -> None:
-        self.random.choice([self._amqp, self._amqp1])(node)
+        self.random.choice([self._amqp, self._amqp1, self._stomp])(node)
 
     def _amqp(self, node: Node) -> None:
         with rawamqp.Conn.open(node.target(self.place.vhost, CONSUMER, PASSWORD)) as conn:
@@ -87,6 +87,18 @@ class QueueConsumer(Consumer):
                     accepted = self.accepts(one.body or b"", first=bool(one.header.first_acquirer))
                     link.settle(one, rawamqp1.ACCEPTED if accepted else rawamqp1.REJECTED)
                     link.grant(PREFETCH)
+
+    def _stomp(self, node: Node) -> None:
+        with node.stomp(self.place.vhost, CONSUMER) as client:
+            client.send("SUBSCRIBE", id="1", destination=f"/amq/queue/{self.place.name}", ack="client-individual",
+                        prefetch_count=PREFETCH)
+            while self.stays():
+                if client.input or self.has_input(client.sock):
+                    one = client.expect("MESSAGE")
+                    if self.accepts(one.body, first=one["redelivered"] == "false"):
+                        client.send("ACK", id=one["ack"])
+                    else:
+                        client.send("NACK", id=one["ack"], requeue="false")
 
 
 class SessionConsumer(Consumer):

@@ -95,7 +95,8 @@ class Definitions:
                       {"routing_key": f"{source.name}.#" if source.kind == "topic" else "#"})
         elif route.via == "rule":
             rule = {"topic": f"{source.name}/#"} if source.kind == "topic" else {"exchange": source.name}
-            site.call("PUT", path("ingest-rules", source.vhost, route.name), rule | {"collection": target.name})
+            site.call("PUT", path("ingest-rules", source.vhost, route.name),
+                      {**rule, "collection": target.name, "series": True})
         elif route.via == "federation" and target.kind == "exchange":
             # A link copies only bindings, so a rule or a shovel that is not yet bound would miss messages.
             site = self.sites[target.site]

@@ -20,7 +20,7 @@ import rawstream
 from faults.history import WAIT_SECONDS
 from management import Api, path
 
-from .client import Recorder, checksum
+from .client import Recorder, checksum, reading
 from .consumers import open_session
 from .sites import Node, Site, retry
 from .topology import Place
@@ -170,7 +170,7 @@ class Inspection:
                 time.sleep(0.1)
 
     def _collection(self) -> None:
-        """A collection has no consumers, so an export is compared with a query."""
+        """A collection has no consumers, so an export is compared with a query, and so is its series."""
         def view() -> list[str]:
             answer = self.api.request("POST", f"{target}/export", {})
             assert answer.status == 200, answer
@@ -178,6 +178,8 @@ class Inspection:
                     for key, body in map(document, map(json.loads, answer.body.splitlines()))]
 
         def document(fields: Json) -> tuple[str, bytes]:
+            if "reading" in fields:
+                return str(fields["_id"]), reading(fields["reading"], fields["payload"])
             return str(fields["_id"]), decoded(fields["payload"], fields.get("encoding"))
 
         def count() -> int:
@@ -188,9 +190,15 @@ class Inspection:
         target = path("collections", self.place.vhost, self.place.name)
         with rawamqp.Conn.open(self.node.target(self.place.vhost)) as witness:
             self._look(count, view)
-            for key, body in map(document, self.api.post(f"{target}/find", {"limit": 0})):
+            buckets = self.api.get(path("series", self.place.vhost, self.place.name), field="reading", step="1d")
+            documents = self.api.post(f"{target}/find", {"limit": 0})
+            for key, body in map(document, documents):
                 self._receive(key, body, position=int(key))
             witness.close()
+        self.recorder.record("series", place=self.place.name, count=sum(one["count"] for one in buckets),
+                             total=round(sum(one["count"] * one["avg"] for one in buckets)),
+                             earlier=sum("reading" in one for one in documents[:self.after]),
+                             readings=[one["reading"] for one in documents if "reading" in one])
         self._finish()
 
 

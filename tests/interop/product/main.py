@@ -24,7 +24,7 @@ from .client import Recorder
 from .definitions import Definitions
 from .schedule import FAULTS, Schedule
 from .sites import Site
-from .topology import LINKS, MAIN, REMOTE, Generator
+from .topology import LINKS, MAIN, REMOTE, TOOLS, Generator
 from .workload import Workload
 
 UNAVAILABLE = 77
@@ -65,8 +65,9 @@ def parse() -> argparse.Namespace:
     add("--steps", type=int, default=len(FAULTS), help="faults for each seed (default: %(default)s, one of each)")
     add("--patience", type=int, default=120, metavar="SECONDS",
         help="how long to wait for a missing message at the end (default: %(default)s)")
-    add("--without", action="append", default=[], choices=[*FAULTS, *sorted(LINKS), "local", "amqp10"], metavar="NAME",
-        help="leave out a fault, a kind of link or a shovel's protocol: %(choices)s")
+    add("--without", action="append", default=[], metavar="NAME",
+        choices=[*FAULTS, *TOOLS, *sorted(LINKS), "local", "amqp10"],
+        help="leave out a fault, an operator's tool, a kind of link or a shovel's protocol: %(choices)s")
     return parser.parse_args()
 
 

@@ -13,7 +13,7 @@ import rawresp
 import rawstream
 from management import path
 
-from .client import Client, Message, Recorder, checksum
+from .client import Client, Message, Recorder, checksum, reading
 from .definitions import PUBLISHER, address
 from .sites import PASSWORD, Node, Site
 from .topology import Place
@@ -58,7 +58,10 @@ class Publisher(Client):
         filler = self.contents.randbytes(self.contents.randint(size, size * 5 // 4))
         if self.contents.random() < 0.5:
             filler = filler[::2].hex().encode()
-        message = Message(name, self.sent, self.preamble + filler + f"<{name}>".encode(),
+        body = self.preamble + filler + f"<{name}>".encode()
+        if self.contents.random() < 0.2:
+            body = reading(self.contents.randrange(1000), f"<{name}>")
+        message = Message(name, self.sent, body,
                           persistent=not self.can_be_transient or self.contents.random() < 0.7, retain=self.retains())
         self.recorder.record("send", message=name, place=self.place.name, checksum=checksum(message.body),
                              persistent=message.persistent, retain=message.retain)
@@ -182,6 +185,30 @@ class StreamPublisher(Publisher):
                     self.confirm(message)
 
 
+class StompPublisher(Publisher):
+    """A batch of several messages is a transaction."""
+
+    def session(self, node: Node) -> None:
+        exchange, key = address(self.place)
+        destination = f"/exchange/{exchange}/{key}" if exchange else f"/amq/queue/{key}"
+
+        def headers(message: Message) -> dict[str, object]:
+            return {"destination": destination, "content_length": len(message.body),
+                    "persistent": str(message.persistent).lower()}
+
+        with node.stomp(self.place.vhost, PUBLISHER) as client:
+            for batch in self.batches(3):
+                if len(batch) == 1:
+                    client.call("SEND", batch[0].body, **headers(batch[0]))
+                else:
+                    client.send("BEGIN", transaction="batch")
+                    for message in batch:
+                        client.send("SEND", message.body, transaction="batch", **headers(message))
+                    client.call("COMMIT", transaction="batch")
+                for message in batch:
+                    self.confirm(message)
+
+
 PUBLISHERS: dict[str, type[Publisher]] = {
     "amqp": AmqpPublisher, "amqp1": Amqp1Publisher, "http": HttpPublisher, "mqtt": MqttPublisher,
-    "redis": RedisPublisher, "stream": StreamPublisher}
+    "redis": RedisPublisher, "stream": StreamPublisher, "stomp": StompPublisher}

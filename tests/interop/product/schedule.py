@@ -1,5 +1,6 @@
 """The faults. A seed chooses their order and their victims; each is undone before the next."""
 
+import contextlib
 import random
 import shutil
 import tempfile
@@ -9,13 +10,14 @@ from collections.abc import Collection
 from faults.history import Stuck
 from management import path
 
-from .definitions import LINK_OWNER, TAGS, Definitions, parameter, permit, put_user
+from .definitions import AT_LEAST_ONCE, LINK_OWNER, TAGS, Definitions, parameter, permit, put_user
+from .operators import transfer
 from .sites import Node, Site, retry
-from .topology import MAIN, QUEUES, REMOTE, VHOSTS
+from .topology import MAIN, QUEUES, REMOTE, VHOSTS, Place
 from .workload import Workload
 
 FAULTS = ["kill", "kill_all", "stop", "pause", "drain", "replace", "full_disk", "restore", "change_user",
-          "change_policy", "pause_link"]
+          "change_policy", "pause_link", "retry_letters", "park_letters"]
 
 
 class Schedule:
@@ -92,8 +94,12 @@ class Schedule:
             self.recorder.record("backup", site=site.label)
             retry(back_up, f"back up {node.label}")
             self.workload.wait_for_confirms()
-            for member in site.members:
-                self._end(member, cleanly=False)
+            with contextlib.ExitStack() as waiting:
+                # Otherwise one could delete a restored message, whose copy the restore has undone.
+                for carrier in self.workload.carriers:
+                    waiting.enter_context(carrier.absent())
+                for member in site.members:
+                    self._end(member, cleanly=False)
             for member in site.members:
                 shutil.rmtree(member.data)
                 member.name = ""
@@ -135,6 +141,30 @@ class Schedule:
         self._hold()
         for route in links:
             site.call("PUT", f"{parameter(route)}/resume", {})
+
+    def retry_letters(self, site: Site) -> None:
+        """Sends dead letters back to the queue in which they expired, from which they must return."""
+        topology = self.workload.topology
+        for place in topology.dead_letter_queues(site.label):
+            self._divert(site, place, f"retry-{place.name}", "", topology.source_name(place))
+
+    def park_letters(self, site: Site) -> None:
+        """Lets dead letters wait for a route that only a viewer matches, and then binds their queue."""
+        for place in self.workload.topology.dead_letter_queues(site.label):
+            name = f"parked-{place.name}"
+            bindings = path("bindings", place.vhost, "e", "amq.topic", "q", place.name)
+            site.call("DELETE", f"{bindings}/{name}")
+            self._divert(site, place, name, "amq.topic", name)
+            self._hold(2)
+            site.call("POST", bindings, {"routing_key": name})
+
+    def _divert(self, site: Site, place: Place, queue: str, exchange: str, key: str) -> None:
+        """Moves the messages of a place to a queue that soon dead-letters them."""
+        site.call("PUT", path("queues", place.vhost, queue), {"durable": True, "arguments": AT_LEAST_ONCE | {
+            "x-message-ttl": 300, "x-dead-letter-exchange": exchange, "x-dead-letter-routing-key": key}})
+        node = self.random.choice(site.members)
+        moved = retry(lambda: transfer(node.api(), place, "move", to=queue), f"move {place.name}")
+        self._note(f"  {moved} messages to {queue}")
 
     def _victim(self, site: Site) -> Node:
         """Usually a leader."""

@@ -6,6 +6,7 @@ import http.client
 import json
 import shutil
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -18,18 +19,20 @@ import management
 import rawamqp
 import rawamqp1
 import rawmqtt
+import rawstomp
 import rawstream
 from faults.history import WAIT_SECONDS, Stuck
 
 from .topology import MAIN, REMOTE
 
 PASSWORD = "secret"
-LISTENERS = ["amqp", "mqtt", "mqtt-ws", "http", "metrics", "stream", "resp"]
+LISTENERS = ["amqp", "mqtt", "mqtt-ws", "http", "metrics", "stream", "resp", "stomp"]
 FIRST_PORTS = {MAIN: 10_000, REMOTE: 20_000}
 DISK_BYTES = 4 << 30  # A limit: a tmpfs takes only the memory that its files need.
 # What a client gets from a broker that stops, refuses it or has no leader. The raw clients also use assertions.
 ERRORS = (OSError, AssertionError, http.client.HTTPException, management.Refused, rawamqp.Closed, rawamqp.Timeout,
-          rawamqp.ChannelClosed, rawamqp.ConnectionClosed, rawamqp1.Closed, rawmqtt.Closed, rawstream.Refused)
+          rawamqp.ChannelClosed, rawamqp.ConnectionClosed, rawamqp1.Closed, rawmqtt.Closed, rawstomp.Closed,
+          rawstream.Refused)
 T = TypeVar("T")
 
 
@@ -61,6 +64,11 @@ class Node(cluster.Node):
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", self.disk], check=True)
         (self.folder / "log").symlink_to(out / f"{self.label}.log")
         self.settings += ["--config", str(site.config), "--set", f"node_name={self.label}"]
+
+    @contextlib.contextmanager
+    def stomp(self, vhost: str, user: str) -> Iterator[rawstomp.Client]:
+        with rawstomp.Client(socket.create_connection(self.address("stomp"))) as client:
+            yield client.connect(host=vhost, login=user, passcode=PASSWORD)
 
     def terminate(self) -> int:
         """Stops the node with SIGTERM, and returns its exit status."""

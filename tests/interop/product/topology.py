@@ -17,7 +17,9 @@ ENTRANCES = {
     "mqtt": ["topic"],
     "redis": ["topic"],
     "stream": ["stream"],
+    "stomp": [*QUEUES, "exchange", "topic"],
 }
+TOOLS = ["move", "copy", "export"]  # The routes along which an operator carries messages.
 ANY_TARGET = ["classic", "classic", "quorum", "stream", "exchange", "topic"]
 # For each kind of place, the routes that can leave it and the kinds that they lead to.
 ROUTES = {
@@ -28,7 +30,7 @@ ROUTES = {
     "delayed": {"delay": [*QUEUES, "stream", "exchange"]},
     "stream": {"shovel": ANY_TARGET},
     **dict.fromkeys(QUEUES, {"reject": ANY_TARGET, "expiry": ANY_TARGET, "overflow": ANY_TARGET, "shovel": ANY_TARGET,
-                             "federation": QUEUES}),
+                             "federation": QUEUES, **dict.fromkeys(TOOLS, [*QUEUES, "stream"])}),
 }
 LINKS = {"shovel", "federation", "bridge"}
 # A message crosses at most one of each, because both drop a message that returns to a site.
@@ -87,6 +89,11 @@ class Topology:
     def links(self) -> list[Route]:
         return [route for route in self.routes if route.via in LINKS]
 
+    def dead_letter_queues(self, site: str) -> list[Place]:
+        """The queues in which expired messages stay."""
+        return [route.target for route in self.routes if route.via == "expiry" and route.target.site == site
+                and route.target.kind in QUEUES and route.target in self.readable()]
+
     def readable(self) -> list[Place]:
         """The places whose messages stay until a client takes them."""
         return [place for place in self.places if place.kind not in (*ROUTERS, "subscriber") and (
@@ -109,7 +116,7 @@ class Generator:
         self.random, self.without, self.topology = random.Random(f"{seed} topology"), without, Topology()
 
     def generate(self) -> Topology:
-        """One tree for each protocol. Some roots get a second publisher."""
+        """One tree for each protocol. Some roots get a second publisher. A last tree has only dead letters."""
         for protocol, kinds in ENTRANCES.items():
             kind = self.random.choice(kinds)
             root = self._place(kind, REMOTE if self.random.random() < 0.2 else MAIN)
@@ -120,6 +127,9 @@ class Generator:
             if "mqtt" in protocols:
                 self.topology.routes.append(Route("retain", root, self._place("retained", root.site)))
             self._grow(root, [])
+        root = self._place(self.random.choice(QUEUES), MAIN)
+        self.topology.publishers.append((self.random.choice(["amqp", "amqp1", "stomp"]), root))
+        self._route(root, "expiry", self.random.choice(QUEUES)).target.consumed = False
         return self.topology
 
     def _place(self, kind: str, site: str, vhost: str = "") -> Place:
@@ -151,6 +161,8 @@ class Generator:
     def _allows(self, place: Place, via: str, path: list[str]) -> bool:
         if place.kind in QUEUES and path[-1:] == ["federation"]:
             return via == "reject"  # A federated queue gets messages only while it has a consumer.
+        if via == "overflow" and path and path[-1] in TOOLS:
+            return False  # The tools refuse a queue that would drop its head.
         return via not in self.without and not (via in ONCE_PER_PATH and via in path)
 
     @staticmethod

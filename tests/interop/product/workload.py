@@ -10,9 +10,10 @@ from faults.history import Stuck, wait_for_all
 from .client import Client, Recorder
 from .consumers import CONSUMERS, open_session
 from .inspection import inspect
+from .operators import Carrier, Viewer
 from .publishers import CONFIRMS_PER_STEP_MAX, PUBLISHERS
 from .sites import Sites, retry
-from .topology import Place, Topology
+from .topology import TOOLS, VHOSTS, Place, Topology
 
 CONFIRMS_PER_STEP_MIN = 3
 
@@ -26,7 +27,11 @@ class Workload:
         read = [*topology.readable(), *(place for place in topology.places if place.kind == "subscriber")]
         self.consumers = {place.name: CONSUMERS[place.kind](place, topology, sites[place.site], recorder, seed)
                           for place in read if place.consumed and place.kind in CONSUMERS}
-        self.clients: list[Client] = [*self.publishers, *self.consumers.values()]
+        self.carriers = [Carrier(route.source, topology, sites[route.source.site], recorder, seed)
+                         for route in topology.routes if route.via in TOOLS]
+        viewers = [Viewer(vhost, topology, site, recorder, seed)
+                   for site in sites.values() for vhost in VHOSTS[site.label]]
+        self.clients: list[Client] = [*self.publishers, *self.consumers.values(), *self.carriers, *viewers]
 
     def start(self) -> None:
         self.recorder.record("plan", places=[dataclasses.asdict(place) for place in self.topology.places], routes=[
