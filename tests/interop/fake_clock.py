@@ -23,3 +23,4 @@ class Node(broker.Menzil):
         self.binary = self.folder / "menzil"
         self.binary.write_text(f'#!/bin/sh\nexec {shlex.join(command)} "$@"\n')
         self.binary.chmod(0o755)
+        self.data = self.folder / "data"

@@ -133,7 +133,9 @@ class Interface:
         section = re.search(r"^(?:Commands|Verbs):\n((?:  .*\n)+)", text, re.MULTILINE)
         children = re.findall(r"^  (\S+)", section[1], re.MULTILINE) if section else []
         if words == ["ctl"]:
-            children += HIDDEN_VERBS
+            script = self.run("completions", "bash").stdout
+            completed = re.findall(r"^ +menzil(?:__subcmd)?__ctl,(\S+)\)$", script, re.MULTILINE)
+            children = list(dict.fromkeys([*children, *HIDDEN_VERBS, *completed]))
         if words == ["bench"]:
             children = list(dict.fromkeys(re.findall(r"^  menzil bench (\w+)", text, re.MULTILINE)))
         for child in children:
@@ -143,7 +145,7 @@ class Interface:
     def _settings(self) -> Iterator[str]:
         yield from tomllib.loads(self.run("server", "--print-config").stdout)
         for table in TABLES:
-            known = re.split(r"expected one of| has ", self._setting_error(table, UNKNOWN))[1].partition(";")[0]
+            known = re.split(r" one of | has | settings are ", self._setting_error(table, UNKNOWN))[1].partition(";")[0]
             yield from (f"{table}.{key}" for key in re.findall(r"\w+", known) if key != "and")
 
     def _setting_error(self, table: str, key: str) -> str:

@@ -10,7 +10,7 @@ from cluster_traffic import PERSISTENT, channel, until
 from command_line import Ctl, binary, menzil
 from conftest import declare, get_all, settled_publish
 from doctor_repairs import clears, follow
-from test_release_0_1_0 import opened
+from test_release_data import opened
 
 import fake_clock
 import rawamqp

@@ -9,7 +9,7 @@ from mqtt_node import Node, puback
 from test_access import rabbit_hash
 from test_catalog import ALL
 from test_mqtt_access import GUEST
-from test_release_0_1_0 import unpack
+from test_release_data import unpack
 
 NAMESAKE = {"user": "anonymous", "password": "pw"}
 SESSIONS = "mqtt/sessions/%2F"

@@ -76,3 +76,5 @@ mod generic;
 mod v0_1_0;
 #[rustfmt::skip]
 mod v0_2_0;
+#[rustfmt::skip]
+mod v0_3_0;

@@ -1,6 +1,6 @@
-"""A data directory and a backup that release 0.1.0 wrote open with all their contents.
+"""What each release stored opens with all its contents.
 
-releases/0.1.0/write made them. Its virtual host `checkpointed` is read from checkpoints and cold files, `logged` from
+releases/write made the files. Its virtual host `checkpointed` is read from checkpoints and cold files, `logged` from
 the log. The broker's clock is set to an hour after the writing, or to two days after, when every timer has ended.
 """
 
@@ -19,9 +19,18 @@ import broker
 import cluster
 import fake_clock
 import rawamqp
+import rawamqp1
 import rawmqtt
+import rawstream
 
-RELEASE = pathlib.Path(__file__).parent.parent / "releases" / "0.1.0"
+RELEASES = pathlib.Path(__file__).parent.parent / "releases"
+FOUNDER = "data after cluster init"
+RESTARTED = "data after two restarts"
+SOURCES = {
+    "0.1.0": ["data", RESTARTED, "backup", FOUNDER],
+    "0.2.0": [RESTARTED, "backup", "member"],
+    "0.3.0": [RESTARTED, "backup", "member", "continuous-backup"],
+}
 HOUR, DAY = 3600, 86_400
 FOR_EVER = rawmqtt.prop(0x11, 0xFFFFFFFF, "i")
 ALL_PROPERTIES = {
@@ -32,29 +41,34 @@ ALL_PROPERTIES = {
 }
 
 
-def unpack(name, directory):
-    with tarfile.open(RELEASE / f"{name}.tar.gz") as archive:
+def unpack(name, directory, release="0.1.0"):
+    with tarfile.open(RELEASES / release / f"{name}.tar.gz") as archive:
         directory.mkdir(0o700)
         for member in archive:
-            (directory / member.name).write_bytes(archive.extractfile(member).read())
+            file = directory / member.name
+            file.parent.mkdir(0o700, parents=True, exist_ok=True)
+            file.touch(0o600)
+            file.write_bytes(archive.extractfile(member).read())
 
 
 @contextlib.contextmanager
-def opened(source, seconds):
+def opened(source, seconds, release="0.1.0"):
     with contextlib.closing(fake_clock.Node(binary(), ["segment_bytes=65536"], seconds)) as node:
-        node.data = node.folder / "data"
-        if source == "backup":
-            unpack("backup", node.folder / "backup")
-            menzil("restore", node.folder / "backup", "--data-dir", node.data)
+        node.release = release
+        node.source = source
+        if source.endswith("backup"):
+            unpack(source, node.folder / "backup", release)
+            key = ["--key-file", RELEASES / "backup-key"] if source == "continuous-backup" else []
+            menzil("restore", node.folder / "backup", "--data-dir", node.data, *key)
         else:
-            unpack("data", node.data)
+            unpack(source.split()[0], node.data, release)
         menzil("journal", "verify", node.data)
-        if source == MEMBER:
+        if source in (FOUNDER, "member"):
             start_as_member(node)
             yield node
             return
         node.start()
-        if source == "data after two restarts":
+        if source == RESTARTED:
             for end in node.kill9, node.stop:
                 end()
                 node.start()
@@ -64,9 +78,10 @@ def opened(source, seconds):
 
 
 def start_as_member(node):
-    node.reserved.append(broker.reserve_port(node.host))
-    address = "{}:{}".format(*node.reserved[-1].getsockname())
-    menzil("cluster", "init", "--data-dir", node.data, "--cluster", address)
+    if node.source == FOUNDER:
+        node.reserved.append(broker.reserve_port(node.host))
+        address = "{}:{}".format(*node.reserved[-1].getsockname())
+        menzil("cluster", "init", "--data-dir", node.data, "--cluster", address)
     node.start()
     deadline = time.monotonic() + cluster.WAIT_SECONDS
     while node.log_tail(1000).count("leading a virtual host") < len(node.api().get("cluster")["vhosts"]):
@@ -74,19 +89,28 @@ def start_as_member(node):
         time.sleep(0.05)
 
 
-MEMBER = "data after cluster init"
-SOURCES = ["data", "data after two restarts", "backup", MEMBER]
+def sources_since(first):
+    """The newest come first: pytest shares a node among the tests that have it at the same index."""
+    releases = list(reversed(SOURCES))
+    return [f"{release} {source}" for release in releases[:releases.index(first) + 1] for source in SOURCES[release]]
 
 
-@pytest.fixture(scope="module", params=SOURCES)
+def since(first):
+    return pytest.mark.parametrize("node", sources_since(first), indirect=True)
+
+
+@pytest.fixture(scope="module", params=sources_since("0.1.0"))
 def node(request):
-    with opened(request.param, HOUR) as one:
+    release, source = request.param.split(" ", 1)
+    with opened(source, HOUR, release) as one:
         yield one
 
 
-@pytest.fixture(scope="module", params=SOURCES)
+# A stored member has a fixed address, so it cannot run beside that of `node`.
+@pytest.fixture(scope="module", params=[one for one in sources_since("0.1.0") if "member" not in one])
 def later_node(request):
-    with opened(request.param, 2 * DAY) as one:
+    release, source = request.param.split(" ", 1)
+    with opened(source, 2 * DAY, release) as one:
         yield one
 
 
@@ -155,28 +179,30 @@ def later(later_node, host_name):
         yield one
 
 
-def test_the_archives_have_every_kind_of_file():
-    with tarfile.open(RELEASE / "data.tar.gz") as archive:
+@pytest.mark.parametrize(("release", "version"), [("0.1.0", 2), ("0.2.0", 3), ("0.3.0", 3)])
+def test_the_archives_have_every_kind_of_file(release, version):
+    with tarfile.open(RELEASES / release / "data.tar.gz") as archive:
         assert {"format", "segment", "cold", "directory", "checkpoint"} <= {
             name.partition("-")[0] for name in archive.getnames()}
-        assert archive.extractfile("format").read() == b"menzil journal 2\n"
+        assert archive.extractfile("format").read() == b"menzil journal %d\n" % version
 
 
-def test_definitions_are_those_that_the_release_exported():
-    """Virtual hosts, users, permissions, limits, parameters, policies, exchanges, queues and bindings."""
-    written = json.loads((RELEASE / "definitions.json").read_text())
-    for source in SOURCES:
-        with opened(source, HOUR) as node:
-            found = node.api().get("definitions")
-        for section, entries in written.items():
-            if isinstance(entries, list):
-                assert len(found[section]) == len(entries), (source, section)
-                for entry in entries:
-                    assert any(entry.items() <= other.items() for other in found[section]), (source, section, entry)
+def test_definitions_are_those_that_the_release_exported(node):
+    """Virtual hosts, users, permissions, limits, parameters, policies, exchanges, queues and bindings.
+
+    It is the first test of each node, because others declare queues."""
+    name = "member-definitions.json" if node.source == "member" else "definitions.json"
+    written = json.loads((RELEASES / node.release / name).read_text())
+    found = node.api().get("definitions")
+    for section, entries in written.items():
+        if isinstance(entries, list):
+            assert len(found[section]) == len(entries), section
+            for entry in entries:
+                assert any(entry.items() <= other.items() for other in found[section]), (section, entry)
 
 
-def test_stored_shovels_load_paused():
-    with opened(SOURCES[0], HOUR) as node:
+def test_shovels_that_the_first_release_only_stored_load_paused():
+    with opened("data", HOUR) as node:
         assert {(one["name"], one["paused"]) for one in node.api().get("shovels")} == {("kept", True)}
 
 
@@ -335,3 +361,70 @@ def test_retained_messages_and_wills(host, until):
     assert rawmqtt.properties_of(retained["retained/kept"].properties) == {0x03: [b"text/plain"]}
     wills = until(lambda: host.retained("will/#"))
     assert {topic: m.payload for topic, m in wills.items()} == {"will/connected": b"connected"}
+
+
+@since("0.2.0")
+def test_a_stream_has_its_messages_offsets_and_publishers(node, host_name):
+    address = node.host, node.ports["stream"]
+    with contextlib.closing(rawstream.Client.open(address, host_name, "secret", host_name)) as client:
+        assert client.read_all("stream") == [(number, b"%d" % number) for number in range(4)]
+        assert client.query(rawstream.QUERY_OFFSET, "reader", "stream") == 2
+        assert client.query(rawstream.QUERY_SEQUENCE, "publisher", "stream") == 7
+
+
+@since("0.2.0")
+def test_a_message_of_amqp_1_0_has_its_sections(node, host_name):
+    address = node.host, node.port
+    with contextlib.closing(rawamqp1.Conn.open(address, host_name, "secret", hostname=f"vhost:{host_name}")) as conn:
+        message = conn.session().receiver("/queues/amqp1").receive()
+    assert (message.body, message.properties.subject) == (["a", "value"], "subject")
+
+
+@since("0.2.0")
+def test_collections_and_shovels_continue(node, host_name, until):
+    with contextlib.closing(Host(node, host_name)) as host:
+        host.mqtt().publish("documents", b'{"n": 3}', 1)
+        assert [one["n"] for one in host.node.api().post(f"collections/{host_name}/documents/find")] == [0, 1, 2, 3]
+        host.publish("", "to-shovel", b"new")
+        assert arrival(host.conn, 1, "shovelled", until).body == b"new"
+
+
+@since("0.3.0")
+def test_series_have_the_readings_that_retention_deleted(node, host_name):
+    (day,) = node.api().get(f"series/{host_name}/readings", field="temp", step="1d")
+    assert [day[name] for name in ("count", "min", "max", "avg", "last")] == [3, 2, 9, 5, 9]
+
+
+@since("0.3.0")
+def test_a_quorum_queue_has_its_priorities(node, host_name):
+    with contextlib.closing(Host(node, host_name)) as host:
+        assert host.drain("quorum-priorities") == [b"31", b"9", b"1"]
+
+
+@since("0.3.0")
+def test_the_audit_trail_has_its_records(node):
+    name = "member-audit.json" if node.source == "member" else "audit.json"
+    written = json.loads((RELEASES / node.release / name).read_text())
+    found = {one["id"]: one for one in node.api().get("audit")}
+    assert {one["category"] for one in written} >= {"access", "configuration", "client"}
+    assert [one for one in written if not one.items() <= found.get(one["id"], {}).items()] == []
+
+
+@pytest.mark.parametrize("command", [["messages", "import"], ["publish", "--format", "json", "--queue"]],
+                         ids=["import", "publish"])
+def test_an_export_is_restored(command):
+    with opened("data", HOUR, "0.3.0") as node, rawamqp.Conn.open(rawamqp.Target(node.host, node.port)) as conn:
+        declare(conn, conn.channel(), "q")
+        menzil(*command, "q", RELEASES / "0.3.0" / "export.jsonl", "--data-dir", node.data)
+        first = conn.call(1, "basic.get", queue="q", no_ack=True)
+        assert first.header_payload == rawamqp.encode_header(len(b"properties"), ALL_PROPERTIES)
+        assert get_all(conn, 1, "q") == [b"", bytes(range(256)) * 300]
+
+
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
+def test_an_outbox_is_sent(release, tmp_path):
+    unpack("outbox", tmp_path / "outbox", release)
+    with opened("data", HOUR, release) as node, rawamqp.Conn.open(rawamqp.Target(node.host, node.port)) as conn:
+        declare(conn, conn.channel(), "q")
+        menzil("publish", "--url", node.uri, "--key", "q", "--outbox", tmp_path / "outbox" / "outbox.db", input="3\n")
+        assert get_all(conn, 1, "q") == [b"1", b"2", b"3"]
