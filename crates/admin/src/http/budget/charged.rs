@@ -3,7 +3,7 @@
 //! hyper does not poll a body while its client reads nothing, so an eviction takes the content away.
 //! That also works for a forwarded request, whose client is connected to another node.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
@@ -60,8 +60,8 @@ impl Content {
     fn poll_piece(&mut self, cx: &mut Context<'_>) -> Polled {
         // Encoding for a fast client would otherwise keep other connections from this thread.
         if !std::mem::replace(&mut self.has_yielded, true) {
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
+            // Unlike a plain wake, this lets the runtime poll its sockets first.
+            ready!(pin!(tokio::task::yield_now()).poll(cx));
         }
         self.reader.record_progress();
         if self.rest.is_empty() {
