@@ -92,7 +92,10 @@ def documents(run: Run, _: list[Any]) -> None:
 def add_user(node: Any, name: str) -> Any:
     node.api().put(f"users/{name}", {"password": "pw", "tags": "monitoring"})
     node.api().put(f"permissions/%2F/{name}", {"configure": ".*", "write": ".*", "read": ".*"})
-    return node.api(name, "pw")
+    api = node.api(name, "pw")
+    # The first login hashes the password, which is not the memory to be measured.
+    api.get("whoami")
+    return api
 
 
 def slowly(fill: Fill, target: str, body: dict[str, Any] | None = None) -> Row:
