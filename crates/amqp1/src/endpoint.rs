@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use menzil_amqp1_codec::{Items, Value, code};
-use menzil_core::SendBuffer;
+use menzil_core::{LinkRequest, Request, SendBuffer};
 use menzil_model::ChannelId;
 use menzil_model::wire::Writer as _;
 
@@ -226,6 +226,13 @@ impl Endpoint {
             return;
         };
         let cx = &mut self.cx;
+        if fault.is_some_and(|fault| fault.condition() == condition::UNAUTHORIZED_ACCESS) {
+            for slot in &session.slots {
+                if let Slot::Outgoing(outgoing) = slot {
+                    cx.ask(outgoing.link.id, Request::Link(LinkRequest::Hold));
+                }
+            }
+        }
         for handle in (0..).take(session.slots.len()) {
             session.remove(cx, handle, Slot::Free);
         }

@@ -278,6 +278,15 @@ impl End {
         }
     }
 
+    /// Keeps a local source queue from being auto-deleted or expired until the link returns. Returns
+    /// whether the consumer may be cancelled: another node holds the queue only when the end closes.
+    pub(crate) fn hold_source(&self) -> bool {
+        if let Self::Local(end) = self {
+            end.client.hold_queues();
+        }
+        !matches!(self, Self::Tunnel(_))
+    }
+
     /// `Ok` means that the broker has read all that was sent.
     pub(crate) async fn close(self) -> Result<(), Fault> {
         let close = Box::pin(async {

@@ -24,7 +24,7 @@ use crate::rewrite::{Delivered, Peer};
 use crate::shovel::DROP_UNROUTABLE;
 use crate::spec::{Count, Queue, Source, Unroutable, Upstream};
 use crate::status::State;
-use crate::task::{Backoff, Context, Side, until};
+use crate::task::{Backoff, Context, Order, Side, until};
 use crate::window::{Refusal, Window};
 
 pub(crate) use streams::KnownStreams;
@@ -226,7 +226,7 @@ impl Pump {
         let unconfirmed = (self.window.len() - self.window.done_tags().count()) as u64;
         *remaining = self.wanted.map(|wanted| wanted + unconfirmed);
         let ending = match ending {
-            Ok(ending) => match (self.close().await, ending) {
+            Ok(ending) => match (self.close(&ending).await, ending) {
                 (Err(fault), Ending::Finished) => failed(fault),
                 (_, ending) => ending,
             },
@@ -618,8 +618,11 @@ impl Pump {
     }
 
     /// Acknowledges what is confirmed, returns the rest, and disconnects.
-    async fn close(mut self) -> Result<(), Fault> {
-        if self.is_consuming {
+    async fn close(mut self, ending: &Ending) -> Result<(), Fault> {
+        let is_final = matches!(ending, Ending::Finished)
+            || matches!(*self.cx.order.borrow(), Order::Retire | Order::Remove);
+        let may_cancel = is_final || self.source.hold_source();
+        if self.is_consuming && may_cancel {
             let consumer_tag = self.cx.spec.consumer.tag.clone();
             self.source
                 .send(Request::Cancel {
@@ -638,14 +641,16 @@ impl Pump {
                 })
                 .await?;
         }
-        // Unlike the end of a connection, this does not count against a delivery limit.
+        // Unlike the end of a remote connection, this does not count against a delivery limit.
         let requeue = Request::Reject {
             delivery_tag: DeliveryTag(0),
             multiple: true,
             requeue: true,
             method: Rejection::Nack,
         };
-        self.source.send(requeue).await?;
+        if may_cancel {
+            self.source.send(requeue).await?;
+        }
         let destination = async {
             if let Destination::Up(end) = self.destination {
                 let _ = end.close().await;

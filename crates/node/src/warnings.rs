@@ -46,6 +46,11 @@ fn write(virtual_host: &Name, warning: &Warning) {
             "offset not stored: the disk is full",
             &[host, ("stream", stream), ("name", name)],
         ),
+        Warning::QueueOnHold { queue } => log::info(
+            "a queue is on hold, so it is neither auto-deleted nor expired: delete it if no \
+             consumer will return",
+            &[host, ("queue", queue)],
+        ),
         Warning::NameForgotten { stream, name } => log::warn(
             "a stream has 10,000 named publishers or consumers, and forgot the one that is furthest \
              behind: reuse names",

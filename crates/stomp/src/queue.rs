@@ -90,7 +90,7 @@ pub(crate) fn declaration(
 }
 
 /// The declaration of a `/queue/` that was deleted after the connection had declared it as `first`.
-/// It is the same again, unless the frame asks for something else.
+/// It keeps the arguments that the frame does not name, unless the frame asks for another type.
 pub(crate) fn redeclaration(
     frame: &Frame<'_>,
     first: &QueueDeclare,
@@ -98,28 +98,28 @@ pub(crate) fn redeclaration(
     let own = declaration(frame, (Kind::Queue, first.queue.clone()), None)?;
     let changes_flag =
         |name, asked: bool, before: bool| frame.flag(name).is_some() && asked != before;
-    let changes_argument = own.arguments.fields().any(|(name, asked)| {
-        first
-            .arguments
-            .find(name)
-            .is_none_or(|before| !is_same(asked, before))
-    });
+    if let Some(asked) = own.arguments.find(b"x-queue-type") {
+        let before = first.arguments.find(b"x-queue-type");
+        if !matches!((asked, before), (Value::LongString(new), Some(Value::LongString(old))) if new == old)
+        {
+            return Ok(own);
+        }
+    }
+    let mut table = TableBuilder::new();
+    for (name, _) in QUEUE_ARGUMENTS.iter().chain(NEW_QUEUE_ARGUMENTS) {
+        let asked = own.arguments.find(name.as_bytes());
+        if let Some(value) = asked.or_else(|| first.arguments.find(name.as_bytes())) {
+            table = table.field(name, value);
+        }
+    }
     // `persistent:false` describes one message, and must not make a durable queue transient.
-    let differs = changes_argument
-        || frame.flag("persistent") == Some(true) && !first.durable
+    let differs = frame.flag("persistent") == Some(true) && !first.durable
         || changes_flag("durable", own.durable, first.durable)
         || changes_flag("exclusive", own.exclusive, first.exclusive)
         || changes_flag("auto-delete", own.auto_delete, first.auto_delete);
-    Ok(if differs { own } else { first.clone() })
-}
-
-fn is_same(left: Value<'_>, right: Value<'_>) -> bool {
-    match (left, right) {
-        (Value::LongString(left), Value::LongString(right)) => left == right,
-        (Value::Bool(left), Value::Bool(right)) => left == right,
-        (Value::I64(left), _) => right.as_integer() == Some(left.into()),
-        _ => false,
-    }
+    let mut declare = if differs { own } else { first.clone() };
+    declare.arguments = table.build();
+    Ok(declare)
 }
 
 pub(crate) fn consumer_arguments(frame: &Frame<'_>) -> Result<Table, Fault> {

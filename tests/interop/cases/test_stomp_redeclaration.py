@@ -11,7 +11,9 @@ FIRST = {"x-queue-type": "quorum", "x-max-length": 9, "x-delivery-limit": 5}
     ("subscribed", "SUBSCRIBE", {"id": "s"}, FIRST),
     ("partial", "SEND", {"durable": "true", "x-max-length": 9}, FIRST),
     ("transient", "SEND", {"persistent": "false"}, FIRST),
-    ("changed", "SEND", {"x-max-length": 7}, {"x-queue-type": "classic", "x-max-length": 7}),
+    ("changed", "SEND", {"x-max-length": 7}, FIRST | {"x-max-length": 7}),
+    ("added", "SEND", {"x-message-ttl": 5000}, FIRST | {"x-message-ttl": 5000}),
+    ("retyped", "SEND", {"x-queue-type": "classic"}, {"x-queue-type": "classic"}),
 ])
 def test_a_deleted_queue_comes_back_the_same_unless_the_frame_differs(menzil, stomp, queue, command, headers, expected):
     api = menzil.api()

@@ -60,6 +60,9 @@ pub enum LinkRequest {
     /// The client is detaching the link, so its unsettled messages are requeued without counting as
     /// failed deliveries.
     Release,
+    /// The link is about to be closed for lack of a permission, so its queue is put on hold.
+    #[doc(hidden)]
+    Hold,
     /// Waits until the link's earlier settlements are committed. Answered by
     /// [`LinkOutput::Synced`].
     Sync,

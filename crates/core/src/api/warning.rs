@@ -36,6 +36,12 @@ pub enum Warning {
         /// The publisher or consumer.
         name: Name,
     },
+    /// A queue is kept although it is auto-delete or expires, because its consumer is locked out.
+    #[doc(hidden)]
+    QueueOnHold {
+        /// The queue.
+        queue: Name,
+    },
 }
 
 /// Warnings that the server has not logged yet. Warnings over the limit are dropped.

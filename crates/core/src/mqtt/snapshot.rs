@@ -66,6 +66,10 @@ impl SessionSnapshot {
         }
     }
 
+    pub(crate) fn clear_disconnect_time(&mut self) {
+        self.state.left_at = None;
+    }
+
     pub(crate) fn write_to_checkpoint(self, session: QueueId, sink: &mut dyn FnMut(&Fact)) {
         let mut put = |change| sink(&Fact::Session { session, change });
         put(SessionChange::Opened {

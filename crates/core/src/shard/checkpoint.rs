@@ -31,6 +31,7 @@ pub struct Frozen {
     audit: super::audit::AuditOutbox,
     transiently_bound: Vec<ExchangeId>,
     on_hold: Vec<QueueId>,
+    interrupted_sessions: std::collections::BTreeSet<QueueId>,
     policies: Vec<PolicyDefinition>,
     exchanges: ExchangesSnapshot,
     queues: Vec<Option<QueueSnapshot>>,
@@ -103,6 +104,9 @@ impl Frozen {
         let mut lent = Vec::new();
         for mut queue in queues {
             if let Some(session) = &mut queue.session {
+                if self.interrupted_sessions.contains(&queue.definition.id) {
+                    session.clear_disconnect_time();
+                }
                 lent.extend(session.take_shared_assignment_records(queue.definition.id));
             }
             queue.write(self.page_entries, sink);
@@ -352,6 +356,7 @@ impl Shard {
             audit: self.audit.clone(),
             transiently_bound: self.transiently_bound.iter().copied().collect(),
             on_hold: self.lockout.journaled_holds(),
+            interrupted_sessions: self.lockout.interrupted_sessions.clone(),
             policies: self.policies.all().cloned().collect(),
             exchanges: self.topology.snapshot_exchanges(),
             queues,

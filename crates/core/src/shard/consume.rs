@@ -160,6 +160,7 @@ impl Shard {
         }
         self.record_queue_consumer(cx.log, id);
         self.end_hold(id, cx.log);
+        self.note_reader(key, id, cx.log);
         if let Some(arguments) = reading {
             self.streams.add_stream_consumer(
                 &self.queues,

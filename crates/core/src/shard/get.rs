@@ -35,6 +35,9 @@ impl Shard {
                 return Err(Refusal::SingleActiveConsumer(name));
             }
             queue.unused_since = cx.now;
+            if queue.settings.expires.is_some() {
+                self.note_reader(key, id, cx.log);
+            }
         }
         self.expire_due_entries(cx, id);
         self.queues.schedule_queue(id);

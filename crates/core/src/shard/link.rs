@@ -120,10 +120,17 @@ impl Shard {
                 }
                 return Ok(());
             }
+            LinkRequest::Hold => {
+                self.hold_queues_of_channel(key, cx.log);
+                return Ok(());
+            }
             LinkRequest::Sync => {
-                self.check_room_for_offsets(cx.log, key)?;
+                let index = self.store_first_offsets(cx.log, key)?;
                 self.queues.settle_batch.write_to_journal(cx.log);
-                (self.queues.settle_batch.written, LinkOutput::Synced)
+                (
+                    self.queues.settle_batch.written.max(index),
+                    LinkOutput::Synced,
+                )
             }
             LinkRequest::DeclareQueue(declare) => {
                 let info = self.declare_and_describe_queue(cx, key, *declare)?;

@@ -10,7 +10,7 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::Shard;
 use super::expire::EXPIRED_PER_CALL;
-use crate::api::{ChannelKey, Context, Log};
+use crate::api::{ChannelKey, Context, Log, Warning};
 
 const SECTION: &str = "queue-on-hold";
 
@@ -25,6 +25,11 @@ pub(super) struct Lockout {
     ended_at: u64,
     /// The offline sessions whose timers start when the lockout ends.
     pub(super) sessions: BTreeSet<QueueId>,
+    /// The sessions that the broker disconnected while it served other clients. Their disconnect
+    /// time is not stored, so the next start or leader begins their timers again, as after a crash.
+    pub(super) interrupted_sessions: BTreeSet<QueueId>,
+    /// The user who last read each durable queue that can expire.
+    last_readers: BTreeMap<QueueId, Name>,
     /// See [`Shard::excuse_deliveries`].
     pub(super) channels: BTreeSet<ChannelKey>,
     /// The queues on hold, and for each whether the journal records that.
@@ -59,7 +64,10 @@ impl Shard {
         }
     }
 
+    /// Call it before a channel is closed for lack of a permission or of disk space. The close then
+    /// deletes no durable queue and fails no delivery.
     pub(super) fn hold_queues_of_channel(&mut self, key: ChannelKey, log: &mut dyn Log) {
+        self.excuse_deliveries(key);
         let consumers = self.clients.consumers_of_channel(key);
         let queues: Vec<_> = consumers.map(|consumer| consumer.queue).collect();
         for id in queues {
@@ -76,6 +84,12 @@ impl Shard {
         });
         if !is_at_risk || self.lockout.is_on_hold(id) {
             return;
+        }
+        if let Some(queue) = self.queues.by_id.get(&id)
+            && queue.role.session().is_none()
+        {
+            let queue = queue.definition.name.clone();
+            self.watch.warnings.add(Warning::QueueOnHold { queue });
         }
         if self.lockout.journals_holds && log.may_grow(0) {
             let fact = hold_fact(id, true);
@@ -95,9 +109,45 @@ impl Shard {
         }
     }
 
+    /// Records that the channel's user reads a queue, if that is durable and can expire.
+    pub(super) fn note_reader(&mut self, key: ChannelKey, id: QueueId, log: &mut dyn Log) {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
+        if queue.settings.expires.is_none() || !queue.is_durable() {
+            return;
+        }
+        let Some(connection) = self.clients.connections.get(&key.connection) else {
+            return;
+        };
+        let user = connection.user.clone();
+        // An operator who looks at messages does not replace the application.
+        if key.connection.is_in_process() {
+            self.lockout.last_readers.entry(id).or_insert(user);
+            return;
+        }
+        self.lockout.last_readers.insert(id, user);
+        if !queue.definition.auto_delete {
+            self.end_hold(id, log);
+        }
+    }
+
+    /// The expiring queues without consumers that this user was the last to read.
+    #[doc(hidden)]
+    pub fn idle_queues_read_by(&self, user: &Name) -> Vec<(QueueId, Name)> {
+        let readers = self.lockout.last_readers.iter();
+        readers
+            .filter(|(_, reader)| *reader == user)
+            .filter_map(|(id, _)| self.queues.by_id.get(id))
+            .filter(|queue| queue.consumers.has_no_consumers())
+            .map(|queue| (queue.definition.id, queue.definition.name.clone()))
+            .collect()
+    }
+
     /// The queue has a new consumer, or the session's client has returned.
     pub(super) fn end_hold(&mut self, id: QueueId, log: &mut dyn Log) {
         self.lockout.sessions.remove(&id);
+        self.lockout.interrupted_sessions.remove(&id);
         if let Some(is_journaled) = self.lockout.holds.get(&id).copied() {
             self.journal_without_fsync(log, hold_fact(id, false), is_journaled);
         }
@@ -169,6 +219,8 @@ impl Lockout {
     pub(super) fn forget_queue(&mut self, id: QueueId) {
         self.holds.remove(&id);
         self.sessions.remove(&id);
+        self.interrupted_sessions.remove(&id);
+        self.last_readers.remove(&id);
     }
 
     /// The holds that belong in a checkpoint.

@@ -252,6 +252,7 @@ impl PermissionChecker<'_> {
             LinkRequest::Credit { .. }
             | LinkRequest::Annotate { .. }
             | LinkRequest::Release
+            | LinkRequest::Hold
             | LinkRequest::Sync => Ok(()),
         }
     }

@@ -43,7 +43,7 @@ impl Shard {
         cx: &mut Context<'_>,
         key: ChannelKey,
     ) -> Result<(), Refusal> {
-        self.check_room_for_offsets(cx.log, key)?;
+        self.store_first_offsets(cx.log, key)?;
         let transaction = self.clients.take_transaction(key)?;
         self.budget.spend(transaction.weight * COMMIT_STEPS);
         let mut pending = PendingEntries::for_transaction();
@@ -61,6 +61,7 @@ impl Shard {
         }
         let bytes = max_transaction_record_bytes(&transaction, &admissions);
         if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
+            self.hold_queues_of_channel(key, cx.log);
             self.queues.counters.refused += 1;
             self.clients.restore_unacked_deliveries(key, &transaction);
             return Err(Refusal::TransactionRefused);

@@ -7,6 +7,12 @@ use super::{Client, Failure, MAINTENANCE, STOPPING, UNCONFIRMED_MAX};
 const OUTPUTS_AT_ONCE: usize = 1024;
 
 impl Client {
+    /// Puts the durable queues that the client consumes from on hold, so that they outlast it.
+    #[doc(hidden)]
+    pub fn hold_queues(&self) {
+        self.in_batch(|batch, _| batch.hold_queues_of(self.key.connection));
+    }
+
     /// How many messages [`Client::publish_all`] may take now, or why publishers are blocked.
     pub fn room(&self) -> Result<u64, &'static str> {
         if self.node.refuses_in_process() {

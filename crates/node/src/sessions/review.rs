@@ -12,12 +12,13 @@ use menzil_model::Name;
 
 use super::permissions::Permissions;
 use super::{TopicRules, anonymous};
-use crate::access::{self, PermissionCache};
+use crate::access::{self, Identity, PermissionCache, PermissionCheck, Subject};
 use crate::catalog::Catalog;
 use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, FlushList};
 
-/// Reviews the sessions that a change of the catalog affects, and returns once that is on disk.
+/// Reviews the sessions and expiring queues that a change of the catalog affects, and returns once
+/// that is on disk.
 pub(crate) fn after_change(node: &Node, changed: &Catalog) {
     let plain = changed
         .permissions
@@ -50,12 +51,35 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
                 let rights = rights_of_session(rules.as_deref(), node, client);
                 apply_permissions(node, (&vhost, client), rights.as_ref(), batch, touched);
             }
+            let login = PermissionCheck::virtual_host(vhost.as_bytes());
+            if client.connection.is_none() && !identity_of(node, client).may_now(login) {
+                batch.hold_queue_by_id(client.session, touched);
+            }
         });
-        if has_any {
+        if hold_unreadable_queues(node, &shard, &users) || has_any {
             // The next leader reviews all sessions.
             let _ = node.log.sync_blocking(&shard.marks);
         }
     }
+}
+
+/// Puts the expiring queues on hold whose last reader is one of these users and may no longer read
+/// them. Returns whether there are any.
+fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, users: &BTreeSet<&Name>) -> bool {
+    let mut has_any = false;
+    for user in users {
+        for (id, queue) in shard.inspect(|shard| shard.idle_queues_read_by(user)) {
+            let read = PermissionCheck {
+                subject: Subject::Queue(queue.as_bytes(), Right::Read),
+                ..PermissionCheck::virtual_host(shard.name.as_bytes())
+            };
+            if !access::absent(&node.users, user).may_now(read) {
+                shard.with_batch(node, |batch, touched| batch.hold_queue_by_id(id, touched));
+                has_any = true;
+            }
+        }
+    }
+    has_any
 }
 
 /// Reviews all offline sessions, ingest rules and captures, at startup and after a reload.
@@ -149,15 +173,9 @@ fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
     ) || steps.all(|step| step.rsplit('+').next() == Some("internal"))
 }
 
-fn apply_permissions(
-    node: &Node,
-    (vhost, client): (&Name, &SessionClient),
-    rights: Option<&TopicRights>,
-    batch: &mut Batch<'_>,
-    touched: &mut FlushList,
-) {
-    let (name, client_id) = (client.owner.name(), &client.client_id);
-    let identity = if client.owner.is_anonymous() {
+fn identity_of(node: &Node, client: &SessionClient) -> Identity {
+    let name = client.owner.name();
+    if client.owner.is_anonymous() {
         anonymous::identity(node, name.clone())
     } else if matches!(client.owner, SessionOwner::Certificate(_))
         && node.settings.has_certificate_any_user()
@@ -165,7 +183,18 @@ fn apply_permissions(
         access::certificate_only(&node.users, name)
     } else {
         access::absent(&node.users, name)
-    };
+    }
+}
+
+fn apply_permissions(
+    node: &Node,
+    (vhost, client): (&Name, &SessionClient),
+    rights: Option<&TopicRights>,
+    batch: &mut Batch<'_>,
+    touched: &mut FlushList,
+) {
+    let client_id = &client.client_id;
+    let identity = identity_of(node, client);
     let translation = node.settings.topic_translation();
     let mut permissions = PermissionCache::of(
         &node.users,

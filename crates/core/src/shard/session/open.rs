@@ -177,11 +177,20 @@ impl Shard {
             .session(at)
             .is_some_and(|session| session.state.will.is_some());
         let is_written = self.queues.is_session_durable(at) || state.will.is_some() || had_will;
-        let fact = Fact::Session {
+        let fact = |state| Fact::Session {
             session: at.0,
             change: SessionChange::State(state),
         };
-        self.journal_and_apply(cx, fact, is_written)
+        if !self.lockout.interrupted_sessions.contains(&at.0) {
+            return self.journal_and_apply(cx, fact(state), is_written);
+        }
+        let stored = SessionState {
+            left_at: None,
+            ..state.clone()
+        };
+        let index = self.journal_and_apply(cx, fact(stored), is_written);
+        self.apply(0, fact(state));
+        index
     }
 
     /// Handles the end of a client's connection. Without `with_will`, the will is discarded.
@@ -234,6 +243,8 @@ impl Shard {
                 // As after a crash, its timers start when the client can return.
                 state.left_at = None;
                 self.lockout.sessions.insert(at.0);
+            } else if is_interrupted && with_will {
+                self.lockout.interrupted_sessions.insert(at.0);
             }
             self.journal_session_state(cx, at, state);
             self.queues.reset_queue_timer(at.0);
@@ -351,6 +362,7 @@ impl Shard {
         state: SessionState,
         left_at: Option<u64>,
     ) {
+        self.lockout.interrupted_sessions.remove(&session);
         let will_bytes = state
             .will
             .as_ref()

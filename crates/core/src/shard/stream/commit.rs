@@ -9,8 +9,8 @@ use menzil_model::QueueId;
 
 use super::Shard;
 use crate::api::{ChannelKey, Log, Refusal};
-use crate::delivery::{ConsumerId, UncommittedSettlement};
-use crate::stream::ReaderProtocol;
+use crate::delivery::{ChannelMode, ConsumerId, UncommittedSettlement};
+use crate::stream::{ConsumerOffsetTracker, ReaderProtocol};
 
 impl Shard {
     /// Stores the offsets that a transaction has advanced. Returns the index that its reply waits for.
@@ -19,12 +19,7 @@ impl Shard {
         log: &mut dyn Log,
         settlements: &[UncommittedSettlement],
     ) -> u64 {
-        let readers: BTreeSet<_> = settlements
-            .iter()
-            .filter_map(|one| Some((one.delivery.queue, one.delivery.consumer?.consumer)))
-            .filter(|(queue, _)| self.streams.readers.contains_key(queue))
-            .collect();
-        readers
+        self.readers_of(settlements)
             .into_iter()
             .filter_map(|(stream, consumer)| self.commit_offset(log, stream, consumer))
             .max()
@@ -38,7 +33,7 @@ impl Shard {
         stream: QueueId,
         consumer: ConsumerId,
     ) -> Option<u64> {
-        self.has_stored_offset(stream, consumer)?;
+        self.offset_tracker(stream, consumer)?;
         let mut reader = self.streams.readers.get_mut(&stream)?.remove(&consumer)?;
         self.store_acknowledged_offset(log, stream, &mut reader);
         self.streams
@@ -48,33 +43,60 @@ impl Shard {
         Some(self.queues.stream(stream)?.1.index)
     }
 
-    /// Fails if the disk has no room for the first offset of one of the channel's named consumers.
-    pub(in crate::shard) fn check_room_for_offsets(
-        &self,
-        log: &dyn Log,
+    /// Stores a first offset for each named consumer that the channel's commit or settlement
+    /// concerns, because only that offset needs room. Returns an index that covers them.
+    pub(in crate::shard) fn store_first_offsets(
+        &mut self,
+        log: &mut dyn Log,
         key: ChannelKey,
-    ) -> Result<(), Refusal> {
+    ) -> Result<u64, Refusal> {
         let channel = self.clients.channels.get(&key);
         let Some(channel) = channel.filter(|channel| channel.reads_streams) else {
-            return Ok(());
+            return Ok(0);
         };
-        let lacks_offset = channel.consumers.values().any(|id| {
-            let consumer = self.clients.consumers.get(id);
-            consumer.and_then(|one| self.has_stored_offset(one.queue, *id)) == Some(false)
-        });
-        if lacks_offset && !log.may_grow(0) {
-            return Err(Refusal::NoRoom);
+        let readers = if let ChannelMode::Transaction(transaction) = &channel.mode {
+            self.readers_of(&transaction.settles)
+        } else {
+            let ids = channel.consumers.values();
+            ids.filter_map(|id| Some((self.clients.consumers.get(id)?.queue, *id)))
+                .collect()
+        };
+        let mut index = 0;
+        for (id, consumer) in readers {
+            if let Some(tracker) = self.offset_tracker(id, consumer)
+                && let Some((_, stream)) = self.queues.stream(id)
+                && !stream.consumers.contains_key(&tracker.name)
+            {
+                let offset = tracker.resumes_at.wrapping_sub(1);
+                if !self.store_offset(id, tracker.name.clone(), Some(offset), log) {
+                    self.hold_queues_of_channel(key, log);
+                    return Err(Refusal::NoRoom);
+                }
+                index = self.queues.stream(id).map_or(index, |(_, one)| one.index);
+            }
         }
-        Ok(())
+        Ok(index)
+    }
+
+    /// The stream consumers, also cancelled ones, whose deliveries these settle.
+    fn readers_of(&self, settlements: &[UncommittedSettlement]) -> BTreeSet<(QueueId, ConsumerId)> {
+        settlements
+            .iter()
+            .filter_map(|one| Some((one.delivery.queue, one.delivery.consumer?.consumer)))
+            .filter(|(queue, _)| self.streams.readers.contains_key(queue))
+            .collect()
     }
 
     /// `None` unless the consumer reads a stream under a name.
-    fn has_stored_offset(&self, stream: QueueId, consumer: ConsumerId) -> Option<bool> {
+    fn offset_tracker(
+        &self,
+        stream: QueueId,
+        consumer: ConsumerId,
+    ) -> Option<&ConsumerOffsetTracker> {
         let reader = self.streams.readers.get(&stream)?.get(&consumer)?;
         let ReaderProtocol::Consumer { progress, .. } = &reader.role else {
             return None;
         };
-        let (_, stream) = self.queues.stream(stream)?;
-        Some(stream.consumers.contains_key(&progress.as_ref()?.name))
+        progress.as_ref()
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Shard, Subject};
-use menzil_model::{ConnectionId, Fact, ShardId};
+use menzil_model::{ConnectionId, Fact, QueueId, ShardId};
 
 use super::{Batch, FlushList, ShardDriver, State};
 use crate::catalog::VirtualHost;
@@ -110,6 +110,12 @@ impl Batch<'_> {
         if let Some(id) = shard.topology().queue(name) {
             shard.hold_queue(id, log);
         }
+    }
+
+    /// See [`Shard::hold_queue`].
+    pub(crate) fn hold_queue_by_id(&mut self, id: QueueId, touched: &mut FlushList) {
+        let (shard, _, log) = self.parts(touched);
+        shard.hold_queue(id, log);
     }
 
     /// See [`Shard::interrupt_all`].

@@ -1,0 +1,141 @@
+"""A lost permission, a full disk or a stop destroys nothing of the clients that it affects indirectly."""
+
+import contextlib
+
+import pytest
+from conftest import declare, put
+from stomp_fixtures import raw
+from test_full_disk import SETTINGS, small_disk  # noqa: F401
+from test_lockout import EXPIRING, LOGIN, broker, consume, device, outlast_expiry, permit, queues  # noqa: F401
+from test_offset_commits import READER
+from test_planned_stops import PERSISTENT, amqp, binary, until  # noqa: F401
+
+import rawamqp
+import rawamqp1
+import rawmqtt
+from cluster import Cluster, Node
+
+LIMITED = {"x-queue-type": "quorum", "x-delivery-limit": 0}
+
+
+def fill(conn, queue, **options):
+    declare(conn, 1, queue, **options)
+    put(conn, queue, b"kept", props=PERSISTENT)
+
+
+def wait_for_consumers(node, count):
+    until(lambda: len(node.api("GET", "consumers")) == count, f"{count} consumers")
+
+
+def test_a_refused_publish_counts_against_no_delivery_limit(broker, amqp):  # noqa: F811
+    conn = amqp(broker, **LOGIN)
+    consume(conn, "limited", arguments=LIMITED)
+    permit(broker, write="^$")
+    conn.publish(1, "", "limited")
+    conn.expect_close(1, 403)
+    assert queues(broker) == {"limited": 1}
+
+
+def test_an_unauthorized_amqp1_session_keeps_the_queues_of_all_its_links(broker, amqp):  # noqa: F811
+    owner = amqp(broker)
+    fill(owner, "auto", auto_delete=True)
+    fill(owner, "limited", arguments=LIMITED)
+    fill(owner, "revoked")
+    conn = rawamqp1.Conn.open(broker.address("amqp"), "app", "secret")
+    with conn.sock:
+        session = conn.session()
+        for queue in ("auto", "limited", "revoked"):
+            session.receiver(f"/queues/{queue}").receive()
+        permit(broker, read="^(auto|limited)$")
+        wait_for_consumers(broker, 0)
+    assert queues(broker) == {"auto": 1, "limited": 1, "revoked": 1}
+    until(lambda: "a queue is on hold" in broker.log_tail(50), "the log line")
+
+
+def test_a_shovel_keeps_its_source_until_it_is_deleted(broker, amqp):  # noqa: F811
+    broker.api("PUT", "users/app", {"password": "secret", "tags": "policymaker"})
+    fill(amqp(broker), "auto", auto_delete=True)
+    shovel = {"src-uri": "amqp://", "src-queue": "auto", "dest-uri": "amqp://", "dest-exchange": "amq.direct"}
+    broker.api().as_user("app", "secret").put("parameters/shovel/%2F/s", {"value": shovel})
+    wait_for_consumers(broker, 1)
+    broker.api("DELETE", "permissions/%2F/app")
+    wait_for_consumers(broker, 0)
+    permit(broker)
+    wait_for_consumers(broker, 1)
+    assert queues(broker) == {"auto": 1}
+    broker.api("DELETE", "parameters/shovel/%2F/s")
+    until(lambda: not queues(broker), "the deletion of the source")
+
+
+def test_a_lost_permission_keeps_a_polled_queue_and_an_offline_session(broker, amqp):  # noqa: F811
+    conn = amqp(broker, **LOGIN)
+    fill(conn, "polled", arguments=EXPIRING)
+    conn.call(1, "basic.get", queue="polled")
+    device(broker, "asleep").disconnect()
+    broker.api("DELETE", "permissions/%2F/app")
+    outlast_expiry()
+    assert queues(broker) == {"polled": 1}
+    permit(broker)
+    device(broker, "asleep", present=True).disconnect()
+    amqp(broker, **LOGIN).call(1, "basic.get", queue="polled")
+    until(lambda: not queues(broker), "the end of the hold")
+
+
+def test_the_session_of_a_stopped_entry_node_gets_its_interval_again_when_the_cluster_starts():
+    with Cluster(3, [], binary()) as cluster:
+        leader = cluster.leader()
+        entry, other = cluster.followers()
+        expiry = b"\x11" + (3600).to_bytes(4)
+        client = rawmqtt.Client.connect(*entry.address("mqtt"), "device", 5, clean=False, properties=expiry,
+                                        user="guest", password="guest")
+
+        def expires_at():
+            return cluster.leader().api("GET", "mqtt/sessions")[0].get("expires_at")
+
+        entry.stop()
+        client.closed()
+        until(expires_at, "the start of the interval")
+        before = expires_at()
+        other.stop()
+        leader.stop()
+        for node in cluster:
+            node.start()
+        assert expires_at() > before
+
+
+def use_up_disk(conn):
+    for size in (20000, 500, 0):
+        with pytest.raises(rawamqp.ChannelClosed, match="disk is full"):
+            for number in range(20000):
+                conn.call(1, "exchange.declare", exchange=f"x{size}-{number}", type="direct", durable=True,
+                          arguments={"padding": "x" * size})
+        conn.channel(1)
+
+
+def test_a_full_disk_refuses_only_the_commit_of_a_new_offset_and_destroys_nothing(small_disk, amqp):  # noqa: F811
+    with contextlib.closing(Node(binary(), ["stomp=127.0.0.1:0", "disk_free_limit=0", *SETTINGS])) as node:
+        node.data = str(small_disk / "data")
+        node.start()
+        conn = amqp(node)
+        consume(conn, "auto", auto_delete=True)
+        consume(conn, "limited", arguments=LIMITED)
+        fill(conn, "plain")
+        fill(conn, "stream", arguments={"x-queue-type": "stream"})
+        with contextlib.suppress(OSError):
+            (small_disk / "ballast").write_bytes(bytes(24 << 20))
+        use_up_disk(amqp(node))
+
+        with raw(node).connect() as client:
+            client.call("SUBSCRIBE", destination="/amq/queue/stream", id="s", ack="client", prefetch_count=9,
+                        x_stream_consumer_name="new")
+            client.send("SUBSCRIBE", destination="/amq/queue/plain", id="p", ack="client")
+            client.call("ACK", id=client.expect("MESSAGE")["ack"])
+
+        conn.call(1, "tx.select")
+        conn.call(1, "basic.qos", prefetch_count=9)
+        conn.call(1, "basic.consume", queue="stream", arguments=READER, consumer_tag="reader")
+        conn.send(1, "basic.ack", delivery_tag=conn.expect(1, "basic.deliver").delivery_tag)
+        conn.call(1, "basic.cancel", consumer_tag="reader")
+        conn.send(1, "tx.commit")
+        conn.expect_close(1, 406)
+        assert queues(node) == {"auto": 1, "limited": 1, "plain": 0, "stream": 1}
