@@ -10,8 +10,9 @@ use rustls::{CertificateError, Error, RootCertStore};
 use x509_cert::der::Decode as _;
 use x509_cert::{Certificate, TbsCertificate};
 
-use crate::certificate::may_issue;
+use crate::certificate::{may_issue, names_other_key};
 use crate::outline::Outline;
+use crate::signature::check_issuer;
 
 /// The most intermediate CAs of a peer's chain whose issuers are looked up.
 pub(crate) const INTERMEDIATES_MAX: usize = 16;
@@ -108,9 +109,9 @@ impl Authorities {
     ) -> Candidate<'a> {
         let mut limit = &authority.outline;
         let mut depth = 0;
-        let chain = std::iter::successors(Some(limit), |one| self.issuer_of(one, now));
+        let chain = std::iter::successors(Some(authority), |one| self.issuer_of(one, now));
         // CAs that have signed each other form a cycle.
-        for one in chain.take(self.0.len()) {
+        for one in chain.take(self.0.len()).map(|one| &one.outline) {
             depth += usize::from(!one.is_self_issued());
             if rank(one, now) < rank(limit, now) {
                 limit = one;
@@ -124,14 +125,13 @@ impl Authorities {
         }
     }
 
-    fn issuer_of(&self, issued: &Outline, now: UnixTime) -> Option<&Outline> {
-        if issued.is_self_issued() {
+    fn issuer_of(&self, issued: &Authority, now: UnixTime) -> Option<&Authority> {
+        if issued.outline.is_self_issued() {
             return None;
         }
         self.iter()
-            .filter(|one| one.may_have_issued(issued))
-            .map(|one| &one.outline)
-            .max_by_key(|one| rank(one, now))
+            .filter(|one| one.may_have_issued(&issued.outline) && !one.has_wrong_key_for(issued))
+            .max_by_key(|one| rank(&one.outline, now))
     }
 }
 
@@ -160,6 +160,15 @@ impl Authority {
             .roots
             .iter()
             .any(|root| root.name_constraints.is_some())
+    }
+
+    /// The signature alone cannot decide this, because the key of an old root may be unsupported.
+    fn has_wrong_key_for(&self, issued: &Self) -> bool {
+        let whole: Option<Certificate> = Certificate::from_der(&issued.der).ok();
+        whole.zip(self.parse()).is_some_and(|(whole, own)| {
+            names_other_key(whole.tbs_certificate(), &own)
+                && check_issuer(&own, &whole, &issued.der).is_err()
+        })
     }
 
     fn may_have_issued(&self, issued: &Outline) -> bool {

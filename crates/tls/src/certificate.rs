@@ -7,17 +7,34 @@ use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, OtherError};
 use x509_cert::der::Decode as _;
 use x509_cert::ext::Extensions;
-use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage};
+use x509_cert::ext::pkix::{
+    AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, SubjectKeyIdentifier,
+};
 use x509_cert::spki::ObjectIdentifier;
 use x509_cert::{Certificate, TbsCertificate, Version};
 
-/// False for a certificate that says `CA:FALSE`: listing it must not let its owner issue others.
+/// Whether a listed certificate is a CA. Listing another one must not let its owner issue others.
+///
+/// Old CAs lack `basicConstraints`. They have `keyCertSign`, or are roots without a key usage.
 pub fn may_issue(one: &TbsCertificate) -> bool {
-    let constraints = one.get_extension::<BasicConstraints>();
-    !matches!(
-        constraints,
-        Ok(Some((_, BasicConstraints { ca: false, .. })))
-    )
+    if let Ok(Some((_, constraints))) = one.get_extension::<BasicConstraints>() {
+        return constraints.ca;
+    }
+    match one.get_extension::<KeyUsage>() {
+        Ok(Some((_, usage))) => usage.key_cert_sign(),
+        Ok(None) | Err(_) => one.subject() == one.issuer(),
+    }
+}
+
+/// Whether the certificate identifies another key than that of `ca` as its issuer's.
+pub(crate) fn names_other_key(one: &TbsCertificate, ca: &TbsCertificate) -> bool {
+    let Ok(Some((_, named))) = one.get_extension::<AuthorityKeyIdentifier>() else {
+        return false;
+    };
+    let Ok(Some((_, actual))) = ca.get_extension::<SubjectKeyIdentifier>() else {
+        return false;
+    };
+    named.key_identifier.is_some_and(|key| key != actual.0)
 }
 
 pub(crate) fn version_1(der: &[u8]) -> Option<Certificate> {
