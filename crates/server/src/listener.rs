@@ -99,7 +99,9 @@ impl Acceptor {
         slot: &Arc<http::Slot>,
     ) {
         let (client, has_mqtt) = ((http::Peer::Tcp(peer), slot), self.messaging.is_some());
+        limit_unsent(&stream, HTTP_UNSENT_BYTES_MAX);
         if let Some(mut upgrade) = http.serve(&self.node, &mut stream, client, has_mqtt).await {
+            limit_unsent(&stream, 0);
             self.start_messaging(stream, peer, &mut upgrade);
         }
     }
@@ -117,5 +119,24 @@ impl Acceptor {
         }
     }
 }
+
+/// Limits the unsent bytes in the socket's buffer; 0 restores the system's default.
+#[cfg(target_os = "linux")]
+fn limit_unsent(stream: &Stream, bytes: u32) {
+    let socket = match stream {
+        Stream::Plain(socket) => socket,
+        Stream::Tls(session, _) => session.get_ref().0,
+        Stream::Tunnel(_) => return,
+    };
+    // The connection also works without the limit.
+    let _ = socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes);
+}
+
+#[cfg(not(target_os = "linux"))]
+fn limit_unsent(_: &Stream, _: u32) {}
+
+/// Linux otherwise reports a socket as writable only after megabytes have drained, and a client
+/// that reads steadily would count as stalled.
+const HTTP_UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);
