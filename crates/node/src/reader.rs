@@ -4,7 +4,8 @@
 //! keeps. It keeps nothing while it waits for a turn, so readers cannot block each other for ever.
 //!
 //! Invariant: all readers together keep at most two shares, and what two turns have loaded. What one
-//! user keeps never makes another user wait.
+//! user keeps never makes another user wait. Answers that have the only copy of their messages cannot
+//! be ended, so they have a separate limit of the same size.
 
 mod ledger;
 
@@ -53,6 +54,12 @@ pub struct Reader {
     granted: Arc<Notify>,
 }
 
+/// Counts a chunk of an answer towards its reader until it is dropped.
+pub struct ChunkCharge {
+    reader: Arc<Reader>,
+    bytes: u64,
+}
+
 /// The node began to stop while a reader waited.
 #[derive(Debug)]
 pub struct Stopping;
@@ -98,6 +105,21 @@ impl Reader {
         LEDGER.lock().keep(self.number, bytes);
     }
 
+    /// Charges a chunk that was produced outside a turn.
+    pub fn charge_chunk(self: Arc<Self>, bytes: u64) -> ChunkCharge {
+        LEDGER.lock().add_chunk(self.number, bytes);
+        ChunkCharge {
+            reader: self,
+            bytes,
+        }
+    }
+
+    /// Moves the reader to the limit for answers that have the only copy of their messages. Returns
+    /// false if that limit is reached.
+    pub fn admit_only_copy(&self) -> bool {
+        LEDGER.lock().admit_only_copy(self.number)
+    }
+
     /// Ends a turn in which nothing was loaded. Without a turn it does nothing.
     pub fn end_turn(&self) {
         let mut ledger = LEDGER.lock();
@@ -140,6 +162,12 @@ pub fn spawn_blocking<T: Send + 'static>(
         let _entered = current.enter();
         work()
     })
+}
+
+impl Drop for ChunkCharge {
+    fn drop(&mut self) {
+        LEDGER.lock().remove_chunk(self.reader.number, self.bytes);
+    }
 }
 
 impl Drop for Reader {

@@ -95,11 +95,13 @@ def test_searches_of_a_large_message_take_turns(site):
 def test_a_response_with_consumed_messages_is_not_ended_to_make_room(site, readers, until):
     site.queue("taken", BINARY * 27)
     site.queue("q", BINARY * 26)
+    one, = site.api.get("queues/%2F/q/messages", truncate=0)
     take = {"count": 1, "ackmode": "ack_requeue_false"}
     with contextlib.closing(costly.begin(user(site.api, "ada", read=".*"), "queues/%2F/taken/get", take)) as taking:
         response = taking.getresponse()
-        readers.open(user(site.api, "bob", read=".*"), "queues/%2F/q/export")
-        until(readers.read)
+        for name in "bob", "eve":
+            readers.open(user(site.api, name, read=".*"), f"queues/%2F/q/messages/{one['id']}/body")
+        until(lambda: readers.read() == [200, 200])
         assert payloads(site.api, "q", truncate=0) == [""]
         assert base64.b64decode(json.load(response)[0]["payload"]) == BINARY * 27
     assert site.node.logged().count(EVICTED) == 1

@@ -3,6 +3,7 @@
 //! Invariant: the handler starts in a turn, and its response is charged until it is sent or dropped.
 
 mod charged;
+pub(crate) mod removal;
 
 use std::time::Duration;
 
@@ -13,9 +14,11 @@ use menzil_node::reader::{Reader, Stopping};
 use tokio::time::timeout;
 
 use self::charged::Charged;
+use self::removal::Removal;
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
 use crate::http::response::answer::KeptBytes;
+use crate::http::routes::effect::Effect;
 use crate::http::transport::quota::Place;
 
 /// How long a request waits for its first turn.
@@ -46,6 +49,7 @@ impl Budget {
     /// Runs a handler within this budget.
     pub(crate) async fn serve<F: Future<Output = Response>>(
         self,
+        effect: &'static Effect,
         handler: fn(Request, Admin) -> F,
         request: Request,
         admin: Admin,
@@ -60,13 +64,14 @@ impl Budget {
             }
             handler(request, admin).await
         };
-        charge(&node, request, run).await.into_response()
+        charge(&node, effect, request, run).await.into_response()
     }
 }
 
 /// Runs a handler in a turn, and charges its response.
 async fn charge<F: Future<Output = Response>>(
     node: &Arc<Node>,
+    effect: &Effect,
     request: Request,
     handler: impl FnOnce(Request) -> F,
 ) -> Reply {
@@ -74,8 +79,16 @@ async fn charge<F: Future<Output = Response>>(
     let (parts, body) = request.into_parts();
     let unread = Request::from_parts(parts.clone(), body);
     let body = read_body(node, unread, JSON_BYTES_MAX).await?;
+    let removal = if matches!(effect, Effect::Destroys(_)) {
+        Removal::of(node, &parts, &body)
+    } else {
+        None
+    };
     let caller = parts.extensions.get::<Caller>();
     let reader = admit(node, caller.ok_or_else(ApiError::login_needed)?).await?;
+    if let Some(removal) = removal {
+        removal.check(&reader)?;
+    }
     let place = parts.extensions.get::<Place>();
     let slot = place.map(|place| Arc::downgrade(&place.slot));
     let request = Request::from_parts(parts, body.into());
@@ -94,6 +107,15 @@ pub(crate) fn reader() -> Result<Arc<Reader>, ApiError> {
     READER.try_with(Arc::clone).map_err(|_| {
         ApiError::internal("this route has no budget for messages; please report this as a bug")
     })
+}
+
+/// Waits until the budget has room, if the running handler has a reader.
+pub(crate) async fn wait_for_room() -> Result<(), Stopping> {
+    if let Ok(reader) = READER.try_with(Arc::clone) {
+        reader.take_turn().await?;
+        reader.end_turn();
+    }
+    Ok(())
 }
 
 /// The memory that a response keeps until it is sent.

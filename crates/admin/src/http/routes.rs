@@ -86,7 +86,10 @@ impl Route {
         let body = self.admit(&admin, &mut parts, body).await?;
         let record = self.audit_record(&admin.node, &parts);
         let request = Request::from_parts(parts, body);
-        let handler = Box::pin(self.budget.serve(self.handler, request, admin));
+        let handler = Box::pin(
+            self.budget
+                .serve(&self.effect, self.handler, request, admin),
+        );
         Ok(match (&self.effect, record) {
             (Effect::Reads, _) | (_, None) => handler.await,
             (Effect::Exports(_), Some(record)) => recorder::export(record, handler).await,
@@ -109,6 +112,7 @@ impl Route {
             return Ok(body);
         };
         let check = Check {
+            path: self.path,
             effect: &self.effect,
             action,
             options: self.options_in_uri(parts),

@@ -43,6 +43,9 @@ struct Account {
     user: User,
     has_turn: bool,
     bytes: u64,
+    /// The chunks that wait to be sent, in addition to `bytes`.
+    chunk_bytes: u64,
+    has_only_copy: bool,
     kept_since: Instant,
     read_at: Instant,
     granted: Arc<Notify>,
@@ -53,6 +56,8 @@ struct Account {
 #[derive(Default)]
 struct Usage<'a> {
     bytes: BTreeMap<&'a User, u64>,
+    /// Answers that cannot be ended. They are not in `bytes`, and make only their own user wait.
+    only_copy_bytes: BTreeMap<&'a User, u64>,
     turns: Vec<&'a User>,
 }
 
@@ -71,6 +76,8 @@ impl Ledger {
             user,
             has_turn: false,
             bytes: 0,
+            chunk_bytes: 0,
+            has_only_copy: false,
             kept_since: Instant::now(),
             read_at: Instant::now(),
             granted,
@@ -112,6 +119,34 @@ impl Ledger {
         self.grant_turns();
     }
 
+    pub(super) fn add_chunk(&mut self, number: u64, bytes: u64) {
+        if let Some(account) = self.accounts.get_mut(&number) {
+            // Until now the client had nothing to read.
+            if account.total_bytes() == 0 {
+                account.kept_since = Instant::now();
+                account.read_at = account.kept_since;
+            }
+            account.chunk_bytes += bytes;
+        }
+    }
+
+    pub(super) fn remove_chunk(&mut self, number: u64, bytes: u64) {
+        if let Some(account) = self.accounts.get_mut(&number) {
+            account.chunk_bytes -= bytes;
+            account.kept_since = Instant::now();
+        }
+        self.grant_turns();
+    }
+
+    pub(super) fn admit_only_copy(&mut self, number: u64) -> bool {
+        let has_room = sum_without_largest(&self.usage().only_copy_bytes) < self.share_bytes;
+        let Some(account) = self.accounts.get_mut(&number) else {
+            return false;
+        };
+        account.has_only_copy = has_room || account.user.is_owner;
+        account.has_only_copy
+    }
+
     pub(super) fn record_progress(&mut self, number: u64) {
         if let Some(account) = self.accounts.get_mut(&number) {
             account.read_at = Instant::now();
@@ -150,8 +185,8 @@ impl Ledger {
         };
         self.accounts
             .iter()
-            .filter(|(_, one)| one.bytes > 0 && one.evict.is_some() && is_overdue(one))
-            .max_by_key(|(_, one)| one.bytes)
+            .filter(|(_, one)| one.total_bytes() > 0 && one.evict.is_some() && is_overdue(one))
+            .max_by_key(|(_, one)| one.total_bytes())
             .map(|(number, _)| *number)
     }
 
@@ -197,17 +232,25 @@ impl Ledger {
         for account in self.accounts.values() {
             if account.has_turn {
                 usage.turns.push(&account.user);
-            } else if account.bytes > 0 {
-                *usage.bytes.entry(&account.user).or_default() += account.bytes;
+            } else if account.has_only_copy {
+                *usage.only_copy_bytes.entry(&account.user).or_default() += account.total_bytes();
+            } else if account.total_bytes() > 0 {
+                *usage.bytes.entry(&account.user).or_default() += account.total_bytes();
             }
         }
         usage
     }
 }
 
+impl Account {
+    fn total_bytes(&self) -> u64 {
+        self.bytes + self.chunk_bytes
+    }
+}
+
 impl Usage<'_> {
     fn bytes_of(&self, user: &User) -> u64 {
-        self.bytes.get(user).copied().unwrap_or(0)
+        self.bytes.get(user).unwrap_or(&0) + self.only_copy_bytes.get(user).unwrap_or(&0)
     }
 
     fn total_bytes(&self) -> u64 {
@@ -215,6 +258,10 @@ impl Usage<'_> {
     }
 
     fn bytes_without_largest(&self) -> u64 {
-        self.total_bytes() - self.bytes.values().max().unwrap_or(&0)
+        sum_without_largest(&self.bytes)
     }
+}
+
+fn sum_without_largest(bytes: &BTreeMap<&User, u64>) -> u64 {
+    bytes.values().sum::<u64>() - bytes.values().max().unwrap_or(&0)
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Uri, header};
+use axum::http::{HeaderValue, Method, Uri, header};
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -22,6 +22,8 @@ use crate::http::cluster::dispatch::MISSING_VHOSTS;
 use crate::http::objects::queue_snapshot::Watched;
 use crate::http::prelude::*;
 use crate::http::response::reply::{metered, streamed};
+use crate::http::routes::Route;
+use crate::http::routes::effect::Effect;
 pub(crate) use pace::Pace;
 use pace::{INTERVAL_MIN, Share};
 
@@ -110,12 +112,17 @@ fn watchable(path: &str) -> Result<Uri, ApiError> {
     let rest = path.strip_prefix("/api/");
     rest.filter(|rest| !UNWATCHABLE.iter().any(|start| rest.starts_with(start)))
         .and_then(|_| path.parse().ok())
+        .filter(only_reads)
         .ok_or_else(|| {
             ApiError::bad_request(format_args!(
-                "watch: expected a percent-encoded path under /api/, except {}",
+                "watch: expected a percent-encoded path under /api/, except exports, downloads, {}",
                 UNWATCHABLE.join(", ")
             ))
         })
+}
+
+fn only_reads(uri: &Uri) -> bool {
+    Route::find(&Method::GET, uri.path()).is_none_or(|route| matches!(route.effect, Effect::Reads))
 }
 
 struct Stream {

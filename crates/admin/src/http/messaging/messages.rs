@@ -1,7 +1,5 @@
 //! Publishes and gets messages.
 
-use std::time::Duration;
-
 use base64ct::{Base64, Encoding as _};
 use bytes::Bytes;
 use menzil_core::{Output, Publish};
@@ -174,11 +172,8 @@ pub(crate) async fn get(
         name.as_bytes(),
     );
     let reader = budget::reader()?;
-    if settle != Settle::Requeue && reader.age() > REMOVAL_WAIT_MAX {
-        return Err(ApiError::unavailable(
-            "the request waited too long at the memory limit for responses with messages; \
-             nothing was removed, so try again",
-        ));
+    if settle != Settle::Requeue {
+        budget::removal::admit_get(&reader)?;
     }
     let work = move |mut client: Client| async move {
         let (mut messages, mut bytes) = (Vec::new(), 0);
@@ -222,9 +217,6 @@ fn shown(got: &Got, wanted: &Wanted) -> QueueMessage {
         ..QueueMessage::of(&got.message, got.properties.as_deref(), format)
     }
 }
-
-/// A client that has waited longer for its turn may have left, and its messages would be lost.
-const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Around the properties (AMQP 0-9-1 §4.2.6.1).
 pub(super) const HEADER_FRAME_BYTES: u64 = 20;

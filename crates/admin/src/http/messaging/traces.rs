@@ -223,6 +223,11 @@ fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<Option<u
             Escaped(name)
         )));
     }
+    if kind == TraceKind::Queue && name.starts_with(b"mqtt.share/") {
+        return Err(ApiError::bad_request(
+            "the queue of a shared subscription cannot be traced; trace its topic filter instead",
+        ));
+    }
     let what = match kind {
         TraceKind::Exchange => "exchange",
         TraceKind::Queue => "queue",

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use memchr::memmem;
+use percent_encoding::percent_decode_str;
 use serde_json::value::RawValue;
 
 use super::effect::{Action, Effect};
@@ -45,6 +46,8 @@ impl Options {
 
 /// The check of one request.
 pub(super) struct Check {
+    /// The route's path, with the names of its parameters.
+    pub(super) path: &'static str,
     pub(super) effect: &'static Effect,
     pub(super) action: &'static Action,
     pub(super) options: Options,
@@ -64,8 +67,16 @@ impl Check {
     }
 
     fn check_json(&mut self, given: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
+        // A client may delete an object by sending what a `GET` returned for it.
+        let is_object = self.path.ends_with("{name}") && given.contains_key("name");
         for (name, value) in given.iter().filter(|(_, value)| value.get() != "null") {
-            self.check_option(Source::Body, name, value.get().trim_matches('"'))?;
+            let is_attribute = matches!(Kind::of(name), Some(Kind::Attribute) | None);
+            if is_object && is_attribute && self.options.parameter(name).is_none() {
+                continue;
+            }
+            let text: Option<String> =
+                Kind::of(name).and_then(|_| serde_json::from_str(value.get()).ok());
+            self.check_option(Source::Body, name, text.as_deref().unwrap_or(value.get()))?;
         }
         for field in self.action.fields {
             if field.source == Source::Body
@@ -92,6 +103,7 @@ impl Check {
             Some(name) => Err(ApiError::bad_request(format_args!(
                 "not_json: the body must be a JSON object, so `{name}` was not read: {error}"
             ))),
+            None if self.destroys_without_body() && is_list(body) => Err(self.refusal("body")),
             None => Ok(()),
         }
     }
@@ -108,6 +120,10 @@ impl Check {
     fn is_harmless(&self, source: Source, name: &str, value: &str) -> bool {
         let destroys = matches!(self.effect, Effect::Destroys(_));
         match Kind::of(name) {
+            None if self.selects_by_content(name) => match source {
+                Source::Query => !destroys,
+                Source::Body | Source::Response => !self.destroys_without_body(),
+            },
             None => true,
             Some(Kind::Switch) => value.eq_ignore_ascii_case("false"),
             Some(Kind::Page) => !destroys,
@@ -122,8 +138,30 @@ impl Check {
 
     /// RabbitMQ's tools repeat the path's parameters, sometimes under other names.
     fn repeats_path(&self, name: &str, value: &str) -> bool {
+        let is_same = |text: &str| {
+            text == value
+                || text == percent_decode_str(value).decode_utf8_lossy()
+                || (text == "amq.default" && value.is_empty())
+        };
+        let names_vhost = name == "name" && self.path.starts_with("/api/vhosts/");
+        let name = if names_vhost { "vhost" } else { name };
+        if let Some(text) = self.options.parameter(name) {
+            return is_same(text);
+        }
         let mut parameters = self.options.path.iter();
-        parameters.any(|(own, text)| *own == name || *own != "vhost" && text == value)
+        parameters.any(|(own, text)| *own != "vhost" && is_same(text))
+    }
+
+    /// Whether the option names a part of a message. In an unbinding it describes the binding.
+    fn selects_by_content(&self, name: &str) -> bool {
+        ["routingkey", "headers", "properties"].contains(&normalized(name).as_str())
+            && !self.path.starts_with("/api/bindings/")
+    }
+
+    fn destroys_without_body(&self) -> bool {
+        let mut fields = self.action.fields.iter();
+        matches!(self.effect, Effect::Destroys(_))
+            && fields.all(|field| field.source != Source::Body)
     }
 
     fn refusal(&self, name: &str) -> ApiError {
@@ -192,6 +230,11 @@ fn normalized(name: &str) -> String {
         .filter(char::is_ascii_alphanumeric)
         .map(|character| character.to_ascii_lowercase())
         .collect()
+}
+
+/// Whether the body is a JSON array with items. PHP encodes an empty object as `[]`.
+fn is_list(body: &[u8]) -> bool {
+    serde_json::from_slice::<Vec<&RawValue>>(body).is_ok_and(|items| !items.is_empty())
 }
 
 fn words(body: &[u8]) -> impl Iterator<Item = &str> {

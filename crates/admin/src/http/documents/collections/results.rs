@@ -14,10 +14,12 @@ use axum::http::header;
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use hyper::body::Frame;
+use menzil_node::reader::{ChunkCharge, Reader};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use super::turn::{QUERY_TIME_MAX, Running};
+use crate::http::budget;
 use crate::http::prelude::*;
 
 /// A chunk is sent once it has this size.
@@ -36,15 +38,42 @@ pub(super) enum Format {
     Lines,
 }
 
+/// A part of a result. It counts towards the readers' budget until it is dropped.
+pub(super) struct Chunk {
+    bytes: Vec<u8>,
+    _charge: Option<ChunkCharge>,
+}
+
+impl AsRef<[u8]> for Chunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Where a query sends its chunks.
+pub(super) struct Output {
+    sender: mpsc::Sender<Chunk>,
+    reader: Option<Arc<Reader>>,
+}
+
+impl Output {
+    fn charge(&self, bytes: Vec<u8>) -> Chunk {
+        let reader = self.reader.clone();
+        let charge = reader.map(|reader| reader.charge_chunk(bytes.len() as u64));
+        Chunk {
+            bytes,
+            _charge: charge,
+        }
+    }
+}
+
 /// Starts a query, which sends all chunks but the last, and returns that.
-pub(super) async fn respond(
-    format: Format,
-    start: impl FnOnce(mpsc::Sender<Vec<u8>>) -> Running<Vec<u8>>,
-) -> Reply {
+pub(super) async fn respond(format: Format, start: impl FnOnce(Output) -> Running<Chunk>) -> Reply {
     let (sender, mut chunks) = mpsc::channel(1);
-    let query = start(sender);
+    let reader = budget::reader().ok();
+    let query = start(Output { sender, reader });
     let body = match chunks.recv().await {
-        None => query.await?.into(),
+        None => query.await?.bytes.into(),
         first @ Some(_) => axum::body::Body::new(Streamed {
             first,
             chunks,
@@ -61,7 +90,7 @@ pub(super) async fn respond(
 /// Collects documents into chunks, and blocks while the client has not read the previous ones.
 pub(super) struct Writer<'a> {
     format: Format,
-    chunks: mpsc::Sender<Vec<u8>>,
+    output: Output,
     /// Must succeed before a chunk is sent.
     check: &'a dyn Fn() -> Result<(), ApiError>,
     stopping: watch::Receiver<bool>,
@@ -75,14 +104,14 @@ pub(super) struct Writer<'a> {
 impl<'a> Writer<'a> {
     pub(super) fn new(
         format: Format,
-        chunks: mpsc::Sender<Vec<u8>>,
+        output: Output,
         check: &'a dyn Fn() -> Result<(), ApiError>,
         stopping: watch::Receiver<bool>,
         deadline: Option<Instant>,
     ) -> Self {
         Self {
             format,
-            chunks,
+            output,
             check,
             stopping,
             deadline,
@@ -118,17 +147,18 @@ impl<'a> Writer<'a> {
     }
 
     /// The last chunk.
-    pub(super) fn finish(mut self) -> Result<Vec<u8>, ApiError> {
+    pub(super) fn finish(mut self) -> Result<Chunk, ApiError> {
         self.failure.map_or_else(self.check, Err)?;
         if self.format == Format::Array {
             self.chunk.push(b']');
         }
-        Ok(self.chunk)
+        Ok(self.output.charge(self.chunk))
     }
 
     fn send(&mut self) -> Result<(), ApiError> {
         (self.check)()?;
-        let (chunk, deadline) = (std::mem::take(&mut self.chunk), self.deadline);
+        let chunk = self.output.charge(std::mem::take(&mut self.chunk));
+        let deadline = self.deadline;
         let expired = async {
             match deadline {
                 Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
@@ -141,7 +171,7 @@ impl<'a> Writer<'a> {
                 _ = self.stopping.wait_for(|stopping| *stopping) => {
                     Err(ApiError::unavailable("the server is shutting down"))
                 }
-                sent = self.chunks.send(chunk) => {
+                sent = self.output.sender.send(chunk) => {
                     sent.map_err(|_| ApiError::unavailable("the client closed the connection"))
                 }
                 () = expired => Err(ApiError::bad_request(format_args!(
@@ -157,13 +187,13 @@ impl<'a> Writer<'a> {
 
 /// The body of a long result. Dropping it stops the query.
 struct Streamed {
-    first: Option<Vec<u8>>,
-    chunks: mpsc::Receiver<Vec<u8>>,
+    first: Option<Chunk>,
+    chunks: mpsc::Receiver<Chunk>,
     stage: Stage,
 }
 
 enum Stage {
-    Running(Running<Vec<u8>>),
+    Running(Running<Chunk>),
     Complete,
     /// hyper has the error's line, and would discard it if the body failed at once.
     Flushing,
@@ -178,7 +208,7 @@ impl hyper::body::Body for Streamed {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let data = |chunk: Vec<u8>| Poll::Ready(Some(Ok(Frame::data(chunk.into()))));
+        let data = |chunk: Chunk| Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(chunk)))));
         if let Some(chunk) = self.first.take() {
             return data(chunk);
         }
@@ -205,6 +235,9 @@ impl hyper::body::Body for Streamed {
     }
 }
 
-fn error_line(error: &ApiError) -> Vec<u8> {
-    format!("\nerror: {}\n", error.reason().replace('\n', " ")).into_bytes()
+fn error_line(error: &ApiError) -> Chunk {
+    Chunk {
+        bytes: format!("\nerror: {}\n", error.reason().replace('\n', " ")).into_bytes(),
+        _charge: None,
+    }
 }

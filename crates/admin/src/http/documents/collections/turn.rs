@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::access::Collections;
+use crate::http::budget;
 use crate::http::prelude::*;
 
 static QUERIES: Semaphore = Semaphore::const_new(8);
@@ -91,9 +92,12 @@ impl Turn {
         shared: &'static Semaphore,
     ) -> Result<Self, ApiError> {
         let both = async {
+            let own = Arc::clone(own).acquire_owned().await.ok()?;
+            // The results of the queries that ran meanwhile may have used up the budget.
+            budget::wait_for_room().await.ok()?;
             Some(Self {
                 deadline: None,
-                _own: Arc::clone(own).acquire_owned().await.ok()?,
+                _own: own,
                 _shared: shared.acquire().await.ok()?,
             })
         };

@@ -1,0 +1,108 @@
+//! Checks a request that removes messages after it has waited for its first turn.
+//!
+//! Such a request runs to its end even if its client has left during the wait.
+
+use std::time::Duration;
+
+use axum::http::request::Parts;
+use menzil_model::QueueId;
+use menzil_node::reader::Reader;
+use serde::de::IgnoredAny;
+
+use crate::http::prelude::*;
+use crate::http::routes::options::Options;
+
+/// A client that has waited longer for its turn may have left.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// A move, deletion or replay that selects its messages only when its handler starts.
+pub(super) struct Removal<'a> {
+    node: &'a Node,
+    options: &'a Options,
+    at_arrival: Option<QueueState>,
+}
+
+#[derive(PartialEq, Eq)]
+struct QueueState {
+    id: QueueId,
+    next_arrival: u64,
+    unsettled: u64,
+}
+
+/// The fields of a body that make a late start harmless.
+#[derive(Default, Deserialize)]
+struct Scope {
+    after: Option<IgnoredAny>,
+    ids: Option<IgnoredAny>,
+    count: Option<u64>,
+    dry_run: Option<bool>,
+    /// Only a `get` has it; see [`admit_get`].
+    ackmode: Option<IgnoredAny>,
+}
+
+impl<'a> Removal<'a> {
+    /// Returns `None` if the request has already selected its messages, or removes none.
+    pub(super) fn of(node: &'a Node, parts: &'a Parts, body: &[u8]) -> Option<Self> {
+        let scope: Scope = serde_json::from_slice(body).unwrap_or_default();
+        let has_selected = scope.after.is_some() || scope.ids.is_some();
+        let only_counts = scope.count == Some(0) || scope.dry_run == Some(true);
+        if has_selected || only_counts || scope.ackmode.is_some() {
+            return None;
+        }
+        let options = parts.extensions.get()?;
+        Some(Self {
+            node,
+            options,
+            at_arrival: QueueState::read(node, options),
+        })
+    }
+
+    /// Refuses the request if its queue was replaced, or has changed during a long wait.
+    pub(super) fn check(&self, reader: &Reader) -> Result<(), ApiError> {
+        let Some(now) = QueueState::read(self.node, self.options) else {
+            return Ok(());
+        };
+        let before = self.at_arrival.as_ref();
+        let is_replaced = before.is_some_and(|before| before.id != now.id);
+        if is_replaced || (reader.age() > WAIT_MAX && before != Some(&now)) {
+            return Err(refusal(
+                "the queue changed while the request waited at the memory limit for responses with messages",
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl QueueState {
+    fn read(node: &Node, options: &Options) -> Option<Self> {
+        let name = options.parameter("name")?;
+        let shard = node.shards.get(options.parameter("vhost")?.as_bytes())?;
+        shard.inspect(|shard| {
+            let queue = shard.view_queue(name.as_bytes())?;
+            Some(Self {
+                id: queue.definition.id,
+                next_arrival: shard.next_arrival(queue.definition.id)?,
+                unsettled: queue.unsettled,
+            })
+        })
+    }
+}
+
+/// Admits a `get` whose response will have the only copy of its messages.
+pub(crate) fn admit_get(reader: &Reader) -> Result<(), ApiError> {
+    if reader.age() > WAIT_MAX {
+        return Err(refusal(
+            "the request waited too long at the memory limit for responses with messages",
+        ));
+    }
+    if !reader.admit_only_copy() {
+        return Err(refusal(
+            "the memory limit for responses with removed messages is reached",
+        ));
+    }
+    Ok(())
+}
+
+fn refusal(reason: &str) -> ApiError {
+    ApiError::unavailable(format_args!("{reason}; nothing was removed, so try again"))
+}
