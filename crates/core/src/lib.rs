@@ -82,8 +82,6 @@ pub use queue::{EntryState, QueueCounters};
 #[doc(hidden)]
 pub use shard::OldestView;
 pub use shard::StreamOutcome;
-#[doc(hidden)]
-pub use shard::TransferTarget;
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
@@ -103,6 +101,8 @@ pub use shard::{Export, Handoff};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 #[doc(hidden)]
 pub use shard::{ObjectLimit, ObjectLimits, ResumedSessionClient, ShardRules, Stamp, Stamps};
+#[doc(hidden)]
+pub use shard::{ReplayedMessage, TransferTarget};
 #[doc(hidden)]
 pub use shard::{batch_split_fact, is_resume_fact};
 pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};

@@ -38,7 +38,8 @@ impl TransferError {
             ),
             Self::WouldExpire => format!(
                 "queue '{target}' would discard the message at once, because its x-message-ttl or \
-                 the message's expiration is 0; start a consumer, or choose another queue"
+                 the message's expiration is 0; start a consumer if the queue has no message \
+                 groups, or choose another queue"
             ),
         }
     }

@@ -45,6 +45,8 @@ pub(crate) struct Channel {
     pub(crate) reads_streams: bool,
     /// The last declared queue, to which an empty queue name refers.
     pub(crate) last_queue: Option<Name>,
+    /// The queue of the last import, which the audit trail has recorded.
+    pub(crate) import_queue: Option<QueueId>,
     /// The route of the last publish; most publishers repeat it.
     pub(crate) route: Option<Box<Route>>,
     /// The channel's direct reply-to consumer.

@@ -96,6 +96,9 @@ const TRACE: u8 = 8;
 /// The `BCC` keys are followed by two bytes: the number of deaths since an operator's action.
 /// Releases up to 0.3.0 ignore them, because they are too short to be a key.
 const TRANSFERRED: u8 = 16;
+/// The history, or an internal exchange, comes from an import or a client. The counts continue,
+/// but a replay does not trust the origins. The flag stays through later deaths.
+const UNVERIFIED: u8 = 32;
 
 /// In a message's notes (its internal metadata), separates the `BCC` keys from the queue ids that
 /// follow. Each key has a length prefix, which can never have this value.
@@ -115,6 +118,8 @@ pub(crate) struct DeadLetterMetadata<'a> {
     is_lost: bool,
     /// Whether the message was a firehose trace before it was dead-lettered.
     is_trace: bool,
+    /// See [`UNVERIFIED`].
+    is_unverified: bool,
     /// How many `x-death` entries are newer than the last move by an operator, if there was one.
     deaths_since_transfer: Option<u16>,
     /// The routing keys of the removed `BCC` header.
@@ -148,6 +153,7 @@ impl<'a> DeadLetterMetadata<'a> {
                     has_broker_history: *flags & BROKER_HISTORY != 0,
                     is_lost: *flags & HISTORY_OMITTED != 0,
                     is_trace: *flags & TRACE != 0,
+                    is_unverified: *flags & UNVERIFIED != 0,
                     deaths_since_transfer,
                     keys,
                     pending_queue_ids: left,
@@ -199,12 +205,19 @@ impl<'a> DeadLetterMetadata<'a> {
         )
     }
 
-    /// Encodes only the parts that an imported message may have.
-    pub(crate) fn encode_for_import(&self) -> Vec<u8> {
-        let imported = Self {
+    /// Encodes only the parts that an imported message may have, with the keys of its `BCC` header.
+    pub(crate) fn encode_for_import(&self, properties: &Properties<'_>) -> Vec<u8> {
+        let mut keys = self.whole_keys().to_vec();
+        for key in routing_keys_in_header(properties, BCC) {
+            keys.put_long_string(key);
+        }
+        let has_foreign_history =
+            !self.has_broker_history && x_death_entries(properties).next().is_some();
+        let imported = DeadLetterMetadata {
             has_broker_history: self.has_broker_history,
-            keys: self.whole_keys(),
-            ..Self::default()
+            is_unverified: self.is_unverified || has_foreign_history,
+            keys: &keys,
+            ..DeadLetterMetadata::default()
         };
         imported.encode_without_pending_queues()
     }
@@ -230,7 +243,8 @@ impl<'a> DeadLetterMetadata<'a> {
         };
         let lost = if self.is_lost { HISTORY_OMITTED } else { 0 };
         let trace = if self.is_trace { TRACE } else { 0 };
-        history | lost | trace
+        let unverified = if self.is_unverified { UNVERIFIED } else { 0 };
+        history | lost | trace | unverified
     }
 
     /// Returns the routing keys of the removed `BCC` header.
@@ -242,6 +256,18 @@ impl<'a> DeadLetterMetadata<'a> {
     /// Whether the message is a dead letter.
     pub(crate) fn is_dead_letter(&self) -> bool {
         self.has_broker_history
+    }
+
+    /// Whether a replay may trust the message's exchange and those in its history.
+    pub(crate) fn has_verified_origin(&self) -> bool {
+        self.has_broker_history && !self.is_unverified
+    }
+
+    pub(crate) fn with_unverified_origin(self) -> Self {
+        Self {
+            is_unverified: true,
+            ..self
+        }
     }
 
     /// Whether the message was dead-lettered before, but its `x-death` history was omitted because
@@ -301,11 +327,14 @@ pub(crate) fn is_firehose_trace(message: &Message) -> bool {
 pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) -> Message {
     let mut properties = Properties::of_stored(message.properties());
     let notes = DeadLetterMetadata::from_message(message);
-    let counts = notes.has_broker_history || death.trusts_client_headers;
+    let counts = notes.has_broker_history || notes.is_unverified || death.trusts_client_headers;
     properties.expiration = None;
     let (mut flags, mut written) = (BROKER_HISTORY, Vec::new());
     if is_firehose_trace(message) {
         flags |= TRACE;
+    }
+    if notes.is_unverified {
+        flags |= UNVERIFIED;
     }
     for remembered in [DEATHS_MAX, 1, 0] {
         let headers = build_dead_letter_headers(message, death, counts, remembered);

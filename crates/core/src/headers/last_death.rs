@@ -1,6 +1,6 @@
 //! Reads where a dead letter came from, and restores the message for a replay.
 
-use menzil_model::table::write_value;
+use menzil_model::table::{Fields, write_value};
 use menzil_model::wire::Writer;
 use menzil_model::{Message, Name, Properties, Value};
 
@@ -25,12 +25,13 @@ pub struct LastDeath<'a> {
     /// When the message was first dead-lettered from this queue for this reason, in seconds since
     /// 1970.
     pub time: Option<u64>,
-    /// Whether the `x-death` header was published by a client rather than written by the broker.
+    /// Whether the `x-death` header was published or imported by a client rather than written by
+    /// the broker.
     pub is_from_client: bool,
     /// The number of times that this dead letter was replayed before.
     pub replays: u32,
     /// The keys of the message's `CC` header before it was dead-lettered.
-    cc_keys: Vec<&'a [u8]>,
+    pub(crate) cc_keys: Vec<&'a [u8]>,
 }
 
 impl<'a> LastDeath<'a> {
@@ -39,6 +40,19 @@ impl<'a> LastDeath<'a> {
     pub fn of(message: &'a Message) -> Option<Self> {
         let properties = Properties::of_stored(message.properties());
         let fields = death::x_death_entries(&properties).next()?;
+        Some(Self {
+            replays: replay_count_of(&properties).unwrap_or(0),
+            ..Self::of_entry(message, fields)?
+        })
+    }
+
+    /// Reads every entry, because a later death can make any of them the newest. `replays` is 0.
+    pub(crate) fn candidates(message: &'a Message) -> impl Iterator<Item = Self> {
+        death::x_death_entries(&Properties::of_stored(message.properties()))
+            .filter_map(move |fields| Self::of_entry(message, fields))
+    }
+
+    fn of_entry(message: &Message, fields: Fields<'a>) -> Option<Self> {
         let name = |field| death::find_string_field(fields, field).filter(fits_in_short_string);
         let (mut time, mut keys) = (None, Vec::new());
         for field in fields {
@@ -60,8 +74,8 @@ impl<'a> LastDeath<'a> {
             exchange: name(b"exchange")?,
             routing_key,
             time,
-            is_from_client: !DeadLetterMetadata::from_message(message).is_dead_letter(),
-            replays: replay_count_of(&properties).unwrap_or(0),
+            is_from_client: !DeadLetterMetadata::from_message(message).has_verified_origin(),
+            replays: 0,
             cc_keys: copies.to_vec(),
         })
     }

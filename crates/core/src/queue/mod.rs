@@ -374,6 +374,17 @@ impl Queue {
         }
     }
 
+    /// How many counter values an exchange skips before its first delayed message. It is a hash of
+    /// the time, so that a recreated exchange is unlikely to repeat an ID. It has 20 bits, because
+    /// a step of half the counter's range would be read as a wrap.
+    pub(crate) fn delay_counter_offset(&self, now: u64) -> u64 {
+        if self.next_sequence == 1 {
+            now.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 44
+        } else {
+            0
+        }
+    }
+
     /// Returns an unused sequence number, which encodes `due_at`, for a delayed message. Collisions
     /// are possible only after the counter in its low bits has wrapped.
     fn sequence_for_due_time(&self, due_at: u64, counter: u64) -> Sequence {

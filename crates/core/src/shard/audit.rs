@@ -10,7 +10,7 @@ use menzil_model::fact::{Binding, Destination};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::Shard;
-use crate::api::{Context, Log};
+use crate::api::{ChannelKey, Context, Log};
 
 const RECORD_SECTION: &str = "audit";
 const STORED_SECTION: &str = "audit-stored";
@@ -100,6 +100,19 @@ impl Shard {
             let record =
                 cx.effects
                     .audit_record(connection, action, name.as_bytes(), messages, &[]);
+            self.add_or_defer_audit_record(cx, record);
+        }
+    }
+
+    /// Records that a channel begins to import into a queue.
+    pub(super) fn audit_import(&mut self, cx: &mut Context<'_>, key: ChannelKey, queue: &[u8]) {
+        if let Some(id) = self.topology.queue(queue)
+            && let Some(channel) = self.clients.channel(key)
+            && channel.import_queue.replace(id) != Some(id)
+        {
+            let record =
+                cx.effects
+                    .audit_record(key.connection, "messages.imported", queue, None, &[]);
             self.add_or_defer_audit_record(cx, record);
         }
     }

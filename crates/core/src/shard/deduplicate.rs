@@ -61,6 +61,21 @@ impl Queues {
         deduplication_key_of(rule.header.as_ref(), held.message.properties())
     }
 
+    /// An imported message is always stored, but leaves its key so that a publisher's retry is
+    /// dropped.
+    pub(super) fn deduplication_keys_of_import(
+        &self,
+        now: u64,
+        publish: &RoutedPublish,
+    ) -> Option<Box<Keys>> {
+        let keys = publish.targets.iter().filter_map(|id| {
+            let rule = self.by_id.get(id)?.settings.deduplication.as_deref()?;
+            let key = deduplication_key_of(rule.header.as_ref(), publish.message.properties())?;
+            Some((*id, key))
+        });
+        deduplication_keys_of(now, keys.collect())
+    }
+
     /// Returns the journal index of the original if the queue has stored this key before. A durable
     /// message is never a duplicate of a transient one, because its confirm promises that it is on
     /// disk.

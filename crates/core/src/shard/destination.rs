@@ -1,7 +1,7 @@
 //! Stores a message that an operator moves, copies, replays or imports (ADR 0044).
 //!
-//! Invariant: the message is unchanged, and is not deduplicated. It is refused if its destination
-//! would discard it at once, or would discard another message to make room.
+//! Invariant: the message is unchanged, and is never dropped as a duplicate. It is refused if its
+//! destination would discard it at once, or would discard another message to make room.
 
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use crate::api::{Context, TransferError};
 use crate::arguments::parse_expiration;
 use crate::delivery::{ForwardedMessageId, RoutedPublish, sequences_to_ranges};
 use crate::headers::restart_cycle_detection;
+use crate::publish_rules as rules;
 use crate::queue::{Queue, QueueItem};
 
 /// The queue that messages are moved, copied or imported to.
@@ -35,8 +36,8 @@ pub(super) enum Source<'a> {
     Entry(QueueId, &'a QueueItem),
     /// The original stays where it is.
     Copy,
-    /// The record has the identifier by which a retry is recognized.
-    Identified(ForwardedMessageId),
+    /// The record has the deduplication key, and any identifier by which a retry is recognized.
+    Import(Option<ForwardedMessageId>),
 }
 
 impl Shard {
@@ -49,29 +50,29 @@ impl Shard {
         is_durable: bool,
         target: TransferTarget,
     ) -> Result<u64, TransferError> {
-        let Some(queue) = self.queues.by_id.get(&target.queue) else {
+        if !self.queues.by_id.contains_key(&target.queue) {
             return Err(TransferError::TargetDeleted);
-        };
-        if is_durable && !queue.is_durable() && !target.allows_transient {
-            return Err(TransferError::WouldBeTransient);
         }
+        let needs_disk = is_durable && !target.allows_transient;
         let properties = republished_properties(message.properties(), is_durable);
         let publish = republish_to_queues(vec![target.queue], Arc::clone(message), &properties);
-        self.transfer_to_targets(cx, source, publish)
+        self.transfer_to_targets(cx, source, publish, needs_disk)
     }
 
-    /// Stores the message in all of its targets or none, with one record.
+    /// Stores the message in all of its targets or none, with one record. With `needs_disk`, one
+    /// of them must keep it on disk.
     pub(super) fn transfer_to_targets(
         &mut self,
         cx: &mut Context<'_>,
         source: Source<'_>,
         mut publish: RoutedPublish,
+        needs_disk: bool,
     ) -> Result<u64, TransferError> {
         publish.message = self.transferred_message(source, publish.message);
         publish.ttl = Properties::of_stored(publish.message.properties())
             .expiration
             .and_then(|text| parse_expiration(text).ok());
-        self.check_nothing_is_discarded(cx, &publish)?;
+        self.check_nothing_is_discarded(cx, &publish, needs_disk)?;
         let mut pending = PendingEntries::default();
         if let Source::Entry(_, item) = source
             && item.is_on_disk()
@@ -87,13 +88,16 @@ impl Shard {
         if !admission.reaches_a_queue() {
             return Err(TransferError::TargetDeleted);
         }
+        if let Source::Import(_) = source {
+            admission.keys = self.queues.deduplication_keys_of_import(cx.now, &publish);
+        }
         let is_written = admission.needs_journal_record();
-        if is_written && let Source::Identified(id) = source {
+        if is_written && let Source::Import(Some(id)) = source {
             admission.companions.push(id.to_journal_record());
         }
         let index =
             self.enqueue_message(cx, publish.message, admission, &pending, source.removal());
-        if let Source::Identified(id) = source {
+        if let Source::Import(Some(id)) = source {
             self.forwarded.remember_id(id, is_written, index);
         }
         Ok(index)
@@ -106,7 +110,7 @@ impl Shard {
                 .by_id
                 .get(&id)
                 .and_then(|queue| with_annotations(queue, item.sequence, &message)),
-            Source::Copy | Source::Identified(_) => {
+            Source::Copy | Source::Import(_) => {
                 with_chunked_body(&message, self.settings.chunk_bytes)
             }
         };
@@ -118,21 +122,38 @@ impl Shard {
         &mut self,
         cx: &Context<'_>,
         publish: &RoutedPublish,
+        needs_disk: bool,
     ) -> Result<(), TransferError> {
-        let pending = PendingEntries::default();
-        let is_full = |id: &QueueId| {
-            self.queues
-                .is_queue_full(&self.clients, *id, &pending, &publish.message)
-        };
+        let is_full = |id: &QueueId| self.is_target_full(*id, &publish.message);
         if publish.targets.iter().any(is_full) {
             return Err(TransferError::TargetFull);
         }
-        if !publish.sessions.is_empty() || !publish.groups.is_empty() {
+        if self.check_subscribers_keep(publish, needs_disk)? {
             return Ok(());
         }
         let checks = publish.targets.iter();
-        let checks = checks.map(|id| self.check_queue_keeps(cx, *id, publish));
-        checks.reduce(Result::or).unwrap_or(Ok(()))
+        let checks = checks.map(|id| self.check_queue_keeps(cx, *id, publish, needs_disk));
+        checks
+            .reduce(Result::or)
+            .unwrap_or(Err(TransferError::WouldExpire))
+    }
+
+    fn is_target_full(&self, id: QueueId, message: &Message) -> bool {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return false;
+        };
+        let bytes = queue.index.ready_total_bytes() + message.total_bytes();
+        if stream_bytes_max(queue).is_some_and(|bytes_max| bytes > bytes_max) {
+            return true;
+        }
+        rules::exceeds_limit(queue, (0, 0), queue.message_size_for_limit(message))
+            && !self.delivers_at_once(queue)
+    }
+
+    /// With message groups, an idle consumer may be unable to take the message.
+    fn delivers_at_once(&self, queue: &Queue) -> bool {
+        let id = queue.definition.id;
+        queue.groups.is_none() && self.queues.immediate_consumer_capacity(&self.clients, id) > 0
     }
 
     fn check_queue_keeps(
@@ -140,17 +161,17 @@ impl Shard {
         cx: &Context<'_>,
         id: QueueId,
         publish: &RoutedPublish,
+        needs_disk: bool,
     ) -> Result<(), TransferError> {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Ok(());
         };
-        let bytes = queue.index.ready_total_bytes() + publish.message.total_bytes();
-        if stream_bytes_max(queue).is_some_and(|bytes_max| bytes > bytes_max) {
-            return Err(TransferError::TargetFull);
+        if needs_disk && !queue.is_durable() {
+            return Err(TransferError::WouldBeTransient);
         }
         if expires_at_once(queue, publish.ttl)
-            && self.queues.immediate_consumer_capacity(&self.clients, id) == 0
-            && !self.keeps_dead_letter(cx, id, &publish.message)
+            && !self.delivers_at_once(queue)
+            && !self.keeps_dead_letter(cx, id, &publish.message, needs_disk)
         {
             return Err(TransferError::WouldExpire);
         }
@@ -159,13 +180,20 @@ impl Shard {
 
     /// Whether the message is certain to be kept when it expires in the queue. A target with a limit
     /// does not count, because other dead letters may reach it first.
-    fn keeps_dead_letter(&mut self, cx: &Context<'_>, id: QueueId, message: &Message) -> bool {
+    fn keeps_dead_letter(
+        &mut self,
+        cx: &Context<'_>,
+        id: QueueId,
+        message: &Message,
+        needs_disk: bool,
+    ) -> bool {
         let targets = self.targets_on_expiry(cx, id, message);
         targets
             .iter()
             .filter_map(|target| self.queues.by_id.get(target))
             .any(|queue| {
-                !queue.has_length_limit()
+                (queue.is_durable() || !needs_disk)
+                    && !queue.has_length_limit()
                     && stream_bytes_max(queue).is_none()
                     && !expires_at_once(queue, None)
             })

@@ -42,6 +42,7 @@ impl Shard {
         key: ChannelKey,
         publish: &PublishRef<'_>,
     ) -> Result<(), Refusal> {
+        self.audit_import(cx, key, publish.routing_key);
         let (sequence, announced) = self.count_import(key, publish)?;
         let stored = self.store_import(cx, key, publish, announced);
         self.queues.is_resending = false;
@@ -96,8 +97,13 @@ impl Shard {
         let Some(queue) = self.topology.queue(publish.routing_key) else {
             return Err(Refusal::NotFound(Object::Queue(name)));
         };
-        let message =
-            validation::checked_message(&import, publish.body, self.settings.chunk_bytes)?;
+        let is_unverified = self.claims_internal_exchange(&import);
+        let message = validation::checked_message(
+            &import,
+            publish.body,
+            self.settings.chunk_bytes,
+            is_unverified,
+        )?;
         self.permit_user_id(key, &message)?;
         let id = announced.or_else(|| self.id_of_line(key, queue, import.id?));
         // A line does not say whether it was sent before, so each one is looked up.
@@ -109,7 +115,7 @@ impl Shard {
         if let Some(index) = original {
             return Ok(index);
         }
-        let source = id.map_or(Source::Copy, Source::Identified);
+        let source = Source::Import(id);
         let target = TransferTarget {
             queue,
             allows_transient: import.allows_transient,

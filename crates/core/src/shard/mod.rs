@@ -105,7 +105,7 @@ pub use ingest::{BacklogView, CollectionRules, Receipt};
 pub use object_limits::{ObjectLimit, ObjectLimits};
 pub use outline::Outline;
 pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
-pub use reroute::{MoveError, ReplayTarget};
+pub use reroute::{MoveError, ReplayTarget, ReplayedMessage};
 pub use resume::{batch_split_fact, is_resume_fact};
 pub use rules::{ShardRules, Stamp, Stamps};
 pub use session::{Permitted, ResumedSessionClient, SessionClient};

@@ -12,7 +12,7 @@ use super::Shard;
 use super::destination::Source;
 use super::route::Router;
 use super::session::with_mqtt_metadata;
-use crate::api::{ChannelKey, Context, Effects, Log, TransferError};
+use crate::api::{ChannelKey, Context, Effects, Log, Refusal, TransferError};
 use crate::delivery::{Delivery, RoutedPublish};
 use crate::headers::DeadLetterMetadata;
 use crate::queue::QueueItem;
@@ -23,7 +23,8 @@ use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_i
 pub enum MoveError {
     /// The message has no route, or its route leads back to its own queue.
     Unroutable,
-    /// A target queue or the disk is full, or every target would discard the message at once.
+    /// A target queue or the disk is full, or every target would discard the message at once or
+    /// take it off the disk.
     Refused,
 }
 
@@ -36,14 +37,57 @@ pub enum ReplayTarget {
     Exchange,
 }
 
+/// The message that a replay stores.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplayedMessage<'a> {
+    /// The message, with its original exchange and routing key.
+    pub message: &'a Arc<Message>,
+    /// Whether a message that is on disk may be replayed although no target keeps it there.
+    pub allows_transient: bool,
+}
+
 impl Shard {
+    /// Refuses to route a message through an internal exchange that only a client has named.
+    #[doc(hidden)]
+    pub fn permit_replay_to_exchange(&self, message: &Message) -> Result<(), Refusal> {
+        if self.is_internal_exchange(message.exchange())
+            && !DeadLetterMetadata::from_message(message).has_verified_origin()
+        {
+            return Err(Refusal::InternalExchange(Name::cut(message.exchange())));
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_internal_exchange(&self, name: &[u8]) -> bool {
+        self.topology
+            .exchange(name)
+            .is_some_and(|exchange| exchange.internal)
+    }
+
     /// Routes a message fetched with `basic.get` through its exchange again, to all target queues
     /// or none. On success the delivery is settled; otherwise it stays unacknowledged.
     pub fn reroute(
         &mut self,
         now: u64,
-        (key, tag): (ChannelKey, DeliveryTag),
+        delivery: (ChannelKey, DeliveryTag),
         message: &Arc<Message>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<(), MoveError> {
+        let replayed = ReplayedMessage {
+            message,
+            allows_transient: false,
+        };
+        self.replay_delivery(now, delivery, replayed, log, effects)
+    }
+
+    /// As [`Shard::reroute`], with options.
+    #[doc(hidden)]
+    pub fn replay_delivery(
+        &mut self,
+        now: u64,
+        (key, tag): (ChannelKey, DeliveryTag),
+        replayed: ReplayedMessage<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Result<(), MoveError> {
@@ -54,7 +98,7 @@ impl Shard {
             .channel(key)
             .and_then(|open| open.deliveries.take(tag));
         let (slot, delivery) = slot.zip(delivery).ok_or(MoveError::Unroutable)?;
-        let moved = self.reroute_delivery(&mut cx, &delivery, message);
+        let moved = self.reroute_delivery(&mut cx, &delivery, replayed);
         if moved.is_ok() {
             self.clients
                 .release_prefetch(&mut self.queues, (key, slot), &delivery);
@@ -71,9 +115,27 @@ impl Shard {
     pub fn replay_dead_letter(
         &mut self,
         now: u64,
+        entry: (QueueId, Sequence),
+        target: (ReplayTarget, &Name),
+        message: &Arc<Message>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Option<Result<(), MoveError>> {
+        let replayed = ReplayedMessage {
+            message,
+            allows_transient: false,
+        };
+        self.replay_ready_entry(now, entry, target, replayed, log, effects)
+    }
+
+    /// As [`Shard::replay_dead_letter`], with options.
+    #[doc(hidden)]
+    pub fn replay_ready_entry(
+        &mut self,
+        now: u64,
         (source, sequence): (QueueId, Sequence),
         (target, origin): (ReplayTarget, &Name),
-        message: &Arc<Message>,
+        replayed: ReplayedMessage<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Option<Result<(), MoveError>> {
@@ -85,29 +147,45 @@ impl Shard {
             .filter(|one| !one.role.is_stream())?;
         let item = queue.index.find_ready_entry(sequence);
         let item = item.filter(|item| !item.has_expired(now))?;
+        let message = &self.marked_if_unverified(replayed.message);
         let held = match target {
             ReplayTarget::Queue => route_to_queue(&self.topology, origin, message, &item),
             ReplayTarget::Exchange => self
                 .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
         };
-        let moved = held.and_then(|held| self.replay_entry(&mut cx, source, &item, held));
+        let moved = held.and_then(|held| {
+            self.replay_entry(&mut cx, source, &item, held, replayed.allows_transient)
+        });
         self.queues.schedule_queue(source);
         self.process_pending_work(&mut cx);
         Some(moved)
+    }
+
+    /// Without the mark, the next death would record a client's claim of an internal exchange as
+    /// the message's origin.
+    fn marked_if_unverified(&self, message: &Arc<Message>) -> Arc<Message> {
+        if self.permit_replay_to_exchange(message).is_ok() {
+            return Arc::clone(message);
+        }
+        let notes = DeadLetterMetadata::from_message(message)
+            .with_unverified_origin()
+            .encode_without_pending_queues();
+        Arc::new(Message::clone(message).with_notes(&notes))
     }
 
     fn reroute_delivery(
         &mut self,
         cx: &mut Context<'_>,
         delivery: &Delivery,
-        message: &Arc<Message>,
+        replayed: ReplayedMessage<'_>,
     ) -> Result<(), MoveError> {
+        let message = replayed.message;
         let queue = self.queues.by_id.get(&delivery.queue);
         let item = queue.and_then(|queue| queue.index.unacked_item(delivery.sequence).copied());
         let item = item.ok_or(MoveError::Unroutable)?;
         let held =
             self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
-        self.replay_entry(cx, delivery.queue, &item, held)
+        self.replay_entry(cx, delivery.queue, &item, held, replayed.allows_transient)
     }
 
     /// Settles an entry and puts its message into all of the targets, in one record.
@@ -117,11 +195,13 @@ impl Shard {
         source: QueueId,
         item: &QueueItem,
         held: RoutedPublish,
+        allows_transient: bool,
     ) -> Result<(), MoveError> {
         if held.has_no_recipients() || held.targets.contains(&source) {
             return Err(MoveError::Unroutable);
         }
-        match self.transfer_to_targets(cx, Source::Entry(source, item), held) {
+        let needs_disk = item.durable && !allows_transient;
+        match self.transfer_to_targets(cx, Source::Entry(source, item), held, needs_disk) {
             Ok(_) => Ok(()),
             Err(TransferError::TargetDeleted) => Err(MoveError::Unroutable),
             Err(_) => Err(MoveError::Refused),

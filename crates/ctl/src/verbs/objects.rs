@@ -64,6 +64,9 @@ pub(crate) enum Verb {
         /// Replay dead letters to their original queue only, or through their original exchange
         #[arg(long, value_parser = ["queue", "exchange"])]
         to: Option<String>,
+        /// Replay messages that are on disk even if no target is durable
+        #[arg(long = "allow-transient")]
+        allow_transient: bool,
     },
     /// Close a connection
     CloseConnection {
@@ -149,7 +152,12 @@ impl Verb {
                     if_unused,
                 },
             ),
-            Self::ReplayQueue { queue, count, to } => replay(context, &queue, count, to),
+            Self::ReplayQueue {
+                queue,
+                count,
+                to,
+                allow_transient,
+            } => replay(context, &queue, count, to, allow_transient),
             Self::CloseConnection { name, reason } => {
                 output.banner(&format!("Closing connection {name:?}"));
                 close(context, &["connections", &name], &reason)
@@ -206,12 +214,14 @@ fn replay(
     queue: &str,
     count: Option<u64>,
     to: Option<String>,
+    allows_transient: bool,
 ) -> Result<(), Error> {
     let what = context.named("queue", queue);
     context.output.banner(&format!("Replaying {what}"));
     let count = count.map(|count| ("count", Value::from(count)));
     let to = to.map(|to| ("to", Value::from(to)));
-    let body: Value = count.into_iter().chain(to).collect();
+    let transient = allows_transient.then_some(("allow_transient", Value::Bool(true)));
+    let body: Value = count.into_iter().chain(to).chain(transient).collect();
     let done = context
         .client
         .post(&["queues", context.vhost(), queue, "replay"], &body)
@@ -227,9 +237,13 @@ fn replay(
         ),
         (
             "refused",
-            "were refused by a full disk, or by a queue that is full or has a TTL of 0",
+            "were refused by a full disk, or by a queue or MQTT session that is full, has a TTL of 0 \
+             or is not durable (see --allow-transient)",
         ),
-        ("denied", "may not be published by this user"),
+        (
+            "denied",
+            "may not be published by this user, or name an internal exchange",
+        ),
         ("skipped", "are not dead letters"),
     ];
     let reasons = reasons

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use menzil_core::{EntryState, LastDeath, ReplayTarget, Request};
+use menzil_core::{EntryState, LastDeath, ReplayTarget, ReplayedMessage, Request};
 use menzil_model::{Message, Name, QueueId, Sequence};
 
 use super::replay::{Replayed, STAYING_MAX, as_publish};
@@ -18,6 +18,8 @@ pub struct DeadLetterReplay {
     pub queue: Name,
     pub queue_id: QueueId,
     pub target: ReplayTarget,
+    /// Whether a message that is on disk may be replayed although no target keeps it there.
+    pub allows_transient: bool,
     /// Replay only these entries, given in ascending order.
     pub ids: Option<Vec<Sequence>>,
     /// Selects messages by their most recent dead-lettering.
@@ -184,6 +186,14 @@ impl Client {
             done.counts.denied += 1;
             return;
         }
+        if replay.target == ReplayTarget::Exchange && !self.may_replay_to_exchange(&message) {
+            done.counts.denied += 1;
+            return;
+        }
+        let replayed = ReplayedMessage {
+            message: &message,
+            allows_transient: replay.allows_transient,
+        };
         let origin = Name::cut(death.queue);
         // Over AMQP, a message for one queue is published to the default exchange.
         let publish = match replay.target {
@@ -192,7 +202,7 @@ impl Client {
         };
         let entry = (replay.queue_id, peeked.entry.sequence());
         let moved = self.if_permitted(publish, |_, batch, touched| {
-            batch.replay_dead_letter(entry, (replay.target, &origin), &message, touched)
+            batch.replay_dead_letter(entry, (replay.target, &origin), replayed, touched)
         });
         match moved.await.transpose() {
             Some(outcome) => done.counts.count(&outcome),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use menzil_base::log;
-use menzil_core::{MoveError, Publish, Request};
+use menzil_core::{MoveError, Publish, ReplayedMessage, Request};
 use menzil_model::{Message, Name};
 use serde::Serialize;
 
@@ -36,7 +36,12 @@ impl Replayed {
 impl Client {
     /// Replays up to `count` messages from the head of the queue. Messages that cannot be replayed
     /// stay unacknowledged until the end, so that later ones can be reached.
-    pub async fn replay(&mut self, queue: &Name, count: u64) -> Result<Replayed, Failure> {
+    pub async fn replay(
+        &mut self,
+        queue: &Name,
+        count: u64,
+        allows_transient: bool,
+    ) -> Result<Replayed, Failure> {
         let mut done = Replayed::default();
         for _ in 0..count {
             if self.unsettled.len() >= STAYING_MAX {
@@ -48,8 +53,16 @@ impl Client {
             };
             self.keep(got.message.total_bytes());
             let (delivery, message) = ((self.key, got.delivery_tag), &got.message);
+            if !self.may_replay_to_exchange(message) {
+                done.denied += 1;
+                continue;
+            }
+            let replayed = ReplayedMessage {
+                message,
+                allows_transient,
+            };
             let moved = self.if_permitted(as_publish(message), |_, batch, touched| {
-                batch.reroute(delivery, message, touched)
+                batch.reroute(delivery, replayed, touched)
             });
             let outcome = moved.await;
             if matches!(outcome, Ok(Ok(()))) {
@@ -64,6 +77,12 @@ impl Client {
         self.settle(Settle::Requeue);
         self.finish_replay(queue, &mut done);
         Ok(done)
+    }
+
+    pub(super) fn may_replay_to_exchange(&self, message: &Message) -> bool {
+        self.shard
+            .inspect(|shard| shard.permit_replay_to_exchange(message))
+            .is_ok()
     }
 
     /// Fills in `remaining` and logs the result.

@@ -26,7 +26,7 @@ use menzil_core::{
 };
 use menzil_journal::Freeze;
 use menzil_model::fact::PolicyDefinition;
-use menzil_model::{ConnectionId, DeliveryTag, Map, Message, Name, Sequence, ShardId};
+use menzil_model::{ConnectionId, DeliveryTag, Map, Name, Sequence, ShardId};
 use menzil_mqtt::Traffic;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -412,11 +412,11 @@ impl Batch<'_> {
     pub(crate) fn reroute(
         &mut self,
         delivery: (ChannelKey, DeliveryTag),
-        message: &Arc<Message>,
+        message: menzil_core::ReplayedMessage<'_>,
         touched: &mut FlushList,
     ) -> Result<(), MoveError> {
         let (shard, mut outlet, log) = self.parts(touched);
-        shard.reroute(outlet.now_ms, delivery, message, log, &mut outlet)
+        shard.replay_delivery(outlet.now_ms, delivery, message, log, &mut outlet)
     }
 
     /// See [`Shard::replay_dead_letter`].
@@ -424,11 +424,11 @@ impl Batch<'_> {
         &mut self,
         entry: (menzil_model::QueueId, Sequence),
         target: (menzil_core::ReplayTarget, &Name),
-        message: &Arc<Message>,
+        message: menzil_core::ReplayedMessage<'_>,
         touched: &mut FlushList,
     ) -> Option<Result<(), MoveError>> {
         let (shard, mut outlet, log) = self.parts(touched);
-        shard.replay_dead_letter(outlet.now_ms, entry, target, message, log, &mut outlet)
+        shard.replay_ready_entry(outlet.now_ms, entry, target, message, log, &mut outlet)
     }
 
     /// See [`Shard::publish_sys_topic`].

@@ -32,6 +32,8 @@ pub(crate) struct Replay {
     ids: Option<Vec<Count>>,
     /// Continues a replay of dead letters: the `next` of the previous response.
     after: Option<String>,
+    /// Replay messages that are on disk even if no target is durable.
+    allow_transient: Option<bool>,
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -50,7 +52,7 @@ struct ReplayResult {
     replayed: u64,
     /// Messages that have no route or target queue, or would return to this queue.
     unroutable: u64,
-    /// Messages that met a full queue or disk, or that every target would discard at once.
+    /// Messages that met a full queue or disk, or that every target would discard at once or take off the disk.
     refused: u64,
     /// Messages that the user may not publish.
     denied: u64,
@@ -101,7 +103,10 @@ pub(crate) async fn replay(
     )?;
     let ready = queues::find(&change.shard, &name)?.ready;
     let count = asked.count.map_or(ready, |count| count.min(ready));
-    let work = move |mut client: Client| async move { client.replay(&name.name(), count).await };
+    let allows_transient = asked.allow_transient == Some(true);
+    let work = move |mut client: Client| async move {
+        client.replay(&name.name(), count, allows_transient).await
+    };
     ok(&ReplayResult::from(change.carry_out(work).await?))
 }
 
@@ -117,6 +122,7 @@ async fn replay_dead_letters(change: Change, name: &Short, asked: Replay) -> Rep
             None | Some(ReplayTo::Queue) => ReplayTarget::Queue,
             Some(ReplayTo::Exchange) => ReplayTarget::Exchange,
         },
+        allows_transient: asked.allow_transient == Some(true),
         ids: named.map(|named| named.sequences),
         is_wanted: Box::new(move |death| {
             (cause.as_ref()).is_none_or(|cause| *cause == DeadLetterCause::of(death))

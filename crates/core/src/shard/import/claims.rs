@@ -3,6 +3,7 @@
 //! Consumers trust them, and replays and dead letters are routed by them, so the importer needs the
 //! permission to publish with each.
 
+use bytes::Bytes;
 use menzil_model::{Message, Name, Properties};
 
 use crate::api::import::Import;
@@ -13,7 +14,10 @@ use crate::shard::Shard;
 use crate::topology::RoutingKeys;
 
 /// An exchange and a routing key.
-type Claim = (Name, Vec<u8>);
+type Claim = (Name, Bytes);
+
+/// Limits the combinations of `x-death` entries and `CC` or `BCC` keys that are checked.
+const CLAIMS_MAX: usize = 100_000;
 
 impl Shard {
     /// Checks that the channel's user may store a message with its `user_id`.
@@ -32,9 +36,15 @@ impl Shard {
         publish: &PublishRef<'_>,
     ) -> Result<Vec<Claim>, Refusal> {
         let import = Import::from_properties(publish.properties)?;
-        let message = Message::copied(import.exchange, import.routing_key, import.properties, &[])
-            .with_notes(import.notes);
-        let mut claims = claims_of(&message);
+        let message = without_body(&import);
+        let copy_keys = copy_keys_of(&message);
+        let mut claims = Vec::new();
+        add_claims(
+            &mut claims,
+            import.exchange,
+            &[import.routing_key],
+            &copy_keys,
+        )?;
         if let Some(notes) = TopicNotes::read(import.notes) {
             let sessions = &self.settings.sessions;
             let mut key = Vec::new();
@@ -45,26 +55,57 @@ impl Shard {
                 exchange
                     .cloned()
                     .unwrap_or_else(|| Name::cut(sessions.exchange.as_bytes())),
-                key,
+                key.into(),
             ));
         }
-        // A replay trusts the origin in a history that the broker wrote.
-        if let Some(death) = LastDeath::of(&message)
-            && !death.is_from_client
-        {
-            claims.extend(claims_of(&death.restore(&message)));
+        // A replay trusts the origins in a history that the broker wrote.
+        for death in LastDeath::candidates(&message).filter(|death| !death.is_from_client) {
+            let mut keys = death.cc_keys;
+            keys.push(death.routing_key);
+            add_claims(&mut claims, death.exchange, &keys, &copy_keys)?;
         }
         Ok(claims)
     }
+
+    /// No permission allows a publish to an internal exchange, so none can verify such a claim.
+    pub(super) fn claims_internal_exchange(&self, import: &Import<'_>) -> bool {
+        let message = without_body(import);
+        self.is_internal_exchange(import.exchange)
+            || LastDeath::candidates(&message)
+                .any(|death| self.is_internal_exchange(death.exchange))
+    }
 }
 
-fn claims_of(message: &Message) -> Vec<Claim> {
+fn without_body(import: &Import<'_>) -> Message {
+    let properties = Properties::of_stored(import.properties);
+    let notes = DeadLetterMetadata::from_notes(import.notes).encode_for_import(&properties);
+    Message::copied(import.exchange, import.routing_key, import.properties, &[]).with_notes(&notes)
+}
+
+/// The `CC` and `BCC` keys. Validation refuses a message in which either header is malformed.
+fn copy_keys_of(message: &Message) -> Vec<Bytes> {
     let properties = Properties::of_stored(message.properties());
     let keys = RoutingKeys::new(message.routing_key(), &properties)
         .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()))
         .with_extra_keys(DeadLetterMetadata::from_message(message).bcc_keys());
-    let exchange = Name::cut(message.exchange());
-    keys.iter()
-        .map(|key| (exchange.clone(), key.to_vec()))
-        .collect()
+    keys.iter().skip(1).map(Bytes::copy_from_slice).collect()
+}
+
+fn add_claims(
+    claims: &mut Vec<Claim>,
+    exchange: &[u8],
+    keys: &[&[u8]],
+    copy_keys: &[Bytes],
+) -> Result<(), Refusal> {
+    if claims.len() + keys.len() + copy_keys.len() > CLAIMS_MAX {
+        return Err(Refusal::InvalidImport(
+            "it has over 100,000 pairs of an exchange and a routing key; remove menzil.notes",
+        ));
+    }
+    let exchange = Name::cut(exchange);
+    let keys = keys.iter().copied().map(Bytes::copy_from_slice);
+    for key in keys.chain(copy_keys.iter().cloned()) {
+        claims.push((exchange.clone(), key));
+    }
+    Ok(())
 }

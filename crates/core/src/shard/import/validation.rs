@@ -10,20 +10,23 @@ use crate::headers::DeadLetterMetadata;
 use crate::headers::death::fits_in_frame;
 use crate::mqtt::are_valid_properties;
 use crate::routing::EntryProperties;
+use crate::topology::{RoutingKeys, strip_bcc};
 
 /// Builds the message that is stored.
 pub(super) fn checked_message(
     import: &Import<'_>,
     body: Body<'_>,
     chunk_bytes: usize,
+    is_unverified: bool,
 ) -> Result<Message, Refusal> {
     check_envelope(import)?;
     EntryProperties::of(&Properties::of_stored(import.properties))?;
+    let stripped = strip_bcc(import.properties);
     let publish = PublishRef {
         exchange: import.exchange,
         routing_key: import.routing_key,
         mandatory: false,
-        properties: import.properties,
+        properties: stripped.as_deref().unwrap_or(import.properties),
         body,
     };
     let message = publish.message(chunk_bytes);
@@ -33,7 +36,7 @@ pub(super) fn checked_message(
              edited the line, remove menzil.amqp1",
         )
     })?;
-    Ok(message.with_notes(&checked_notes(import.notes)?))
+    Ok(message.with_notes(&checked_notes(import, is_unverified)?))
 }
 
 fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
@@ -44,6 +47,13 @@ fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
         "its properties are malformed"
     } else if !fits_in_frame(import.properties) {
         "its properties do not fit into a frame of 128 KiB; shorten its headers"
+    } else if RoutingKeys::new(
+        import.routing_key,
+        &Properties::of_stored(import.properties),
+    )
+    .is_err()
+    {
+        "its CC or BCC header is not an array; correct or remove the header"
     } else {
         return Ok(());
     };
@@ -51,9 +61,13 @@ fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
 }
 
 /// The notes are encoded anew, so that they cannot name queues or mark a batch of a stream.
-fn checked_notes(notes: &[u8]) -> Result<Vec<u8>, Refusal> {
-    let others = DeadLetterMetadata::from_notes(notes).encode_for_import();
-    let Some(of_topic) = TopicNotes::read(notes) else {
+fn checked_notes(import: &Import<'_>, is_unverified: bool) -> Result<Vec<u8>, Refusal> {
+    let mut metadata = DeadLetterMetadata::from_notes(import.notes);
+    if is_unverified {
+        metadata = metadata.with_unverified_origin();
+    }
+    let others = metadata.encode_for_import(&Properties::of_stored(import.properties));
+    let Some(of_topic) = TopicNotes::read(import.notes) else {
         return Ok(others);
     };
     if of_topic.qos > 2

@@ -253,13 +253,14 @@ impl AdmissionChecker<'_> {
             let Some(queue) = self.queues.by_id.get(id) else {
                 continue;
             };
+            let mut behind = pending.entries_of(*id).len() as u64;
             // The TTL of a delayed message starts when it is due.
             let (at, ttl) = if queue.holds_delayed_messages() {
+                behind += queue.delay_counter_offset(cx.now);
                 (cx.now.saturating_add(held.delay), None)
             } else {
                 (cx.now, held.ttl)
             };
-            let behind = pending.entries_of(*id).len() as u64;
             let has_priority = || Properties::stored_has_priority(held.message.properties());
             let priority = queue.order.effective_priority(held.priority, has_priority);
             admission.entries.push(Entry {

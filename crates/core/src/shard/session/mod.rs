@@ -18,6 +18,7 @@ mod patterns;
 mod progress;
 mod publish;
 mod qos0;
+mod replay;
 mod restrict;
 mod resume;
 mod retain;

@@ -1,0 +1,163 @@
+"""Replays and imports lose no message, and trust no origin that only a client has named."""
+
+import json
+
+import pytest
+from message_fixtures import PERSISTENT, send, user
+from mqtt_node import node  # noqa: F401
+from test_message_actions import STREAM, Site, act, numbers, shared, site  # noqa: F401
+from test_message_destinations import dead_letters_to
+from test_message_import import line, notes, post, restore  # noqa: F401
+
+import rawmqtt
+
+BROKER_HISTORY = notes(b"\x01")
+
+
+def history(*origins):
+    return {"headers": {"x-death": [
+        {"queue": queue, "reason": "rejected", "exchange": exchange, "routing-keys": ["key"], "count": 4}
+        for queue, exchange in origins]}}
+
+
+def replay(api, queue, **body):
+    return api.post(f"queues/%2F/{queue}/replay", body)
+
+
+def capture(site, bodies):
+    site.queue("captured")
+    post(site.api, "captured", [line(body, exchange="amq.topic", routing_key="key", properties=PERSISTENT)
+                                for body in bodies])
+
+
+def reject(site, until):
+    site.api.post("queues/%2F/work/get", {"count": 1, "ackmode": "reject_requeue_false"})
+    until(lambda: site.bodies("dead"))
+
+
+@pytest.fixture
+def work(site):
+    site.queue("dead")
+    site.queue("work", **dead_letters_to("dead"))
+
+
+@pytest.mark.parametrize("limit", ["x-message-ttl", "x-max-length"])
+def test_a_move_does_not_count_on_the_idle_consumers_of_message_groups(site, limit):
+    site.queue("from", "a", "b", properties=PERSISTENT | {"headers": {"g": "one"}})
+    site.queue("to", **{limit: 0, "x-group-header": "g"})
+    with site.node.amqp() as conn:
+        channel = conn.channel()
+        conn.call(channel, "basic.qos", prefetch_count=1)
+        for _ in range(2):
+            conn.call(channel, "basic.consume", queue="to")
+        assert act(site.api, "move", "from", to="to")["stopped"]
+    assert site.bodies("from") == ["a", "b"]
+
+
+@pytest.mark.parametrize("topic_filter", ["key", "$share/group/key"])
+def test_a_replay_stops_at_the_limit_of_an_mqtt_backlog(node, topic_filter):
+    site = Site(node(mqtt_session_messages_max=2))
+    client = rawmqtt.Client.connect(site.node.host, site.node.mqtt_port, "device", clean=False)
+    client.subscribe((topic_filter, 1))
+    client.disconnect()
+    capture(site, numbers(5))
+    assert (replay(site.api, "captured")["refused"], site.bodies("captured")) == (3, numbers(2, 5))
+
+
+def test_a_replay_overruns_no_stream_among_its_targets(site):
+    site.queue("plain")
+    site.queue("log", **STREAM, **{"x-max-length-bytes": 2000})
+    for queue in "plain", "log":
+        site.api.post(f"bindings/%2F/e/amq.topic/q/{queue}", {"routing_key": "key"})
+    bodies = [one.ljust(900) for one in numbers(5)]
+    capture(site, bodies)
+    assert replay(site.api, "captured")["refused"] == 3
+    assert site.bodies("log") + site.bodies("captured") == bodies
+
+
+@pytest.mark.parametrize("words", [[], ["--to", "queue"], ["--to", "exchange"]])
+def test_a_replay_takes_a_message_off_the_disk_only_if_allowed(site, words):
+    site.queue("dead")
+    site.queue("key", is_durable=False)
+    post(site.api, "dead", [line("a", routing_key="key", properties=history(("key", "")))])
+    assert "--allow-transient" in site.menzil("ctl", "replay_queue", "dead", *words, code=65)
+    site.menzil("ctl", "replay_queue", "dead", *words, "--allow-transient")
+    assert site.bodies("key") == ["a"]
+
+
+def test_a_moved_message_does_not_expire_at_once_into_a_transient_queue(site):
+    site.queue("from", "a")
+    site.queue("transient", is_durable=False)
+    site.queue("to", **dead_letters_to("transient", ttl=0))
+    assert act(site.api, "move", "from", to="to")["stopped"] == "destination_discards"
+
+
+def test_an_import_needs_the_right_to_every_exchange_in_its_history(site, work):
+    eve = user(site.api, "eve", write="^amq.default$")
+    post(eve, "work", [line(f"from {exchange}", BROKER_HISTORY, properties=history(("other", ""), ("work", exchange)))
+                       for exchange in ("amq.direct", "")])
+    assert site.bodies("work") == ["from "]
+
+
+def test_an_import_validates_cc_and_bcc_and_hides_bcc(site, work):
+    headers = {"CC": ["secret"], "BCC": 5}, {"CC": "secret"}, {"BCC": ["work"]}
+    assert post(site.api, "dead", [line("a", properties={"headers": one}) for one in headers])["failed"] == 2
+    assert replay(site.api, "dead")["replayed"] == 1
+    assert not site.take("work").props.get("headers")
+
+
+@pytest.mark.parametrize("origin", ["import", "imported history", "header", "broker"])
+def test_a_replay_enters_an_internal_exchange_only_if_the_broker_recorded_it(site, work, until, origin):
+    site.api.put("exchanges/%2F/inner", {"type": "fanout", "internal": True})
+    site.api.post("bindings/%2F/e/inner/q/work")
+    if origin == "broker":
+        site.queue("first", "a", **{"x-message-ttl": 0, "x-dead-letter-exchange": "inner"})
+        until(lambda: site.bodies("work"))
+    elif origin == "import":
+        post(site.api, "dead", [line("a", BROKER_HISTORY, exchange="inner")])
+        assert replay(site.api, "dead")["denied"] == 1
+        act(site.api, "move", "dead", to="work")
+    else:
+        if origin == "header":
+            site.put("dead", "a", properties=history(("work", "inner")))
+        else:
+            post(site.api, "dead", [line("a", BROKER_HISTORY, properties=history(("work", "inner")))])
+        assert replay(site.api, "dead", to="exchange")["denied"] == 1
+        assert replay(site.api, "dead", to="queue")["replayed"] == 1
+    reject(site, until)
+    assert replay(site.api, "dead", to="exchange")["replayed" if origin == "broker" else "denied"] == 1
+
+
+def test_a_publishers_retry_of_an_imported_message_is_dropped(node):
+    site, properties = Site(node()), PERSISTENT | {"message_id": "m"}
+    site.queue("q", **{"x-deduplication": True})
+    post(site.api, "q", [line(body, properties=properties) for body in "ab"])
+    site.node.crash()
+    site.put("q", "retry", properties=properties)
+    assert site.bodies("q") == ["a", "b"]
+
+
+def test_an_imported_history_keeps_counting_but_proves_no_origin(site, work, until):
+    eve = user(site.api, "eve", read=".*", write="^amq.default$")
+    post(eve, "work", [line("a", properties=history(("work", "amq.direct")))])
+    reject(site, until)
+    assert json.loads(site.export("dead")[0])["properties"]["headers"]["x-death"][0]["count"] == 5
+    assert replay(eve, "dead", to="queue")["denied"] == 1
+
+
+def test_an_import_over_amqp_leaves_one_audit_record(site, restore, until):
+    site.queue("audited")
+    restore("amqp", "audited", [line("a"), line("b")])
+    records = until(lambda: site.api.get("audit", action="messages.imported", object="audited"))
+    assert [(one["user"], one["protocol"]) for one in records] == [("guest", "amqp091")]
+
+
+def test_recreated_exchanges_number_their_delayed_messages_differently(site):
+    counters = set()
+    for _ in range(3):
+        site.api.put("exchanges/%2F/late", {"type": "x-delayed-message", "durable": True,
+                                            "arguments": {"x-delayed-type": "direct"}})
+        send(site.node, "late", [("key", b"a", {"headers": {"x-delay": 600_000}})])
+        counters.add(int(site.api.get("delays/%2F")["delays"][0]["id"]) % 2**22)
+        site.api.delete("exchanges/%2F/late")
+    assert len(counters) > 1
