@@ -23,8 +23,15 @@ pub(crate) struct Rewrite {
     /// The mark and the timestamp also get the names that RabbitMQ gives them as annotations.
     pub(crate) adds_annotations: bool,
     pub(crate) keeps_user_id: bool,
-    /// The queue into which messages are imported, with their own exchange and routing key.
-    pub(crate) import_into: Option<Name>,
+    pub(crate) import_into: Option<ImportTarget>,
+}
+
+/// The queue into which messages are imported, with their own exchange and routing key.
+#[derive(Clone, PartialEq)]
+pub(crate) struct ImportTarget {
+    pub(crate) queue: Name,
+    /// Whether persistent messages may enter it even if it is not durable.
+    pub(crate) allows_transient: bool,
 }
 
 /// The entry that a link adds to a message's headers.
@@ -102,8 +109,8 @@ impl Rewrite {
             }
             message.properties = encoded.into();
         }
-        if let Some(queue) = &self.import_into {
-            return Ok(import_of(message, delivered, queue));
+        if let Some(target) = &self.import_into {
+            return Ok(import_of(message, delivered, target));
         }
         if let Some(exchange) = &self.exchange {
             message.exchange = exchange.clone();
@@ -178,7 +185,7 @@ impl Mark {
     }
 }
 
-fn import_of(message: Publish, delivered: Delivered, queue: &Name) -> Publish {
+fn import_of(message: Publish, delivered: Delivered, target: &ImportTarget) -> Publish {
     let import = Import {
         exchange: message.exchange.as_bytes(),
         routing_key: message.routing_key.as_bytes(),
@@ -186,10 +193,10 @@ fn import_of(message: Publish, delivered: Delivered, queue: &Name) -> Publish {
         notes: &[],
         is_durable: delivered.is_durable
             || Properties::of_stored(&message.properties).is_persistent(),
-        allows_transient: false,
+        allows_transient: target.allows_transient,
         id: None,
     };
-    import.to_publish(queue.clone(), message.body)
+    import.to_publish(target.queue.clone(), message.body)
 }
 
 /// Applies the hop limit and the loop detection of exchange federation.

@@ -6,7 +6,7 @@ use menzil_model::{Name, Properties, Table, TableBuilder, Value as Field};
 use serde_json::Value;
 
 use crate::keys::{Keys, boolean, whole_number};
-use crate::rewrite::{Mark, Rewrite};
+use crate::rewrite::{ImportTarget, Mark, Rewrite};
 use crate::spec::{
     Consumer, Count, Destination, Lifetime, Options, Queue, Source, Spec, Unroutable, shortened,
 };
@@ -170,13 +170,16 @@ fn read_import(
     keys: &mut Keys,
     queue: Option<&Queue>,
     uris: &[Uri],
-) -> Result<Option<Name>, String> {
+) -> Result<Option<ImportTarget>, String> {
     if !keys.flag("dest-import")? {
         return Ok(None);
     }
     match queue {
         Some(queue) if uris.iter().all(|uri| uri.protocol == Protocol::Local) => {
-            Ok(Some(queue.name.clone()))
+            Ok(Some(ImportTarget {
+                queue: queue.name.clone(),
+                allows_transient: keys.flag("dest-allow-transient")?,
+            }))
         }
         _ => Err("dest-import: it needs dest-queue, and a dest-uri without a host".to_owned()),
     }

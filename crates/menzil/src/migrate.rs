@@ -4,6 +4,7 @@
 //! Invariant: the source's API gets only `GET` requests, and its password is never printed.
 
 mod clients;
+mod limits;
 mod messages;
 mod mosquitto;
 mod objects;

@@ -2,7 +2,7 @@
 //!
 //! The command keeps no state. What is left to move is what the source's queues still hold.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use menzil_ctl::Client;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
+use super::limits::{has_low_delivery_limit, room_of};
 use super::source::{Source, flag, items, key, number, text};
 use super::{Arguments, EXIT_BLOCKERS};
 use crate::lines::Signals;
@@ -85,11 +86,26 @@ fn escaped(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
+/// A queue of the source that is to be emptied.
+#[derive(Clone, Copy)]
+struct SourceQueue<'a> {
+    /// Its entry in the list of queues.
+    listed: &'a Value,
+    definition: &'a Value,
+}
+
+enum StartError {
+    /// The target's queue has room for only this many messages.
+    NoRoom(u64),
+    Refused(String),
+}
+
 /// A queue whose shovel runs.
 struct Moving<'a> {
     vhost: &'a str,
     queue: &'a str,
     shovel: String,
+    has_low_delivery_limit: bool,
     moved: u64,
     moved_at: Instant,
     /// The last poll found nothing left.
@@ -114,8 +130,6 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
         total,
         skipped,
     } = choose(source);
-    let classic = (source.queues.iter()).filter(|one| text(one, "type") == "classic");
-    let classic: BTreeSet<_> = classic.map(key).collect();
     let bar = ProgressBar::new(total);
     if let Ok(style) =
         ProgressStyle::with_template("{wide_bar} {human_pos}/{human_len} messages, {eta} left")
@@ -130,9 +144,14 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
         if moving.len() < QUEUES_AT_ONCE
             && let Some(queue) = waiting.pop_front()
         {
-            match Moving::start(queue, classic.contains(&queue), address, target) {
+            let name = describe(key(queue.listed));
+            match Moving::start(queue, address, target) {
                 Ok(one) => moving.push(one),
-                Err(why) => break Err(format!("{}: {why}", describe(queue))),
+                Err(StartError::NoRoom(room)) => failures.push(format!(
+                    "{name}: not started, because the target has room for only {room} of its \
+                     messages; start its consumers on the target, or raise its length limit"
+                )),
+                Err(StartError::Refused(why)) => break Err(format!("{name}: {why}")),
             }
             continue;
         }
@@ -144,15 +163,19 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
             let Some(outcome) = one.poll(target, &bar) else {
                 return true;
             };
-            let stopped = one.stop(target);
-            match outcome.and(stopped) {
-                Ok(()) => emptied += 1,
-                Err(why) => failures.push(format!("{}: {why}", describe((one.vhost, one.queue)))),
+            let name = describe((one.vhost, one.queue));
+            match outcome.map(|()| one.stop(target)) {
+                Ok(Ok(())) => emptied += 1,
+                Ok(Err(why)) => failures.push(format!("{name}: {why}")),
+                Err(why) => {
+                    failures.push(format!("{name}: {why}"));
+                    failures.extend(one.give_up(target));
+                }
             }
             false
         });
     };
-    failures.extend(moving.iter().filter_map(|one| one.stop(target).err()));
+    failures.extend(moving.iter().filter_map(|one| one.give_up(target)));
     failures.extend(result.err());
     let moved = bar.position();
     bar.finish_and_clear();
@@ -194,8 +217,7 @@ fn check_none_skipped(skipped: u64) -> Result<(), Failure> {
 
 #[derive(Default)]
 struct Choice<'a> {
-    /// The virtual hosts and names of the queues to empty.
-    queues: VecDeque<(&'a str, &'a str)>,
+    queues: VecDeque<SourceQueue<'a>>,
     /// The messages in these queues.
     total: u64,
     /// The messages in all others.
@@ -208,7 +230,7 @@ fn choose(source: &Source) -> Choice<'_> {
         .section("queues")
         .iter()
         .filter(|one| !flag(one, "auto_delete"));
-    let exported: BTreeSet<_> = exported.map(key).collect();
+    let exported: BTreeMap<_, _> = exported.map(|one| (key(one), one)).collect();
     let mut choice = Choice::default();
     for queue in &source.queues {
         let (place, count) = (
@@ -217,7 +239,7 @@ fn choose(source: &Source) -> Choice<'_> {
         );
         let why = if text(queue, "type") == "stream" {
             "reading does not empty a stream"
-        } else if !exported.contains(&key(queue)) || place.1.starts_with("amq.") {
+        } else if !exported.contains_key(&place) || place.1.starts_with("amq.") {
             "it is temporary, or belongs to an MQTT session"
         } else if place.1.starts_with("federation: ") {
             "it belongs to another broker's federation link"
@@ -231,7 +253,12 @@ fn choose(source: &Source) -> Choice<'_> {
                     describe(place)
                 ));
             }
-            choice.queues.push_back(place);
+            choice
+                .queues
+                .extend(exported.get(&place).map(|definition| SourceQueue {
+                    listed: queue,
+                    definition,
+                }));
             choice.total += count;
             continue;
         };
@@ -250,11 +277,12 @@ fn choose(source: &Source) -> Choice<'_> {
 impl<'a> Moving<'a> {
     /// It takes over the shovel that an earlier run has left.
     fn start(
-        (vhost, queue): (&'a str, &'a str),
-        is_classic: bool,
+        source: SourceQueue<'a>,
         Address(start, query): &Address,
         target: &Client,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, StartError> {
+        let (vhost, queue) = key(source.listed);
+        let kind = text(source.listed, "type");
         let hash = queue.bytes().fold(0_u32, |hash, byte| {
             hash.wrapping_mul(31).wrapping_add(byte.into())
         });
@@ -262,8 +290,23 @@ impl<'a> Moving<'a> {
             "migrate-{hash:08x}: {}",
             queue.chars().take(50).collect::<String>()
         );
+        let mut is_limit_low = false;
+        if kind == "quorum" {
+            // The shovel reports a missing queue.
+            let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
+            if let Some(room) = room_of(&imported)
+                && number(source.listed, "messages") > Some(room)
+                && target
+                    .get(&["parameters", "shovel", vhost, &shovel])
+                    .is_err()
+            {
+                return Err(StartError::NoRoom(room));
+            }
+            is_limit_low =
+                has_low_delivery_limit(source.definition) || has_low_delivery_limit(&imported);
+        }
         // The shovel leaves transient messages transient only if it knows that they are not on disk.
-        let arguments = if is_classic {
+        let arguments = if kind == "classic" {
             json!({"x-queue-type": "classic"})
         } else {
             json!({})
@@ -277,6 +320,7 @@ impl<'a> Moving<'a> {
             "dest-queue": queue,
             "dest-predeclared": true,
             "dest-import": true,
+            "dest-allow-transient": !flag(source.definition, "durable"),
         });
         let put = target.put(
             &["parameters", "shovel", vhost, &shovel],
@@ -287,11 +331,13 @@ impl<'a> Moving<'a> {
                 NOT_IMPORTED.to_owned()
             }
             _ => error.to_string(),
-        })?;
+        })
+        .map_err(StartError::Refused)?;
         Ok(Self {
             vhost,
             queue,
             shovel,
+            has_low_delivery_limit: is_limit_low,
             moved: 0,
             moved_at: Instant::now(),
             was_empty: false,
@@ -343,6 +389,27 @@ impl<'a> Moving<'a> {
             ]
             .concat())
         })
+    }
+
+    /// Deletes an unfinished shovel, unless the source could discard the messages that it returns.
+    /// Returns what the user must know about a shovel that remains.
+    fn give_up(&self, target: &Client) -> Option<String> {
+        if self.has_low_delivery_limit && self.may_hold_messages(target) {
+            return Some(format!(
+                "shovel {:?} keeps running, because its queue has a low delivery limit and could \
+                 discard returned messages; let it finish before the source's consumer timeout, \
+                 which is 30 minutes by default",
+                self.shovel
+            ));
+        }
+        self.stop(target).err()
+    }
+
+    fn may_hold_messages(&self, target: &Client) -> bool {
+        let Ok(status) = target.get(&["shovels", "vhost", self.vhost, &self.shovel]) else {
+            return true;
+        };
+        text(&status, "state") == "starting" || number(&status, "lag") > Some(0)
     }
 
     fn stop(&self, target: &Client) -> Result<(), String> {
