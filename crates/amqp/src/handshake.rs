@@ -44,9 +44,10 @@ impl Capabilities {
 }
 
 /// Encodes the `connection.start` frame.
-pub(crate) fn start(config: &SessionConfig) -> Vec<u8> {
+pub(crate) fn start(config: &SessionConfig, offers_import: bool) -> Vec<u8> {
     let capabilities = CAPABILITIES
         .iter()
+        .chain(offers_import.then_some(&menzil_core::import::CAPABILITY))
         .fold(TableBuilder::new(), |table, name| {
             table.field(name, Value::Bool(true))
         })
@@ -185,8 +186,8 @@ pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Viola
     Violation::new(code, text)
 }
 
-/// The capabilities that the broker announces. All of them are implemented.
-const CAPABILITIES: [&str; 11] = [
+/// The capabilities that the broker always announces. All of them are implemented.
+const CAPABILITIES: [&str; 10] = [
     "publisher_confirms",
     "exchange_exchange_bindings",
     "basic.nack",
@@ -197,7 +198,6 @@ const CAPABILITIES: [&str; 11] = [
     "per_consumer_qos",
     "direct_reply_to",
     menzil_core::forwarding::CAPABILITY,
-    menzil_core::import::CAPABILITY,
 ];
 
 #[cfg(test)]

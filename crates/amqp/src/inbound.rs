@@ -69,6 +69,7 @@ pub struct Inbound {
     is_registered: bool,
     /// Whether another node already sent the handshake frames; see [`Inbound::set_replayed`].
     is_replayed: bool,
+    offers_import: bool,
 }
 
 /// The parameters negotiated in the handshake.
@@ -142,12 +143,19 @@ impl Inbound {
             is_blocked: false,
             is_registered: false,
             is_replayed: false,
+            offers_import: true,
         }
     }
 
     /// Another node has already sent `connection.start` and `connection.tune` to the client.
     pub fn set_replayed(&mut self) {
         self.is_replayed = true;
+    }
+
+    /// Sets whether `connection.start` announces the capability to import messages.
+    #[doc(hidden)]
+    pub fn set_offers_import(&mut self, offers_import: bool) {
+        self.offers_import = offers_import;
     }
 
     /// Processes bytes read from the socket, which may be split anywhere. After answering

@@ -23,7 +23,7 @@ impl Inbound {
     pub(super) fn start(&mut self, out: &mut dyn Sink) {
         self.phase = Phase::Start;
         if !self.is_replayed {
-            send(out, handshake::start(&self.config));
+            send(out, handshake::start(&self.config, self.offers_import));
         }
     }
 

@@ -254,6 +254,7 @@ impl Connection {
         let config = sasl::session_config(&state.node, &listener.config, &state.link);
         let config = with_cluster_name(&state.node, config);
         let mut inbound = Inbound::new(config, state.link.id, since_ms);
+        inbound.set_offers_import(state.node.has_feature_level(3));
         if state.link.tunnel_origin.is_some() {
             inbound.set_replayed();
         }
