@@ -54,10 +54,10 @@ impl Cursor {
     }
 
     /// The next entries, with an empty message in place of each that has not expired.
-    pub(crate) fn next_run_unread(&self) -> Vec<Peeked> {
+    pub(crate) fn next_run_unread(&self, count: usize) -> Vec<Peeked> {
         let empty = Arc::new(Message::copied(b"", b"", &[0, 0], b""));
         let now = self.shard.now_ms(&self.node);
-        self.entries(RUN_MESSAGES_MAX)
+        self.entries(count.min(RUN_MESSAGES_MAX))
             .into_iter()
             .map(|entry| Peeked {
                 message: (!entry.has_expired(now)).then(|| Arc::clone(&empty)),

@@ -93,7 +93,7 @@ impl Selection {
         let entries = if self.needs_messages {
             self.cursor.clone().next_run(usize::MAX)
         } else {
-            self.cursor.next_run_unread()
+            self.cursor.next_run_unread(usize::MAX)
         };
         for peeked in entries {
             let entry = &peeked.entry;
@@ -115,11 +115,23 @@ impl Selection {
         let at = ids.partition_point(|id| *id <= self.cursor.after);
         if let Some(&id) = ids.get(at) {
             let is_old = |entry: &PeekedEntry| entry.arrival() < self.end && self.was_ready(entry);
-            let found = self.cursor.clone().find(id);
+            let found = self.find(id);
             self.examine(found.filter(|one| is_old(&one.entry)), &mut run);
             run.next = (at + 1 < ids.len()).then_some(id);
         }
         run
+    }
+
+    fn find(&self, sequence: Sequence) -> Option<Peeked> {
+        let mut cursor = self.cursor.clone();
+        if self.needs_messages {
+            return cursor.find(sequence);
+        }
+        cursor.after = Sequence(sequence.0.checked_sub(1)?);
+        cursor
+            .next_run_unread(1)
+            .pop()
+            .filter(|one| one.entry.sequence() == sequence)
     }
 
     fn was_ready(&self, entry: &PeekedEntry) -> bool {
@@ -141,14 +153,27 @@ impl Selection {
         let Some(message) = message else {
             run.skipped += 1;
             if run.unreadable.is_none() && self.is_still_ready(&entry) {
-                run.unreadable = Some(entry.sequence().0);
+                run.unreadable = Some(self.cursor.id_of(&entry));
             }
             return;
         };
         let counted = entry.counted_properties(&message);
         if (self.is_wanted)(&message, counted.as_deref(), entry.body_bytes()) {
+            // Only an entry that was returned can have annotations.
+            let message = if counted.is_some() && self.needs_messages {
+                self.annotated(&entry, message)
+            } else {
+                message
+            };
             run.select(entry.sequence(), message, entry.is_durable());
         }
+    }
+
+    fn annotated(&self, entry: &PeekedEntry, message: Arc<Message>) -> Arc<Message> {
+        let Cursor { shard, queue, .. } = &self.cursor;
+        let annotated =
+            shard.inspect(|shard| shard.annotated_message(*queue, entry.sequence(), &message));
+        annotated.map_or(message, Arc::new)
     }
 
     fn is_still_ready(&self, entry: &PeekedEntry) -> bool {

@@ -409,10 +409,12 @@ def test_an_export_fails_at_a_damaged_message(tmp_path):
                     damaged.write(b"!")
         node.start()
         site = Site(node)
-        for name, number in ("q", 2), ("log", 1):
-            assert f"message {number} cannot be read" in site.menzil("messages", "export", name, code=1)
+        assert "message 1 cannot be read" in site.menzil("messages", "export", "log", code=1)
+        named = re.search(r"message (\d+) cannot be read", site.menzil("messages", "export", "q", code=1))
         said = site.menzil("messages", "move", "q", "--to", "to", code=1)
-        assert "Not included: 1 message" in said and "message 2 cannot be read" in said
+        assert "Not included: 1 message" in said and named[0] in said
+        assert "1 message deleted" in site.menzil("messages", "delete", "q", "--id", named[1], "--yes")
+        assert site.bodies("q") == []
         assert site.bodies("to") == ["first", "last"]
 
 

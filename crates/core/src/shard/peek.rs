@@ -8,7 +8,7 @@ use std::sync::Arc;
 use menzil_model::fact::{Destination, ExchangeKind, Ranges};
 use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 
-use super::requeue::properties_with_delivery_count;
+use super::requeue::{properties_with_delivery_count, with_annotations};
 use super::{Receipt, Shard};
 use crate::api::{ChannelKey, FetchRequest};
 use crate::mqtt::DeliveryFlags;
@@ -200,6 +200,17 @@ impl Shard {
             arrivals: queue.arrivals.clone(),
             order: queue.order,
         })
+    }
+
+    /// Returns an entry's message with the annotations that consumers have added, if there are any.
+    #[doc(hidden)]
+    pub fn annotated_message(
+        &self,
+        queue: QueueId,
+        sequence: Sequence,
+        message: &Message,
+    ) -> Option<Message> {
+        with_annotations(self.queues.by_id.get(&queue)?, sequence, message)
     }
 
     /// Returns the arrival number ([`PeekedEntry::arrival`]) of the queue's next new message.
