@@ -40,6 +40,13 @@ impl Error {
         is_absent && !self.text.contains("Permission denied")
     }
 
+    /// Whether the same request may succeed later. It may also have been executed.
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.is_unanswered
+            || self.exit == Exit::Timeout
+            || matches!(self.status, Some(408 | 502..=504))
+    }
+
     pub(crate) fn unanswered(text: String) -> Self {
         Self {
             exit: Exit::Unavailable,

@@ -62,7 +62,7 @@ impl Importer {
     pub fn send(&mut self, batch: &ImportBatch) -> Result<Vec<(u64, String)>, Error> {
         if !self.is_checked
             && let Err(error) = self.check()
-            && !is_temporary(&error)
+            && !error.is_temporary()
         {
             self.stopped = Some(error.to_string());
         }
@@ -88,18 +88,27 @@ impl Importer {
         Ok(failures)
     }
 
+    /// At the timeout, it returns the response that got furthest, unless a response was lost.
     fn request_until_answered(&self, batch: &ImportBatch) -> Result<Value, Error> {
         let began = Instant::now();
+        let stopped_line = |response: &Value| field(response, "stopped_line").as_u64();
+        let mut furthest = Value::Null;
+        let mut is_certain = true;
         loop {
             let error = match self.request(batch) {
                 Ok(response) if field(&response, "stopped") == "unavailable" => {
-                    Exit::Unavailable.because(reason_of(&response))
+                    let error = Exit::Unavailable.because(reason_of(&response));
+                    furthest = std::cmp::max_by_key(furthest, response, stopped_line);
+                    error
                 }
-                Err(error) if is_temporary(&error) => error,
+                Err(error) if error.is_temporary() => {
+                    is_certain = false;
+                    error
+                }
                 answered => return answered,
             };
             if began.elapsed() >= self.timeout {
-                return Err(error);
+                return if is_certain { Ok(furthest) } else { Err(error) };
             }
             std::thread::sleep(RETRY_DELAY);
         }
@@ -133,12 +142,6 @@ impl ImportBatch {
     pub fn numbers(&self) -> &[u64] {
         &self.numbers
     }
-}
-
-fn is_temporary(error: &Error) -> bool {
-    error.is_unanswered
-        || error.exit == Exit::Timeout
-        || matches!(error.status, Some(408 | 502..=504))
 }
 
 fn reason_of(object: &Value) -> String {

@@ -104,8 +104,6 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             "the input must be a file: pass a URL with --url",
         ));
     }
-    let urls = broker::urls(&arguments.server)?;
-    let broker = broker::options_of(&urls, "menzil publish")?;
     let exchange = arguments.queue.as_ref().map(|_| "");
     let importer = match &arguments.queue {
         Some(queue) if arguments.format == Format::Json && arguments.outbox.is_none() => {
@@ -113,6 +111,13 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         }
         _ => None,
     };
+    let urls = broker::urls(&arguments.server).map_err(|mut failure| {
+        if importer.is_some() {
+            failure.text += "; `menzil messages import` restores an export without an AMQP login";
+        }
+        failure
+    })?;
+    let broker = broker::options_of(&urls, "menzil publish")?;
     let decoder = Decoder {
         format: arguments.format,
         exchange: (exchange.or(arguments.exchange.as_deref()))

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Map, Value, json};
@@ -16,6 +17,9 @@ use crate::prompt::confirm;
 
 /// The exit code after a second interrupt, which does not wait for the request.
 const EXIT_INTERRUPTED: i32 = 130;
+/// How long a request is repeated while the server is unavailable.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(super) struct Selection {
@@ -53,8 +57,8 @@ pub(super) struct Job<'a> {
     route: &'static str,
     /// The fields that every request repeats.
     fields: Map<String, Value>,
-    /// The number of messages that the user has agreed to.
-    confirmed: Option<u64>,
+    /// The counts that the user has agreed to.
+    confirmed: Option<Totals>,
     is_interrupted: Arc<AtomicBool>,
 }
 
@@ -64,6 +68,8 @@ struct Totals {
     affected: u64,
     skipped: u64,
     unacknowledged: u64,
+    /// A response was lost, so more messages may have been affected.
+    is_lower_bound: bool,
     /// Why the work ended early.
     stopped: Option<String>,
 }
@@ -98,15 +104,15 @@ impl<'a> Job<'a> {
     pub(super) fn delete(mut self, has_yes_flag: bool) -> Result<(), Error> {
         let start = self.start()?;
         if !has_yes_flag && !self.selection.dry_run {
-            let count = self.count_selected(&start)?;
+            let selected = self.count_selected(&start)?;
+            let count = selected.affected;
             let queue = &self.selection.queue;
             let question = format!("Delete {} from queue '{queue}'?", messages(count));
             if count == 0 {
-                line("0 messages deleted");
-                return Ok(());
+                return selected.report("deleted");
             }
             confirm(&question, false)?;
-            self.confirmed = Some(count);
+            self.confirmed = Some(selected);
         }
         self.finish(&start, "deleted")
     }
@@ -120,7 +126,11 @@ impl<'a> Job<'a> {
         self.fields.insert("to".into(), json!(destination.to));
         (self.fields).insert("to_vhost".into(), json!(destination.to_vhost));
         let done = format!("{done} to queue '{}'", escaped(&destination.to));
-        self.finish(&self.start()?, &done)
+        self.finish(&self.start()?, &done)?;
+        if self.selection.dry_run {
+            warning("menzil: a dry run does not check whether the destination accepts them");
+        }
+        Ok(())
     }
 
     /// Checks the request, and fixes which messages it applies to.
@@ -128,12 +138,29 @@ impl<'a> Job<'a> {
         self.request(&Value::Null, 0, true)
     }
 
-    fn count_selected(&self, start: &Value) -> Result<u64, Error> {
-        if self.selection.id.is_empty() && self.selection.conditions.query().is_empty() {
-            return Ok(number(start, "remaining").min(self.count_max()));
+    fn count_selected(&self, start: &Value) -> Result<Totals, Error> {
+        if let Some(affected) = self.unfiltered_count(start) {
+            return Ok(Totals {
+                affected,
+                ..Totals::default()
+            });
         }
         let totals = self.repeat(start, true);
-        (totals.stopped).map_or(Ok(totals.affected), |why| Err(Exit::Data.because(why)))
+        match &totals.stopped {
+            Some(why) => Err(Exit::Data.because(why)),
+            None => Ok(totals),
+        }
+    }
+
+    /// The number of selected messages, unless IDs or conditions select them.
+    fn unfiltered_count(&self, start: &Value) -> Option<u64> {
+        let is_unfiltered =
+            self.selection.id.is_empty() && self.selection.conditions.query().is_empty();
+        is_unfiltered.then(|| number(start, "remaining").min(self.count_max()))
+    }
+
+    fn removes_messages(&self) -> bool {
+        self.route != "copy"
     }
 
     fn finish(&self, start: &Value, done: &str) -> Result<(), Error> {
@@ -145,29 +172,28 @@ impl<'a> Job<'a> {
             let _ = signal_hook::flag::register(signal, flag());
         }
         let is_dry_run = self.selection.dry_run;
-        let totals = self.repeat(start, is_dry_run);
-        let would = if is_dry_run { "would be " } else { "" };
-        let summary = format!("{} {would}{done}", messages(totals.affected));
-        if let Some(why) = totals.stopped {
-            return Err(Exit::Data.because(format!("stopped after {summary}: {why}")));
+        let mut totals = self.repeat(start, is_dry_run);
+        if is_dry_run {
+            return totals.report(&format!("would be {done}"));
         }
-        line(&summary);
-        if let Some(note) = unacknowledged_note(totals.unacknowledged) {
-            line(&note);
+        // The server does not count the messages that consumers take between two requests.
+        if self.removes_messages() && !totals.is_lower_bound {
+            let expected = match &self.confirmed {
+                Some(confirmed) => confirmed.affected + confirmed.skipped,
+                None => self.unfiltered_count(start).unwrap_or(0),
+            };
+            totals.skipped = totals.skipped.max(expected.saturating_sub(totals.affected));
         }
-        if totals.skipped > 0 {
-            let count = messages(totals.skipped);
-            return Err(Exit::Data.because(format!(
-                "Not included: {count} no longer ready, expired or unreadable"
-            )));
-        }
-        Ok(())
+        totals.report(done)
     }
 
     fn repeat(&self, start: &Value, is_dry_run: bool) -> Totals {
         let (ids, ready) = (self.selection.id.len() as u64, number(start, "remaining"));
         let bar = progress_bar(Some(if ids > 0 { ids } else { ready }));
         let (mut totals, mut after) = (Totals::default(), field(start, "next").clone());
+        // A repeated request would copy messages twice, or exceed `--count`.
+        let can_retry = !is_dry_run && self.removes_messages() && self.selection.count.is_none();
+        let mut answered_at = Instant::now();
         while !after.is_null() && totals.affected < self.count_max() {
             if self.is_interrupted.load(Relaxed) {
                 totals.stopped = Some("interrupted".into());
@@ -175,12 +201,23 @@ impl<'a> Job<'a> {
             }
             match self.request(&after, self.count_max() - totals.affected, is_dry_run) {
                 Ok(response) => {
+                    answered_at = Instant::now();
                     bar.inc(number(&response, "scanned"));
                     for detail in items(field(&response, "skipped_details")) {
                         bar.suspend(|| warning(&format!("menzil: {}", escaped(&text(detail)))));
                     }
                     totals.add(&response);
                     after = field(&response, "next").clone();
+                }
+                Err(error)
+                    if can_retry
+                        && error.is_temporary()
+                        && answered_at.elapsed() < RETRY_TIMEOUT =>
+                {
+                    if !std::mem::replace(&mut totals.is_lower_bound, true) {
+                        bar.suspend(|| warning(&format!("menzil: {error}; retrying")));
+                    }
+                    std::thread::sleep(RETRY_DELAY);
                 }
                 Err(error) => {
                     let is_refused = error.status.is_some_and(|status| status < 500);
@@ -203,13 +240,34 @@ impl<'a> Job<'a> {
     }
 
     fn count_max(&self) -> u64 {
-        self.confirmed.or(self.selection.count).unwrap_or(u64::MAX)
+        let confirmed = self.confirmed.as_ref().map(|totals| totals.affected);
+        confirmed.or(self.selection.count).unwrap_or(u64::MAX)
     }
 }
 
 const UNKNOWN_OUTCOME: &str = "; the last request may have handled more messages";
 
 impl Totals {
+    /// Prints the counts. Fails if the work stopped or skipped a message.
+    fn report(&self, done: &str) -> Result<(), Error> {
+        let at_least = if self.is_lower_bound { "at least " } else { "" };
+        let summary = format!("{at_least}{} {done}", messages(self.affected));
+        if let Some(why) = &self.stopped {
+            return Err(Exit::Data.because(format!("stopped after {summary}: {why}")));
+        }
+        line(&summary);
+        if let Some(note) = unacknowledged_note(self.unacknowledged) {
+            line(&note);
+        }
+        if self.skipped > 0 {
+            let count = messages(self.skipped);
+            return Err(Exit::Data.because(format!(
+                "Not included: {count} no longer ready, expired or unreadable"
+            )));
+        }
+        Ok(())
+    }
+
     fn add(&mut self, response: &Value) {
         self.affected += number(response, "affected");
         self.skipped += number(response, "skipped");

@@ -1,0 +1,146 @@
+"""A migration, import or move that meets an obstacle loses nothing, and says what is left."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+
+import pytest
+from amqp1_fixtures import session_on
+from command_line import binary
+from migration import migrate
+from mqtt_node import node  # noqa: F401
+from test_full_disk import small_disk  # noqa: F401
+from test_message_actions import QUORUM, Site, act, numbers, shared, site, started  # noqa: F401
+from test_message_import import PUBLISH, line
+
+import rawamqp1
+
+PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+
+
+@pytest.fixture
+def brokers(node):
+    """The source, the target, and the arguments of `migrate`."""
+    source, target = Site(node()), Site(node())
+    url = f"http://guest:guest@127.0.0.1:{source.node.ports['http']}"
+    return source, target, ["--from", url, "--data-dir", target.node.data]
+
+
+def limit(site, definition):
+    site.api.put("policies/%2F/limit", {"pattern": "^q$", "definition": definition})
+
+
+def test_a_quorum_queue_that_does_not_fit_is_not_started(brokers):
+    source, target, words = brokers
+    source.queue("q", *numbers(5), **QUORUM)
+    source.queue("other", "a")
+    migrate(*words, "--apply")
+    limit(target, {"max-length": 5})
+    target.put("q", "new")
+    assert "room for only 4" in migrate(*words, "--messages", code=1).stderr
+    assert (source.bodies("q"), target.bodies("other")) == (numbers(5), ["a"])
+
+
+def test_an_interrupted_migration_returns_nothing_to_a_queue_with_a_low_delivery_limit(brokers):
+    source, target, words = brokers
+    source.queue("q", *numbers(5), **QUORUM, **{"x-delivery-limit": 0})
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 2})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        assert any(one.startswith('Waiting for queue "q"') for one in command.stdout)
+        command.send_signal(signal.SIGINT)
+        assert command.wait(60) == 130 and "keeps running" in command.stderr.read()
+    target.api.delete("policies/%2F/limit")
+    migrate(*words, "--messages")
+    assert (target.bodies("q"), target.api.get("parameters/shovel")) == (numbers(5), [])
+    assert b"x-acquired-count" not in b"".join(target.export("q"))
+
+
+def test_persistent_messages_of_a_transient_queue_are_migrated(brokers):
+    source, target, words = brokers
+    source.queue("q", *numbers(3), is_durable=False)
+    migrate(*words, "--apply")
+    migrate(*words, "--messages")
+    assert target.bodies("q") == numbers(3)
+
+
+def test_an_import_on_a_full_disk_names_the_first_line_that_it_did_not_store(small_disk, tmp_path):
+    (tmp_path / "file").write_bytes((line("x" * 100_000) + b"\n") * 300)
+    with started(small_disk, disk_free_limit=0, segment_bytes="1 MiB", checkpoint_bytes="4 MiB") as server:
+        site = Site(server)
+        site.queue("q")
+        said = site.menzil("messages", "import", "q", tmp_path / "file", "--timeout", 1, code=1)
+        assert f"lines {site.api.get('queues/%2F/q')['messages'] + 1}-300:" in said
+
+
+def test_exports_copies_and_moves_keep_the_annotations_of_a_modified_outcome(site):
+    site.queue("q", "a", **QUORUM)
+    session = session_on(site.node)
+    receiver = session.receiver("/queues/q", credit=1)
+    annotations = rawamqp1.symbols({"x-opt-why": "bad", "x-opt-list": [1]})
+    receiver.settle(receiver.receive(), rawamqp1.Composite("modified", message_annotations=annotations))
+    session.sync()
+    receiver.detach()
+    [exported] = site.export("q")
+    assert json.loads(exported)["properties"]["headers"]["x-opt-why"] == "bad"
+    for action in "copy", "move":
+        site.queue(action)
+        act(site.api, action, "q", to=action)
+        assert site.export(action) == [exported]
+    assert site.api.post("queues/%2F/q/import", exported)["affected"] == 1
+
+
+@contextlib.contextmanager
+def deletion(site):
+    """A deletion that waits at its question. It yields the process, and a function that agrees."""
+    terminal, device = os.openpty()
+    with subprocess.Popen(site.command("messages", "delete", "q"), stdin=device, stderr=device,
+                          stdout=subprocess.PIPE) as process, open(terminal, "r+b", 0) as screen:
+        def read_until(text):
+            shown = b""
+            while text not in shown:
+                shown += screen.read(4096)
+
+        def agree(expected):
+            screen.write(b"y\n")
+            read_until(expected)
+
+        os.close(device)
+        read_until(b"[y/N]")
+        yield process, agree
+
+
+def test_a_deletion_continues_after_a_restart(site):
+    site.queue("q", *numbers(3))
+    with deletion(site) as (process, agree):
+        site.node.stop()
+        agree(b"retrying")
+        site.node.start()
+        assert (process.communicate()[0], process.returncode) == (b"at least 3 messages deleted\n", 0)
+
+
+def test_a_deletion_fails_if_a_consumer_took_a_selected_message(site):
+    site.queue("q", *numbers(3))
+    with deletion(site) as (process, agree):
+        site.take("q")
+        agree(b"Not included: 1 message")
+        assert (process.communicate()[0], process.returncode) == (b"2 messages deleted\n", 1)
+
+
+def test_a_deletion_of_an_outdated_id_fails_without_a_question(site):
+    site.queue("q", "a")
+    assert "Not included: 1 message" in site.menzil("messages", "delete", "q", "--id", 77, code=1)
+
+
+def test_a_dry_run_says_that_it_ignores_the_destination(site):
+    site.queue("q", "a")
+    site.queue("to", is_durable=False)
+    assert "does not check" in site.menzil("messages", "move", "q", "--to", "to", "--dry-run")
+
+
+def test_a_restore_without_a_login_names_the_command_that_needs_none(node):
+    site = Site(node())
+    site.menzil("ctl", "delete_user", "guest")
+    assert "menzil messages import" in site.menzil(*PUBLISH, "q", code=1)
