@@ -112,6 +112,19 @@ def use_up_disk(conn):
         conn.channel(1)
 
 
+def test_a_declaration_that_a_full_disk_refuses_destroys_nothing(small_disk, amqp):  # noqa: F811
+    with contextlib.closing(Node(binary(), ["disk_free_limit=0", *SETTINGS])) as node:
+        node.data = str(small_disk / "data")
+        node.start()
+        conn = amqp(node)
+        consume(conn, "auto", auto_delete=True)
+        consume(conn, "limited", arguments=LIMITED)
+        with contextlib.suppress(OSError):
+            (small_disk / "ballast").write_bytes(bytes(24 << 20))
+        use_up_disk(conn)
+        assert queues(node) == {"auto": 1, "limited": 1}
+
+
 def test_a_full_disk_refuses_only_the_commit_of_a_new_offset_and_destroys_nothing(small_disk, amqp):  # noqa: F811
     with contextlib.closing(Node(binary(), ["stomp=127.0.0.1:0", "disk_free_limit=0", *SETTINGS])) as node:
         node.data = str(small_disk / "data")

@@ -686,6 +686,9 @@ impl Shard {
                 LinkOutput::PublishRefused(refusal),
             );
         }
+        if refusal == Refusal::NoRoom {
+            self.hold_queues_of_channel(key, cx.log);
+        }
         let hard = refusal.is_hard() && !is_link;
         cx.send_to_channel(
             key,

@@ -53,6 +53,9 @@ impl Shard {
                 .admission_checker()
                 .check_admission(cx, held, false, &mut pending);
             if admission.is_refused() {
+                if admission.is_disk_full {
+                    self.hold_queues_of_channel(key, cx.log);
+                }
                 self.queues.counters.refused += 1;
                 self.clients.restore_unacked_deliveries(key, &transaction);
                 return Err(Refusal::TransactionRefused);

@@ -18,6 +18,15 @@ enum Settlement {
     Fail,
 }
 
+/// Whether a delivery that returns to its queue counts towards the delivery limit.
+#[derive(Clone, Copy)]
+pub(super) enum Return {
+    Failed,
+    Released,
+    /// A refused commit does not tell whether a queue or the disk was full.
+    Either,
+}
+
 impl Oracle {
     /// Records a command that the node is about to execute.
     pub(crate) fn record_command(&mut self, now: u64, command: &Command) {
@@ -28,7 +37,7 @@ impl Oracle {
             Command::ChannelOpened(key) => {
                 self.channels.insert(*key, ChannelModel::default());
             }
-            Command::ChannelClosed(key) => self.close_channel(*key),
+            Command::ChannelClosed(key) => self.close_channel(*key, Return::Failed),
             Command::ConnectionClosed { connection } => self.close_connection(*connection),
             Command::Request { channel, request } => {
                 // The node ignores requests on a channel that it has closed with an error.
@@ -75,7 +84,7 @@ impl Oracle {
                 };
                 self.settle_tags(key, delivery_tag.0, *multiple, outcome);
             }
-            Request::Recover { .. } => self.requeue_all(key, false),
+            Request::Recover { .. } => self.requeue_all(key, Return::Released),
             Request::Get { queue, no_ack } => {
                 let queue = queue_number(queue.as_bytes());
                 if let Some(queue) = queue {
@@ -314,23 +323,32 @@ impl Oracle {
     }
 
     /// Requeues all unacknowledged deliveries of the channel.
-    fn requeue_all(&mut self, key: ChannelKey, has_failed: bool) {
+    fn requeue_all(&mut self, key: ChannelKey, kind: Return) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
         for (queue, number) in std::mem::take(&mut channel.unacknowledged).into_values() {
-            if has_failed {
-                self.record_failed_delivery(queue, number);
-            } else {
+            self.return_delivery(queue, number, kind);
+        }
+    }
+
+    fn return_delivery(&mut self, queue: QueueNumber, number: MessageNumber, kind: Return) {
+        match kind {
+            Return::Failed => self.record_failed_delivery(queue, number),
+            Return::Released => self.requeue(queue, number),
+            Return::Either => {
                 self.requeue(queue, number);
+                if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
+                    entry.failures += 1;
+                }
             }
         }
     }
 
     /// Requeues the deliveries of a closed channel, including those settled in an uncommitted
     /// transaction.
-    pub(super) fn close_channel(&mut self, key: ChannelKey) {
-        self.requeue_all(key, true);
+    pub(super) fn close_channel(&mut self, key: ChannelKey, kind: Return) {
+        self.requeue_all(key, kind);
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
@@ -342,7 +360,7 @@ impl Oracle {
             .into_iter()
             .chain(open_transaction.rejects);
         for (queue, number) in held.chain(rolled_back) {
-            self.record_failed_delivery(queue, number);
+            self.return_delivery(queue, number, kind);
         }
     }
 
@@ -354,7 +372,7 @@ impl Oracle {
             .copied()
             .collect();
         for key in keys {
-            self.close_channel(key);
+            self.close_channel(key, Return::Failed);
         }
     }
 

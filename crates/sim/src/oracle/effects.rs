@@ -1,9 +1,10 @@
 //! Checks the node's effects, in the order in which the shard produces them.
 
-use menzil_core::{ChannelKey, Effect, Output, Reply};
+use menzil_core::{ChannelKey, Effect, Output, Refusal, Reply};
 use menzil_model::Message;
 
 use super::Oracle;
+use super::commands::Return;
 use super::model::{Entry, Presence};
 use crate::body;
 use crate::topology::{QUEUES, QueueNumber, queue_number, source_of};
@@ -89,8 +90,12 @@ impl Oracle {
                 self.update_channel(*to, |channel| channel.is_refused = true);
                 if refusal.is_hard() {
                     self.close_connection(to.connection);
+                } else if *refusal == Refusal::NoRoom {
+                    self.close_channel(*to, Return::Released);
+                } else if *refusal == Refusal::TransactionRefused {
+                    self.close_channel(*to, Return::Either);
                 } else {
-                    self.close_channel(*to);
+                    self.close_channel(*to, Return::Failed);
                 }
             }
             Output::Reply(_) | Output::Cancelled { .. } | Output::Link(_) => {}

@@ -69,7 +69,6 @@ impl Shard {
             {
                 let offset = tracker.resumes_at.wrapping_sub(1);
                 if !self.store_offset(id, tracker.name.clone(), Some(offset), log) {
-                    self.hold_queues_of_channel(key, log);
                     return Err(Refusal::NoRoom);
                 }
                 index = self.queues.stream(id).map_or(index, |(_, one)| one.index);
