@@ -113,7 +113,7 @@ impl Verb {
         Ok(())
     }
 
-    /// Refuses a command that would delete, disconnect or grant more than the selected virtual host.
+    /// Refuses a command that would delete or disconnect more than the selected virtual host.
     pub(crate) fn refuse_if_beyond_vhost(&self) -> Result<(), Error> {
         if matches!(
             self,
@@ -122,22 +122,12 @@ impl Verb {
                     | node::Verb::ForceReset
                     | node::Verb::Drain(_)
                     | node::Verb::StopApp(_)
-                    | node::Verb::Stop(_)
                     | node::Verb::SuspendListeners { .. }
             ) | Self::Objects(objects::Verb::CloseAllUserConnections { .. })
         ) {
             return Err(Exit::Usage.because(
                 "this command acts on all virtual hosts, so nothing was done; omit --vhost and -p, \
                  or use `delete_vhost` or `close_all_connections` for one virtual host",
-            ));
-        }
-        if matches!(
-            self,
-            Self::Users(users::Verb::DeleteUser { .. } | users::Verb::SetPermissionsGlobally(_))
-        ) {
-            return Err(Exit::Usage.because(
-                "this command acts on all virtual hosts, so nothing was done; omit --vhost and -p, \
-                 or use `set_permissions` or `clear_permissions` for one virtual host",
             ));
         }
         Ok(())

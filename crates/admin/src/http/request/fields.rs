@@ -134,12 +134,13 @@ const FIGURES: [&str; 7] = [
     "send_",
 ];
 
-const OBSERVED: [&str; 19] = [
+const OBSERVED: [&str; 20] = [
     "cluster_state",
     "created_by",
     "consumer_capacity",
     "consumer_utilisation",
     "consumers",
+    "delivery_limit",
     "disk_reads",
     "disk_writes",
     "effective_policy_definition",

@@ -69,9 +69,14 @@ impl Check {
     fn check_json(&mut self, given: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
         // A client may delete an object by sending what a `GET` returned for it.
         let is_object = self.path.ends_with("{name}") && given.contains_key("name");
+        // The source of an ingest rule describes the rule, and selects nothing in its request.
+        let is_rule = self.path.starts_with("/api/ingest-rules/");
         for (name, value) in given.iter().filter(|(_, value)| value.get() != "null") {
             let is_attribute = matches!(Kind::of(name), Some(Kind::Attribute) | None);
             if is_object && is_attribute && self.options.parameter(name).is_none() {
+                continue;
+            }
+            if is_rule && ["topic", "exchange", "routing_key"].contains(&name.as_str()) {
                 continue;
             }
             let text: Option<String> =
