@@ -81,7 +81,11 @@ impl Check {
             }
             let text: Option<String> =
                 Kind::of(name).and_then(|_| serde_json::from_str(value.get()).ok());
-            self.check_option(Source::Body, name, text.as_deref().unwrap_or(value.get()))?;
+            self.check_option(
+                Source::Body,
+                name,
+                text.as_deref().unwrap_or_else(|| value.get()),
+            )?;
         }
         for field in self.action.fields {
             if field.source == Source::Body

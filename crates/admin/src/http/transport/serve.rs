@@ -17,7 +17,7 @@ use menzil_base::config::Settings;
 use menzil_node::catalog::audit::SystemUser;
 use menzil_node::driver::Node;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tower_service::Service as _;
 
@@ -44,6 +44,8 @@ pub struct Service {
     slots: Arc<Slots>,
     site: Arc<Site>,
     system_user: Option<Arc<SystemUser>>,
+    /// Has a receiver for each connection that may still send a response.
+    serving: watch::Sender<()>,
 }
 
 impl Service {
@@ -53,6 +55,7 @@ impl Service {
             slots: Arc::default(),
             site: Arc::default(),
             system_user: None,
+            serving: watch::Sender::new(()),
         }
     }
 
@@ -70,6 +73,11 @@ impl Service {
             system_user: user.map(Arc::new),
             ..self
         }
+    }
+
+    /// After a stop has begun, waits until the requests in progress have been answered.
+    pub(super) async fn finished(&self) {
+        self.serving.closed().await;
     }
 
     /// To be held for a connection from its accept on. `None` where there are too many.
@@ -109,6 +117,7 @@ impl Service {
         has_mqtt: bool,
         is_query: &AtomicBool,
     ) -> Option<Vec<u8>> {
+        let _serving = self.serving.subscribe();
         let router = self.router.clone();
         let (upgrade, mut upgrades) = mpsc::channel(1);
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {

@@ -76,7 +76,7 @@ impl Socket {
         loop {
             let accepted = tokio::select! {
                 accepted = self.listener.accept() => accepted,
-                _ = stopping.wait_for(|stopping| *stopping) => return,
+                _ = stopping.wait_for(|stopping| *stopping) => break,
             };
             let Ok((mut stream, _)) = accepted else {
                 tokio::time::sleep(PAUSE_AFTER_ERROR).await;
@@ -92,6 +92,9 @@ impl Socket {
                 slot.hold(async { drop(served.await) }).await;
             });
         }
+        drop(self);
+        // One of the requests in progress may be the one that asked for the stop.
+        let _ = tokio::time::timeout(LAST_RESPONSES_TIMEOUT, api.finished()).await;
     }
 }
 
@@ -139,6 +142,7 @@ fn by_short_path<T>(path: &Path, open: impl FnOnce(&Path) -> io::Result<T>) -> i
     open(path)
 }
 
+const LAST_RESPONSES_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
 /// The socket's path in a data directory.
