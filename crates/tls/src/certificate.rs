@@ -15,15 +15,16 @@ use x509_cert::{Certificate, TbsCertificate, Version};
 
 /// Whether a listed certificate is a CA. Listing another one must not let its owner issue others.
 ///
-/// Old CAs lack `basicConstraints`. They have `keyCertSign`, or are roots without a key usage.
+/// Old CAs lack `basicConstraints`. They have `keyCertSign`, or are roots without any key usage.
 pub fn may_issue(one: &TbsCertificate) -> bool {
-    if let Ok(Some((_, constraints))) = one.get_extension::<BasicConstraints>() {
-        return constraints.ca;
+    let constraints = one.get_extension::<BasicConstraints>().ok().flatten();
+    let is_ca = constraints.map(|(_, constraints)| constraints.ca);
+    if let Ok(Some((_, usage))) = one.get_extension::<KeyUsage>() {
+        return usage.key_cert_sign() && is_ca != Some(false);
     }
-    match one.get_extension::<KeyUsage>() {
-        Ok(Some((_, usage))) => usage.key_cert_sign(),
-        Ok(None) | Err(_) => one.subject() == one.issuer(),
-    }
+    is_ca.unwrap_or_else(|| {
+        one.subject() == one.issuer() && matches!(one.get_extension::<ExtendedKeyUsage>(), Ok(None))
+    })
 }
 
 /// Whether the certificate identifies another key than that of `ca` as its issuer's.

@@ -98,6 +98,10 @@ def files(tmp_path_factory):
         ("server", "server", "server", "valid", 9, LEAF), ("of_server", "guest", "of_server", "server", 9, LEAF),
         ("device", "device", "device", None, 9, "keyUsage=digitalSignature"),
         ("of_device", "guest", "of_device", "device", 9, LEAF),
+        ("pinned", "pinned", "pinned", None, 9, "extendedKeyUsage=clientAuth"),
+        ("of_pinned", "guest", "of_pinned", "pinned", 9, LEAF),
+        ("signer", "signer", "signer", None, 9, "basicConstraints=CA:TRUE\nkeyUsage=digitalSignature"),
+        ("of_signer", "guest", "of_signer", "signer", 9, LEAF),
     ]:
         if key == name:
             openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "group:P-256", "-out", f"{key}.key", cwd=folder)
@@ -110,6 +114,7 @@ def files(tmp_path_factory):
 
 @pytest.mark.parametrize(("listed", "client", "expected"), [
     ("server", "of_server", False), ("device", "of_device", False), ("device", "device", True),
+    ("pinned", "of_pinned", False), ("pinned", "pinned", True), ("signer", "of_signer", False),
     ("middle expired_namesake", "below", True), ("middle expired namesake", "below", False)])
 def test_only_a_ca_whose_own_root_is_valid_issues_certificates(node, files, tmp_path, listed, client, expected):
     bundle = tmp_path / "bundle.pem"
