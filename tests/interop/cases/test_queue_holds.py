@@ -4,9 +4,11 @@ import contextlib
 
 import pytest
 from conftest import declare, put
+from mqtt_node import node as start_node  # noqa: F401
 from stomp_fixtures import raw
 from test_full_disk import SETTINGS, small_disk  # noqa: F401
 from test_lockout import EXPIRING, LOGIN, broker, consume, device, outlast_expiry, permit, queues  # noqa: F401
+from test_oauth2 import issuer  # noqa: F401
 from test_offset_commits import READER
 from test_planned_stops import PERSISTENT, amqp, binary, until  # noqa: F401
 
@@ -152,3 +154,19 @@ def test_a_full_disk_refuses_only_the_commit_of_a_new_offset_and_destroys_nothin
         conn.send(1, "tx.commit")
         conn.expect_close(1, 406)
         assert queues(node) == {"auto": 1, "limited": 1, "plain": 0, "stream": 1}
+
+
+def test_a_refused_token_destroys_nothing(start_node, issuer):  # noqa: F811
+    server = start_node(issuer.settings)
+    conn = server.amqp(password=issuer.token())
+    conn.channel(1)
+    consume(conn, "auto", auto_delete=True)
+    consume(conn, "limited", arguments=LIMITED)
+    conn.send(0, "connection.update-secret", new_secret=issuer.token(exp=1))
+    conn.expect_connection_close(530)
+    conn.abort()
+    with server.amqp(password=issuer.token()) as other:
+        other.channel(1)
+        for queue in "auto", "limited":
+            until(lambda: not other.call(1, "queue.declare", queue=queue, passive=True).consumer_count, "the close")
+            assert other.call(1, "basic.get", queue=queue, no_ack=True).name == "basic.get-ok"

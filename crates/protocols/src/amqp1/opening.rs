@@ -141,7 +141,11 @@ impl Connection {
             user: self.user.as_bytes().to_vec(),
             password,
         };
-        match response.log_in(self, true).await {
+        let verdict = response.log_in(self, true).await;
+        if matches!(verdict, Some(Err(_))) {
+            self.state.interrupt();
+        }
+        match verdict {
             None => {}
             Some(Ok(user)) => {
                 self.user = user;

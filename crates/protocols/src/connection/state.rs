@@ -246,7 +246,7 @@ impl<R> ConnectionState<R> {
     }
 
     /// Call it before the broker closes the connection. See [`menzil_core::Shard::interrupt`].
-    pub(super) fn interrupt(&self) {
+    pub(crate) fn interrupt(&self) {
         if let Some(shard) = self.link.shard() {
             shard.batch(&self.node).interrupt(self.link.id);
         }

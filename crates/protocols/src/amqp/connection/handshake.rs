@@ -23,6 +23,9 @@ impl Connection {
         let Some(verdict) = response.log_in(self, is_renewal).await else {
             return;
         };
+        if is_renewal && verdict.is_err() {
+            self.state.interrupt();
+        }
         self.user = verdict.clone().unwrap_or(claimed);
         let now_ms = self.state.now_ms();
         self.inbound.restart_handshake_timer(now_ms);
