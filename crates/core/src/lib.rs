@@ -63,6 +63,8 @@ pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus, forwarding};
 pub use api::{TransferError, import};
 pub use deprecated::*;
 pub use headers::LastDeath;
+#[doc(hidden)]
+pub use headers::death::properties_with_bcc;
 pub use memory::{Pager, Scratch};
 pub use menzil_amqp1_codec::plain_body;
 #[doc(hidden)]

@@ -3,12 +3,14 @@
 import json
 
 import pytest
+from amqp1_fixtures import session_on
 from message_fixtures import PERSISTENT, send, user
 from mqtt_node import node  # noqa: F401
 from test_message_actions import STREAM, Site, act, numbers, shared, site  # noqa: F401
 from test_message_destinations import dead_letters_to
 from test_message_import import line, notes, post, restore  # noqa: F401
 
+import rawamqp1
 import rawmqtt
 
 BROKER_HISTORY = notes(b"\x01")
@@ -161,3 +163,51 @@ def test_recreated_exchanges_number_their_delayed_messages_differently(site):
         counters.add(int(site.api.get("delays/%2F")["delays"][0]["id"]) % 2**22)
         site.api.delete("exchanges/%2F/late")
     assert len(counters) > 1
+
+
+def test_a_replay_needs_the_topic_permissions_of_its_bcc_keys(site):
+    for name in "mine", "secret":
+        site.queue(name)
+    site.api.post("bindings/%2F/e/amq.topic/q/secret", {"routing_key": "hidden"})
+    site.put("mine", "a", properties={"headers": history(("work", "amq.topic"))["headers"] | {"BCC": ["hidden"]}})
+    api = user(site.api, "limited", read="^mine$", write=".*")
+    for keys, outcome in ("^key$", "denied"), ("^(key|hidden)$", "replayed"):
+        site.api.put("topic-permissions/%2F/limited", {"exchange": "amq.topic", "write": keys, "read": keys})
+        assert replay(api, "mine", to="exchange")[outcome] == 1
+
+
+@pytest.mark.parametrize(("counts", "padding"), [("true", 0), ("false", 130_850)])
+def test_a_history_of_a_client_that_survives_a_death_is_not_trusted(node, until, counts, padding):
+    site = Site(node(dead_letter_counts_client_headers=counts))
+    site.queue("dead")
+    headers = history(("work", "amq.direct"))["headers"] | {"p": "x" * padding}
+    site.queue("work", "a", properties={"headers": headers}, **dead_letters_to("dead"))
+    reject(site, until)
+    assert replay(user(site.api, "limited", read="^dead$", write="^amq.default$"), "dead", to="queue")["denied"] == 1
+
+
+def test_a_consumer_cannot_annotate_a_history(site, until):
+    site.queue("q", "a", **{"x-queue-type": "quorum"})
+    receiver = session_on(site.node).receiver("/queues/q", credit=1)
+    annotations = rawamqp1.symbols({"x-death": "forged", "x-note": "kept"})
+    receiver.settle(receiver.receive(), rawamqp1.Composite("modified", message_annotations=annotations))
+    (exported,) = until(lambda: site.export("q"))
+    assert json.loads(exported)["properties"]["headers"] == {"x-note": "kept"}
+
+
+def test_an_import_cannot_name_an_internal_exchange_in_advance(site):
+    site.queue("captured")
+    post(site.api, "captured", [line("a", BROKER_HISTORY, exchange="later")])
+    site.api.put("exchanges/%2F/later", {"type": "fanout", "internal": True})
+    assert replay(site.api, "captured")["denied"] == 1
+
+
+def test_a_move_stops_if_any_dead_letter_target_could_overflow(site):
+    site.queue("from", "a")
+    site.queue("unlimited")
+    site.queue("full", "old", **{"x-max-length": 1})
+    for name in "unlimited", "full":
+        site.api.post(f"bindings/%2F/e/amq.fanout/q/{name}")
+    site.queue("to", **{"x-message-ttl": 0, "x-dead-letter-exchange": "amq.fanout"})
+    assert act(site.api, "move", "from", to="to")["stopped"]
+    assert (site.bodies("from"), site.bodies("full")) == (["a"], ["old"])

@@ -104,7 +104,7 @@ const UNVERIFIED: u8 = 32;
 /// follow. Each key has a length prefix, which can never have this value.
 const KEYS_END: [u8; 4] = [0xFF; 4];
 
-const X_DEATH: &[u8] = b"x-death";
+pub(crate) const X_DEATH: &[u8] = b"x-death";
 pub(super) const REJECTED: &[u8] = b"rejected";
 const CC: &[u8] = b"CC";
 const BCC: &[u8] = b"BCC";
@@ -305,6 +305,23 @@ pub(crate) fn encode_bcc_metadata(properties: &[u8]) -> Vec<u8> {
     DeadLetterMetadata::encode(0, &keys, None)
 }
 
+/// Returns a message's properties with the `BCC` header that was removed when it was published.
+#[doc(hidden)]
+pub fn properties_with_bcc(message: &Message) -> Vec<u8> {
+    let mut keys = Vec::new();
+    for key in DeadLetterMetadata::from_message(message).bcc_keys() {
+        write_value(&mut keys, Value::LongString(key));
+    }
+    if keys.is_empty() {
+        return message.properties().to_vec();
+    }
+    let mut header = Vec::new();
+    header.put_short_string(BCC);
+    header.put_u8(b'A');
+    header.put_long_string(&keys);
+    with_headers(message.properties(), &header)
+}
+
 /// Returns the routing keys in a `CC` or `BCC` header.
 fn routing_keys_in_header<'a>(
     properties: &Properties<'a>,
@@ -333,9 +350,6 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
     if is_firehose_trace(message) {
         flags |= TRACE;
     }
-    if notes.is_unverified {
-        flags |= UNVERIFIED;
-    }
     for remembered in [DEATHS_MAX, 1, 0] {
         let headers = build_dead_letter_headers(message, death, counts, remembered);
         if remembered == 0 {
@@ -350,6 +364,12 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
         if fits_in_frame(&written) {
             break;
         }
+    }
+    let keeps_client_history = !notes.has_broker_history
+        && (counts || flags & HISTORY_OMITTED != 0)
+        && x_death_entries(&properties).next().is_some();
+    if notes.is_unverified || keeps_client_history {
+        flags |= UNVERIFIED;
     }
     if counts && x_death_entries(&properties).any(|entry| is_entry_of(death, entry)) {
         let reason = death.reason.header_value();

@@ -178,8 +178,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether the message is certain to be kept when it expires in the queue. A target with a limit
-    /// does not count, because other dead letters may reach it first.
+    /// Whether the message is certain to be kept when it expires in the queue. No target may have
+    /// a limit: other dead letters may fill it first, and it would then refuse or discard messages.
     fn keeps_dead_letter(
         &mut self,
         cx: &Context<'_>,
@@ -188,15 +188,16 @@ impl Shard {
         needs_disk: bool,
     ) -> bool {
         let targets = self.targets_on_expiry(cx, id, message);
-        targets
+        let mut queues = targets
             .iter()
-            .filter_map(|target| self.queues.by_id.get(target))
-            .any(|queue| {
-                (queue.is_durable() || !needs_disk)
-                    && !queue.has_length_limit()
-                    && stream_bytes_max(queue).is_none()
-                    && !expires_at_once(queue, None)
-            })
+            .filter_map(|target| self.queues.by_id.get(target));
+        if queues
+            .clone()
+            .any(|queue| queue.has_length_limit() || stream_bytes_max(queue).is_some())
+        {
+            return false;
+        }
+        queues.any(|queue| (queue.is_durable() || !needs_disk) && !expires_at_once(queue, None))
     }
 }
 

@@ -68,7 +68,8 @@ impl Shard {
         let before = queue
             .annotations_of(sequence)
             .map_or(&[][..], Table::as_bytes);
-        let merged = death::merge_tables(headers.as_bytes(), before, None);
+        // A replay trusts the history that the broker wrote, so a consumer cannot replace it.
+        let merged = death::merge_tables(headers.as_bytes(), before, Some(death::X_DEATH));
         if merged.len() as u64 > ANNOTATION_BYTES_MAX {
             return Err(Refusal::LimitReached {
                 what: "annotation bytes of a message",

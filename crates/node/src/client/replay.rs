@@ -1,8 +1,7 @@
 //! Routes the messages that a queue captured through their original exchanges again.
 
-use bytes::Bytes;
 use menzil_base::log;
-use menzil_core::{MoveError, Publish, ReplayedMessage, Request};
+use menzil_core::{MoveError, Publish, ReplayedMessage, Request, properties_with_bcc};
 use menzil_model::{Message, Name};
 use serde::Serialize;
 
@@ -109,7 +108,7 @@ pub(super) fn as_publish(message: &Message) -> Request {
         exchange: Name::cut(message.exchange()),
         routing_key: Name::cut(message.routing_key()),
         mandatory: false,
-        properties: Bytes::copy_from_slice(message.properties()),
+        properties: properties_with_bcc(message).into(),
         body: Vec::new(),
     })
 }

@@ -68,11 +68,16 @@ impl Shard {
     }
 
     /// No permission allows a publish to an internal exchange, so none can verify such a claim.
+    /// A missing exchange may be declared as internal later.
     pub(super) fn claims_internal_exchange(&self, import: &Import<'_>) -> bool {
         let message = without_body(import);
-        self.is_internal_exchange(import.exchange)
-            || LastDeath::candidates(&message)
-                .any(|death| self.is_internal_exchange(death.exchange))
+        let may_be_internal = |name: &[u8]| {
+            self.topology
+                .exchange(name)
+                .is_none_or(|exchange| exchange.internal)
+        };
+        may_be_internal(import.exchange)
+            || LastDeath::candidates(&message).any(|death| may_be_internal(death.exchange))
     }
 }
 
