@@ -233,7 +233,7 @@ impl Selection {
         Some(run)
     }
 
-    /// Counts offsets that a read has passed over, if retention or a truncation has removed them.
+    /// Counts offsets that a read has skipped, if retention or a truncation has removed them.
     fn skip_if_removed(&self, offsets: std::ops::Range<u64>, run: &mut Run) {
         if offsets.is_empty() || self.is_still_retained(offsets.start) {
             return;
