@@ -1,4 +1,7 @@
-"""A cluster of release 0.2.0 is upgraded node by node. EARLIER_BINARY names a build of it, or else it is built."""
+"""A cluster of an earlier release is upgraded node by node.
+
+EARLIER_BINARY names a build of 0.2.0 and PREVIOUS_BINARY one of 0.3.0. Otherwise they are built from the git history.
+"""
 
 import contextlib
 import os
@@ -14,10 +17,18 @@ import rawamqp
 from cluster import Cluster
 
 
-def release_0_2_0():
+def build(commit):
     sys.path.insert(0, str(install.ROOT / "scripts"))
     from benchmark.runner import build_commit
-    return os.environ.get("EARLIER_BINARY") or build_commit("9576dd49")
+    return build_commit(commit)
+
+
+def release_0_2_0():
+    return os.environ.get("EARLIER_BINARY") or build("9576dd49")
+
+
+def release_0_3_0():
+    return os.environ.get("PREVIOUS_BINARY") or build("58eea932")
 
 
 def test_series_begin_once_every_member_can_read_them():
@@ -138,3 +149,39 @@ def test_the_continuous_backup_begins_with_the_first_upgraded_member(tmp_path):
                 restored = Servers(cleanup).restore_cluster(store)
                 assert read(restored) == bodies
                 eventually(lambda api=restored.api(): len(documents(api)) == 100 * len(bodies))
+
+
+def test_imports_begin_once_every_member_can_read_them():
+    line = b'{"menzil": {"durable": true}, "payload": "imported"}'
+    bodies = []
+
+    def lose_a_consumer(name):
+        """Makes an upgraded leader put a queue on hold, which the other members must not have to read."""
+        cluster.leader().api("PUT", f"users/{name}", {"password": "secret", "tags": ""})
+        cluster.leader().api("PUT", f"permissions/%2F/{name}", {"configure": ".*", "write": ".*", "read": ".*"})
+        cluster.wait_until_replicated()
+        conn = rawamqp.Conn.open(cluster.leader().target(user=name, password="secret"))
+        conn.call(conn.channel(), "queue.declare", queue=name, durable=True, arguments={"x-expires": 3_600_000})
+        conn.call(1, "basic.consume", queue=name)
+        cluster.leader().api("DELETE", f"users/{name}")
+        conn.expect_connection_close(320)
+
+    with Cluster(3, binary=release_0_3_0()) as cluster:
+        ask(cluster, "PUT", "queues/%2F/imports", {"durable": True})
+        follower, last = cluster.followers()
+        for number, node in enumerate([follower, cluster.leader(), last]):
+            for entry in cluster:
+                assert entry.api().request("POST", "queues/%2F/imports/import", line).status >= 400
+                bodies.append(b"%d" % len(bodies))
+                write(entry, bodies[-1])
+            lose_a_consumer(f"app{number}")
+            cluster.wait_until_replicated()
+            node.stop()
+            node.binary = type(node.binary)(os.environ["MENZIL_BINARY"])
+            node.start()
+            cluster.wait_until_replicated()
+        eventually(lambda: all(node.status()["feature_level"] == 3 for node in cluster))
+        cluster.leader().api().post("queues/%2F/imports/import", line)
+        cluster.leader().kill()
+        assert read(cluster.leader()) == bodies
+        assert cluster.leader().api("GET", "queues/%2F/imports")["messages"] == 1
