@@ -32,6 +32,8 @@ pub(crate) struct ImportTarget {
     pub(crate) queue: Name,
     /// Whether persistent messages may enter it even if it is not durable.
     pub(crate) allows_transient: bool,
+    /// The shovel stays down after it has lost this many connections to its source.
+    pub(crate) disconnects_max: Option<u32>,
 }
 
 /// The entry that a link adds to a message's headers.

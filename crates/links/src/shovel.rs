@@ -179,6 +179,7 @@ fn read_import(
             Ok(Some(ImportTarget {
                 queue: queue.name.clone(),
                 allows_transient: keys.flag("dest-allow-transient")?,
+                disconnects_max: keys.number("src-disconnects-max", 1, u32::MAX)?,
             }))
         }
         _ => Err("dest-import: it needs dest-queue, and a dest-uri without a host".to_owned()),

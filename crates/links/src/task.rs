@@ -224,6 +224,8 @@ async fn work(cx: &Arc<Context>) -> bool {
         Some(Count::Exactly(count)) => Some(count),
         Some(Count::QueueLength) | None => None,
     };
+    let import = cx.spec.rewrite.import_into.as_ref();
+    let mut connections_left = import.and_then(|target| target.disconnects_max);
     loop {
         let connected = tokio::select! {
             biased;
@@ -232,17 +234,29 @@ async fn work(cx: &Arc<Context>) -> bool {
         };
         let (started, before) = (Instant::now(), link.status.lock().forwarded);
         let mut ending = match connected {
-            Ok(pump) => Box::pin(pump.run(&mut remaining)).await,
+            Ok(pump) => {
+                connections_left = connections_left.map(|count| count.saturating_sub(1));
+                Box::pin(pump.run(&mut remaining)).await
+            }
             Err(ending) => ending,
         };
         if started.elapsed() > delay || link.status.lock().forwarded > before {
             backoff.reset();
         }
         if let Ending::Failed(why) = &ending {
-            link.fail(why);
+            let is_exhausted = connections_left == Some(0);
+            if is_exhausted {
+                link.fail(&format!(
+                    "src-disconnects-max is reached, and the source could discard messages that are \
+                     returned again; give its queue a dead-letter exchange or no delivery limit, and \
+                     restart the shovel (last error: {why})"
+                ));
+            } else {
+                link.fail(why);
+            }
             ending = tokio::select! {
                 ending = cx.interrupted() => ending,
-                () = sleep(backoff.pause()), if !delay.is_zero() => continue,
+                () = sleep(backoff.pause()), if !delay.is_zero() && !is_exhausted => continue,
             };
         }
         match ending {

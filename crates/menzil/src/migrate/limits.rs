@@ -3,14 +3,44 @@
 //! A shovel that stops returns the messages that it holds, and a quorum queue of RabbitMQ counts
 //! that against its delivery limit.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::source::number;
 
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
-pub(super) fn has_low_delivery_limit(queue: &Value) -> bool {
-    limit(queue, "delivery-limit").is_some_and(|limit| limit < DEFAULT_DELIVERY_LIMIT)
+/// How many lost connections may return messages to a queue with a delivery limit.
+pub(super) const DISCONNECTS_MAX: u64 = 3;
+
+/// The delivery limit of a quorum queue on the source.
+#[derive(Clone, Copy)]
+pub(super) struct DeliveryLimit {
+    pub(super) count: u64,
+    has_dead_letter_exchange: bool,
+}
+
+impl DeliveryLimit {
+    /// `None` if it is disabled. The imported queue's policy is used if the source lists none.
+    pub(super) fn of(definition: &Value, listed: &Value, imported: &Value) -> Option<Self> {
+        const POLICY: &str = "effective_policy_definition";
+        let policy = listed.get(POLICY).or_else(|| imported.get(POLICY));
+        let queue = json!({"arguments": definition.get("arguments"), POLICY: policy});
+        let is_set = |key| values_of(&queue, key).next().is_some();
+        let count = if is_set("delivery-limit") {
+            limit(&queue, "delivery-limit")?
+        } else {
+            DEFAULT_DELIVERY_LIMIT
+        };
+        Some(Self {
+            count,
+            has_dead_letter_exchange: is_set("dead-letter-exchange"),
+        })
+    }
+
+    /// Whether the lost connections of one shovel could make the source discard a message.
+    pub(super) fn is_too_low(self) -> bool {
+        self.count < DISCONNECTS_MAX && !self.has_dead_letter_exchange
+    }
 }
 
 /// How many more messages the queue takes. `None` without a length limit, or if consumers make room.
@@ -24,11 +54,11 @@ pub(super) fn room_of(queue: &Value) -> Option<u64> {
 
 /// The lower of the argument and the policy's value.
 fn limit(queue: &Value, key: &str) -> Option<u64> {
+    values_of(queue, key).filter_map(Value::as_u64).min()
+}
+
+fn values_of<'a>(queue: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
     let argument = queue.pointer(&format!("/arguments/x-{key}"));
     let policy = queue.pointer(&format!("/effective_policy_definition/{key}"));
-    argument
-        .into_iter()
-        .chain(policy)
-        .filter_map(Value::as_u64)
-        .min()
+    argument.into_iter().chain(policy)
 }

@@ -12,7 +12,7 @@ use menzil_ctl::Client;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use super::limits::{has_low_delivery_limit, room_of};
+use super::limits::{DISCONNECTS_MAX, DeliveryLimit, room_of};
 use super::source::{Source, flag, items, key, number, text};
 use super::{Arguments, EXIT_BLOCKERS};
 use crate::lines::Signals;
@@ -97,6 +97,8 @@ struct SourceQueue<'a> {
 enum StartError {
     /// The target's queue has room for only this many messages.
     NoRoom(u64),
+    /// The source would discard a message that is returned more often than this.
+    LowDeliveryLimit(u64),
     Refused(String),
 }
 
@@ -105,7 +107,7 @@ struct Moving<'a> {
     vhost: &'a str,
     queue: &'a str,
     shovel: String,
-    has_low_delivery_limit: bool,
+    has_delivery_limit: bool,
     moved: u64,
     moved_at: Instant,
     /// The last poll found nothing left.
@@ -150,6 +152,11 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
                 Err(StartError::NoRoom(room)) => failures.push(format!(
                     "{name}: not started, because the target has room for only {room} of its \
                      messages; start its consumers on the target, or raise its length limit"
+                )),
+                Err(StartError::LowDeliveryLimit(limit)) => failures.push(format!(
+                    "{name}: not started, because its delivery limit of {limit} could discard the \
+                     messages that a lost connection returns; on the source, raise the limit or \
+                     give the queue a dead-letter exchange with a policy"
                 )),
                 Err(StartError::Refused(why)) => break Err(format!("{name}: {why}")),
             }
@@ -274,6 +281,30 @@ fn choose(source: &Source) -> Choice<'_> {
     choice
 }
 
+/// Refuses to start a shovel that could lose messages. Returns the queue's delivery limit.
+fn check_quorum_queue(
+    source: SourceQueue<'_>,
+    shovel: &str,
+    target: &Client,
+) -> Result<Option<DeliveryLimit>, StartError> {
+    let (vhost, queue) = key(source.listed);
+    // The shovel reports a missing queue.
+    let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
+    let limit = DeliveryLimit::of(source.definition, source.listed, &imported);
+    if target.get(&["parameters", "shovel", vhost, shovel]).is_ok() {
+        return Ok(limit);
+    }
+    if let Some(room) = room_of(&imported)
+        && number(source.listed, "messages") > Some(room)
+    {
+        return Err(StartError::NoRoom(room));
+    }
+    match limit {
+        Some(limit) if limit.is_too_low() => Err(StartError::LowDeliveryLimit(limit.count)),
+        Some(_) | None => Ok(limit),
+    }
+}
+
 impl<'a> Moving<'a> {
     /// It takes over the shovel that an earlier run has left.
     fn start(
@@ -290,21 +321,8 @@ impl<'a> Moving<'a> {
             "migrate-{hash:08x}: {}",
             queue.chars().take(50).collect::<String>()
         );
-        let mut is_limit_low = false;
-        if kind == "quorum" {
-            // The shovel reports a missing queue.
-            let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
-            if let Some(room) = room_of(&imported)
-                && number(source.listed, "messages") > Some(room)
-                && target
-                    .get(&["parameters", "shovel", vhost, &shovel])
-                    .is_err()
-            {
-                return Err(StartError::NoRoom(room));
-            }
-            is_limit_low =
-                has_low_delivery_limit(source.definition) || has_low_delivery_limit(&imported);
-        }
+        let has_delivery_limit =
+            kind == "quorum" && check_quorum_queue(source, &shovel, target)?.is_some();
         // The shovel leaves transient messages transient only if it knows that they are not on disk.
         let arguments = if kind == "classic" {
             json!({"x-queue-type": "classic"})
@@ -321,6 +339,7 @@ impl<'a> Moving<'a> {
             "dest-predeclared": true,
             "dest-import": true,
             "dest-allow-transient": !flag(source.definition, "durable"),
+            "src-disconnects-max": has_delivery_limit.then_some(DISCONNECTS_MAX),
         });
         let put = target.put(
             &["parameters", "shovel", vhost, &shovel],
@@ -337,7 +356,7 @@ impl<'a> Moving<'a> {
             vhost,
             queue,
             shovel,
-            has_low_delivery_limit: is_limit_low,
+            has_delivery_limit,
             moved: 0,
             moved_at: Instant::now(),
             was_empty: false,
@@ -394,22 +413,25 @@ impl<'a> Moving<'a> {
     /// Deletes an unfinished shovel, unless the source could discard the messages that it returns.
     /// Returns what the user must know about a shovel that remains.
     fn give_up(&self, target: &Client) -> Option<String> {
-        if self.has_low_delivery_limit && self.may_hold_messages(target) {
+        if self.has_delivery_limit && self.may_hold_messages(target) {
             return Some(format!(
-                "shovel {:?} keeps running, because its queue has a low delivery limit and could \
-                 discard returned messages; let it finish before the source's consumer timeout, \
-                 which is 30 minutes by default",
+                "shovel {:?} is not deleted and keeps running if it can, because its queue has a \
+                 delivery limit and could discard returned messages; let it finish, or stop it \
+                 with `menzil ctl delete_shovel`",
                 self.shovel
             ));
         }
         self.stop(target).err()
     }
 
+    /// A shovel that has returned messages counts too, because a new one would return them again.
     fn may_hold_messages(&self, target: &Client) -> bool {
         let Ok(status) = target.get(&["shovels", "vhost", self.vhost, &self.shovel]) else {
             return true;
         };
-        text(&status, "state") == "starting" || number(&status, "lag") > Some(0)
+        text(&status, "state") == "starting"
+            || number(&status, "lag") > Some(0)
+            || text(&status, "reason").starts_with("src-disconnects-max")
     }
 
     fn stop(&self, target: &Client) -> Result<(), String> {

@@ -15,7 +15,7 @@ const PAGE_SIZE: usize = 500;
 const PAGES_MAX: usize = 2_000;
 
 const QUEUES: &str = "queues?enable_queue_totals=true&columns=vhost,name,type,\
-                      policy,messages,messages_unacknowledged,consumers";
+                      policy,effective_policy_definition,messages,messages_unacknowledged,consumers";
 const EXCHANGES: &str =
     "exchanges?columns=vhost,name,type,durable,auto_delete,internal,arguments,messages_delayed";
 const CONNECTIONS: &str = "connections?columns=vhost,name,user,protocol,peer_host";
