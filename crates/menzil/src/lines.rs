@@ -4,6 +4,7 @@ pub(crate) mod broker;
 pub(crate) mod consume;
 mod decoder;
 mod input;
+mod local_import;
 mod notices;
 mod outbox;
 mod output;

@@ -18,7 +18,7 @@ pub(super) fn options(server: &AmqpTarget, name: &str) -> Result<ConnectOptions,
     options_of(&urls(server)?, name)
 }
 
-pub(super) fn urls(server: &AmqpTarget) -> Result<Vec<String>, Failure> {
+fn urls(server: &AmqpTarget) -> Result<Vec<String>, Failure> {
     server.urls(Probe::open).map_err(selection_failure)
 }
 

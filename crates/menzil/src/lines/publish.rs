@@ -17,7 +17,8 @@ use super::report::Report;
 use super::restore::Restore;
 use super::window::Window;
 use super::{
-    AFTER_HELP, Format, Signals, block_on, broker, counted, outbox, queue_name, short_string,
+    AFTER_HELP, Format, Signals, block_on, broker, counted, local_import, outbox, queue_name,
+    short_string,
 };
 use crate::Failure;
 
@@ -104,33 +105,24 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             "the input must be a file: pass a URL with --url",
         ));
     }
-    let exchange = arguments.queue.as_ref().map(|_| "");
     let importer = match &arguments.queue {
         Some(queue) if arguments.format == Format::Json && arguments.outbox.is_none() => {
             arguments.server.local_importer(queue, arguments.timeout)
         }
         _ => None,
     };
-    let urls = broker::urls(&arguments.server).map_err(|mut failure| {
-        if importer.is_some() {
-            failure.text += "; `menzil messages import` restores an export without an AMQP login";
+    let urls = match arguments.server.urls(broker::Probe::open) {
+        Ok(urls) => urls,
+        Err(error) => {
+            let Some(importer) = importer.filter(|_| !error.is_unanswered) else {
+                return Err(broker::selection_failure(error));
+            };
+            let input = open_input(arguments, &[], true)?;
+            return block_on(local_import::run(input, importer, error.to_string()));
         }
-        failure
-    })?;
-    let broker = broker::options_of(&urls, "menzil publish")?;
-    let decoder = Decoder {
-        format: arguments.format,
-        exchange: (exchange.or(arguments.exchange.as_deref()))
-            .map(|name| if name == "amq.default" { "" } else { name }.into()),
-        key: key.map(Into::into),
-        skips_empty: arguments.skip_empty,
-        line_bytes_max: arguments.line_bytes_max,
-        restore: arguments
-            .queue
-            .as_ref()
-            .map(|queue| Restore::new(queue, &urls, importer.is_some())),
     };
-    let input = Input::open(arguments.file.as_deref(), decoder)?;
+    let broker = broker::options_of(&urls, "menzil publish")?;
+    let input = open_input(arguments, &urls, importer.is_some())?;
     block_on(async {
         let signals = Signals::new()?;
         let mut options = PublisherOptions::default();
@@ -155,6 +147,24 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             None => publish(&run, input, importer, signals).await,
         }
     })
+}
+
+fn open_input(arguments: &Arguments, urls: &[String], uses_socket: bool) -> Result<Input, Failure> {
+    let key = arguments.queue.as_ref().or(arguments.key.as_ref());
+    let exchange = arguments.queue.as_ref().map(|_| "");
+    let decoder = Decoder {
+        format: arguments.format,
+        exchange: (exchange.or(arguments.exchange.as_deref()))
+            .map(|name| if name == "amq.default" { "" } else { name }.into()),
+        key: key.map(Into::into),
+        skips_empty: arguments.skip_empty,
+        line_bytes_max: arguments.line_bytes_max,
+        restore: arguments
+            .queue
+            .as_ref()
+            .map(|queue| Restore::new(queue, urls, uses_socket)),
+    };
+    Input::open(arguments.file.as_deref(), decoder)
 }
 
 async fn publish(
