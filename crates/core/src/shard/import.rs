@@ -42,6 +42,11 @@ impl Shard {
         key: ChannelKey,
         publish: &PublishRef<'_>,
     ) -> Result<(), Refusal> {
+        if self.is_below_feature_level_3() {
+            return Err(Refusal::InvalidImport(
+                "it needs feature level 3; upgrade every node of the cluster",
+            ));
+        }
         self.audit_import(cx, key, publish.routing_key);
         let (sequence, announced) = self.count_import(key, publish)?;
         let stored = self.store_import(cx, key, publish, announced);
