@@ -5,6 +5,11 @@
 
   let { replay }: { replay: Replay } = $props();
 
+  const OPTIONS = {
+    allow_transient: 'Replay, although a restart may lose them',
+    allow_full: 'Replay, although full targets miss or discard messages',
+  };
+
   const progress = $derived(replay.progress);
   const stayed = (number: number): string => `${plural(number, 'message')} stayed here:`;
 </script>
@@ -16,7 +21,7 @@
     <button class="small end" disabled={progress.state === 'stopping'} onclick={() => replay.stop()}>Stop</button>
   </div>
 {:else if progress}
-  {const { replayed, unroutable, refused, denied, tried, to, state, error } = $derived(progress)}
+  {const { replayed, unroutable, refused, refusals, allow, denied, tried, to, state, error } = $derived(progress)}
   <div class={['notice', error ? 'lost' : replayed && replayed === tried ? 'ok' : 'warn']} role="status">
     <p>
       <b>
@@ -36,8 +41,22 @@
           : 'the original exchange routes them to no queue, or back to this one. Check its bindings.'}
       </p>
     {/if}
-    {#if refused}<p>{stayed(refused)} the target queue or the disk is full. Try again when there is room.</p>{/if}
-    {#if denied}<p>{stayed(denied)} you do not have permission to publish them.</p>{/if}
+    {#if refused}
+      <p>{stayed(refused)} a target or the disk would not keep them.</p>
+      <ul>
+        {#each new Set(refusals.map((one) => one.reason)) as reason (reason)}<li>{visible(reason)}</li>{/each}
+      </ul>
+      <div class="row">
+        {#each Object.entries(OPTIONS) as [option, label] (option)}
+          {#if refusals.some((one) => one.option === option)}
+            <button class="small" onclick={() => allow(option)}>{label}</button>
+          {/if}
+        {/each}
+      </div>
+    {/if}
+    {#if denied}<p>
+        {stayed(denied)} you do not have permission to publish them, or they name an internal exchange.
+      </p>{/if}
     {#if error}
       <p>{visible(error)} More messages may have moved. None is lost or duplicated, so you can replay again.</p>
     {/if}

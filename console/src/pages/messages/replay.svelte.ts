@@ -4,6 +4,7 @@ import { onDestroy } from 'svelte';
 import { api, messageOf, type Schema } from '../../api';
 
 const BATCH = 1000;
+const REFUSALS_MAX = 10;
 
 type Counts = Record<'replayed' | 'unroutable' | 'refused' | 'denied', number>;
 
@@ -13,6 +14,9 @@ export interface Progress extends Counts {
   total: number;
   to: Schema['ReplayTo'];
   state: 'running' | 'stopping' | 'stopped' | 'done';
+  refusals: Schema['RefusedReplay'][];
+  /** Replays the messages that stayed, with one more option. */
+  allow: (option: string) => Promise<void>;
   error?: string;
 }
 
@@ -33,8 +37,13 @@ export class Replay {
   async run(queue: { vhost: string; name: string }, request: Schema['Replay'], total: number): Promise<void> {
     if (this.isRunning) return;
     const [to, limit] = [request.to ?? 'queue', request.count ?? Infinity];
-    this.progress = { replayed: 0, unroutable: 0, refused: 0, denied: 0, tried: 0, total, to, state: 'running' };
-    const progress = this.progress;
+    const allow = (option: string): Promise<void> => {
+      const count = progress.tried - progress.replayed;
+      return this.run(queue, { ...request, count, [option]: true }, count);
+    };
+    const counts = { replayed: 0, unroutable: 0, refused: 0, denied: 0, tried: 0 };
+    this.progress = { ...counts, total, to, state: 'running', refusals: [], allow };
+    const progress: Progress = this.progress;
     let after: string | null | undefined;
     try {
       do {
@@ -44,6 +53,8 @@ export class Replay {
           progress[outcome] += result[outcome];
           progress.tried += result[outcome];
         }
+        const added = result.refusals?.filter((one) => progress.refusals.every(({ reason }) => reason !== one.reason));
+        progress.refusals = [...progress.refusals, ...(added ?? [])].slice(0, REFUSALS_MAX);
         after = progress.tried < limit ? result.next : undefined;
       } while (after && progress.state === 'running');
     } catch (error) {
