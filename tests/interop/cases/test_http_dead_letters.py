@@ -42,7 +42,7 @@ def fail(server, until, messages):
 
 
 def counts(result):
-    return {key: value for key, value in result.items() if value}
+    return {key: value for key, value in result.items() if value and key != "refusals"}
 
 
 def test_one_group_goes_back_and_the_others_are_untouched(server, until):

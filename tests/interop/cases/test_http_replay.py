@@ -40,7 +40,8 @@ def test_what_has_a_way_goes_and_the_rest_keeps_its_place(shop):
     api.post(BIND, {"routing_key": "orders.created"})
     api.put("policies/%2F/two", {"pattern": "billing", "definition": {"max-length": 2, "overflow": "reject-publish"}})
     assert api.post(REPLAY, {"count": 2}) == dict(replayed=1, unroutable=1, refused=0, denied=0, remaining=3)
-    assert api.post(REPLAY) == dict(replayed=1, unroutable=1, refused=1, denied=0, remaining=2)
+    refusals = [{"reason": "queue 'billing' is full; make room in it or raise its limit", "option": "allow_full"}]
+    assert api.post(REPLAY) == dict(replayed=1, unroutable=1, refused=1, denied=0, remaining=2, refusals=refusals)
     shop.crash()
     assert (payloads(api, "billing"), payloads(api, "captured")) == ([large, "b"], ["a", "c"])
 

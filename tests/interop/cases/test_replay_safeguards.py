@@ -66,15 +66,66 @@ def test_a_replay_stops_at_the_limit_of_an_mqtt_backlog(node, topic_filter):
     assert (replay(site.api, "captured")["refused"], site.bodies("captured")) == (3, numbers(2, 5))
 
 
-def test_a_replay_overruns_no_stream_among_its_targets(site):
-    site.queue("plain")
-    site.queue("log", **STREAM, **{"x-max-length-bytes": 2000})
-    for queue in "plain", "log":
-        site.api.post(f"bindings/%2F/e/amq.topic/q/{queue}", {"routing_key": "key"})
+def bind(site, queue, *bodies, **arguments):
+    site.queue(queue, *bodies, **arguments)
+    site.api.post(f"bindings/%2F/e/amq.topic/q/{queue}", {"routing_key": "key"})
+
+
+def subscriber(site, name, topic_filter, qos, packet_bytes_max=1000):
+    """A client with a persistent session."""
+    client = rawmqtt.Client.connect(site.node.host, site.node.mqtt_port, name, level=5, clean=False,
+                                    properties=b"\x11\0\0\x10\0\x27" + packet_bytes_max.to_bytes(4, "big"))
+    client.subscribe((topic_filter, qos))
+    return client
+
+
+def test_the_retention_of_a_stream_stops_a_replay_only_if_nothing_else_keeps_the_message(site):
+    bind(site, "log", **STREAM, **{"x-max-length-bytes": 2000})
     bodies = [one.ljust(900) for one in numbers(5)]
     capture(site, bodies)
-    assert replay(site.api, "captured")["refused"] == 3
+    assert "stream 'log'" in site.menzil("ctl", "replay_queue", "captured", code=65)
     assert site.bodies("log") + site.bodies("captured") == bodies
+    assert replay(site.api, "captured", count=1, allow_full=True)["replayed"] == 1
+    bind(site, "plain")
+    assert (replay(site.api, "captured")["replayed"], site.bodies("plain")) == (2, bodies[3:])
+
+
+def test_a_replay_names_a_full_target_and_can_leave_it_out(node):
+    site = Site(node(mqtt_session_messages_max=1))
+    subscriber(site, "abandoned", "#", 1).disconnect()
+    capture(site, "ab")
+    said = site.menzil("ctl", "replay_queue", "captured", code=65)
+    assert "MQTT session 'abandoned' is full" in said and "--allow-full" in said
+    (refusal,) = replay(user(site.api, "limited", read=".*", write=".*"), "captured")["refusals"]
+    assert refusal["reason"].startswith("an MQTT session is full")
+    bind(site, "full", "old", **{"x-max-length": 1})
+    assert replay(site.api, "captured", allow_full=True)["refused"] == 1
+    bind(site, "plain")
+    site.menzil("ctl", "replay_queue", "captured", "--allow-full")
+    assert (site.bodies("plain"), site.bodies("full")) == (["b"], ["old"])
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+@pytest.mark.parametrize("topic_filter", ["key", "$share/group/key"])
+def test_a_replay_does_not_count_on_a_client_whose_packet_limit_is_too_small(node, topic_filter, is_connected):
+    site = Site(node())
+    client = subscriber(site, "device", topic_filter, 1, packet_bytes_max=100)
+    if not is_connected:
+        client.disconnect()
+    capture(site, ["x" * 95, "small"])
+    done = replay(site.api, "captured", allow_transient=True)
+    assert done["replayed"] == 1 and "Maximum Packet Size" in done["refusals"][0]["reason"]
+    rawmqtt.Client.connect(site.node.host, site.node.mqtt_port, "device", clean=False).abort()
+    assert replay(site.api, "captured")["replayed"] == 1
+
+
+def test_a_shared_subscription_with_a_qos_0_member_counts_as_transient(node):
+    site = Site(node())
+    for qos in 0, 1:
+        subscriber(site, f"member{qos}", "$share/group/key", qos).disconnect()
+    capture(site, "a")
+    assert replay(site.api, "captured")["refusals"][0]["option"] == "allow_transient"
+    assert replay(site.api, "captured", allow_transient=True)["replayed"] == 1
 
 
 @pytest.mark.parametrize("words", [[], ["--to", "queue"], ["--to", "exchange"]])

@@ -43,9 +43,37 @@ def test_a_quorum_queue_that_does_not_fit_is_not_started(brokers):
     assert (source.bodies("q"), target.bodies("other")) == (numbers(5), ["a"])
 
 
-def test_an_interrupted_migration_returns_nothing_to_a_queue_with_a_low_delivery_limit(brokers):
+def test_a_queue_that_discards_returned_messages_is_migrated_only_with_a_dead_letter_exchange(brokers):
     source, target, words = brokers
-    source.queue("q", *numbers(5), **QUORUM, **{"x-delivery-limit": 0})
+    source.queue("q", "a", **QUORUM, **{"x-delivery-limit": 0})
+    migrate(*words, "--apply")
+    assert "delivery limit of 0" in migrate(*words, "--messages", code=1).stderr
+    limit(source, {"dead-letter-exchange": "amq.fanout"})
+    migrate(*words, "--messages")
+    assert target.bodies("q") == ["a"]
+
+
+def test_a_migration_stops_reconnecting_before_the_delivery_limit(brokers, until):
+    source, target, words = brokers
+    source.queue("q", "long", **QUORUM, **{"x-delivery-limit": 3})
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 2})
+
+    def disconnect():
+        if source.api.get("queues/%2F/q")["messages_unacknowledged"]:
+            source.api.delete("connections/username/guest")
+        return any("src-disconnects-max" in (one.get("reason") or "") for one in target.api.get("shovels"))
+
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(disconnect)
+        command.send_signal(signal.SIGINT)
+        assert "is not deleted" in command.stderr.read()
+    assert until(lambda: source.bodies("q")) == ["long"]
+
+
+def test_an_interrupted_migration_returns_nothing_to_a_queue_with_a_delivery_limit(brokers):
+    source, target, words = brokers
+    source.queue("q", *numbers(5), **QUORUM)
     migrate(*words, "--apply")
     limit(target, {"max-length-bytes": 2})
     with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
@@ -134,13 +162,36 @@ def test_a_deletion_of_an_outdated_id_fails_without_a_question(site):
     assert "Not included: 1 message" in site.menzil("messages", "delete", "q", "--id", 77, code=1)
 
 
-def test_a_dry_run_says_that_it_ignores_the_destination(site):
+def test_a_dry_run_checks_the_destination(site):
+    site.queue("q", *numbers(5))
+    site.queue("transient", is_durable=False)
+    site.queue("to", **{"x-max-length": 3})
+    assert "--allow-transient" in site.menzil("messages", "move", "q", "--to", "transient", "--dry-run", code=1)
+    first = site.api.post("queues/%2F/q/move", {"to": "to", "dry_run": True, "count": 2})
+    rest = site.api.post("queues/%2F/q/move", {"to": "to", "dry_run": True, "after": first["next"]})
+    assert (rest["affected"], rest["stopped"], site.bodies("to")) == (1, "destination_full", [])
+
+
+def test_a_message_that_a_consumer_takes_between_two_requests_counts_as_skipped(site):
+    site.queue("q", *numbers(4))
+    first = site.api.post("queues/%2F/q/delete-messages", {"count": 1})
+    site.take("q")
+    rest = site.api.post("queues/%2F/q/delete-messages", {"after": first["next"]})
+    assert (rest["affected"], rest["skipped"], rest["missing"]) == (2, 1, 1)
+
+
+def test_a_move_to_a_shared_subscription_says_why_it_is_refused(site):
     site.queue("q", "a")
-    site.queue("to", is_durable=False)
-    assert "does not check" in site.menzil("messages", "move", "q", "--to", "to", "--dry-run")
+    assert "topic filter" in site.menzil("messages", "move", "q", "--to", "mqtt.share/group/key", code=1)
 
 
-def test_a_restore_without_a_login_names_the_command_that_needs_none(node):
-    site = Site(node())
+def test_only_unmarked_lines_of_a_local_restore_need_a_login(node, tmp_path):
+    site, file = Site(node()), tmp_path / "file"
+    site.queue("q", "a")
+    (exported,) = site.export("q")
     site.menzil("ctl", "delete_user", "guest")
-    assert "menzil messages import" in site.menzil(*PUBLISH, "q", code=1)
+    file.write_bytes(exported)
+    assert "1 line confirmed" in site.menzil(*PUBLISH, "q", file)
+    file.write_bytes(exported.strip() + b'\n{"payload": "b"}\n')
+    assert "line 2 and later: not sent" in site.menzil(*PUBLISH, "q", file, code=1)
+    assert "3 messages" in site.menzil("messages", "delete", "q", "--dry-run")

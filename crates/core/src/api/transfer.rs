@@ -1,6 +1,7 @@
 //! The reasons why a message is not moved, copied or imported.
 
-use menzil_model::Escaped;
+use bytes::Bytes;
+use menzil_model::{Escaped, Name};
 
 /// Why a message was not moved, copied or imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +18,32 @@ pub enum TransferError {
     WouldBeTransient,
     /// The message would have a TTL of 0, and no consumer or dead-letter queue would take it.
     WouldExpire,
+    /// The message exceeds an MQTT client's Maximum Packet Size, or its topic is hidden from it.
+    Undeliverable,
+}
+
+/// Why a replay left a message in its queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplayRefusal {
+    /// The reason.
+    pub error: TransferError,
+    /// The target that the reason applies to; `None` for a full disk.
+    pub target: Option<TargetName>,
+}
+
+/// A target of a replay, as an operator knows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TargetName {
+    /// A classic or quorum queue.
+    Queue(Name),
+    /// A stream.
+    Stream(Name),
+    /// An MQTT session, by its client identifier.
+    Session(Bytes),
+    /// An MQTT shared subscription, by the name of its queue.
+    SharedSubscription(Name),
+    /// The ingest backlog of a collection.
+    Collection(Name),
 }
 
 impl TransferError {
@@ -28,6 +55,9 @@ impl TransferError {
             Self::TargetDeleted => format!("queue '{target}' was deleted"),
             Self::TargetFull => {
                 format!("queue '{target}' is full; make room in it or raise its length limit")
+            }
+            Self::Undeliverable => {
+                format!("the client of queue '{target}' cannot receive the message")
             }
             Self::DiskFull => {
                 "the disk is full; free space, or consume or delete messages".to_owned()

@@ -96,6 +96,21 @@ impl SharedSubscriptionGroup {
         self.durable > 0
     }
 
+    /// Whether a message with this QoS stays on disk until it is acknowledged, whichever member gets
+    /// it. With QoS 0 or 2, it leaves the shared queue before it is sent.
+    pub(crate) fn keeps_until_acknowledged(&self, qos: u8) -> bool {
+        let keeps = |member: &GroupMember| match qos.min(member.options.qos()) {
+            0 => false,
+            1 => true,
+            _ => member.durable,
+        };
+        self.is_durable()
+            && self
+                .members
+                .values()
+                .all(|one| one.is_suspended || keeps(one))
+    }
+
     /// Returns the connected members, in round-robin order.
     pub(crate) fn connected_members(&self) -> impl Iterator<Item = (QueueId, GroupMember)> + '_ {
         let members = self.rotation.iter();

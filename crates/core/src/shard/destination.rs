@@ -3,6 +3,8 @@
 //! Invariant: the message is unchanged, and is never dropped as a duplicate. It is refused if its
 //! destination would discard it at once, or would discard another message to make room.
 
+mod checks;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,8 +19,9 @@ use crate::api::{Context, TransferError};
 use crate::arguments::parse_expiration;
 use crate::delivery::{ForwardedMessageId, RoutedPublish, sequences_to_ranges};
 use crate::headers::restart_cycle_detection;
-use crate::publish_rules as rules;
-use crate::queue::{Queue, QueueItem};
+use crate::queue::QueueItem;
+
+pub(super) use checks::{Requirements, TargetError, expires_at_once};
 
 /// The queue that messages are moved, copied or imported to.
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +30,15 @@ pub struct TransferTarget {
     pub queue: QueueId,
     /// Whether a message that is on disk may be moved to a queue that is not durable.
     pub allows_transient: bool,
+}
+
+/// What the earlier messages of a dry run would have added to its target queue.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DryRunTotals {
+    /// The number of messages.
+    pub count: u64,
+    /// Their size, as the queue's limit measures it.
+    pub bytes: u64,
 }
 
 /// Where a message comes from, which decides what else its journal record holds.
@@ -53,26 +65,24 @@ impl Shard {
         if !self.queues.by_id.contains_key(&target.queue) {
             return Err(TransferError::TargetDeleted);
         }
-        let needs_disk = is_durable && !target.allows_transient;
+        let requirements = Requirements::of_transfer(is_durable, target);
         let properties = republished_properties(message.properties(), is_durable);
         let publish = republish_to_queues(vec![target.queue], Arc::clone(message), &properties);
-        self.transfer_to_targets(cx, source, publish, needs_disk)
+        self.transfer_to_targets(cx, source, publish, requirements)
+            .map_err(|refused| refused.error)
     }
 
-    /// Stores the message in all of its targets or none, with one record. With `needs_disk`, one
-    /// of them must keep it on disk.
+    /// Stores the message in its targets with one record, or in none of them.
     pub(super) fn transfer_to_targets(
         &mut self,
         cx: &mut Context<'_>,
         source: Source<'_>,
         mut publish: RoutedPublish,
-        needs_disk: bool,
-    ) -> Result<u64, TransferError> {
+        requirements: Requirements,
+    ) -> Result<u64, TargetError> {
         publish.message = self.transferred_message(source, publish.message);
-        publish.ttl = Properties::of_stored(publish.message.properties())
-            .expiration
-            .and_then(|text| parse_expiration(text).ok());
-        self.check_nothing_is_discarded(cx, &publish, needs_disk)?;
+        publish.ttl = ttl_of(&publish.message);
+        self.check_targets(cx, &mut publish, requirements)?;
         let mut pending = PendingEntries::default();
         if let Source::Entry(_, item) = source
             && item.is_on_disk()
@@ -83,10 +93,10 @@ impl Shard {
             self.admission_checker()
                 .check_admission(cx, &publish, true, &mut pending);
         if admission.is_refused() {
-            return Err(TransferError::DiskFull);
+            return Err(TransferError::DiskFull.into());
         }
         if !admission.reaches_a_queue() {
-            return Err(TransferError::TargetDeleted);
+            return Err(TransferError::TargetDeleted.into());
         }
         if let Source::Import(_) = source {
             admission.keys = self.queues.deduplication_keys_of_import(cx.now, &publish);
@@ -116,89 +126,6 @@ impl Shard {
         };
         restart_cycle_detection(changed.map_or(message, Arc::new))
     }
-
-    /// Of the several targets of a replay, none may be full, and one must keep the message.
-    fn check_nothing_is_discarded(
-        &mut self,
-        cx: &Context<'_>,
-        publish: &RoutedPublish,
-        needs_disk: bool,
-    ) -> Result<(), TransferError> {
-        let is_full = |id: &QueueId| self.is_target_full(*id, &publish.message);
-        if publish.targets.iter().any(is_full) {
-            return Err(TransferError::TargetFull);
-        }
-        if self.check_subscribers_keep(publish, needs_disk)? {
-            return Ok(());
-        }
-        let checks = publish.targets.iter();
-        let checks = checks.map(|id| self.check_queue_keeps(cx, *id, publish, needs_disk));
-        checks
-            .reduce(Result::or)
-            .unwrap_or(Err(TransferError::WouldExpire))
-    }
-
-    fn is_target_full(&self, id: QueueId, message: &Message) -> bool {
-        let Some(queue) = self.queues.by_id.get(&id) else {
-            return false;
-        };
-        let bytes = queue.index.ready_total_bytes() + message.total_bytes();
-        if stream_bytes_max(queue).is_some_and(|bytes_max| bytes > bytes_max) {
-            return true;
-        }
-        rules::exceeds_limit(queue, (0, 0), queue.message_size_for_limit(message))
-            && !self.delivers_at_once(queue)
-    }
-
-    /// With message groups, an idle consumer may be unable to take the message.
-    fn delivers_at_once(&self, queue: &Queue) -> bool {
-        let id = queue.definition.id;
-        queue.groups.is_none() && self.queues.immediate_consumer_capacity(&self.clients, id) > 0
-    }
-
-    fn check_queue_keeps(
-        &mut self,
-        cx: &Context<'_>,
-        id: QueueId,
-        publish: &RoutedPublish,
-        needs_disk: bool,
-    ) -> Result<(), TransferError> {
-        let Some(queue) = self.queues.by_id.get(&id) else {
-            return Ok(());
-        };
-        if needs_disk && !queue.is_durable() {
-            return Err(TransferError::WouldBeTransient);
-        }
-        if expires_at_once(queue, publish.ttl)
-            && !self.delivers_at_once(queue)
-            && !self.keeps_dead_letter(cx, id, &publish.message, needs_disk)
-        {
-            return Err(TransferError::WouldExpire);
-        }
-        Ok(())
-    }
-
-    /// Whether the message is certain to be kept when it expires in the queue. No target may have
-    /// a limit: other dead letters may fill it first, and it would then refuse or discard messages.
-    fn keeps_dead_letter(
-        &mut self,
-        cx: &Context<'_>,
-        id: QueueId,
-        message: &Message,
-        needs_disk: bool,
-    ) -> bool {
-        let targets = self.targets_on_expiry(cx, id, message);
-        let mut queues = targets
-            .iter()
-            .filter_map(|target| self.queues.by_id.get(target));
-        if queues
-            .clone()
-            .any(|queue| queue.has_length_limit() || stream_bytes_max(queue).is_some())
-        {
-            return false;
-        }
-        queues.any(|queue| (queue.is_durable() || !needs_disk) && !expires_at_once(queue, None))
-    }
 }
 
 impl Source<'_> {
@@ -216,12 +143,8 @@ impl Source<'_> {
     }
 }
 
-fn stream_bytes_max(queue: &Queue) -> Option<u64> {
-    queue.settings.stream?.bytes_max
-}
-
-fn expires_at_once(queue: &Queue, ttl: Option<u64>) -> bool {
-    !queue.role.is_stream() && (ttl == Some(0) || queue.settings.message_ttl == Some(0))
+fn ttl_of(message: &Message) -> Option<u64> {
+    parse_expiration(Properties::of_stored(message.properties()).expiration?).ok()
 }
 
 /// A message from a batch of the stream protocol has its body in one piece, however large it is.

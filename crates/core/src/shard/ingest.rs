@@ -165,7 +165,7 @@ impl DatabaseIngestState {
         all.find_map(|(id, backlog)| (backlog.collection == *collection).then_some(*id))
     }
 
-    fn ingest_rules_of_queue(&self, id: QueueId) -> Option<&CollectionRules> {
+    pub(super) fn ingest_rules_of_queue(&self, id: QueueId) -> Option<&CollectionRules> {
         self.rules.get(self.backlogs.get(&id)?.rules?)
     }
 }

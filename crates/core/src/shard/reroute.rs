@@ -9,13 +9,15 @@ use std::sync::Arc;
 use menzil_model::{DeliveryTag, ExchangeId, Message, Name, Properties, QueueId, Sequence};
 
 use super::Shard;
-use super::destination::Source;
+use super::destination::{Requirements, Source};
 use super::route::Router;
 use super::session::with_mqtt_metadata;
-use crate::api::{ChannelKey, Context, Effects, Log, Refusal, TransferError};
+use crate::api::{
+    ChannelKey, Context, Effects, Log, Refusal, ReplayRefusal, TargetName, TransferError,
+};
 use crate::delivery::{Delivery, RoutedPublish};
 use crate::headers::DeadLetterMetadata;
-use crate::queue::QueueItem;
+use crate::queue::{Queue, QueueItem};
 use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_ingest_queues};
 
 /// The reason why a message could not be moved.
@@ -26,6 +28,24 @@ pub enum MoveError {
     /// A target queue or the disk is full, or every target would discard the message at once or
     /// take it off the disk.
     Refused,
+}
+
+/// A [`MoveError`] with the details of a refusal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReplayError {
+    /// See [`MoveError::Unroutable`].
+    Unroutable,
+    /// See [`MoveError::Refused`].
+    Refused(ReplayRefusal),
+}
+
+impl From<ReplayError> for MoveError {
+    fn from(error: ReplayError) -> Self {
+        match error {
+            ReplayError::Unroutable => Self::Unroutable,
+            ReplayError::Refused(_) => Self::Refused,
+        }
+    }
 }
 
 /// Where a dead letter is replayed to.
@@ -42,6 +62,16 @@ pub enum ReplayTarget {
 pub struct ReplayedMessage<'a> {
     /// The message, with its original exchange and routing key.
     pub message: &'a Arc<Message>,
+    /// What the operator allows.
+    pub options: ReplayOptions,
+}
+
+/// The checks of a replay that an operator can relax.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReplayOptions {
+    /// Whether full targets are left out, and a stream at its retention limit may be the only
+    /// target that keeps the message.
+    pub allows_full: bool,
     /// Whether a message that is on disk may be replayed although no target keeps it there.
     pub allows_transient: bool,
 }
@@ -76,9 +106,10 @@ impl Shard {
     ) -> Result<(), MoveError> {
         let replayed = ReplayedMessage {
             message,
-            allows_transient: false,
+            options: ReplayOptions::default(),
         };
         self.replay_delivery(now, delivery, replayed, log, effects)
+            .map_err(MoveError::from)
     }
 
     /// As [`Shard::reroute`], with options.
@@ -90,14 +121,14 @@ impl Shard {
         replayed: ReplayedMessage<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<(), MoveError> {
+    ) -> Result<(), ReplayError> {
         let mut cx = Context { now, log, effects };
         let slot = self.clients.channel_slot(key);
         let delivery = self
             .clients
             .channel(key)
             .and_then(|open| open.deliveries.take(tag));
-        let (slot, delivery) = slot.zip(delivery).ok_or(MoveError::Unroutable)?;
+        let (slot, delivery) = slot.zip(delivery).ok_or(ReplayError::Unroutable)?;
         let moved = self.reroute_delivery(&mut cx, &delivery, replayed);
         if moved.is_ok() {
             self.clients
@@ -123,9 +154,10 @@ impl Shard {
     ) -> Option<Result<(), MoveError>> {
         let replayed = ReplayedMessage {
             message,
-            allows_transient: false,
+            options: ReplayOptions::default(),
         };
         self.replay_ready_entry(now, entry, target, replayed, log, effects)
+            .map(|moved| moved.map_err(MoveError::from))
     }
 
     /// As [`Shard::replay_dead_letter`], with options.
@@ -138,7 +170,7 @@ impl Shard {
         replayed: ReplayedMessage<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Option<Result<(), MoveError>> {
+    ) -> Option<Result<(), ReplayError>> {
         let mut cx = Context { now, log, effects };
         let queue = self
             .queues
@@ -153,9 +185,8 @@ impl Shard {
             ReplayTarget::Exchange => self
                 .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
         };
-        let moved = held.and_then(|held| {
-            self.replay_entry(&mut cx, source, &item, held, replayed.allows_transient)
-        });
+        let moved =
+            held.and_then(|held| self.replay_entry(&mut cx, source, &item, held, replayed.options));
         self.queues.schedule_queue(source);
         self.process_pending_work(&mut cx);
         Some(moved)
@@ -178,14 +209,14 @@ impl Shard {
         cx: &mut Context<'_>,
         delivery: &Delivery,
         replayed: ReplayedMessage<'_>,
-    ) -> Result<(), MoveError> {
+    ) -> Result<(), ReplayError> {
         let message = replayed.message;
         let queue = self.queues.by_id.get(&delivery.queue);
         let item = queue.and_then(|queue| queue.index.unacked_item(delivery.sequence).copied());
-        let item = item.ok_or(MoveError::Unroutable)?;
+        let item = item.ok_or(ReplayError::Unroutable)?;
         let held =
             self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
-        self.replay_entry(cx, delivery.queue, &item, held, replayed.allows_transient)
+        self.replay_entry(cx, delivery.queue, &item, held, replayed.options)
     }
 
     /// Settles an entry and puts its message into all of the targets, in one record.
@@ -195,17 +226,43 @@ impl Shard {
         source: QueueId,
         item: &QueueItem,
         held: RoutedPublish,
-        allows_transient: bool,
-    ) -> Result<(), MoveError> {
+        options: ReplayOptions,
+    ) -> Result<(), ReplayError> {
         if held.has_no_recipients() || held.targets.contains(&source) {
-            return Err(MoveError::Unroutable);
+            return Err(ReplayError::Unroutable);
         }
-        let needs_disk = item.durable && !allows_transient;
-        match self.transfer_to_targets(cx, Source::Entry(source, item), held, needs_disk) {
+        let requirements = Requirements {
+            needs_disk: item.durable && !options.allows_transient,
+            allows_full: options.allows_full,
+            ..Requirements::default()
+        };
+        match self.transfer_to_targets(cx, Source::Entry(source, item), held, requirements) {
             Ok(_) => Ok(()),
-            Err(TransferError::TargetDeleted) => Err(MoveError::Unroutable),
-            Err(_) => Err(MoveError::Refused),
+            Err(refused) if refused.error == TransferError::TargetDeleted => {
+                Err(ReplayError::Unroutable)
+            }
+            Err(refused) => Err(ReplayError::Refused(ReplayRefusal {
+                error: refused.error,
+                target: refused
+                    .target
+                    .and_then(|id| Some(name_of_target(self.queues.by_id.get(&id)?))),
+            })),
         }
+    }
+}
+
+fn name_of_target(queue: &Queue) -> TargetName {
+    let name = queue.definition.name.clone();
+    if let Some(session) = queue.role.session() {
+        TargetName::Session(session.client_id.clone())
+    } else if queue.role.shared_subscription_filter().is_some() {
+        TargetName::SharedSubscription(name)
+    } else if queue.role.is_stream() {
+        TargetName::Stream(name)
+    } else if queue.role.is_database_ingest_queue() {
+        TargetName::Collection(name)
+    } else {
+        TargetName::Queue(name)
     }
 }
 
@@ -215,9 +272,9 @@ impl Router<'_> {
         message: &Arc<Message>,
         item: &QueueItem,
         targets: &mut Targets,
-    ) -> Result<RoutedPublish, MoveError> {
+    ) -> Result<RoutedPublish, ReplayError> {
         let exchange = self.topology.exchange(message.exchange());
-        let exchange = exchange.ok_or(MoveError::Unroutable)?.id;
+        let exchange = exchange.ok_or(ReplayError::Unroutable)?.id;
         let properties = republished_properties(message.properties(), item.durable);
 
         Ok(self.route_republished_message(exchange, (message, &properties), 0, targets))
@@ -297,10 +354,10 @@ fn route_to_queue(
     name: &Name,
     message: &Arc<Message>,
     item: &QueueItem,
-) -> Result<RoutedPublish, MoveError> {
+) -> Result<RoutedPublish, ReplayError> {
     let queue = topology.queue(name.as_bytes());
     let properties = republished_properties(message.properties(), item.durable);
-    let targets = vec![queue.ok_or(MoveError::Unroutable)?];
+    let targets = vec![queue.ok_or(ReplayError::Unroutable)?];
     Ok(republish_to_queues(
         targets,
         Arc::clone(message),

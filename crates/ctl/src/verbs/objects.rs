@@ -16,7 +16,7 @@ use super::{Context, read_file};
 use crate::client::path;
 use crate::commands::definitions;
 use crate::error::{Error, Exit, Found as _};
-use crate::output::{field, items, joined, text, warning};
+use crate::output::{escaped, field, items, joined, text, warning};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -67,6 +67,9 @@ pub(crate) enum Verb {
         /// Replay messages that are on disk even if no target is durable
         #[arg(long = "allow-transient")]
         allow_transient: bool,
+        /// Leave out full targets, if another one keeps the message
+        #[arg(long = "allow-full")]
+        allow_full: bool,
     },
     /// Close a connection
     CloseConnection {
@@ -157,7 +160,8 @@ impl Verb {
                 count,
                 to,
                 allow_transient,
-            } => replay(context, &queue, count, to, allow_transient),
+                allow_full,
+            } => replay(context, &queue, count, to, allow_transient, allow_full),
             Self::CloseConnection { name, reason } => {
                 output.banner(&format!("Closing connection {name:?}"));
                 close(context, &["connections", &name], &reason)
@@ -215,13 +219,20 @@ fn replay(
     count: Option<u64>,
     to: Option<String>,
     allows_transient: bool,
+    allows_full: bool,
 ) -> Result<(), Error> {
     let what = context.named("queue", queue);
     context.output.banner(&format!("Replaying {what}"));
     let count = count.map(|count| ("count", Value::from(count)));
     let to = to.map(|to| ("to", Value::from(to)));
     let transient = allows_transient.then_some(("allow_transient", Value::Bool(true)));
-    let body: Value = count.into_iter().chain(to).chain(transient).collect();
+    let full = allows_full.then_some(("allow_full", Value::Bool(true)));
+    let body: Value = count
+        .into_iter()
+        .chain(to)
+        .chain(transient)
+        .chain(full)
+        .collect();
     let done = context
         .client
         .post(&["queues", context.vhost(), queue, "replay"], &body)
@@ -235,11 +246,7 @@ fn replay(
             "unroutable",
             "are still unroutable or would return to this queue (see `menzil explain route`)",
         ),
-        (
-            "refused",
-            "were refused by a full disk, or by a queue or MQTT session that is full, has a TTL of 0 \
-             or is not durable (see --allow-transient)",
-        ),
+        ("refused", "were refused by a target or by a full disk"),
         (
             "denied",
             "may not be published by this user, or name an internal exchange",
@@ -256,8 +263,26 @@ fn replay(
     .as_str()
     {
         "" => Ok(()),
-        reasons => Err(Exit::Data.because(format!("{reasons}; they remain in the queue"))),
+        reasons => Err(Exit::Data.because(format!(
+            "{reasons}; they remain in the queue{}",
+            refusal_lines(&done)
+        ))),
     }
+}
+
+/// The server's reasons for the refused messages of a replay, each after a line break.
+fn refusal_lines(response: &Value) -> String {
+    let mut lines = String::new();
+    for refusal in items(field(response, "refusals")) {
+        lines.push('\n');
+        lines.push_str(&escaped(&text(field(refusal, "reason"))));
+        lines.push_str(match field(refusal, "option").as_str() {
+            Some("allow_full") => ", or pass --allow-full",
+            Some("allow_transient") => ", or pass --allow-transient",
+            Some(_) | None => "",
+        });
+    }
+    lines
 }
 
 /// Of one virtual host only where one is named.

@@ -345,6 +345,15 @@ impl Inbound {
         self.connection
     }
 
+    /// The limits outside of which a delivery to this client is dropped.
+    #[doc(hidden)]
+    pub fn receive_limits(&self) -> menzil_core::ReceiveLimits {
+        menzil_core::ReceiveLimits {
+            packet_bytes_max: self.peer_packet_bytes_max,
+            mount_point: self.config.mount_point.clone(),
+        }
+    }
+
     /// Returns the memory used by a partially received packet.
     pub fn assembling_bytes(&self) -> u64 {
         let assembly = self

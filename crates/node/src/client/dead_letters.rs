@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use menzil_core::{EntryState, LastDeath, ReplayTarget, ReplayedMessage, Request};
+use menzil_core::{EntryState, LastDeath, ReplayOptions, ReplayTarget, ReplayedMessage, Request};
 use menzil_model::{Message, Name, QueueId, Sequence};
 
 use super::replay::{Replayed, STAYING_MAX, as_publish};
@@ -18,8 +18,7 @@ pub struct DeadLetterReplay {
     pub queue: Name,
     pub queue_id: QueueId,
     pub target: ReplayTarget,
-    /// Whether a message that is on disk may be replayed although no target keeps it there.
-    pub allows_transient: bool,
+    pub options: ReplayOptions,
     /// Replay only these entries, given in ascending order.
     pub ids: Option<Vec<Sequence>>,
     /// Selects messages by their most recent dead-lettering.
@@ -192,7 +191,7 @@ impl Client {
         }
         let replayed = ReplayedMessage {
             message: &message,
-            allows_transient: replay.allows_transient,
+            options: replay.options,
         };
         let origin = Name::cut(death.queue);
         // Over AMQP, a message for one queue is published to the default exchange.

@@ -1,11 +1,17 @@
 //! Routes the messages that a queue captured through their original exchanges again.
 
 use menzil_base::log;
-use menzil_core::{MoveError, Publish, ReplayedMessage, Request, properties_with_bcc};
+use menzil_core::{
+    Publish, ReplayError, ReplayOptions, ReplayRefusal, ReplayedMessage, Request,
+    properties_with_bcc,
+};
 use menzil_model::{Message, Name};
 use serde::Serialize;
 
 use super::{Client, Failure, Settle};
+
+/// The most reasons that one replay reports.
+const REFUSALS_MAX: usize = 10;
 
 /// The outcome counts of a replay.
 #[derive(Default, Serialize)]
@@ -14,6 +20,9 @@ pub struct Replayed {
     pub replayed: u64,
     pub unroutable: u64,
     pub refused: u64,
+    /// The first different reasons for `refused`.
+    #[serde(skip)]
+    pub refusals: Vec<ReplayRefusal>,
     /// Messages that the user is not permitted to publish.
     pub denied: u64,
     /// Ready messages left in the queue.
@@ -22,11 +31,16 @@ pub struct Replayed {
 
 impl Replayed {
     /// Counts one attempt. A failure is a missing permission.
-    pub(super) fn count(&mut self, outcome: &Result<Result<(), MoveError>, Failure>) {
+    pub(super) fn count(&mut self, outcome: &Result<Result<(), ReplayError>, Failure>) {
         match outcome {
             Ok(Ok(())) => self.replayed += 1,
-            Ok(Err(MoveError::Unroutable)) => self.unroutable += 1,
-            Ok(Err(MoveError::Refused)) => self.refused += 1,
+            Ok(Err(ReplayError::Unroutable)) => self.unroutable += 1,
+            Ok(Err(ReplayError::Refused(refusal))) => {
+                self.refused += 1;
+                if self.refusals.len() < REFUSALS_MAX && !self.refusals.contains(refusal) {
+                    self.refusals.push(refusal.clone());
+                }
+            }
             Err(_) => self.denied += 1,
         }
     }
@@ -39,7 +53,7 @@ impl Client {
         &mut self,
         queue: &Name,
         count: u64,
-        allows_transient: bool,
+        options: ReplayOptions,
     ) -> Result<Replayed, Failure> {
         let mut done = Replayed::default();
         for _ in 0..count {
@@ -56,10 +70,7 @@ impl Client {
                 done.denied += 1;
                 continue;
             }
-            let replayed = ReplayedMessage {
-                message,
-                allows_transient,
-            };
+            let replayed = ReplayedMessage { message, options };
             let moved = self.if_permitted(as_publish(message), |_, batch, touched| {
                 batch.reroute(delivery, replayed, touched)
             });

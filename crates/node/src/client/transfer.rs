@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use menzil_core::{Request, TransferError, TransferTarget};
-use menzil_model::{Message, Name, QueueId, Sequence};
+use menzil_core::{DryRunTotals, Request, TransferError, TransferTarget};
+use menzil_model::{Message, Name, Sequence};
 
 use super::replay::as_publish;
 use super::{Client, Failure, RETRY_AFTER, STOPPING};
@@ -46,8 +46,10 @@ pub struct Transfer {
     pub action: Action,
     /// The most messages to act on.
     pub count: u64,
-    /// Only count the selected messages.
+    /// Only count the selected messages, and check that the destination would accept them.
     pub is_dry_run: bool,
+    /// The totals of the earlier calls of a dry run.
+    pub checked: DryRunTotals,
 }
 
 /// The result of [`Client::transfer`].
@@ -65,6 +67,8 @@ pub struct Transferred {
     /// Where to continue; `None` at the end of the selection, or if `stopped` is set.
     pub next: Option<Sequence>,
     pub stopped: Option<TransferStop>,
+    /// The totals of a dry run, including its earlier calls.
+    pub checked: DryRunTotals,
     /// Bytes that were written since the last wait for a commit.
     pub uncommitted_bytes: u64,
 }
@@ -85,6 +89,7 @@ impl Client {
         let mut deadline = None;
         let mut done = Transferred {
             next: Some(work.selection.cursor.after),
+            checked: work.checked,
             ..Transferred::default()
         };
         while let Some(after) = done.next
@@ -227,7 +232,7 @@ impl Transfer {
         let source = self.selection.cursor.queue;
         let left = usize::try_from(self.count - done.affected).unwrap_or(usize::MAX);
         let messages = messages.get(..left).unwrap_or(messages);
-        if self.is_dry_run {
+        if self.is_dry_run && self.action.destination().is_none() {
             done.affected += messages.len() as u64;
             return (messages.len(), None);
         }
@@ -244,7 +249,8 @@ impl Transfer {
             if at > 0 && (is_long || done.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX) {
                 return (at, None);
             }
-            match self.send((batch, touched), (source, one), to) {
+            match self.send(batch, touched, one, to, &mut done.checked) {
+                Ok(()) if self.is_dry_run => done.affected += 1,
                 Ok(()) => {
                     done.affected += 1;
                     done.uncommitted_bytes += one.message.total_bytes() + RECORD_OVERHEAD_BYTES;
@@ -258,11 +264,16 @@ impl Transfer {
 
     fn send(
         &self,
-        (batch, touched): (&mut Batch<'_>, &mut FlushList),
-        (source, one): (QueueId, &Selected),
+        batch: &mut Batch<'_>,
+        touched: &mut FlushList,
+        one: &Selected,
         to: &Destination,
+        checked: &mut DryRunTotals,
     ) -> Result<(), TransferStop> {
-        let sent = if matches!(self.action, Action::Move(_)) {
+        let source = self.selection.cursor.queue;
+        let sent = if self.is_dry_run {
+            batch.check_transfer((&one.message, one.is_durable), to.target, checked, touched)
+        } else if matches!(self.action, Action::Move(_)) {
             batch.move_message((source, one.position), (&one.message, to.target), touched)
         } else {
             batch.copy_message((&one.message, one.is_durable), to.target, touched)

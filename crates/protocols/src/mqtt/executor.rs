@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use menzil_core::{Command, Right, SessionRequest, TopicPublish, TopicRights};
+use menzil_core::{Command, ReceiveLimits, Right, SessionRequest, TopicPublish, TopicRights};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
 use menzil_node::driver::link::Resumption;
@@ -17,6 +17,8 @@ pub(super) struct Executor<'a> {
     is_past_alarms: bool,
     /// The same, and the client has no record whose progress must be counted.
     is_plain: bool,
+    /// The limits of an accepted client, until its session is opened.
+    limits: Option<ReceiveLimits>,
     done: Done,
 }
 
@@ -39,6 +41,7 @@ impl<'a> Executor<'a> {
             access,
             is_past_alarms: false,
             is_plain: false,
+            limits: None,
             done: Done::default(),
         }
     }
@@ -101,9 +104,16 @@ impl Sink for Executor<'_> {
             Action::Authenticate(login) => self.done.login = Some(login),
             Action::Request(request) => self.request(request),
             Action::Publish(publish) => self.publish(&publish.borrowed()),
-            Action::Send(outgoing) => self
-                .batch
-                .send(|out| out.mqtt().map(|mqtt| mqtt.send(outgoing))),
+            Action::Send(outgoing) => {
+                if let Outgoing::Accepted(accepted) = &outgoing {
+                    self.limits = Some(ReceiveLimits {
+                        packet_bytes_max: accepted.packet_bytes_max,
+                        mount_point: accepted.mount_point.clone(),
+                    });
+                }
+                self.batch
+                    .send(|out| out.mqtt().map(|mqtt| mqtt.send(outgoing)));
+            }
             Action::Denied { topic, .. } => {
                 self.done.denied += 1;
                 self.done.denied_topic = topic;
@@ -126,6 +136,9 @@ impl Sink for Executor<'_> {
             batch.add_connection(link);
             batch.execute(command(request), touched);
             batch.register_client(link);
+            if let Some(limits) = self.limits.take() {
+                batch.set_receive_limits(connection, limits);
+            }
         } else {
             batch.execute(command(request), touched);
         }

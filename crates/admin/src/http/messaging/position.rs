@@ -1,13 +1,14 @@
 //! Where a move, copy or deletion continues, and which messages it began with.
 //!
 //! ```text
-//! source-destination-after-end-moment{4}-(distance-length)*
+//! source-destination-after-end-moment{4}-unexamined-checked{2}-(distance-length)*
 //! ```
 //! The pairs are the ranges of the entries that were ready at the start. The client keeps all of the
 //! state, so the work continues after a restart and on the next leader.
 
 use std::fmt;
 
+use menzil_core::DryRunTotals;
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
 use menzil_node::moment::Moment;
@@ -25,18 +26,27 @@ pub(super) struct Position {
     pub(super) after: Sequence,
     pub(super) end: u64,
     pub(super) began: Moment,
+    /// How many of the messages that were ready at the start no request has examined.
+    pub(super) unexamined: u64,
+    pub(super) checked: DryRunTotals,
     pub(super) ready: Arc<[Range]>,
 }
 
 impl Position {
     /// The position of a selection that was just opened.
-    pub(super) fn start(selection: &Selection, destination: QueueId) -> Result<Self, ApiError> {
+    pub(super) fn start(
+        selection: &Selection,
+        destination: QueueId,
+        ready_count: u64,
+    ) -> Result<Self, ApiError> {
         let start = Self {
             source: selection.cursor.queue,
             destination,
             after: selection.cursor.after,
             end: selection.end,
             began: selection.began,
+            unexamined: ready_count,
+            checked: DryRunTotals::default(),
             ready: selection.ready.clone().unwrap_or_default(),
         };
         if start.to_string().len() > TEXT_BYTES_MAX {
@@ -69,6 +79,9 @@ impl Position {
     fn from_numbers(numbers: &[u64]) -> Option<Self> {
         let (&[source, destination, after, end], rest) = numbers.split_first_chunk::<4>()?;
         let (began, rest) = rest.split_first_chunk()?;
+        let (&[unexamined, count, bytes], rest) = rest.split_first_chunk::<3>()?;
+        // The client can send any number, and sums of these must not overflow.
+        i64::try_from(unexamined.max(count).max(bytes)).ok()?;
         let (pairs, []) = rest.as_chunks::<2>() else {
             return None;
         };
@@ -84,6 +97,8 @@ impl Position {
             after: Sequence(after),
             end,
             began: Moment::from_numbers(*began),
+            unexamined,
+            checked: DryRunTotals { count, bytes },
             ready: ranges.collect::<Option<_>>()?,
         })
     }
@@ -93,6 +108,8 @@ impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.source.0, self.destination.0)?;
         write!(f, "-{}-{}-{}", self.after.0, self.end, self.began)?;
+        let DryRunTotals { count, bytes } = self.checked;
+        write!(f, "-{}-{count}-{bytes}", self.unexamined)?;
         let mut previous = 0;
         for Range { first, last } in self.ready.iter() {
             write!(f, "-{}-{}", first.0 - previous, last.0 - first.0)?;

@@ -1,12 +1,15 @@
 //! Replays captured messages and dead letters.
 
-use menzil_core::{ReplayTarget, Right, Subject};
+mod refusal;
+
+use menzil_core::{ReplayOptions, ReplayTarget, Right, Subject};
 use menzil_model::Sequence;
 use menzil_node::client::{Client, DeadLetterReplay, Replayed, Resume};
 use menzil_node::moment::Moment;
 use menzil_node::peek::Cursor;
 use serde::Serialize;
 
+use self::refusal::RefusedReplay;
 use super::cause::DeadLetterCause;
 use super::position::numbers_in;
 use super::{scan, selection};
@@ -34,6 +37,17 @@ pub(crate) struct Replay {
     after: Option<String>,
     /// Replay messages that are on disk even if no target is durable.
     allow_transient: Option<bool>,
+    /// Leave out full targets, if another keeps the message. That may be a stream at its retention limit.
+    allow_full: Option<bool>,
+}
+
+impl Replay {
+    fn options(&self) -> ReplayOptions {
+        ReplayOptions {
+            allows_full: self.allow_full == Some(true),
+            allows_transient: self.allow_transient == Some(true),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Deserialize)]
@@ -54,6 +68,9 @@ struct ReplayResult {
     unroutable: u64,
     /// Messages that met a full queue or disk, or that every target would discard at once or take off the disk.
     refused: u64,
+    /// Up to 10 different reasons for `refused`. Absent if it is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refusals: Option<Vec<RefusedReplay>>,
     /// Messages that the user may not publish.
     denied: u64,
     /// Ready messages in the queue afterwards.
@@ -66,12 +83,17 @@ struct ReplayResult {
     next: Option<String>,
 }
 
-impl From<Replayed> for ReplayResult {
-    fn from(counts: Replayed) -> Self {
+impl ReplayResult {
+    fn new(counts: &Replayed, options: ReplayOptions, shows_clients: bool) -> Self {
+        let refusals = counts
+            .refusals
+            .iter()
+            .map(|one| RefusedReplay::new(one, options, shows_clients));
         Self {
             replayed: counts.replayed,
             unroutable: counts.unroutable,
             refused: counts.refused,
+            refusals: (counts.refused > 0).then(|| refusals.collect()),
             denied: counts.denied,
             remaining: counts.remaining,
             skipped: None,
@@ -103,17 +125,20 @@ pub(crate) async fn replay(
     )?;
     let ready = queues::find(&change.shard, &name)?.ready;
     let count = asked.count.map_or(ready, |count| count.min(ready));
-    let allows_transient = asked.allow_transient == Some(true);
-    let work = move |mut client: Client| async move {
-        client.replay(&name.name(), count, allows_transient).await
-    };
-    ok(&ReplayResult::from(change.carry_out(work).await?))
+    let options = asked.options();
+    let shows_clients = change.caller.monitor().is_ok();
+    let work =
+        move |mut client: Client| async move { client.replay(&name.name(), count, options).await };
+    let counts = change.carry_out(work).await?;
+    ok(&ReplayResult::new(&counts, options, shows_clients))
 }
 
 async fn replay_dead_letters(change: Change, name: &Short, asked: Replay) -> Reply {
     let cursor = scan::open(&change, name).await?;
     let named = selection::resolve(&cursor, asked.ids.as_deref()).await?;
     let absent = named.as_ref().map_or(0, |named| named.absent);
+    let options = asked.options();
+    let shows_clients = change.caller.monitor().is_ok();
     let cause = asked.cause;
     let replay = DeadLetterReplay {
         queue: name.name(),
@@ -122,7 +147,7 @@ async fn replay_dead_letters(change: Change, name: &Short, asked: Replay) -> Rep
             None | Some(ReplayTo::Queue) => ReplayTarget::Queue,
             Some(ReplayTo::Exchange) => ReplayTarget::Exchange,
         },
-        allows_transient: asked.allow_transient == Some(true),
+        options,
         ids: named.map(|named| named.sequences),
         is_wanted: Box::new(move |death| {
             (cause.as_ref()).is_none_or(|cause| *cause == DeadLetterCause::of(death))
@@ -140,7 +165,7 @@ async fn replay_dead_letters(change: Change, name: &Short, asked: Replay) -> Rep
         next: done
             .next
             .map(|at| format!("{}-{}-{}", at.after.0, at.end, at.began)),
-        ..done.counts.into()
+        ..ReplayResult::new(&done.counts, options, shows_clients)
     })
 }
 

@@ -33,7 +33,7 @@ pub(crate) struct TransferRequest {
     ids: Option<Vec<Count>>,
     /// The most messages for this request. With 0, it only checks the request and returns `next`.
     count: Option<u64>,
-    /// Count the selected messages, and change nothing.
+    /// Count the selected messages and check the destination, but change nothing.
     dry_run: Option<bool>,
     /// The `next` of the previous response. Repeat the other fields.
     after: Option<String>,
@@ -49,6 +49,9 @@ struct TransferResult {
     scanned: u64,
     /// Messages that were delivered meanwhile, have expired or cannot be read.
     skipped: u64,
+    /// The part of `skipped` that left the queue before a request reached it. The last response of
+    /// an action without `filter` and `ids` counts it. It includes the work of a request that was repeated.
+    missing: u64,
     /// Names the first unreadable message, and the first offsets that a stream discarded.
     skipped_details: Vec<String>,
     /// Ready messages in the source afterwards. After a first request with a `count` of 0, the work
@@ -86,7 +89,7 @@ impl From<TransferError> for StopCause {
             TransferError::TargetFull => Self::DestinationFull,
             TransferError::DiskFull => Self::DiskFull,
             TransferError::WouldBeTransient => Self::DestinationTransient,
-            TransferError::WouldExpire => Self::DestinationDiscards,
+            TransferError::WouldExpire | TransferError::Undeliverable => Self::DestinationDiscards,
         }
     }
 }
@@ -106,6 +109,8 @@ struct Prepared {
     source: QueueView,
     /// The IDs that name no message, if no earlier request has counted them.
     absent: u64,
+    /// Whether every ready message of a classic or quorum queue is selected.
+    is_whole_queue: bool,
 }
 
 /// Moves ready messages to another queue, in order and unchanged.
@@ -173,25 +178,40 @@ async fn transfer(
         position,
         source,
         absent,
+        is_whole_queue,
     } = match prepare(&change, name, &asked, kind, resumed).await? {
         Ok(prepared) => prepared,
         Err(stop) => return ok(&stopped_at_once(stop, name, &asked)),
     };
+    let count_max = work.count;
     let shard = Arc::clone(&change.shard);
     let work = move |mut client: Client| async move { client.transfer(work).await };
     let mut done = change.carry_out(work).await?;
     done.scanned += absent;
-    done.skipped += absent;
+    let unexamined = position.unexamined.saturating_sub(done.scanned);
+    let is_finished = done.next.is_none() && done.stopped.is_none();
+    let missing = if is_whole_queue && is_finished {
+        unexamined.min(count_max - done.affected)
+    } else {
+        0
+    };
+    done.skipped += absent + missing;
     let left = if asked.count == Some(0) {
         Some(source)
     } else {
         shard.inspect(|shard| shard.view_queue(name.as_bytes()))
     };
-    let next = done.next.map(|after| Position { after, ..position });
+    let next = done.next.map(|after| Position {
+        after,
+        unexamined,
+        checked: done.checked,
+        ..position
+    });
     ok(&TransferResult {
         remaining: left.as_ref().map_or(0, |queue| queue.ready),
         unacknowledged: left.map_or(0, |queue| queue.unsettled),
         next: next.as_ref().map(Position::to_string),
+        missing,
         ..result_of(done, name, &asked)
     })
 }
@@ -209,6 +229,7 @@ async fn prepare(
         conditions.map_or_else(|| Filter::of(&Query::default()), MessageConditions::filter)?;
     let needs_bodies = kind != Kind::Delete || filter.reads_bodies();
     let needs_messages = kind != Kind::Delete || !filter.is_empty();
+    let is_unfiltered = filter.is_empty() && asked.ids.is_none();
     let is_gone = |id| (change.shard).inspect(|shard| shard.next_arrival(id).is_none());
     selection::check_may_read(change, name).await?;
     if resumed
@@ -235,7 +256,8 @@ async fn prepare(
     let destination = action
         .destination()
         .map_or(QueueId(0), |to| to.target.queue);
-    let position = resumed.map_or_else(|| Position::start(&selection, destination), Ok)?;
+    let position =
+        resumed.map_or_else(|| Position::start(&selection, destination, queue.ready), Ok)?;
     if position.source != queue.definition.id || position.destination != destination {
         return Err(ApiError::bad_request(
             "after: it belongs to other queues; omit it to start again",
@@ -250,17 +272,20 @@ async fn prepare(
         Some(_) | None => 0,
     };
     selection.ids = named.map(|named| named.sequences.into());
+    let is_whole_queue = is_unfiltered && !selection.is_stream;
     let work = Transfer {
         selection,
         action,
         count: asked.count.unwrap_or(u64::MAX),
         is_dry_run: asked.dry_run == Some(true),
+        checked: position.checked,
     };
     Ok(Ok(Prepared {
         work,
         position,
         source: queue,
         absent,
+        is_whole_queue,
     }))
 }
 
@@ -309,6 +334,12 @@ async fn action_of(
         "this needs write permission on exchange 'amq.default'",
     )?;
     let queue = (change.shard).inspect(|shard| shard.topology().queue(to.as_bytes()));
+    if queue.is_none() && to.as_bytes().starts_with(b"mqtt.share/") {
+        return Err(ApiError::bad_request(
+            "to: a shared subscription receives messages only through its topic filter; choose \
+             another queue, or replay the messages through their exchange",
+        ));
+    }
     let queue = queue.ok_or_else(|| missing_object("queue", to.as_bytes(), &vhost))?;
     if kind == Kind::Move && queue == source.definition.id {
         return Err(ApiError::bad_request(
@@ -347,6 +378,7 @@ fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> Transf
         affected: done.affected,
         scanned: done.scanned,
         skipped: done.skipped,
+        missing: 0,
         skipped_details,
         remaining: 0,
         unacknowledged: 0,

@@ -251,6 +251,7 @@ impl Sessions {
             self.clients.remove(&client_id);
         }
         self.qos0.remove_queue(id);
+        self.receive_limits.remove(&id);
         true
     }
 

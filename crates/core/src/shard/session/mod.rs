@@ -51,6 +51,7 @@ pub(super) use bridge::{
 };
 pub use manage::{RetainedLevel, RetainedSlice, RetainedView, SessionSummary};
 pub(super) use publish::message_with_amqp_fields;
+pub use replay::ReceiveLimits;
 pub use restrict::{Permitted, SessionClient};
 pub use resume::ResumedSessionClient;
 pub use system::SessionStats;
@@ -116,6 +117,8 @@ impl Default for SessionSettings {
 pub(super) struct Sessions {
     /// Sessions by client identifier.
     clients: Map<Bytes, QueueId>,
+    /// At most one entry for each session, and none for a client without limits.
+    receive_limits: BTreeMap<QueueId, ReceiveLimits>,
     /// The queue settings that all sessions share; created with the first session.
     queue_settings: Option<std::sync::Arc<crate::queue::Settings>>,
     tree: SubscriptionTree,

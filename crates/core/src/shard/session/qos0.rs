@@ -117,6 +117,14 @@ impl Qos0Backlogs {
         }
     }
 
+    /// Whether one more message stays within the memory limit. A single message always does.
+    pub(super) fn has_room_for(&self, total_bytes: u64) -> bool {
+        self.bytes == 0
+            || self
+                .bytes_max
+                .is_none_or(|max| self.bytes + total_bytes + ENTRY_BYTES <= max)
+    }
+
     /// Removes the backlog of a deleted queue.
     pub(super) fn remove_queue(&mut self, queue: QueueId) {
         self.bytes -= self.by_queue.remove(&queue).map_or(0, |one| one.bytes);

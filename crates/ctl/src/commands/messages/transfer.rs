@@ -33,7 +33,7 @@ pub(super) struct Selection {
     /// At most this many messages [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Only count the selected messages
+    /// Only count the messages, and check any destination
     #[arg(long)]
     dry_run: bool,
 }
@@ -126,11 +126,7 @@ impl<'a> Job<'a> {
         self.fields.insert("to".into(), json!(destination.to));
         (self.fields).insert("to_vhost".into(), json!(destination.to_vhost));
         let done = format!("{done} to queue '{}'", escaped(&destination.to));
-        self.finish(&self.start()?, &done)?;
-        if self.selection.dry_run {
-            warning("menzil: a dry run does not check whether the destination accepts them");
-        }
-        Ok(())
+        self.finish(&self.start()?, &done)
     }
 
     /// Checks the request, and fixes which messages it applies to.
@@ -176,7 +172,7 @@ impl<'a> Job<'a> {
         if is_dry_run {
             return totals.report(&format!("would be {done}"));
         }
-        // The server does not count the messages that consumers take between two requests.
+        // With a filter, or before release 0.4.0, the server does not count what consumers take.
         if self.removes_messages() && !totals.is_lower_bound {
             let expected = match &self.confirmed {
                 Some(confirmed) => confirmed.affected + confirmed.skipped,
@@ -221,13 +217,26 @@ impl<'a> Job<'a> {
                 }
                 Err(error) => {
                     let is_refused = error.status.is_some_and(|status| status < 500);
-                    let doubt = (!is_refused && !is_dry_run).then_some(UNKNOWN_OUTCOME);
-                    totals.stopped = Some(format!("{error}{}", doubt.unwrap_or_default()));
+                    totals.stopped = Some(if is_refused || is_dry_run {
+                        error.to_string()
+                    } else {
+                        totals.is_lower_bound = true;
+                        format!("{error}; {}", self.unknown_outcome())
+                    });
                     break;
                 }
             }
         }
         totals
+    }
+
+    fn unknown_outcome(&self) -> &'static str {
+        if self.removes_messages() {
+            "the last request may have handled more messages"
+        } else {
+            "the exact number is unknown, because the last request may have copied more; check the \
+             destination before you copy again, which starts at the first message"
+        }
     }
 
     fn request(&self, after: &Value, count: u64, is_dry_run: bool) -> Result<Value, Error> {
@@ -244,8 +253,6 @@ impl<'a> Job<'a> {
         confirmed.or(self.selection.count).unwrap_or(u64::MAX)
     }
 }
-
-const UNKNOWN_OUTCOME: &str = "; the last request may have handled more messages";
 
 impl Totals {
     /// Prints the counts. Fails if the work stopped or skipped a message.
@@ -271,6 +278,10 @@ impl Totals {
     fn add(&mut self, response: &Value) {
         self.affected += number(response, "affected");
         self.skipped += number(response, "skipped");
+        if self.is_lower_bound {
+            // The request whose response was lost may have removed these.
+            self.skipped = self.skipped.saturating_sub(number(response, "missing"));
+        }
         self.unacknowledged = number(response, "unacknowledged");
         let reason = Some(field(response, "reason")).filter(|reason| !reason.is_null());
         self.stopped = reason.map(|reason| escaped(&text(reason)));

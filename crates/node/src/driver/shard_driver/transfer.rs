@@ -3,8 +3,10 @@
 
 use std::sync::Arc;
 
-use menzil_core::{ChannelKey, PublishRef, Refusal, TransferError, TransferTarget};
-use menzil_model::{Message, QueueId, Sequence};
+use menzil_core::{
+    ChannelKey, DryRunTotals, PublishRef, ReceiveLimits, Refusal, TransferError, TransferTarget,
+};
+use menzil_model::{ConnectionId, Message, QueueId, Sequence};
 
 use super::{Batch, FlushList};
 
@@ -31,6 +33,24 @@ impl Batch<'_> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
         shard.copy_message(outlet.now_ms, original, target, log, &mut outlet)
+    }
+
+    /// See [`menzil_core::Shard::check_transfer`].
+    pub(crate) fn check_transfer(
+        &mut self,
+        original: (&Arc<Message>, bool),
+        target: TransferTarget,
+        totals: &mut DryRunTotals,
+        touched: &mut FlushList,
+    ) -> Result<(), TransferError> {
+        self.state.yields = true;
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.check_transfer(outlet.now_ms, original, target, totals, log, &mut outlet)
+    }
+
+    /// See [`menzil_core::Shard::set_receive_limits`].
+    pub fn set_receive_limits(&mut self, connection: ConnectionId, limits: ReceiveLimits) {
+        self.state.shard.set_receive_limits(connection, limits);
     }
 
     /// See [`menzil_core::Shard::execute_import`].

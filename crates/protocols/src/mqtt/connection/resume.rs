@@ -46,6 +46,11 @@ impl Connection {
         let (state, start) = arrival.into_state(service.protocol, outbound, handshake);
         let (link, mut connection) = (Arc::clone(&state.link), Self::new(state, service));
         connection.websocket = None;
+        if !is_crash && let Some(shard) = link.shard() {
+            shard
+                .batch(&connection.state.node)
+                .set_receive_limits(link.id, inbound.receive_limits());
+        }
         connection.inbound = CompactInbound::new(inbound);
         connection.pending().in_flight = is_crash.then(|| Box::new(suspended.in_flight));
         if address != link.peer.ip() {
@@ -110,6 +115,7 @@ impl Connection {
     fn rejoin_shard(&mut self) -> Result<(), &'static str> {
         let mut in_flight = self.pending().in_flight.take().ok_or(UNREADABLE)?;
         in_flight.receive_max = (in_flight.receive_max).min(self.service.config.in_flight_max);
+        let limits = self.inbound.expand().receive_limits();
         let resumed = ResumedSessionClient {
             user: self.inbound.expand().user().clone(),
             client_id: self.inbound.client_id(),
@@ -119,6 +125,7 @@ impl Connection {
         let state = &mut self.state;
         let mut batch = state.link.shard().ok_or(UNREADABLE)?.batch(&state.node);
         let result = batch.resume_session_client(&state.link, resumed, &mut state.touched);
+        batch.set_receive_limits(state.link.id, limits);
         drop(batch);
         state.node.flush(&mut state.touched);
         result

@@ -80,8 +80,9 @@ fn stop_of(error: TransferError) -> Option<ImportStop> {
         TransferError::TargetDeleted => Some(ImportStop::DestinationDeleted),
         TransferError::TargetFull => Some(ImportStop::DestinationFull),
         TransferError::DiskFull => Some(ImportStop::DiskFull),
-        TransferError::NotReady | TransferError::WouldBeTransient | TransferError::WouldExpire => {
-            None
-        }
+        TransferError::NotReady
+        | TransferError::WouldBeTransient
+        | TransferError::WouldExpire
+        | TransferError::Undeliverable => None,
     }
 }

@@ -1,0 +1,86 @@
+//! Explains why a replay left messages in their queue.
+
+use menzil_core::{ReplayOptions, ReplayRefusal, TargetName, TransferError};
+use menzil_model::Escaped;
+use serde::Serialize;
+
+/// One reason why messages were refused.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(super) struct RefusedReplay {
+    /// Names the target, and says what to do. Client identifiers need the `monitoring` tag.
+    reason: String,
+    /// The field of the request that relaxes this check: `allow_full` or `allow_transient`.
+    option: Option<String>,
+}
+
+impl RefusedReplay {
+    pub(super) fn new(
+        refusal: &ReplayRefusal,
+        options: ReplayOptions,
+        shows_clients: bool,
+    ) -> Self {
+        let reason = match &refusal.target {
+            Some(target) => format!(
+                "{} {}",
+                describe(target, shows_clients),
+                advice(refusal.error, target)
+            ),
+            None => refusal.error.describe(b""),
+        };
+        let option = if refusal.error == TransferError::TargetFull && !options.allows_full {
+            Some("allow_full".to_owned())
+        } else {
+            (refusal.error == TransferError::WouldBeTransient).then(|| "allow_transient".to_owned())
+        };
+        Self { reason, option }
+    }
+}
+
+fn describe(target: &TargetName, shows_clients: bool) -> String {
+    let (kind, name) = match target {
+        TargetName::Session(_) if !shows_clients => return "an MQTT session".to_owned(),
+        TargetName::Session(client_id) => ("MQTT session", &client_id[..]),
+        TargetName::Queue(name) => ("queue", name.as_bytes()),
+        TargetName::Stream(name) => ("stream", name.as_bytes()),
+        TargetName::SharedSubscription(name) => ("shared subscription", name.as_bytes()),
+        TargetName::Collection(name) => ("the backlog of collection", name.as_bytes()),
+    };
+    format!("{kind} '{}'", Escaped(name))
+}
+
+fn advice(error: TransferError, target: &TargetName) -> &'static str {
+    let is_mqtt = matches!(
+        target,
+        TargetName::Session(_) | TargetName::SharedSubscription(_)
+    );
+    match error {
+        TransferError::TargetFull if matches!(target, TargetName::Stream(_)) => {
+            "would discard its oldest messages, and no other target would keep these; raise its \
+             x-max-length-bytes"
+        }
+        TransferError::TargetFull => "is full; make room in it or raise its limit",
+        TransferError::WouldBeTransient if is_mqtt => {
+            "would take the messages off the disk, because of QoS 0 or a session that is not \
+             persistent; bind a durable queue"
+        }
+        TransferError::WouldBeTransient => {
+            "is not durable, so a restart would lose the messages; declare it as durable"
+        }
+        TransferError::WouldExpire if is_mqtt => {
+            "would discard the messages, because they have a TTL of 0, or QoS 0 and no connected \
+             client; connect a client, or move them to a queue"
+        }
+        TransferError::WouldExpire => {
+            "would discard the messages, because their TTL would be 0; start a consumer, or move \
+             them to another queue"
+        }
+        TransferError::Undeliverable => {
+            "would discard the messages, because of a client's Maximum Packet Size, mount point or \
+             topic permissions; reconnect the client without that limit, or bind a queue"
+        }
+        TransferError::NotReady | TransferError::TargetDeleted | TransferError::DiskFull => {
+            "cannot take the messages now; try again"
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Decides whether the targets of a moved message would keep it, and discard no other for it.
+
+use std::sync::Arc;
+
+use menzil_model::{Message, QueueId};
+
+use super::{DryRunTotals, TransferTarget, ttl_of};
+use crate::api::{Context, Effects, Log, TransferError};
+use crate::delivery::RoutedPublish;
+use crate::publish_rules as rules;
+use crate::queue::Queue;
+use crate::shard::Shard;
+use crate::shard::reroute::{republish_to_queues, republished_properties};
+
+/// What the targets of a message must meet.
+#[derive(Clone, Copy, Default)]
+pub(in crate::shard) struct Requirements {
+    /// One target must keep the message on disk.
+    pub(in crate::shard) needs_disk: bool,
+    /// See [`crate::ReplayOptions::allows_full`].
+    pub(in crate::shard) allows_full: bool,
+    pub(in crate::shard) pending: DryRunTotals,
+}
+
+impl Requirements {
+    pub(super) fn of_transfer(is_durable: bool, target: TransferTarget) -> Self {
+        Self {
+            needs_disk: is_durable && !target.allows_transient,
+            ..Self::default()
+        }
+    }
+}
+
+/// An error, and the target that caused it.
+#[derive(Clone, Copy)]
+pub(in crate::shard) struct TargetError {
+    pub(in crate::shard) error: TransferError,
+    pub(in crate::shard) target: Option<QueueId>,
+}
+
+impl From<TransferError> for TargetError {
+    fn from(error: TransferError) -> Self {
+        Self {
+            error,
+            target: None,
+        }
+    }
+}
+
+impl Shard {
+    /// Checks a move or copy for a dry run, and adds the message to its totals.
+    #[doc(hidden)]
+    pub fn check_transfer(
+        &mut self,
+        now: u64,
+        original: (&Arc<Message>, bool),
+        target: TransferTarget,
+        totals: &mut DryRunTotals,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<(), TransferError> {
+        let (message, is_durable) = original;
+        let queue = self
+            .queues
+            .by_id
+            .get(&target.queue)
+            .ok_or(TransferError::TargetDeleted)?;
+        let bytes = size_for_limit(queue, message);
+        let mut requirements = Requirements::of_transfer(is_durable, target);
+        // The consumers of a queue may make room for each message.
+        if queue.role.is_stream() || queue.consumers.has_no_consumers() {
+            requirements.pending = *totals;
+        }
+        let properties = republished_properties(message.properties(), is_durable);
+        let mut publish = republish_to_queues(vec![target.queue], Arc::clone(message), &properties);
+        publish.ttl = ttl_of(message);
+        self.check_targets(&Context { now, log, effects }, &mut publish, requirements)
+            .map_err(|refused| refused.error)?;
+        totals.count += 1;
+        totals.bytes += bytes;
+        Ok(())
+    }
+
+    /// One target must keep the message. A full one is an error, or is removed from `publish`.
+    pub(super) fn check_targets(
+        &mut self,
+        cx: &Context<'_>,
+        publish: &mut RoutedPublish,
+        requirements: Requirements,
+    ) -> Result<(), TargetError> {
+        let mut full = self.full_subscribers(publish);
+        full.extend(
+            publish
+                .targets
+                .iter()
+                .filter(|id| self.is_target_full(**id, &publish.message, requirements.pending)),
+        );
+        let mut refusal = TargetError::from(TransferError::TargetDeleted);
+        if let Some(id) = full.first() {
+            refusal = TargetError {
+                error: TransferError::TargetFull,
+                target: Some(*id),
+            };
+            if !requirements.allows_full {
+                return Err(refusal);
+            }
+            publish.targets.retain(|id| !full.contains(id));
+            publish.sessions.retain(|one| !full.contains(&one.session));
+            publish.groups.retain(|(id, _)| !full.contains(id));
+        }
+        let mut outcomes = self.check_subscribers_keep(publish, requirements.needs_disk);
+        for &id in &publish.targets {
+            outcomes.push((id, self.check_queue_keeps(cx, id, publish, requirements)));
+        }
+        for (id, outcome) in outcomes {
+            let Err(error) = outcome else { return Ok(()) };
+            refusal = TargetError {
+                error,
+                target: Some(id),
+            };
+        }
+        Err(refusal)
+    }
+
+    /// A stream is never full, because being at its retention limit is its normal state.
+    fn is_target_full(&self, id: QueueId, message: &Message, pending: DryRunTotals) -> bool {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return false;
+        };
+        if let Some(collection) = self.ingest.ingest_rules_of_queue(id) {
+            return queue.index.len() >= collection.backlog_max;
+        }
+        !queue.role.is_stream()
+            && rules::exceeds_limit(
+                queue,
+                (pending.count, pending.bytes),
+                size_for_limit(queue, message),
+            )
+            && !self.delivers_at_once(queue)
+    }
+
+    /// With message groups, an idle consumer may be unable to take the message.
+    fn delivers_at_once(&self, queue: &Queue) -> bool {
+        let id = queue.definition.id;
+        queue.groups.is_none() && self.queues.immediate_consumer_capacity(&self.clients, id) > 0
+    }
+
+    fn check_queue_keeps(
+        &mut self,
+        cx: &Context<'_>,
+        id: QueueId,
+        publish: &RoutedPublish,
+        requirements: Requirements,
+    ) -> Result<(), TransferError> {
+        let Requirements {
+            needs_disk,
+            allows_full,
+            pending,
+        } = requirements;
+        let queue = self
+            .queues
+            .by_id
+            .get(&id)
+            .ok_or(TransferError::TargetDeleted)?;
+        // Later messages of the same action could push this one out before it is read.
+        let bytes = queue.index.ready_total_bytes() + pending.bytes + publish.message.total_bytes();
+        if !allows_full && stream_bytes_max(queue).is_some_and(|bytes_max| bytes > bytes_max) {
+            return Err(TransferError::TargetFull);
+        }
+        if needs_disk && !queue.is_durable() {
+            return Err(TransferError::WouldBeTransient);
+        }
+        if expires_at_once(queue, publish.ttl)
+            && !self.delivers_at_once(queue)
+            && !self.keeps_dead_letter(cx, id, &publish.message, needs_disk)
+        {
+            return Err(TransferError::WouldExpire);
+        }
+        Ok(())
+    }
+
+    /// Whether the message is certain to be kept when it expires in the queue. No queue may have
+    /// a limit: other dead letters may fill it first, and it would then refuse or discard messages.
+    fn keeps_dead_letter(
+        &mut self,
+        cx: &Context<'_>,
+        id: QueueId,
+        message: &Message,
+        needs_disk: bool,
+    ) -> bool {
+        let targets = self.targets_on_expiry(cx, id, message);
+        let mut queues = targets
+            .iter()
+            .filter_map(|target| self.queues.by_id.get(target));
+        if queues
+            .clone()
+            .any(|queue| queue.has_length_limit() && !queue.role.is_stream())
+        {
+            return false;
+        }
+        queues.any(|queue| {
+            (queue.is_durable() || !needs_disk)
+                && !expires_at_once(queue, None)
+                && stream_bytes_max(queue).is_none()
+        })
+    }
+}
+
+fn stream_bytes_max(queue: &Queue) -> Option<u64> {
+    queue.settings.stream?.bytes_max
+}
+
+pub(in crate::shard) fn expires_at_once(queue: &Queue, ttl: Option<u64>) -> bool {
+    !queue.role.is_stream() && (ttl == Some(0) || queue.settings.message_ttl == Some(0))
+}
+
+fn size_for_limit(queue: &Queue, message: &Message) -> u64 {
+    if queue.role.is_stream() {
+        message.total_bytes()
+    } else {
+        queue.message_size_for_limit(message)
+    }
+}
