@@ -5,22 +5,33 @@
 //! ```
 //! The check tells a message from others that have had its sequence. It is never 0, so the plain
 //! sequences that release 0.3.0 used as IDs can be recognized. They are accepted only for reading.
+//!
+//! The other 40 bits are masked with a key of the queue, and for a transient entry also of the shard
+//! driver. An ID of another queue, or of a message that a crash has lost, therefore points to a
+//! random place, which is almost always empty. The check's high byte tells which key applies.
 
 use menzil_core::{EntryState, PeekedEntry};
 use menzil_model::Sequence;
 
-use crate::moment::entry_key;
+use crate::moment::{entry_key, place_key};
 use crate::peek::Cursor;
 
 const ARRIVAL_MASK: u64 = (1 << 32) - 1;
 const CHECK_MASK: u64 = ((1 << 24) - 1) << 32;
+const TRANSIENT: u64 = 0xFF << 48;
 const PRIORITY_MASK: u64 = !(CHECK_MASK | ARRIVAL_MASK);
 
 impl Cursor {
     /// The ID of an entry of the cursor's queue.
     pub fn id_of(&self, entry: &PeekedEntry) -> u64 {
         let check = entry_key(&self.shard, self.queue, entry) & CHECK_MASK;
-        (entry.sequence().0 & !CHECK_MASK) | check.max(ARRIVAL_MASK + 1)
+        let check = if entry.is_durable() {
+            (check % TRANSIENT).max(ARRIVAL_MASK + 1)
+        } else {
+            check | TRANSIENT
+        };
+        let place = entry.sequence().0 ^ place_key(&self.shard, self.queue, entry.is_durable());
+        (place & !CHECK_MASK) | check
     }
 
     /// The sequence of the message with this ID, if the queue has it. It blocks.
@@ -43,10 +54,11 @@ impl Cursor {
 
     /// Completes the arrival number to the newest one with these low bits.
     fn sequence_in(&self, id: u64) -> Option<Sequence> {
+        let place = id ^ place_key(&self.shard, self.queue, id & TRANSIENT != TRANSIENT);
         let next = self.shard.inspect(|shard| shard.next_arrival(self.queue))?;
         let last = next.checked_sub(1)?;
-        let arrival = last.checked_sub(last.wrapping_sub(id) & ARRIVAL_MASK)?;
-        Some(Sequence((id & PRIORITY_MASK) | arrival))
+        let arrival = last.checked_sub(last.wrapping_sub(place) & ARRIVAL_MASK)?;
+        Some(Sequence((place & PRIORITY_MASK) | arrival))
     }
 
     fn entry_at(&self, sequence: Sequence) -> Option<PeekedEntry> {

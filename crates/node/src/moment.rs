@@ -74,12 +74,21 @@ impl fmt::Display for Moment {
 /// after a restart, and on every replica.
 pub(crate) fn entry_key(shard: &ShardDriver, queue: QueueId, entry: &PeekedEntry) -> u64 {
     let source = match entry.stored() {
-        Some(stored) if entry.is_durable() => {
-            digest(&[stored.origin.index, entry.body_bytes(), arrival_ms(entry)])
-        }
+        Some(stored) if entry.is_durable() => digest(&[
+            stored.origin.index,
+            u64::from(stored.origin.part),
+            entry.body_bytes(),
+            arrival_ms(entry),
+        ]),
         Some(_) | None => driver_key(shard),
     };
     digest(&[queue_key(shard, queue), entry.sequence().0, source])
+}
+
+/// Differs between queues and, for transient entries, between shard drivers.
+pub(crate) fn place_key(shard: &ShardDriver, queue: QueueId, is_durable: bool) -> u64 {
+    let driver = if is_durable { 0 } else { driver_key(shard) };
+    digest(&[queue_key(shard, queue), driver])
 }
 
 /// 0 if the time is unknown.

@@ -200,3 +200,14 @@ def test_a_copy_counts_the_messages_that_its_stream_discarded(site):
     oldest = site.api.get("queues/%2F/q")["first_offset"]
     result = site.api.post("queues/%2F/q/copy", {"to": "to", "after": first["next"], "count": 1})
     assert result["skipped"] == oldest - 2 > 0
+
+
+def test_an_id_of_another_queue_names_nothing_even_if_its_check_matches(site):
+    check = (2**24 - 1) << 32
+    site.queue("q", "old")
+    [old] = ids(site.api)
+    site.api.delete("queues/%2F/q")
+    site.queue("q", "new")
+    [new] = ids(site.api)
+    colliding = int(old) & ~check | int(new) & check
+    assert act(site.api, "delete-messages", "q", ids=[str(colliding)])["affected"] == 0
