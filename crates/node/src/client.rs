@@ -166,6 +166,30 @@ impl Client {
         self.next().await
     }
 
+    /// As [`Client::ask`], but only if the condition holds. No command comes between the two.
+    #[doc(hidden)]
+    pub async fn ask_if(
+        &mut self,
+        request: Request,
+        condition: impl FnOnce(&menzil_core::Shard) -> bool,
+    ) -> Result<Option<Output>, Failure> {
+        if *self.node.stopping.borrow() {
+            return Err(STOPPING);
+        }
+        let channel = self.key;
+        let sending = self.if_permitted(request, |request, batch, touched| {
+            let holds = condition(batch.shard());
+            if holds {
+                batch.execute(Command::Request { channel, request }, touched);
+            }
+            holds
+        });
+        if !sending.await? {
+            return Ok(None);
+        }
+        self.next().await.map(Some)
+    }
+
     /// As [`Client::ask`], for requests that no other client's command may come between. None is
     /// sent unless all are permitted.
     pub async fn ask_together(&mut self, requests: Vec<Request>) -> Result<(), Failure> {

@@ -107,16 +107,20 @@ impl Route {
         body: Content,
     ) -> Result<Content, ApiError> {
         self.check_access(admin, parts).await?;
-        self.check_feature_level(&admin.node)?;
+        check_feature_level(&admin.node, self.feature_level, "to", self.path)?;
         let Some(action) = self.effect.action() else {
             return Ok(body);
         };
         let check = Check {
-            path: self.path,
             effect: &self.effect,
             action,
             options: self.options_in_uri(parts),
         };
+        for field in action.fields {
+            if check.options.query.all(field.name).next().is_some() {
+                check_feature_level(&admin.node, field.feature_level, "with", field.name)?;
+            }
+        }
         let bytes = body.size_hint().upper().unwrap_or(u64::MAX);
         if action.is_streamed() && bytes > INLINE_BODY_BYTES_MAX as u64 {
             parts.extensions.insert(check.run(&[])?);
@@ -149,17 +153,6 @@ impl Route {
         }
     }
 
-    fn check_feature_level(&self, node: &Node) -> Result<(), ApiError> {
-        // A node that has not joined its cluster yet knows no level.
-        if self.feature_level == 1 || node.has_feature_level(self.feature_level) {
-            return Ok(());
-        }
-        Err(ApiError::bad_request(format_args!(
-            "requests to {} need feature level {}: finish upgrading the cluster",
-            self.path, self.feature_level
-        )))
-    }
-
     fn options_in_uri(&self, parts: &Parts) -> Options {
         let segments = self.path.split('/').zip(parts.uri.path().split('/'));
         let path = segments.filter_map(|(part, segment)| {
@@ -186,6 +179,21 @@ impl Route {
         }
         recorder::record_of(node, parts.extensions.get()?, action, options)
     }
+}
+
+fn check_feature_level(
+    node: &Node,
+    level: u32,
+    preposition: &str,
+    subject: &str,
+) -> Result<(), ApiError> {
+    // A node that has not joined its cluster yet knows no level.
+    if level == 1 || node.has_feature_level(level) {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(format_args!(
+        "requests {preposition} {subject} need feature level {level}: finish upgrading the cluster"
+    )))
 }
 
 /// Whether a path matches a pattern. `{name}` matches one segment, and `**` any number of them.

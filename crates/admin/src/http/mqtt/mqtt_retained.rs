@@ -12,6 +12,7 @@ use super::mqtt_sessions::DeletedCount;
 use super::retained_payloads::{self, RetainedContent};
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
+use crate::http::request::message_bound;
 use crate::http::request::read_request::ReadRequest;
 
 /// Lists retained messages. Needs the `monitoring` tag.
@@ -71,13 +72,26 @@ pub(crate) async fn count(request: ReadRequest) -> Reply {
 /// Deletes the retained messages that match a topic filter. Needs the `administrator` tag.
 #[cfg_attr(test, utoipa::path(delete, path = "/api/mqtt/retained/{vhost}", tag = "mqtt", params(
     ("filter" = String, Query, description = "A topic filter"),
+    ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this"),
 ),
     responses((status = 200, body = DeletedCount))))]
 pub(crate) async fn delete(change: Change, query: Query) -> Reply {
     blocking(move || {
         let filter = checked(query.text("filter").unwrap_or_default())?;
-        let count = change.shard.delete_retained(&change.node, filter)?;
-        let count = count.ok_or_else(|| ApiError::unavailable("the server is shutting down"))?;
+        let bound = message_bound::of(&query)?;
+        let count_max = usize::try_from(bound).unwrap_or(usize::MAX);
+        // The deletion runs in slices, so an excess that exists already must be found before it.
+        if count_max < usize::MAX
+            && views::retained(&change.shard, filter, b"")
+                .nth(count_max)
+                .is_some()
+        {
+            return Err(message_bound::exceeded(bound, 0));
+        }
+        let (count, is_complete) = change
+            .shard
+            .delete_retained(&change.node, filter, count_max)?
+            .ok_or_else(|| ApiError::unavailable("the server is shutting down"))?;
         log::info(
             "retained messages deleted by an operator",
             &[
@@ -87,6 +101,9 @@ pub(crate) async fn delete(change: Change, query: Query) -> Reply {
                 ("by", &change.caller.name()),
             ],
         );
+        if !is_complete {
+            return Err(message_bound::exceeded(bound, count).after_acting());
+        }
         ok(&DeletedCount { deleted: count })
     })
     .await

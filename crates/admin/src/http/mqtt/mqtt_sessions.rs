@@ -2,6 +2,7 @@
 //! rules as connections.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 
 use bytes::Bytes;
 use menzil_base::log;
@@ -17,6 +18,7 @@ use menzil_node::views;
 use crate::ages::MessageAges;
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
+use crate::http::request::message_bound;
 use crate::http::request::read_request::{ReadRequest, extend, found, text};
 use crate::http::response::list::Listed;
 
@@ -49,14 +51,29 @@ pub(crate) async fn show(
 }
 
 /// Deletes a session and its queued messages, closes its connection and publishes its will.
-#[cfg_attr(
-    test,
-    utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt")
-)]
-pub(crate) async fn delete(change: Change, Path((_, client_id)): Path<(String, String)>) -> Reply {
+#[cfg_attr(test, utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt", params(
+    ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this"),
+)))]
+pub(crate) async fn delete(
+    change: Change,
+    Path((_, client_id)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    let bound = message_bound::of(&query)?;
     blocking(move || {
         let shown = Name::cut(client_id.as_bytes());
-        match end(&change, [client_id.into()], |_| true, ("client_id", &shown))? {
+        let has_more = Cell::new(false);
+        let is_within_bound = |session: &SessionSummary| {
+            has_more.set(session.ready + session.in_flight > bound);
+            !has_more.get()
+        };
+        match end(
+            &change,
+            [client_id.into()],
+            is_within_bound,
+            ("client_id", &shown),
+        )? {
+            0 if has_more.get() => Err(message_bound::exceeded(bound, 0)),
             0 => Err(ApiError::not_found()),
             _ => no_content(),
         }
@@ -102,7 +119,7 @@ fn end(
     let (caller, shard) = (&change.caller, &change.shard);
     let may_end = reach(&change.node, caller, Tag::Administrator);
     let count =
-        shard.delete_sessions(&change.node, clients, |one| is_meant(one) && may_end(one))?;
+        shard.delete_sessions(&change.node, clients, |one| may_end(one) && is_meant(one))?;
     if count > 0 {
         log::info(
             "MQTT sessions deleted by an operator",
@@ -228,6 +245,8 @@ struct MqttSession {
     disconnected_at: Option<u64>,
     /// Milliseconds since 1970.
     expires_at: Option<u64>,
+    /// Whether a lost permission keeps it from expiring.
+    on_hold: bool,
     /// Whether a will message is pending.
     will: bool,
     subscriptions: u64,
@@ -277,6 +296,7 @@ fn json(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> Value {
         expiry_seconds: session.expiry,
         disconnected_at: session.left_at.map(|at| shard.to_system_time(node, at)),
         expires_at: session.ends_at.map(|at| shard.to_system_time(node, at)),
+        on_hold: shard.inspect(|shard| shard.is_session_on_hold(&session.client_id)),
         will: session.has_will,
         subscriptions: session.subscriptions,
         queued: session.ready,

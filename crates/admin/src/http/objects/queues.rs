@@ -20,6 +20,7 @@ use crate::http::clients::{connections, consumers};
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
 use crate::http::request::fields::{Arguments, Flag, Rest, Short};
+use crate::http::request::message_bound;
 use crate::http::request::read_request::{ReadRequest, add_policies, extend, found, text};
 use crate::http::response::list::Listed;
 use crate::http::response::rates::Rates;
@@ -202,6 +203,7 @@ fn with_type(arguments: Table, kind: Option<&str>) -> Table {
 /// Deletes a queue and its messages.
 #[cfg_attr(test, utoipa::path(delete, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
     ("if-empty" = Option<bool>, Query, description = "Delete only if the queue has no ready messages"),
+    ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this"),
     ("if-unused" = Option<bool>, Query, description = "Delete only if the queue has no consumers"),
 )))]
 pub(crate) async fn delete(
@@ -215,7 +217,17 @@ pub(crate) async fn delete(
         if_empty: query.condition("if-empty")?,
         nowait: false,
     };
-    change.ask(request).await
+    let bound = message_bound::of(&query)?;
+    let is_within_bound = move |shard: &Shard| {
+        shard
+            .view_queue(name.as_bytes())
+            .is_none_or(|queue| queue.ready + queue.unsettled <= bound)
+    };
+    change
+        .carry_out(move |mut client| async move { client.ask_if(request, is_within_bound).await })
+        .await?
+        .ok_or_else(|| message_bound::exceeded(bound, 0))?;
+    no_content()
 }
 
 /// Purges the ready messages of a queue.
@@ -326,7 +338,7 @@ fn capacity(item: &Item<'_>) -> Value {
 type Field = (&'static str, fn(&Item<'_>) -> Value);
 
 /// One by one, for there may be 50,000 queues to sort by any of them.
-const PLAIN: [Field; 17] = [
+const PLAIN: [Field; 18] = [
     ("name", |item| item.name.into()),
     ("vhost", |item| text(&item.shard.name).into()),
     ("node", |_| host::node_name().into()),
@@ -336,6 +348,7 @@ const PLAIN: [Field; 17] = [
     ("auto_delete", |item| {
         item.queue.definition.auto_delete.into()
     }),
+    ("on_hold", |item| item.queue.is_on_hold.into()),
     ("exclusive", |item| item.queue.definition.exclusive.into()),
     ("consumers", |item| item.queue.consumers.into()),
     ("message_bytes_ready", |item| item.queue.ready_bytes.into()),

@@ -40,6 +40,22 @@ pub(crate) struct Action {
     pub(crate) recording: Recording,
     pub(crate) fields: &'static [Field],
     pub(crate) body_bytes_max: usize,
+    pub(super) echo: Echo,
+}
+
+/// What clients repeat about the object of a request. It describes the object and selects nothing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Echo {
+    /// Only the parameters of the path.
+    Path,
+    /// A body with a `name` is what a `GET` returned for the object.
+    Object,
+    /// As [`Echo::Object`], and the body may have the source of the rule.
+    IngestRule,
+    /// `name` is the path's virtual host.
+    VhostName,
+    /// A routing key, headers and properties are those of the binding.
+    Binding,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,12 +78,17 @@ impl Action {
             recording,
             fields: &[],
             body_bytes_max: JSON_BYTES_MAX,
+            echo: Echo::Path,
         }
     }
 
     /// Sets the options that the handler obeys, and the values that the record keeps.
     pub(super) const fn with(self, fields: &'static [Field]) -> Self {
         Self { fields, ..self }
+    }
+
+    pub(super) const fn accepts(self, echo: Echo) -> Self {
+        Self { echo, ..self }
     }
 
     /// Allows a body of more than 1 MiB.

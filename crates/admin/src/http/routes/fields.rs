@@ -5,10 +5,14 @@
 
 use Usage::{DryRun, Presence, Unrecorded, Value};
 
+use crate::http::request::message_bound;
+
 pub(crate) struct Field {
     pub(crate) source: Source,
     pub(crate) name: &'static str,
     pub(crate) usage: Usage,
+    /// The feature level from which every node obeys this query option.
+    pub(super) feature_level: u32,
 }
 
 /// Where the handler reads or writes a field.
@@ -35,6 +39,7 @@ const fn query(name: &'static str, usage: Usage) -> Field {
         source: Source::Query,
         name,
         usage,
+        feature_level: 1,
     }
 }
 
@@ -43,6 +48,7 @@ const fn body(name: &'static str, usage: Usage) -> Field {
         source: Source::Body,
         name,
         usage,
+        feature_level: 1,
     }
 }
 
@@ -51,8 +57,14 @@ const fn response(name: &'static str) -> Field {
         source: Source::Response,
         name,
         usage: Value,
+        feature_level: 1,
     }
 }
+
+const MESSAGE_BOUND: Field = Field {
+    feature_level: 3,
+    ..query(message_bound::OPTION, Unrecorded)
+};
 
 pub(super) const DRY_RUN: &[Field] = &[query("dry_run", DryRun)];
 pub(super) const FORCE: &[Field] = &[query("force", Value)];
@@ -79,6 +91,7 @@ pub(super) const QUEUE: &[Field] = &[
 ];
 pub(super) const QUEUE_DELETION: &[Field] = &[
     query("if-empty", Unrecorded),
+    MESSAGE_BOUND,
     query("if-unused", Unrecorded),
 ];
 pub(super) const BINDING: &[Field] = &[body("routing_key", Value), body("arguments", Value)];
@@ -150,13 +163,14 @@ pub(super) const EXPORT: &[Field] = &[
 pub(super) const CANCELLATION: &[Field] = &[body("ids", Unrecorded), response("cancelled")];
 
 // MQTT and documents
+pub(super) const SESSION_DELETION: &[Field] = &[MESSAGE_BOUND];
 pub(super) const AWAY_SESSIONS: &[Field] = &[query("away_seconds", Value), response("deleted")];
 pub(super) const MQTT_IMPORT: &[Field] = &[
     response("sessions"),
     response("retained"),
     response("messages"),
 ];
-pub(super) const RETAINED: &[Field] = &[query("filter", Value), response("deleted")];
+pub(super) const RETAINED: &[Field] = &[query("filter", Value), MESSAGE_BOUND, response("deleted")];
 pub(super) const MQTT_PUBLISH: &[Field] = &[body("topic", Unrecorded), body("retain", Value)];
 pub(super) const INGEST_RULE: &[Field] = &[body("topic", Unrecorded)];
 pub(super) const DOCUMENTS: &[Field] = &[

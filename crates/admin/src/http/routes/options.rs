@@ -9,7 +9,7 @@ use memchr::memmem;
 use percent_encoding::percent_decode_str;
 use serde_json::value::RawValue;
 
-use super::effect::{Action, Effect};
+use super::effect::{Action, Echo, Effect};
 use super::fields::{Source, Usage};
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
@@ -46,8 +46,6 @@ impl Options {
 
 /// The check of one request.
 pub(super) struct Check {
-    /// The route's path, with the names of its parameters.
-    pub(super) path: &'static str,
     pub(super) effect: &'static Effect,
     pub(super) action: &'static Action,
     pub(super) options: Options,
@@ -68,15 +66,14 @@ impl Check {
 
     fn check_json(&mut self, given: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
         // A client may delete an object by sending what a `GET` returned for it.
-        let is_object = self.path.ends_with("{name}") && given.contains_key("name");
-        // The source of an ingest rule describes the rule, and selects nothing in its request.
-        let is_rule = self.path.starts_with("/api/ingest-rules/");
+        let is_object = matches!(self.action.echo, Echo::Object | Echo::IngestRule)
+            && given.contains_key("name");
         for (name, value) in given.iter().filter(|(_, value)| value.get() != "null") {
             let is_attribute = matches!(Kind::of(name), Some(Kind::Attribute) | None);
             if is_object && is_attribute && self.options.parameter(name).is_none() {
                 continue;
             }
-            if is_rule && ["topic", "exchange", "routing_key"].contains(&name.as_str()) {
+            if self.action.echo == Echo::IngestRule && RULE_SOURCE.contains(&name.as_str()) {
                 continue;
             }
             let text: Option<String> =
@@ -152,7 +149,7 @@ impl Check {
                 || text == percent_decode_str(value).decode_utf8_lossy()
                 || (text == "amq.default" && value.is_empty())
         };
-        let names_vhost = name == "name" && self.path.starts_with("/api/vhosts/");
+        let names_vhost = name == "name" && self.action.echo == Echo::VhostName;
         let name = if names_vhost { "vhost" } else { name };
         if let Some(text) = self.options.parameter(name) {
             return is_same(text);
@@ -164,7 +161,7 @@ impl Check {
     /// Whether the option names a part of a message. In an unbinding it describes the binding.
     fn selects_by_content(&self, name: &str) -> bool {
         ["routingkey", "headers", "properties"].contains(&normalized(name).as_str())
-            && !self.path.starts_with("/api/bindings/")
+            && self.action.echo != Echo::Binding
     }
 
     fn destroys_without_body(&self) -> bool {
@@ -218,11 +215,10 @@ impl Kind {
         Some(match normalized(name).as_str() {
             "dryrun" | "preview" | "ifempty" | "ifunused" => Self::Switch,
             "after" | "awayseconds" | "before" | "cause" | "connected" | "contains" | "count"
-            | "field" | "filter" | "filters" | "from" | "header" | "ids" | "key" | "limit"
-            | "offset" | "pipeline" | "prefix" | "property" | "query" | "search" | "silent"
-            | "since" | "sizemax" | "sizemin" | "skip" | "time" | "to" | "topic" | "until" => {
-                Self::Condition
-            }
+            | "field" | "filter" | "filters" | "from" | "header" | "ids" | "ifmessagesatmost"
+            | "key" | "limit" | "offset" | "pipeline" | "prefix" | "property" | "query"
+            | "search" | "silent" | "since" | "sizemax" | "sizemin" | "skip" | "time" | "to"
+            | "topic" | "until" => Self::Condition,
             "action" | "channel" | "clientid" | "connection" | "exchange" | "id" | "kind"
             | "name" | "node" | "object" | "pattern" | "queue" | "state" | "stream" | "streams"
             | "user" | "users" | "vhost" | "vhosts" => Self::Attribute,
@@ -257,4 +253,5 @@ fn part_names(body: &[u8]) -> impl Iterator<Item = &str> {
     memmem::find_iter(body, START).filter_map(move |at| words(body.get(at + START.len()..)?).next())
 }
 
+const RULE_SOURCE: [&str; 3] = ["topic", "exchange", "routing_key"];
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();

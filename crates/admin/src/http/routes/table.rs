@@ -7,7 +7,7 @@
 use super::Access::{Administrator, Login, Monitoring, Policymaker, Public};
 use super::Budget::{Documents, Messages, Plain};
 use super::effect::Effect::{Changes, Destroys, Exports, Reads};
-use super::effect::{appended, audit, delegated, final_audit};
+use super::effect::{Echo, appended, audit, delegated, final_audit};
 use super::{Route, fields};
 use crate::definitions::CONTENT_BYTES_MAX;
 use crate::http::access::{auth, limits, login, oauth2, permissions, rights, users, verify};
@@ -140,13 +140,13 @@ routes! {
         PUT "/api/vhost-limits/{vhost}/{name}" => limits::put_of_vhost, Administrator, Local,
             Changes(delegated("vhost.limits")), Plain, 1;
         DELETE "/api/vhost-limits/{vhost}/{name}" => limits::delete_of_vhost, Administrator, Local,
-            Destroys(delegated("vhost.limits")), Plain, 1;
+            Destroys(delegated("vhost.limits").accepts(Echo::Object)), Plain, 1;
         GET "/api/user-limits" => limits::list_of_users, Administrator, Local, Reads, Plain, 1;
         GET "/api/user-limits/{user}" => limits::show_of_user, Login, Local, Reads, Plain, 1;
         PUT "/api/user-limits/{user}/{name}" => limits::put_of_user, Administrator, Local,
             Changes(delegated("user.limits")), Plain, 1;
         DELETE "/api/user-limits/{user}/{name}" => limits::delete_of_user, Administrator, Local,
-            Destroys(delegated("user.limits")), Plain, 1;
+            Destroys(delegated("user.limits").accepts(Echo::Object)), Plain, 1;
         GET "/api/audit" => audit::list, Administrator, Local, Reads, Plain, 1;
         GET "/api/audit/status" => audit::status, Administrator, Local, Reads, Plain, 1;
 
@@ -154,15 +154,15 @@ routes! {
         GET "/api/vhosts" => vhosts::list, Login, All(List(&["name"])), Reads, Plain, 1;
         GET "/api/vhosts/{vhost}" => vhosts::show, Administrator, Leader, Reads, Plain, 1;
         PUT "/api/vhosts/{vhost}" => vhosts::put, Administrator, Local,
-            Changes(delegated("vhost")), Plain, 1;
+            Changes(delegated("vhost").accepts(Echo::VhostName)), Plain, 1;
         PATCH "/api/vhosts/{vhost}" => vhosts::patch, Administrator, Local,
-            Changes(delegated("vhost.updated")), Plain, 1;
+            Changes(delegated("vhost.updated").accepts(Echo::VhostName)), Plain, 1;
         DELETE "/api/vhosts/{vhost}" => vhosts::delete, Administrator, Local,
-            Destroys(delegated("vhost.deleted")), Plain, 1;
+            Destroys(delegated("vhost.deleted").accepts(Echo::VhostName)), Plain, 1;
         POST "/api/vhosts/{vhost}/deletion/protection" => vhosts::protect, Administrator, Local,
-            Changes(delegated("vhost.updated")), Plain, 1;
+            Changes(delegated("vhost.updated").accepts(Echo::VhostName)), Plain, 1;
         DELETE "/api/vhosts/{vhost}/deletion/protection" => vhosts::unprotect, Administrator, Local,
-            Changes(delegated("vhost.updated")), Plain, 1;
+            Changes(delegated("vhost.updated").accepts(Echo::VhostName)), Plain, 1;
         POST "/api/vhosts/{vhost}/start/{node}" => vhosts::start, Administrator, Node,
             Reads, Plain, 1;
         GET "/api/exchanges" => exchanges::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
@@ -171,7 +171,8 @@ routes! {
         PUT "/api/exchanges/{vhost}/{name}" => exchanges::declare, Login, Leader,
             Changes(appended("exchange.declared").with(fields::EXCHANGE)), Plain, 1;
         DELETE "/api/exchanges/{vhost}/{name}" => exchanges::delete, Login, Leader,
-            Destroys(delegated("exchange.deleted").with(fields::EXCHANGE_DELETION)), Plain, 1;
+            Destroys(delegated("exchange.deleted").with(fields::EXCHANGE_DELETION).accepts(Echo::Object)),
+            Plain, 1;
         GET "/api/bindings" => bindings::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
         GET "/api/bindings/{vhost}" => bindings::list_in, Login, Leader, Reads, Plain, 1;
         GET "/api/exchanges/{vhost}/{name}/bindings/source"
@@ -188,7 +189,8 @@ routes! {
         GET "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}"
             => bindings::show, Login, Leader, Reads, Plain, 1;
         DELETE "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}"
-            => bindings::unbind, Login, Leader, Destroys(delegated("binding.deleted")), Plain, 1;
+            => bindings::unbind, Login, Leader,
+            Destroys(delegated("binding.deleted").accepts(Echo::Binding)), Plain, 1;
         POST "/api/bindings/{vhost}/e/{source}/copy" => binding_copy::copy, Login, Leader,
             Changes(audit("binding.copied").with(fields::BINDING_COPY)), Plain, 1;
         GET "/api/queues" => queues::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
@@ -199,7 +201,8 @@ routes! {
         PUT "/api/queues/{vhost}/{name}" => queues::declare, Login, Leader,
             Changes(appended("queue.declared").with(fields::QUEUE)), Plain, 1;
         DELETE "/api/queues/{vhost}/{name}" => queues::delete, Login, Leader,
-            Destroys(delegated("queue.deleted").with(fields::QUEUE_DELETION)), Plain, 1;
+            Destroys(delegated("queue.deleted").with(fields::QUEUE_DELETION).accepts(Echo::Object)),
+            Plain, 1;
         DELETE "/api/queues/{vhost}/{name}/contents" => queues::purge, Login, Leader,
             Destroys(delegated("queue.purged")), Plain, 1;
         GET "/api/queues/{vhost}/{name}/effective-settings" => effective::queue, Login, Leader,
@@ -229,14 +232,14 @@ routes! {
             Changes(audit("stream.super.declared").with(fields::SUPER_STREAM)), Plain, 1;
         DELETE "/api/stream/super-streams/{vhost}/{name}"
             => streams::super_streams::delete, Login, Leader,
-            Destroys(audit("stream.super.deleted")), Plain, 1;
+            Destroys(audit("stream.super.deleted").accepts(Echo::Object)), Plain, 1;
         GET "/api/policies" => policies::list, Login, All(List(&["vhost"])), Reads, Plain, 1;
         GET "/api/policies/{vhost}" => policies::list_in, Login, Leader, Reads, Plain, 1;
         GET "/api/policies/{vhost}/{name}" => policies::show, Policymaker, Leader, Reads, Plain, 1;
         PUT "/api/policies/{vhost}/{name}" => policies::put, Policymaker, Leader,
             Changes(audit("policy.set").with(fields::POLICY)), Plain, 1;
         DELETE "/api/policies/{vhost}/{name}" => policies::delete, Policymaker, Leader,
-            Destroys(audit("policy.cleared")), Plain, 1;
+            Destroys(audit("policy.cleared").accepts(Echo::Object)), Plain, 1;
         GET "/api/operator-policies" => policies::list_operators, Login, All(List(&["vhost"])),
             Reads, Plain, 1;
         GET "/api/operator-policies/{vhost}" => policies::list_operators_in, Login, Leader,
@@ -248,7 +251,7 @@ routes! {
             Changes(audit("policy.operator.set").with(fields::POLICY)), Plain, 1;
         DELETE "/api/operator-policies/{vhost}/{name}"
             => policies::delete_operators, Administrator, Leader,
-            Destroys(audit("policy.operator.cleared")), Plain, 1;
+            Destroys(audit("policy.operator.cleared").accepts(Echo::Object)), Plain, 1;
         POST "/api/previews/policy/{vhost}" => previews::policy, Policymaker, Leader,
             Reads, Plain, 1;
         POST "/api/previews/permissions/{vhost}" => previews::permissions, Administrator, Leader,
@@ -265,7 +268,7 @@ routes! {
             Changes(delegated("parameter.set")), Plain, 1;
         DELETE "/api/parameters/{component}/{vhost}/{name}"
             => parameters::delete, Policymaker, Local,
-            Destroys(delegated("parameter.cleared")), Plain, 1;
+            Destroys(delegated("parameter.cleared").accepts(Echo::Object)), Plain, 1;
         GET "/api/global-parameters" => parameters::list_global, Policymaker, Local,
             Reads, Plain, 1;
         GET "/api/global-parameters/{name}" => parameters::show_global, Policymaker, Local,
@@ -273,7 +276,7 @@ routes! {
         PUT "/api/global-parameters/{name}" => parameters::put_global, Policymaker, Local,
             Changes(delegated("parameter.set")), Plain, 1;
         DELETE "/api/global-parameters/{name}" => parameters::delete_global, Policymaker, Local,
-            Destroys(delegated("parameter.cleared")), Plain, 1;
+            Destroys(delegated("parameter.cleared").accepts(Echo::Object)), Plain, 1;
         GET "/api/cluster-name" => parameters::show_cluster_name, Login, Local, Reads, Plain, 1;
         PUT "/api/cluster-name" => parameters::put_cluster_name, Administrator, Local,
             Changes(delegated("parameter.set")), Plain, 1;
@@ -287,7 +290,7 @@ routes! {
         GET "/api/shovels/vhost/{vhost}/{name}" => links::show_shovel, Login, Leader,
             Reads, Plain, 1;
         DELETE "/api/shovels/vhost/{vhost}/{name}" => links::delete_shovel, Policymaker, Leader,
-            Destroys(delegated("parameter.cleared")), Plain, 1;
+            Destroys(delegated("parameter.cleared").accepts(Echo::Object)), Plain, 1;
         DELETE "/api/shovels/vhost/{vhost}/{name}/restart"
             => links::restart_shovel, Policymaker, Leader,
             Changes(audit("link.restarted")), Plain, 1;
@@ -368,7 +371,7 @@ routes! {
             Reads, Plain, 1;
         GET "/api/connections/{name}" => connections::show, Login, All(Owner), Reads, Plain, 1;
         DELETE "/api/connections/{name}" => connections::close, Login, All(Owner),
-            Destroys(delegated("connection.closed")), Plain, 1;
+            Destroys(delegated("connection.closed").accepts(Echo::Object)), Plain, 1;
         GET "/api/connections/username/{user}"
             => connections::list_of_user, Login, All(List(&["name"])), Reads, Plain, 1;
         DELETE "/api/connections/username/{user}" => connections::close_of_user, Login, All(Each),
@@ -391,7 +394,7 @@ routes! {
             => streams::clients::show_connection, Login, Leader, Reads, Plain, 1;
         DELETE "/api/stream/connections/{vhost}/{name}"
             => streams::clients::close_connection, Login, Leader,
-            Destroys(delegated("connection.closed")), Plain, 1;
+            Destroys(delegated("connection.closed").accepts(Echo::Object)), Plain, 1;
         GET "/api/stream/connections/{vhost}/{name}/publishers"
             => streams::clients::publishers_of_connection, Login, Leader, Reads, Plain, 1;
         GET "/api/stream/connections/{vhost}/{name}/consumers"
@@ -418,7 +421,7 @@ routes! {
         GET "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::show, Login, Leader,
             Reads, Plain, 1;
         DELETE "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::delete, Login, Leader,
-            Destroys(audit("session.deleted")), Plain, 1;
+            Destroys(audit("session.deleted").with(fields::SESSION_DELETION)), Plain, 1;
         GET "/api/mqtt/sessions/{vhost}/{client_id}/messages"
             => backlogs::of_session, Login, Leader, Reads, Messages, 1;
         POST "/api/mqtt/import/{vhost}" => mqtt_import::import, Administrator, Leader,
@@ -454,10 +457,10 @@ routes! {
         PUT "/api/ingest-rules/{vhost}/{name}" => ingest_rules::put, Policymaker, Leader,
             Changes(delegated("ingest.rule.set").with(fields::INGEST_RULE)), Plain, 1;
         DELETE "/api/ingest-rules/{vhost}/{name}" => ingest_rules::delete, Policymaker, Leader,
-            Destroys(delegated("ingest.rule.cleared")), Plain, 1;
+            Destroys(delegated("ingest.rule.cleared").accepts(Echo::IngestRule)), Plain, 1;
         GET "/api/collections/{vhost}" => collections::list, Login, Leader, Reads, Plain, 1;
         DELETE "/api/collections/{vhost}/{name}" => collections::delete, Login, Leader,
-            Destroys(audit("collection.deleted")), Plain, 1;
+            Destroys(audit("collection.deleted").accepts(Echo::Object)), Plain, 1;
         PUT "/api/collections/{vhost}/_owner" => collections::take_over, Administrator, Leader,
             Changes(audit("collection.owner.changed")), Plain, 1;
         PUT "/api/collections/{vhost}/{name}/indexes/{path}"

@@ -118,21 +118,35 @@ impl ShardDriver {
         node.log.sync_blocking(&self.marks).map(|()| count)
     }
 
-    /// Deletes the retained messages that match a filter. Returns their number once the deletion is
-    /// on disk, or `None` if the server stops first.
-    pub fn delete_retained(&self, node: &Node, filter: &[u8]) -> Result<Option<usize>, NotLeader> {
+    /// Deletes the retained messages that match a filter, but no slice that would exceed `count_max`.
+    /// Once the deletion is on disk, returns their number and whether that was all of them. Returns
+    /// `None` if the server stops first.
+    pub fn delete_retained(
+        &self,
+        node: &Node,
+        filter: &[u8],
+        count_max: usize,
+    ) -> Result<Option<(usize, bool)>, NotLeader> {
         let (mut count, mut behind) = (0, None::<Vec<u8>>);
         while !*node.stopping.borrow() {
             let slice = self.with_batch(node, |batch, touched| {
                 let (shard, mut outlet, log) = batch.parts(touched);
-                shard.delete_retained(outlet.now_ms, (filter, behind.as_deref()), log, &mut outlet)
+                let after = behind.as_deref();
+                let fits = count_max == usize::MAX
+                    || count + shard.view_retained(filter, after).found.len() <= count_max;
+                fits.then(|| {
+                    shard.delete_retained(outlet.now_ms, (filter, after), log, &mut outlet)
+                })
             });
+            let Some(slice) = slice else {
+                return Ok(Some((count, false)));
+            };
             // Sync after each step, or millions of deletions could queue up for the disk.
             node.log.sync_blocking(&self.marks)?;
             count += slice.found.len();
             behind = slice.behind;
             if behind.is_none() {
-                return Ok(Some(count));
+                return Ok(Some((count, true)));
             }
         }
         Ok(None)

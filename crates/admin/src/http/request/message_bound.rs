@@ -1,0 +1,25 @@
+//! The precondition that keeps a deletion from destroying more messages than its user has seen.
+
+use crate::http::prelude::*;
+
+pub(crate) const OPTION: &str = "if-messages-at-most";
+
+/// The most messages that the request may destroy. An empty value is refused rather than ignored.
+pub(crate) fn of(query: &Query) -> Result<u64, ApiError> {
+    query.all(OPTION).try_fold(u64::MAX, |bound, value| {
+        let given: u64 = value.parse().map_err(|_| {
+            ApiError::bad_request(format_args!("{OPTION}: expected a non-negative integer"))
+        })?;
+        Ok(bound.min(given))
+    })
+}
+
+pub(crate) fn exceeded(bound: u64, deleted: usize) -> ApiError {
+    let outcome = match deleted {
+        0 => "nothing was deleted".to_owned(),
+        _ => format!("the deletion stopped after {deleted}"),
+    };
+    let reason =
+        format!("{OPTION}: the number of messages exceeds {bound}, so {outcome}; count them again");
+    ApiError::new(StatusCode::CONFLICT, "too_many_messages", reason)
+}
