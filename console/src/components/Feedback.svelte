@@ -1,7 +1,7 @@
 <!-- @component Shows the current confirmation and notice of `lib/feedback`. -->
 <script lang="ts">
   import { untrack } from 'svelte';
-  import { feedback, secondQuestion } from '../lib/feedback.svelte';
+  import { carryOut, feedback, secondQuestion } from '../lib/feedback.svelte';
   import { visible } from '../lib/format';
   import { route } from '../lib/route.svelte';
   import Dialog from './Dialog.svelte';
@@ -20,8 +20,9 @@
     const second = await secondQuestion(asked);
     // The user may have cancelled while the number was read.
     if (feedback.confirmation !== asked) return;
-    if (!second) return asked.run().then(close);
-    feedback.confirmation = second;
+    const next = second ?? (await carryOut(asked));
+    if (!next) return close();
+    feedback.confirmation = next;
     typed = '';
   }
 

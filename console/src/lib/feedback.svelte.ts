@@ -1,5 +1,6 @@
 // Confirmation dialogs and short notices. `Feedback.svelte` shows them.
 
+import { isBoundExceeded, withBound, type Bound } from '../api/bound';
 import { messageOf } from '../api/http';
 import { count, plural } from './format';
 
@@ -14,7 +15,7 @@ export interface Confirmation {
   /** The number that the text shows, if `run` would also destroy what is added during the question. */
   counted?: { noun: string; shown: number; current: () => Promise<number> };
   /** The change. If it throws, the dialog shows the error and stays open. */
-  run: () => Promise<unknown>;
+  run: (bound: Bound) => Promise<unknown>;
 }
 
 export const feedback = $state<{ confirmation?: Confirmation; toast?: { text: string; tone: 'ok' | 'error' } }>({});
@@ -27,13 +28,32 @@ export function confirm(confirmation: Confirmation): void {
  * The question to ask instead of running the change, if there is now more to destroy than was shown.
  * It has no limit, or an object that keeps growing could never be deleted.
  */
-export async function secondQuestion({ title, counted, run }: Confirmation): Promise<Confirmation | undefined> {
+export async function secondQuestion(asked: Confirmation): Promise<Confirmation | undefined> {
+  const { counted } = asked;
   if (!counted) return undefined;
   const now = await counted.current();
   if (now <= counted.shown) return undefined;
+  const reason = `Nothing was deleted, because the number has grown from ${count(counted.shown)} to ${count(now)}.`;
+  return unboundedQuestion(asked, reason, plural(now, counted.noun));
+}
+
+/** Runs the change. Returns the next question if the server has found more than was shown. */
+export async function carryOut(asked: Confirmation): Promise<Confirmation | undefined> {
+  const { counted, run } = asked;
+  try {
+    await (counted ? withBound(counted.shown, run) : run({}));
+    return undefined;
+  } catch (error) {
+    if (!counted || !isBoundExceeded(error)) throw error;
+    const reason = `The deletion was stopped, because the number has grown beyond ${count(counted.shown)}.`;
+    return unboundedQuestion(asked, reason, plural(await counted.current(), counted.noun));
+  }
+}
+
+function unboundedQuestion({ title, run }: Confirmation, reason: string, contents: string): Confirmation {
   return {
     title,
-    text: `Nothing was deleted, because the number has grown from ${count(counted.shown)} to ${count(now)}. If you continue, this destroys ${plural(now, counted.noun)} and any that arrive before you confirm. It cannot be undone.`,
+    text: `${reason} If you continue, this destroys ${contents} and any that arrive before you confirm. It cannot be undone.`,
     action: 'Delete all',
     mustType: 'delete',
     run,

@@ -24,7 +24,7 @@
     const { object_totals: objects, queue_totals: totals } = await overview();
     confirm({
       title: `Delete virtual host ${name}?`,
-      text: `This destroys ${plural(objects.queues, 'queue')} with ${plural(totals.messages, 'message')}, and all of its exchanges, collections of documents, policies, permissions, MQTT sessions, and retained and delayed messages. It closes ${plural(objects.connections, 'connection')}. It cannot be undone.`,
+      text: `This destroys ${plural(objects.queues, 'queue')} with ${plural(totals.messages, 'message')}, and all of its exchanges, collections of documents, policies, permissions, MQTT sessions, and retained and delayed messages, including any that arrive during the deletion. It closes ${plural(objects.connections, 'connection')}. It cannot be undone.`,
       action: 'Delete virtual host',
       mustType: nameToType(name, Infinity),
       counted: {

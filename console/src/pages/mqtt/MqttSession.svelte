@@ -40,8 +40,8 @@
         shown: messages,
         current: () => api.get(PATH, key).then((now) => now.queued + now.in_flight),
       },
-      run: async () => {
-        await api.delete(PATH, key);
+      run: async (bound) => {
+        await api.delete(PATH, { ...key, ...bound });
         toast(`Deleted the session of ${clientId}.`);
         route.go(href(['mqtt-sessions']));
       },

@@ -19,8 +19,8 @@ export async function deleteRetained(vhost: string, filter: string): Promise<voi
     action: `Delete ${more ? 'all' : plural(count, 'message')}`,
     mustType: nameToType(filter, count),
     counted: { noun: 'retained message', shown: count, current: async () => (await matches()).count },
-    run: async () => {
-      const { deleted } = await api.delete('/api/mqtt/retained/{vhost}', { vhost, filter });
+    run: async (bound) => {
+      const { deleted } = await api.delete('/api/mqtt/retained/{vhost}', { vhost, filter, ...(more ? {} : bound) });
       toast(`Deleted ${plural(deleted, 'retained message')}.`);
     },
   });

@@ -69,8 +69,8 @@
       action: 'Delete queue',
       mustType: nameToType(name, messages),
       counted: { noun: 'message', shown: messages, current: async () => (await current()).messages },
-      run: async () => {
-        await api.delete('/api/queues/{vhost}/{name}', { vhost, name });
+      run: async (bound) => {
+        await api.delete('/api/queues/{vhost}/{name}', { vhost, name, ...bound });
         toast(`Deleted ${name}.`);
         route.go(href(['queues']));
       },

@@ -1,6 +1,7 @@
 // Purges or deletes several queues, with the requests that do it for one.
 
 import { address, api, ApiError, messageOf, session, type Schema } from '../../api';
+import { withBound } from '../../api/bound';
 import { plural } from '../../lib/format';
 import { preparePurge, type Purge } from './purge';
 
@@ -59,7 +60,9 @@ export async function apply({ queue, purge }: Target, change: Change): Promise<s
 async function deleteUnlessGrown({ vhost, name, messages: shown }: Schema['Queue']): Promise<void> {
   const { messages } = await api.get('/api/queues/{vhost}/{name}', { vhost, name, consumer_details: false });
   if (messages > shown) throw new Error(`it has grown to ${plural(messages, 'message')}; delete it on its own page`);
-  await session.send(address('/api/queues/{vhost}/{name}', { vhost, name }), { method: 'DELETE' });
+  await withBound(shown, (bound) =>
+    session.send(address('/api/queues/{vhost}/{name}', { vhost, name, ...bound }), { method: 'DELETE' }),
+  );
 }
 
 function reasonOf(error: unknown): string {

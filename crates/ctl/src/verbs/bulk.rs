@@ -122,7 +122,17 @@ impl Change {
             } => format!("{queue}?if-empty={if_empty}&if-unused={if_unused}"),
         };
         let client = &context.client;
-        let answer = client.send(client.request("DELETE", &route), &[]);
+        let delete = |route: &str| client.send(client.request("DELETE", route), &[]);
+        let answer = if matches!(self, Self::Delete { if_empty: true, .. }) {
+            // `if-empty` ignores unacknowledged messages. A cluster refuses the stricter option
+            // with 400 until it is upgraded, while an excess of messages is 409.
+            match delete(&format!("{route}&if-messages-at-most=0")) {
+                Err(error) if error.status == Some(400) => delete(&route),
+                answer => answer,
+            }
+        } else {
+            delete(&route)
+        };
         answer.map(drop).or_missing(Exit::Data, "such queue")
     }
 }
