@@ -3,7 +3,10 @@
 import pytest
 from link_fixtures import ALL, until
 from mqtt_node import node  # noqa: F401
+from test_auth_backends import needs, service_paths
 from test_mqtt_access import OF_GUEST
+from tls_fixtures import pki  # noqa: F401
+from web_service import web_service
 
 from cluster import Cluster
 from management import message
@@ -80,3 +83,18 @@ def test_a_new_leader_ends_only_the_traces_that_have_lost_their_creator():
         api.delete("users/ada")
         until(lambda: "a message trace was stopped" in leader.log, 20)
         assert running(api) == ["amq.topic", "other"]
+
+
+def test_a_backends_user_cannot_read_its_trace_after_a_revocation(node, pki, tmp_path):
+    needs("http", tmp_path)
+    verdicts = {"/user": "allow monitoring"}
+    with web_service(pki, lambda route, _: verdicts.get(route, "allow")) as url:
+        server = node(service_paths(url), auth_backends="internal,http", auth_ca=pki.ca)
+        api, ada = server.api(), server.api().as_user("ada", "pw")
+        trace_queue(ada, "payroll")
+        api.post("exchanges/%2F/amq.default/publish", message("payroll", "x"))
+        assert "payroll" in str(ada.get(TRACES))
+        verdicts["/resource"] = "deny"
+        # Another password starts a login that has no cached answers.
+        assert "payroll" not in str(api.as_user("ada", "other").get(TRACES))
+        assert running(api) == ["payroll"]
