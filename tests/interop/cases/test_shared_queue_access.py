@@ -141,3 +141,55 @@ def test_an_http_backend_is_asked_for_the_filter(node, pki, tmp_path):
             assert server.api(**ADA).request("GET", path("queues", "/", queue, "messages")).status == status
         with server.amqp(**ADA) as conn:
             assert [may(conn, "basic.get", queue=name) for name in (SECRET, OWN)] == [False, True]
+
+
+DIVERTING = {"max-length": 0, "dead-letter-exchange": "", "dead-letter-routing-key": "out"}
+
+
+def set_policy(server, definition):
+    Site(server).declare("mail")
+    server.api(**ADA).put("policies/%2F/p", {"pattern": "^m", "apply-to": "queues", "definition": definition})
+
+
+def assert_policy_skips_only_backlogs(server, definition):
+    api = server.api()
+    assert api.get("policies/%2F/p")["definition"] == definition
+    assert api.get("queues/%2F/mail")["effective_policy_definition"] == definition
+    before = Site(server).count(SECRET)
+    server.mqtt(level=5, **GUEST).publish("cmd/2", b"later", 1)
+    assert Site(server).count(SECRET) == before + 1
+    assert api.get("policies/%2F", usage="true")[0]["skips_shared_subscriptions"]
+
+
+@restrictions
+def test_the_limit_of_a_restricted_user_skips_backlogs_also_after_an_import(server, how):
+    restrict(server, how)
+    set_policy(server, {"max-length": 0})
+    exported = server.api().get("definitions/%2F")["policies"]
+    server.api().delete("policies/%2F/p")
+    server.api().post("definitions/%2F", {"policies": exported})
+    assert Site(server).count(SECRET) == 1
+    assert_policy_skips_only_backlogs(server, {"max-length": 0})
+
+
+def test_the_policy_of_a_user_without_permissions_skips_backlogs(server):
+    server.api().put("permissions/%2F/ada", {"configure": "", "write": "", "read": ""})
+    set_policy(server, DIVERTING)
+    assert Site(server).count("out") == 0
+    assert_policy_skips_only_backlogs(server, DIVERTING)
+
+
+@pytest.mark.parametrize("how", ["permissions", "rules", "deletion"])
+def test_a_policy_leaves_backlogs_when_its_creator_loses_a_topic(server, how):
+    set_policy(server, DIVERTING)
+    until(lambda: Site(server).count("out") == 2)
+    assert server.api().get("definitions")["policies"][0]["definition"] == DIVERTING
+    server.crash()
+    if how == "deletion":
+        server.api().delete("users/ada")
+    else:
+        restrict(server, how)
+    until(lambda: not server.api().get(path("queues", "/", SECRET))["effective_policy_definition"])
+    assert_policy_skips_only_backlogs(server, DIVERTING)
+    server.crash()
+    assert Site(server).count(SECRET) == 1

@@ -12,7 +12,7 @@ use super::publish::PendingEntries;
 use super::watch::MonitoringState;
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log, Refusal};
-use crate::policy::{ObjectKind, POLICIES_MAX, Policies, queue_settings_with_warnings};
+use crate::policy::{ObjectKind, POLICIES_MAX, Policies, creator, queue_settings_with_warnings};
 use crate::queue::Overflow;
 use crate::retention::Retention;
 use crate::topology::Topology;
@@ -121,6 +121,27 @@ impl Shard {
         Ok(index)
     }
 
+    /// Makes a policy skip shared subscriptions, unless it was replaced meanwhile. A full disk does
+    /// not prevent this.
+    #[doc(hidden)]
+    pub fn skip_shared_subscriptions(
+        &mut self,
+        now: u64,
+        policy: &PolicyDefinition,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        if self.policies.find(&policy.name, policy.is_operator) != Some(policy) {
+            return;
+        }
+        let mut policy = policy.clone();
+        creator::skip_shared(&mut policy);
+        let mut cx = Context { now, log, effects };
+        self.journal_and_apply(&mut cx, Fact::PolicySet(policy), true);
+        self.sweep
+            .list_objects_to_refresh(&self.topology, &self.queues);
+    }
+
     /// Clears a policy. Returns the journal index to wait for, or `None` if there is no such
     /// policy.
     pub fn clear_policy(
@@ -172,6 +193,7 @@ impl Shard {
                         cx.now,
                         id,
                     );
+                    self.journal_users(id, cx.log);
                     self.drop_overflow(cx, id, DROPPED_PER_CALL);
                     let excess = self.queues.find_overflow_entries(
                         &self.clients,

@@ -6,6 +6,7 @@ use menzil_core::{PolicyError, PolicyReach, Right, Subject};
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_node::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::owners;
 
 use super::policy_usage;
 use crate::definitions::{PolicyParts, policy_of};
@@ -189,12 +190,16 @@ fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, Api
 }
 
 fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewPolicy) -> Reply {
-    let parts = body.into();
-    if let Ok(policy) = policy_of(name, is_operator, &parts) {
-        check_redirection(change, &policy)?;
-    }
     let is_new = find(&change.shard, name, is_operator).is_err();
-    let set = policies::set(&change.node, &change.shard, (name, is_operator), &parts)?;
+    let set = match policy_of(name, is_operator, &body.into()) {
+        Ok(mut policy) => {
+            check_redirection(change, &policy)?;
+            let owner = Owner::present(&change.node.users, &change.caller.identity);
+            owners::policies::attribute(&change.node, &change.shard, &owner, &mut policy);
+            policies::store(&change.node, &change.shard, policy)?
+        }
+        mistakes @ Err(_) => mistakes,
+    };
     if query.flag("describe") {
         return ok(&described(&change.shard, set)?);
     }

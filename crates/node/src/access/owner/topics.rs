@@ -30,7 +30,7 @@ impl Owner {
     pub fn check_reads_all_backlogs(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
         // No topic rule covers every topic, because `#` leaves out those that begin with `$`.
         if self.topic_rights().is_none() && self.may_bind_topic(vhost, b"#")?
-            || matches!(Inclusion::of(pattern, OTHER_QUEUES), Inclusion::Complete)
+            || !Self::can_match_backlogs(pattern)
         {
             return Ok(());
         }
@@ -39,6 +39,10 @@ impl Owner {
              the pattern can match the queue of a shared subscription (mqtt.share/...): begin it \
              with ^ and another prefix, or ask an administrator",
         ))
+    }
+
+    pub(crate) fn can_match_backlogs(pattern: &[u8]) -> bool {
+        !matches!(Inclusion::of(pattern, OTHER_QUEUES), Inclusion::Complete)
     }
 
     fn may_bind_topic(&self, vhost: &[u8], topic: &[u8]) -> Result<bool, Denial> {
