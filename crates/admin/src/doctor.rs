@@ -15,6 +15,7 @@ mod consumers;
 mod discards;
 mod episode;
 mod exchanges;
+mod holds;
 mod limits;
 mod links;
 mod owners;
@@ -169,6 +170,7 @@ impl Examination<'_> {
             readings::examine(&host, ingest, &mut report);
             links::examine_names(&host, &mut report);
             bridges::examine(&host, &mut report);
+            holds::examine(&host, &mut report);
             owners::examine(&host, &mut report);
             consumers.insert(shard.id, tracks);
             hosts.insert(shard.id, own);

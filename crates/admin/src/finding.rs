@@ -61,6 +61,7 @@ pub(crate) enum Kind {
     Suspended,
     LinkFailing,
     LinkPaused,
+    OnHold,
     DeadLetterBacklog,
     GrowingBacklog,
     WideBindingBacklog,

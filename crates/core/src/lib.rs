@@ -81,8 +81,6 @@ pub use policy::{
 #[doc(hidden)]
 pub use queue::{Arrival, Oldest};
 pub use queue::{EntryState, QueueCounters};
-#[doc(hidden)]
-pub use shard::OldestView;
 pub use shard::StreamOutcome;
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{
@@ -103,6 +101,8 @@ pub use shard::{Export, Handoff};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 #[doc(hidden)]
 pub use shard::{ObjectLimit, ObjectLimits, ResumedSessionClient, ShardRules, Stamp, Stamps};
+#[doc(hidden)]
+pub use shard::{OldestView, QueueUser};
 #[doc(hidden)]
 pub use shard::{ReplayedMessage, TransferTarget};
 #[doc(hidden)]

@@ -287,6 +287,19 @@ impl End {
         !matches!(self, Self::Tunnel(_))
     }
 
+    /// Asks a Menzil broker at the other end of a connection to put the source on hold.
+    pub(crate) fn hold_remote_source(&mut self) -> Result<(), Fault> {
+        if self.has_ids()
+            && let Self::Amqp091(end) = self
+        {
+            end.send(&Request::Cancel {
+                consumer_tag: menzil_core::forwarding::HOLD_TAG.into(),
+                nowait: false,
+            })?;
+        }
+        Ok(())
+    }
+
     /// `Ok` means that the broker has read all that was sent.
     pub(crate) async fn close(self) -> Result<(), Fault> {
         let close = Box::pin(async {

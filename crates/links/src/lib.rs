@@ -28,6 +28,7 @@ mod restrictions;
 mod rewrite;
 mod settings;
 mod shovel;
+mod sources;
 mod spec;
 mod status;
 mod supervisor;

@@ -623,6 +623,10 @@ impl Pump {
             || matches!(*self.cx.order.borrow(), Order::Retire | Order::Remove);
         let may_cancel = is_final || self.source.hold_source();
         if self.is_consuming && may_cancel {
+            // An upstream's `expires` exists to delete the link's own queue on another broker.
+            if !is_final && matches!(self.cx.spec.source, Source::Queue(_)) {
+                self.source.hold_remote_source()?;
+            }
             let consumer_tag = self.cx.spec.consumer.tag.clone();
             self.source
                 .send(Request::Cancel {

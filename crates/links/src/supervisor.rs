@@ -24,6 +24,7 @@ use crate::endpoints::Endpoints;
 use crate::federation::Bindings;
 use crate::plan::{Leadership, Plan, Planner, Plans};
 use crate::settings::StaticLink;
+use crate::sources::{self, Sources};
 use crate::spec::Source;
 use crate::status::{Key, Kind, Link, State};
 use crate::task::{self, Order};
@@ -46,6 +47,7 @@ pub struct Links {
 #[derive(Default)]
 struct Planned {
     inputs: BTreeMap<Name, Inputs>,
+    sources: Sources,
     is_stopped: bool,
 }
 
@@ -71,11 +73,15 @@ struct Running {
 impl Links {
     /// No link starts before [`Links::run`] or [`Links::refresh`].
     pub fn new(node: &Arc<Node>, configured: Vec<StaticLink>) -> Arc<Self> {
+        let mut planned = Planned::default();
+        planned
+            .sources
+            .update_shovels(node, &node.catalog.read(), &configured);
         let node = Arc::clone(node);
         Arc::new(Self {
             node,
             configured,
-            planned: Mutex::default(),
+            planned: Mutex::new(planned),
             running: Mutex::default(),
         })
     }
@@ -105,6 +111,7 @@ impl Links {
         self.node.catalog.read().parameters.iter().len() > 0
             || !self.configured.is_empty()
             || !self.running.lock().is_empty()
+            || !self.node.link_sources.lock().is_empty()
     }
 
     /// Whether the settings have the link with that virtual host, component and name.
@@ -159,6 +166,10 @@ impl Links {
             return;
         }
         let (node, catalog) = (&self.node, self.node.catalog.read());
+        // First, so that a deleted shovel takes its auto-delete source with it.
+        planned
+            .sources
+            .update_shovels(node, &catalog, &self.configured);
         let mut before = std::mem::take(&mut planned.inputs);
         for shard in node.shards.all().filter(|shard| !shard.marks.is_over()) {
             let planner = Planner {
@@ -168,6 +179,9 @@ impl Links {
             };
             let inputs = Inputs::of(node, &catalog, &shard, planner.has_upstreams());
             let old = before.remove(&shard.name);
+            if old.as_ref().is_none_or(|old| old.shard != inputs.shard) {
+                shard.apply_link_sources(node);
+            }
             let shovels = old.and_then(|old| inputs.changed_shovels(&old));
             if shovels.as_ref().is_none_or(|names| !names.is_empty()) {
                 let plans = match &shovels {
@@ -196,7 +210,14 @@ impl Links {
                 },
             );
         }
-        (self.running.lock()).retain(|_, one| one.plan.is_some() || !one.task.is_finished());
+        let mut running = self.running.lock();
+        running.retain(|_, one| one.plan.is_some() || !one.task.is_finished());
+        let plans = running
+            .iter()
+            .filter_map(|(key, one)| Some((key, one.plan.as_ref()?)));
+        let federated = sources::of_federation(plans);
+        drop(running);
+        planned.sources.set_federated(node, federated);
     }
 
     /// Makes these the links of a virtual host. Its other links get `order`. With `shovels`, only

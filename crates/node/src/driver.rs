@@ -63,6 +63,10 @@ pub struct Endpoint {
     pub address: std::net::SocketAddr,
 }
 
+/// Queue names by virtual host.
+pub type LinkSources =
+    HashMap<menzil_model::Name, Arc<std::collections::BTreeSet<menzil_model::Name>>>;
+
 /// Everything that the tasks and threads of a server share.
 pub struct Node {
     pub(crate) this: std::sync::Weak<Self>,
@@ -114,6 +118,8 @@ pub struct Node {
     pub ingest_changed: Notify,
     /// A change to the catalog has taken effect.
     pub catalog_changed: Notify,
+    /// The queues that defined links read, also in virtual hosts that other nodes lead.
+    pub link_sources: Mutex<LinkSources>,
     pub(crate) subscriber_memory: crate::subscriber_memory::SubscriberMemory,
     pub metrics: Metrics,
     /// The listeners that accept connections.

@@ -46,6 +46,16 @@ impl ConnectionSlot {
             .await
             .ok_or(OpenError::Down)?
         {
+            // An external backend reports no revocation, so this is its first sign.
+            if ask.client_id.is_some()
+                || !node
+                    .settings
+                    .auth_backends
+                    .iter()
+                    .all(|step| step == "internal")
+            {
+                shard.hold_for_refused(node, &identity.name, ask.client_id);
+            }
             return Err(OpenError::Refused);
         }
         let user = limited_user(identity);

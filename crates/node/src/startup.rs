@@ -164,6 +164,7 @@ impl Startup {
             discards: crate::discards::Discards::default(),
             ingest_changed: tokio::sync::Notify::new(),
             catalog_changed: tokio::sync::Notify::new(),
+            link_sources: parking_lot::Mutex::default(),
             subscriber_memory: SubscriberMemory::default(),
             metrics: Metrics::default(),
             listening: parking_lot::Mutex::default(),

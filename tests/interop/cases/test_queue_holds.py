@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 from conftest import declare, put
+from doctor_repairs import clears, follow
 from mqtt_node import node as start_node  # noqa: F401
 from stomp_fixtures import raw
 from test_full_disk import SETTINGS, small_disk  # noqa: F401
@@ -81,6 +82,115 @@ def test_a_lost_permission_keeps_a_polled_queue_and_an_offline_session(broker, a
     device(broker, "asleep", present=True).disconnect()
     amqp(broker, **LOGIN).call(1, "basic.get", queue="polled")
     until(lambda: not queues(broker), "the end of the hold")
+
+
+def on_hold(node):
+    """The names of the queues and sessions that are on hold."""
+    listed = node.api("GET", "queues") + node.api("GET", "mqtt/sessions")
+    return {one.get("client_id") or one["name"] for one in listed if one["on_hold"]}
+
+
+def expire_all(node, milliseconds):
+    policy = {"pattern": "", "apply-to": "queues", "definition": {"expires": milliseconds}}
+    node.api("PUT", "policies/%2F/expiry", policy)
+
+
+def test_a_shovel_that_never_connects_keeps_its_source_through_a_failover(amqp):  # noqa: F811
+    with Cluster(3, [], binary()) as cluster:
+        leader = cluster.leader()
+        fill(amqp(leader), "source")
+        fill(amqp(leader), "control")
+        shovel = {"src-uri": "amqp://", "src-queue": "source", "dest-uri": "amqp:///missing", "dest-queue": "to"}
+        leader.api("PUT", "parameters/shovel/%2F/s", {"value": shovel})
+        leader.kill()
+        leader = cluster.leader()
+        cluster.leader(None)
+        expire_all(leader, 1)
+        until(lambda: "control" not in queues(leader), "the expiry of the other queue")
+        assert on_hold(leader) == {"source"}
+        leader.api("DELETE", "parameters/shovel/%2F/s")
+        until(lambda: not queues(leader), "the expiry of the source")
+
+
+def test_a_paused_federation_link_keeps_its_local_upstream_queue(broker, amqp):  # noqa: F811
+    fill(amqp(broker), "source")
+    fill(amqp(broker), "control")
+    broker.api("PUT", "vhosts/down", {})
+    broker.api("PUT", "permissions/down/guest", dict.fromkeys(("configure", "write", "read"), ".*"))
+    broker.api("PUT", "queues/down/to", {"durable": True})
+    broker.api("PUT", "parameters/federation-upstream/down/up", {"value": {"uri": "amqp:///%2F", "queue": "source"}})
+    broker.api("PUT", "parameters/federation-upstream/down/up/pause")
+    broker.api("PUT", "policies/down/p", {"pattern": "^to$", "definition": {"federation-upstream": "up"}})
+    until(lambda: broker.api("GET", "federation-links"), "the link")
+    expire_all(broker, 1000)
+    until(lambda: "control" not in queues(broker), "the expiry of the other queue")
+    assert on_hold(broker) == {"source"}
+
+
+def test_a_stopped_shovel_keeps_its_source_on_another_broker(broker, amqp):  # noqa: F811
+    fill(amqp(broker), "auto", auto_delete=True)
+    uri = "amqp://app:secret@{}:{}/%2F".format(*broker.address("amqp"))
+    shovel = {"src-uri": uri, "src-queue": "auto", "dest-uri": "amqp://", "dest-exchange": "amq.direct"}
+    with contextlib.closing(Node(binary(), [])) as other:
+        other.start()
+        other.api("PUT", "parameters/shovel/%2F/s", {"value": shovel})
+        wait_for_consumers(broker, 1)
+        other.stop()
+    wait_for_consumers(broker, 0)
+    assert queues(broker) == {"auto": 1}
+
+
+def test_a_deleted_user_puts_only_the_queues_that_it_used_on_hold_also_after_a_crash(broker, amqp):  # noqa: F811
+    guest, app = amqp(broker), amqp(broker, **LOGIN)
+    for queue in "consumed", "polled", "foreign":
+        declare(guest, 1, queue)
+    declare(app, 1, "declared")
+    for conn in app, guest:
+        conn.call(1, "basic.consume", queue="consumed")
+        conn.call(1, "basic.get", queue="polled")
+    expire_all(broker, 3_600_000)
+    fill(guest, "synced")
+    broker.kill()
+    broker.start()
+    broker.stop()
+    broker.start()
+    amqp(broker).call(1, "basic.consume", queue="consumed")
+    assert not on_hold(broker)
+    broker.api("DELETE", "users/app")
+    assert on_hold(broker) == {"consumed", "polled", "declared"}
+    expire_all(broker, 1)
+    until(lambda: queues(broker).keys() == {"consumed", "polled", "declared"}, "the expiry of the others")
+
+
+def test_a_session_that_cannot_be_resumed_does_not_expire(broker):  # noqa: F811
+    online, offline = device(broker, "online"), device(broker, "offline")
+    for client in online, offline:
+        client.subscribe(("a", 1))
+    offline.disconnect()
+    permit(broker, read="^$")
+    online.disconnect()
+    outlast_expiry()
+    assert on_hold(broker) == {"online", "offline"}
+    permit(broker)
+    for name in "online", "offline":
+        device(broker, name, present=True).disconnect()
+    assert not on_hold(broker)
+
+
+@clears("on_hold")
+def test_the_doctor_reports_holds_until_they_end(broker, amqp):  # noqa: F811
+    def findings():
+        return [one for one in broker.api("GET", "doctor")["findings"] if one["kind"] == "on_hold"]
+
+    consume(amqp(broker, **LOGIN), "auto", auto_delete=True)
+    client = device(broker, "device")
+    broker.api("DELETE", "permissions/%2F/app")
+    client.closed()
+    until(lambda: len(findings()) == 2, "the findings")
+    for finding in findings():
+        assert "deletes its messages" in finding["fix"]
+        follow(finding["fix"], broker.data)
+    until(lambda: not findings(), "the end of the findings")
 
 
 def test_the_session_of_a_stopped_entry_node_gets_its_interval_again_when_the_cluster_starts():

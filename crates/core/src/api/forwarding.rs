@@ -14,6 +14,10 @@ pub const CAPABILITY: &str = "menzil.message_ids";
 /// stream stores the offset of the shovel or federation link. In AMQP 1.0 it is a property of
 /// `attach`, and of `flow` for [`Identify`].
 pub const ARGUMENT: &str = "x-menzil-message-ids";
+
+/// A link that will return cancels this consumer tag before its own, which puts its source on hold.
+/// Earlier releases ignore it, like any unknown tag.
+pub const HOLD_TAG: &str = "amq.menzil.hold";
 /// The most message identifiers in one [`Identify`], so that it fits in the smallest frame.
 pub const IDS_MAX: usize = 500;
 /// Set in the identifier of a message that may have been sent before.

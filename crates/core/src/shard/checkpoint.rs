@@ -31,6 +31,7 @@ pub struct Frozen {
     audit: super::audit::AuditOutbox,
     transiently_bound: Vec<ExchangeId>,
     on_hold: Vec<QueueId>,
+    queue_users: super::lockout::users::QueueUsers,
     interrupted_sessions: std::collections::BTreeSet<QueueId>,
     policies: Vec<PolicyDefinition>,
     exchanges: ExchangesSnapshot,
@@ -112,6 +113,7 @@ impl Frozen {
             queue.write(self.page_entries, sink);
         }
         lent.iter().for_each(&mut *sink);
+        self.queue_users.write_to_checkpoint(sink);
         for queue in self.on_hold {
             sink(&super::lockout::hold_fact(queue, true));
         }
@@ -356,6 +358,7 @@ impl Shard {
             audit: self.audit.clone(),
             transiently_bound: self.transiently_bound.iter().copied().collect(),
             on_hold: self.lockout.journaled_holds(),
+            queue_users: self.lockout.users.snapshot(),
             interrupted_sessions: self.lockout.interrupted_sessions.clone(),
             policies: self.policies.all().cloned().collect(),
             exchanges: self.topology.snapshot_exchanges(),

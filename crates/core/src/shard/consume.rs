@@ -160,7 +160,7 @@ impl Shard {
         }
         self.record_queue_consumer(cx.log, id);
         self.end_hold(id, cx.log);
-        self.note_reader(key, id, cx.log);
+        self.note_user(key, id, true, cx.log);
         if let Some(arguments) = reading {
             self.streams.add_stream_consumer(
                 &self.queues,
@@ -186,6 +186,9 @@ impl Shard {
         consumer_tag: Name,
         nowait: bool,
     ) {
+        if consumer_tag.as_bytes() == forwarding::HOLD_TAG.as_bytes() {
+            self.hold_consumed_queues(key, cx.log);
+        }
         let channel = self.clients.channels.get(&key);
         let consumer = channel.and_then(|c| c.consumers.get(&consumer_tag).copied());
         if !self.clients.cancel_reply_consumer(key, &consumer_tag)
@@ -209,6 +212,10 @@ impl Shard {
         if let Some(channel) = self.clients.channels.get_mut(&consumer.channel) {
             channel.consumers.remove(&consumer.tag);
         }
+        if !self.lockout.is_on_hold(consumer.queue) {
+            // Other users may have replaced this one since the consumer began.
+            self.note_user(consumer.channel, consumer.queue, true, cx.log);
+        }
         let is_interrupted = self
             .clients
             .is_closed_by_broker(consumer.channel.connection);
@@ -227,8 +234,11 @@ impl Shard {
             let is_kept =
                 is_interrupted && queue.is_durable() || self.lockout.is_on_hold(consumer.queue);
             if queue.definition.auto_delete && !is_kept {
-                self.delete_queue(cx, consumer.queue);
-                return;
+                if !self.lockout.keeps(queue) {
+                    self.delete_queue(cx, consumer.queue);
+                    return;
+                }
+                self.lockout.kept_sources.insert(consumer.queue);
             }
             if queue.mark.actual_watermarks_if_lower().next().is_some() && cx.log.has_room(0) {
                 self.journal_delivery_watermarks(consumer.queue, cx.log);

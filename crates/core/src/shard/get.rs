@@ -35,9 +35,14 @@ impl Shard {
                 return Err(Refusal::SingleActiveConsumer(name));
             }
             queue.unused_since = cx.now;
-            if queue.settings.expires.is_some() {
-                self.note_reader(key, id, cx.log);
+            // An operator who looks at messages does not replace the application.
+            if queue.settings.expires.is_some()
+                && !queue.definition.auto_delete
+                && !key.connection.is_in_process()
+            {
+                self.end_hold(id, cx.log);
             }
+            self.note_user(key, id, true, cx.log);
         }
         self.expire_due_entries(cx, id);
         self.queues.schedule_queue(id);

@@ -2,15 +2,19 @@
 //!
 //! A stop or a drain locks out all clients. A lost permission locks out one, and puts its durable
 //! queues *on hold* until they have a consumer again. Invariant: nothing expires during a lockout,
-//! and a queue on hold is neither expired nor auto-deleted.
+//! and a queue on hold or the source of a link is neither expired nor auto-deleted.
+
+pub(super) mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::Shard;
 use super::expire::EXPIRED_PER_CALL;
-use crate::api::{ChannelKey, Context, Log, Warning};
+use crate::api::{ChannelKey, Context, Effects, Log, Warning};
+use crate::queue::Queue;
 
 const SECTION: &str = "queue-on-hold";
 
@@ -28,8 +32,11 @@ pub(super) struct Lockout {
     /// The sessions that the broker disconnected while it served other clients. Their disconnect
     /// time is not stored, so the next start or leader begins their timers again, as after a crash.
     pub(super) interrupted_sessions: BTreeSet<QueueId>,
-    /// The user who last read each durable queue that can expire.
-    last_readers: BTreeMap<QueueId, Name>,
+    pub(super) users: users::QueueUsers,
+    /// See [`Shard::set_link_sources`].
+    link_sources: Arc<BTreeSet<Name>>,
+    /// The auto-delete queues that outlive their last consumer only because a link is defined.
+    pub(super) kept_sources: BTreeSet<QueueId>,
     /// See [`Shard::excuse_deliveries`].
     pub(super) channels: BTreeSet<ChannelKey>,
     /// The queues on hold, and for each whether the journal records that.
@@ -45,6 +52,11 @@ impl Shard {
         if std::mem::replace(&mut self.lockout.is_active, is_active) {
             self.lockout.ended_at = now;
         }
+    }
+
+    /// Whether a node of the cluster may run a release from before feature level 3.
+    pub(super) fn is_below_feature_level_3(&self) -> bool {
+        self.queues.is_replicated && !self.lockout.journals_holds
     }
 
     /// Lets holds survive a restart or a failover, which needs feature level 3.
@@ -68,6 +80,10 @@ impl Shard {
     /// deletes no durable queue and fails no delivery.
     pub(super) fn hold_queues_of_channel(&mut self, key: ChannelKey, log: &mut dyn Log) {
         self.excuse_deliveries(key);
+        self.hold_consumed_queues(key, log);
+    }
+
+    pub(super) fn hold_consumed_queues(&mut self, key: ChannelKey, log: &mut dyn Log) {
         let consumers = self.clients.consumers_of_channel(key);
         let queues: Vec<_> = consumers.map(|consumer| consumer.queue).collect();
         for id in queues {
@@ -78,11 +94,7 @@ impl Shard {
     /// Call it before a consumer of the queue is cancelled for lack of a permission.
     #[doc(hidden)]
     pub fn hold_queue(&mut self, id: QueueId, log: &mut dyn Log) {
-        let is_at_risk = self.queues.by_id.get(&id).is_some_and(|queue| {
-            let may_expire = queue.settings.expires.is_some() || queue.role.session().is_some();
-            queue.is_durable() && (queue.definition.auto_delete || may_expire)
-        });
-        if !is_at_risk || self.lockout.is_on_hold(id) {
+        if !self.queues.by_id.get(&id).is_some_and(is_at_risk) || self.lockout.is_on_hold(id) {
             return;
         }
         if let Some(queue) = self.queues.by_id.get(&id)
@@ -109,43 +121,55 @@ impl Shard {
         }
     }
 
-    /// Records that the channel's user reads a queue, if that is durable and can expire.
-    pub(super) fn note_reader(&mut self, key: ChannelKey, id: QueueId, log: &mut dyn Log) {
-        let Some(queue) = self.queues.by_id.get(&id) else {
-            return;
-        };
-        if queue.settings.expires.is_none() || !queue.is_durable() {
-            return;
-        }
-        let Some(connection) = self.clients.connections.get(&key.connection) else {
-            return;
-        };
-        let user = connection.user.clone();
-        // An operator who looks at messages does not replace the application.
-        if key.connection.is_in_process() {
-            self.lockout.last_readers.entry(id).or_insert(user);
-            return;
-        }
-        self.lockout.last_readers.insert(id, user);
-        if !queue.definition.auto_delete {
-            self.end_hold(id, log);
-        }
+    /// Sets the names of the queues that defined links read. The durable ones are neither expired
+    /// nor auto-deleted, whatever the state of their links.
+    #[doc(hidden)]
+    pub fn set_link_sources(&mut self, names: Arc<BTreeSet<Name>>) {
+        self.lockout.link_sources = names;
     }
 
-    /// The expiring queues without consumers that this user was the last to read.
+    /// Deletes the auto-delete queues that were kept for links that are no longer defined. One
+    /// that still has messages is put on hold instead.
     #[doc(hidden)]
-    pub fn idle_queues_read_by(&self, user: &Name) -> Vec<(QueueId, Name)> {
-        let readers = self.lockout.last_readers.iter();
-        readers
-            .filter(|(_, reader)| *reader == user)
-            .filter_map(|(id, _)| self.queues.by_id.get(id))
-            .filter(|queue| queue.consumers.has_no_consumers())
-            .map(|queue| (queue.definition.id, queue.definition.name.clone()))
-            .collect()
+    pub fn release_kept_sources(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
+        let mut cx = Context { now, log, effects };
+        for id in std::mem::take(&mut self.lockout.kept_sources) {
+            let Some(queue) = self.queues.by_id.get(&id) else {
+                continue;
+            };
+            if self.lockout.keeps(queue) {
+                self.lockout.kept_sources.insert(id);
+            } else if queue.index.len() > 0 {
+                self.hold_queue(id, cx.log);
+            } else {
+                self.delete_queue(&mut cx, id);
+            }
+        }
+        self.process_pending_work(&mut cx);
+        self.finish(cx.log);
+    }
+
+    /// The queues and sessions that are on hold, except for the sources of defined links.
+    #[doc(hidden)]
+    pub fn holds(&self) -> Vec<QueueId> {
+        let names = self.lockout.link_sources.iter();
+        let sources: BTreeSet<_> = names
+            .filter_map(|name| self.queue_id(name.as_bytes()))
+            .collect();
+        let holds = self.lockout.holds.keys().copied();
+        holds.filter(|id| !sources.contains(id)).collect()
+    }
+
+    /// Whether a client's session is on hold.
+    #[doc(hidden)]
+    pub fn is_session_on_hold(&self, client_id: &[u8]) -> bool {
+        self.session_id(client_id)
+            .is_some_and(|id| self.lockout.is_on_hold(id))
     }
 
     /// The queue has a new consumer, or the session's client has returned.
     pub(super) fn end_hold(&mut self, id: QueueId, log: &mut dyn Log) {
+        self.lockout.kept_sources.remove(&id);
         self.lockout.sessions.remove(&id);
         self.lockout.interrupted_sessions.remove(&id);
         if let Some(is_journaled) = self.lockout.holds.get(&id).copied() {
@@ -158,7 +182,7 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
-        match self.lockout.unused_since(id, queue.unused_since) {
+        match self.lockout.unused_since(queue) {
             Some(since) if since == queue.unused_since => {
                 self.delete_queue(cx, id);
                 return;
@@ -193,26 +217,35 @@ impl Lockout {
     }
 
     /// Since when clients could have used a queue and did not. `None` while they cannot.
-    pub(super) fn unused_since(&self, id: QueueId, used_at: u64) -> Option<u64> {
-        (!self.prevents_expiry(id)).then(|| used_at.max(self.ended_at))
+    pub(super) fn unused_since(&self, queue: &Queue) -> Option<u64> {
+        (!self.is_active && !self.keeps(queue)).then(|| queue.unused_since.max(self.ended_at))
+    }
+
+    /// Whether the queue is on hold, or would be at risk if it were not the source of a link.
+    pub(super) fn keeps(&self, queue: &Queue) -> bool {
+        self.is_on_hold(queue.definition.id)
+            || is_at_risk(queue)
+                && queue.consumers.has_no_consumers()
+                && self.link_sources.contains(&queue.definition.name)
     }
 
     pub(super) fn has_timers_to_restart(&self) -> bool {
         !self.sessions.is_empty() && !self.is_active
     }
 
-    /// Applies a metadata fact, if it begins or ends a hold.
+    /// Applies a metadata fact, if it concerns a hold or the users of a queue.
     pub(super) fn apply(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
+        self.users.apply(section, key, value);
         if section.as_bytes() != SECTION.as_bytes() {
             return;
         }
-        let Some(number) = key.first().and_then(|id| id.to_string().parse().ok()) else {
+        let Some(id) = queue_of_key(key) else {
             return;
         };
         if value.is_some() {
-            self.holds.insert(QueueId(number), true);
+            self.holds.insert(id, true);
         } else {
-            self.holds.remove(&QueueId(number));
+            self.holds.remove(&id);
         }
     }
 
@@ -220,7 +253,8 @@ impl Lockout {
         self.holds.remove(&id);
         self.sessions.remove(&id);
         self.interrupted_sessions.remove(&id);
-        self.last_readers.remove(&id);
+        self.kept_sources.remove(&id);
+        self.users.forget_queue(id);
     }
 
     /// The holds that belong in a checkpoint.
@@ -233,7 +267,21 @@ impl Lockout {
 pub(super) fn hold_fact(id: QueueId, is_on_hold: bool) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
-        key: vec![Name::cut(id.0.to_string().as_bytes())],
+        key: key_of_queue(id),
         value: is_on_hold.then(|| "true".into()),
     }
+}
+
+/// Whether a durable queue or session can expire or be auto-deleted.
+fn is_at_risk(queue: &Queue) -> bool {
+    let may_expire = queue.settings.expires.is_some() || queue.role.session().is_some();
+    queue.is_durable() && (queue.definition.auto_delete || may_expire)
+}
+
+fn key_of_queue(id: QueueId) -> Vec<Name> {
+    vec![Name::cut(id.0.to_string().as_bytes())]
+}
+
+fn queue_of_key(key: &[Name]) -> Option<QueueId> {
+    key.first()?.to_string().parse().ok().map(QueueId)
 }

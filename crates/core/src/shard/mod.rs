@@ -102,6 +102,7 @@ pub use destination::TransferTarget;
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use handoff::{Export, Handoff};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
+pub use lockout::users::QueueUser;
 pub use object_limits::{ObjectLimit, ObjectLimits};
 pub use outline::Outline;
 pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};

@@ -75,6 +75,7 @@ impl Shard {
             self.declare_queue_non_passive(cx, key, declare)?
         };
         self.queues.counters.queues_declared += 1;
+        self.note_user(key, id, false, cx.log);
         let backlog = self
             .streams
             .shovel_stream_backlog(&self.queues, &self.clients, key, id);

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use menzil_model::fact::QueueDefinition;
 use menzil_model::{ConnectionId, Name, QueueId, Table};
 
-use super::{Clients, OldestView, Queues, Shard, ShardSettings};
+use super::{Clients, OldestView, Queues, Shard};
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::policy::PoliciesView;
 use crate::queue::{ConsumerLag, Queue, QueueCounters, Settings};
 use crate::statistics::{Consumed, Publishes, QueueStorage};
-use crate::stream::{StreamSummary, Streams};
+use crate::stream::StreamSummary;
 use crate::topology::VIEW_PAGE_SLOTS;
 
 /// A snapshot of a named queue. MQTT sessions and exchanges' internal queues have none.
@@ -41,6 +41,8 @@ pub struct QueueView {
     pub consumed: Consumed,
     /// `Some` for a stream.
     pub stream: Option<StreamSummary>,
+    /// Whether the queue is kept from expiring and from being auto-deleted.
+    pub is_on_hold: bool,
     lag: Option<ConsumerLag>,
     oldest: OldestView,
     settings: Arc<Settings>,
@@ -143,7 +145,7 @@ impl Shard {
         self.queues
             .by_id
             .get(&self.queue_id(name)?)
-            .map(|queue| queue_view(&self.streams, &self.settings, queue))
+            .map(|queue| queue_view(self, queue))
     }
 
     /// Whether an argument or a policy gives the named queue a delivery limit.
@@ -185,7 +187,7 @@ impl Shard {
             .by_id
             .get(&id)
             .filter(|queue| queue.role.is_visible_to_clients())
-            .map(|queue| queue_view(&self.streams, &self.settings, queue))
+            .map(|queue| queue_view(self, queue))
     }
 
     /// Returns the queues in [`VIEW_PAGE_SLOTS`] slots starting at `from`, in no particular order.
@@ -195,7 +197,7 @@ impl Shard {
         let mut views = Vec::with_capacity(self.queues.by_id.len().min(VIEW_PAGE_SLOTS));
         views.extend(
             some.filter(|queue| queue.role.is_visible_to_clients())
-                .map(|queue| queue_view(&self.streams, &self.settings, queue)),
+                .map(|queue| queue_view(self, queue)),
         );
         Some(views)
     }
@@ -313,13 +315,13 @@ fn channel_view(key: ChannelKey, channel: &Channel) -> ChannelView {
     }
 }
 
-fn queue_view(streams: &Streams, settings: &ShardSettings, queue: &Queue) -> QueueView {
+fn queue_view(shard: &Shard, queue: &Queue) -> QueueView {
     QueueView {
         definition: queue.definition.clone(),
         kind: queue.type_name(),
         owner: queue.owner,
         ready: queue.ready_count(),
-        stream: streams.stream_summary(settings, queue),
+        stream: shard.streams.stream_summary(&shard.settings, queue),
         ready_bytes: queue.index.ready_bytes(),
         unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
         unsettled_bytes: queue.index.unsettled_bytes(),
@@ -327,7 +329,8 @@ fn queue_view(streams: &Streams, settings: &ShardSettings, queue: &Queue) -> Que
         lag: queue.lag.as_deref().copied(),
         oldest: OldestView::of(queue),
         settings: Arc::clone(&queue.settings),
-        consumers: streams.consumer_count(queue),
+        is_on_hold: shard.lockout.keeps(queue),
+        consumers: shard.streams.consumer_count(queue),
         counters: queue.counters,
         consumed: queue.delivery_and_ack_counts(),
     }

@@ -129,7 +129,7 @@ fn typed(value: &Value) -> (&'static str, Value) {
 
 pub(super) const QUEUES: Columns = Columns {
     usual: "name messages",
-    others: "type state durable auto_delete exclusive arguments policy operator_policy \
+    others: "type state durable auto_delete exclusive arguments policy operator_policy on_hold \
              effective_policy_definition messages_ready messages_unacknowledged consumers \
              message_bytes message_bytes_ready message_bytes_unacknowledged memory \
              consumer_capacity consumer_utilisation leader members online pid=name \
@@ -206,7 +206,7 @@ pub(super) const POLICIES: Columns =
     Columns::only("vhost name pattern apply-to definition priority");
 pub(super) const MQTT_SESSIONS: Columns = Columns {
     usual: "client_id connected subscriptions queued expiry_seconds",
-    others: "user durable queued_bytes in_flight dropped will disconnected_at expires_at \
+    others: "user durable queued_bytes in_flight dropped will disconnected_at expires_at on_hold \
              oldest_ready_seconds oldest_unacknowledged_seconds",
 };
 pub(super) const MQTT_SUBSCRIPTIONS: Columns =

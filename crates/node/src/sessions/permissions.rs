@@ -1,6 +1,6 @@
 //! Maps MQTT topics and filters to the permissions that RabbitMQ requires of an MQTT client.
 
-use menzil_core::{Translation, plain_filter};
+use menzil_core::{Shard, Translation, plain_filter};
 use menzil_model::Name;
 
 use crate::access::{PermissionCache, Right, Subject};
@@ -72,16 +72,32 @@ impl Permissions {
 
     /// Whether the client may receive the messages queued in its session.
     pub async fn may_consume(&mut self) -> bool {
-        for queue in &self.queues {
-            let subject = Subject::Queue(queue, Right::Read);
-            if self.guard.may(subject).is_none() {
+        for _ in 0..self.queues.len() {
+            if self.may_consume_now().is_none() {
                 self.guard.look_up().await;
             }
-            if self.guard.may(subject) == Some(true) {
-                return true;
+        }
+        self.may_consume_now() == Some(true)
+    }
+
+    /// Whether a CONNECT that resumes the client's session is known to be refused.
+    pub fn forbids_resuming(&mut self, shard: &Shard, client_id: &[u8]) -> bool {
+        Self::are_needed_to_resume(shard, client_id) && self.may_consume_now() == Some(false)
+    }
+
+    /// Whether the session has messages or subscriptions.
+    pub fn are_needed_to_resume(shard: &Shard, client_id: &[u8]) -> bool {
+        let session = shard.view_session(client_id);
+        session.is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
+    }
+
+    fn may_consume_now(&mut self) -> Option<bool> {
+        for queue in &self.queues {
+            if self.guard.may(Subject::Queue(queue, Right::Read))? {
+                return Some(true);
             }
         }
-        false
+        Some(false)
     }
 
     /// A session is one queue here, so permission on either name is enough.

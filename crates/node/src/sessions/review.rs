@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::driver::shard_driver::ShardDriver;
-use menzil_core::{Right, SessionClient, SessionOwner, Shard, TopicRights};
+use menzil_core::{QueueUser, Right, SessionClient, SessionOwner, Shard, TopicRights};
 use menzil_model::Name;
 
 use super::permissions::Permissions;
@@ -51,35 +51,46 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
                 let rights = rights_of_session(rules.as_deref(), node, client);
                 apply_permissions(node, (&vhost, client), rights.as_ref(), batch, touched);
             }
-            let login = PermissionCheck::virtual_host(vhost.as_bytes());
-            if client.connection.is_none() && !identity_of(node, client).may_now(login) {
-                batch.hold_queue_by_id(client.session, touched);
-            }
         });
-        if hold_unreadable_queues(node, &shard, &users) || has_any {
+        let used = shard.inspect(|shard| shard.queue_users(|name| users.contains(name)));
+        if hold_unreadable_queues(node, &shard, &used) || has_any {
             // The next leader reviews all sessions.
             let _ = node.log.sync_blocking(&shard.marks);
         }
     }
 }
 
-/// Puts the expiring queues on hold whose last reader is one of these users and may no longer read
-/// them. Returns whether there are any.
-fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, users: &BTreeSet<&Name>) -> bool {
+/// Puts those queues on hold that their users may not read. Returns whether there are any.
+fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, used: &[(Name, QueueUser)]) -> bool {
     let mut has_any = false;
-    for user in users {
-        for (id, queue) in shard.inspect(|shard| shard.idle_queues_read_by(user)) {
-            let read = PermissionCheck {
-                subject: Subject::Queue(queue.as_bytes(), Right::Read),
-                ..PermissionCheck::virtual_host(shard.name.as_bytes())
-            };
-            if !access::absent(&node.users, user).may_now(read) {
-                shard.with_batch(node, |batch, touched| batch.hold_queue_by_id(id, touched));
-                has_any = true;
-            }
+    for (queue, user) in used {
+        let read = PermissionCheck {
+            subject: Subject::Queue(queue.as_bytes(), Right::Read),
+            ..PermissionCheck::virtual_host(shard.name.as_bytes())
+        };
+        if !access::absent(&node.users, &user.name).may_now(read) {
+            shard.hold_queue_for(node, queue, &user.name);
+            has_any = true;
         }
     }
     has_any
+}
+
+/// Begins the holds that a crash or a change of leader has prevented.
+fn review_queue_users(node: &Node, shard: &ShardDriver) {
+    if !has_only_internal_rights(node) {
+        return;
+    }
+    let catalog = node.catalog.read();
+    let is_internal = |name: &Name| {
+        catalog.users.get([name]).is_some() || catalog.deleted_users.get([name]).is_some()
+    };
+    let mut used = shard.inspect(|shard| shard.queue_users(is_internal));
+    // A publisher that declares a queue may never have had the read permission.
+    used.retain(|(_, user)| {
+        user.is_reader || catalog.permissions.get([&user.name, &shard.name]).is_none()
+    });
+    hold_unreadable_queues(node, shard, &used);
 }
 
 /// Reviews all offline sessions, ingest rules and captures, at startup and after a reload.
@@ -88,6 +99,7 @@ fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, users: &BTreeSet<&Na
 pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
     for shard in node.shards.all() {
         review_offline(node, &shard, rules);
+        review_queue_users(node, &shard);
         crate::owners::review(node, &shard);
     }
 }
@@ -111,6 +123,7 @@ pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
             );
         },
     );
+    review_queue_users(node, shard);
     crate::owners::review(node, shard);
 }
 
@@ -166,11 +179,15 @@ pub fn forbids_filter(rights: Option<&TopicRights>, right: Right, text: &[u8]) -
 
 /// Whether the client's permissions can only come from the node's own users.
 fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
-    let mut steps = node.settings.auth_backends.iter();
     matches!(
         client.owner,
         SessionOwner::Anonymous(_) | SessionOwner::Unverified { .. } | SessionOwner::Certificate(_)
-    ) || steps.all(|step| step.rsplit('+').next() == Some("internal"))
+    ) || has_only_internal_rights(node)
+}
+
+fn has_only_internal_rights(node: &Node) -> bool {
+    let mut steps = node.settings.auth_backends.iter();
+    steps.all(|step| step.rsplit('+').next() == Some("internal"))
 }
 
 fn identity_of(node: &Node, client: &SessionClient) -> Identity {
@@ -204,6 +221,13 @@ fn apply_permissions(
         node.clock.now_ms(),
     )
     .map(|guard| Permissions::new(guard, client.exchange.clone(), translation, client_id));
+    if !identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes()))
+        || permissions
+            .as_mut()
+            .is_some_and(|all| all.forbids_resuming(batch.shard(), client_id))
+    {
+        batch.hold_queue_by_id(client.session, touched);
+    }
     batch.review_permissions(
         client.session,
         &mut |right, text| {

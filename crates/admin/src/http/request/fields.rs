@@ -134,7 +134,7 @@ const FIGURES: [&str; 7] = [
     "send_",
 ];
 
-const OBSERVED: [&str; 20] = [
+const OBSERVED: [&str; 21] = [
     "cluster_state",
     "created_by",
     "consumer_capacity",
@@ -148,6 +148,7 @@ const OBSERVED: [&str; 20] = [
     "leader",
     "members",
     "memory",
+    "on_hold",
     "online",
     "operator_policy",
     "policy",

@@ -23,6 +23,8 @@ pub(crate) struct Queue {
     durable: bool,
     auto_delete: bool,
     exclusive: bool,
+    /// Whether a lost permission or a link keeps it from expiring and from being auto-deleted.
+    on_hold: Option<bool>,
     arguments: FieldTable,
     policy: Option<String>,
     operator_policy: Option<String>,

@@ -293,9 +293,7 @@ impl Exporter<'_> {
             owner: queue.owner.or(client).filter(|id| self.moved.contains(id)),
             next_sequence: queue.next_sequence,
             unused_since: if queue.consumers.has_no_consumers() {
-                self.shard
-                    .lockout
-                    .unused_since(queue.definition.id, queue.unused_since)
+                self.shard.lockout.unused_since(queue)
             } else {
                 None
             },

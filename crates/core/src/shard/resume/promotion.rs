@@ -182,7 +182,9 @@ impl Shard {
                 return;
             };
             let queue = self.queues.by_id.get(&id);
-            if queue.is_some_and(|queue| queue.consumers.has_no_consumers()) {
+            if queue.is_some_and(|queue| {
+                queue.consumers.has_no_consumers() && !self.lockout.keeps(queue)
+            }) {
                 self.delete_queue(cx, id);
             }
         }

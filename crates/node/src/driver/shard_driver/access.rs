@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Shard, Subject};
-use menzil_model::{ConnectionId, Fact, QueueId, ShardId};
+use menzil_model::{ConnectionId, Fact, Name, QueueId, ShardId};
 
 use super::{Batch, FlushList, ShardDriver, State};
 use crate::catalog::VirtualHost;
@@ -35,6 +35,43 @@ impl ShardDriver {
     /// See [`Shard::enable_durable_holds`].
     pub(crate) fn enable_durable_holds(&self) {
         self.state.lock().shard.enable_durable_holds();
+    }
+
+    /// Applies [`Node::link_sources`]; see [`Shard::set_link_sources`].
+    pub fn apply_link_sources(&self, node: &Node) {
+        let names = node.link_sources.lock().get(&self.name).cloned();
+        self.with_batch(node, |batch, touched| {
+            let (shard, mut outlet, log) = batch.parts(touched);
+            shard.set_link_sources(names.unwrap_or_default());
+            shard.release_kept_sources(outlet.now_ms, log, &mut outlet);
+        });
+    }
+
+    /// See [`Shard::hold_queue_for`].
+    pub(crate) fn hold_queue_for(&self, node: &Node, queue: &Name, user: &Name) {
+        self.with_batch(node, |batch, touched| {
+            let (shard, _, log) = batch.parts(touched);
+            shard.hold_queue_for(queue, user, log);
+        });
+    }
+
+    /// After an authenticated user is refused, puts the MQTT client's session on hold, or without
+    /// a client identifier the user's queues.
+    pub fn hold_for_refused(&self, node: &Node, user: &Name, client_id: Option<&[u8]>) {
+        let Some(client_id) = client_id else {
+            for (queue, _) in self.inspect(|shard| shard.queue_users(|name| name == user)) {
+                self.hold_queue_for(node, &queue, user);
+            }
+            return;
+        };
+        self.with_batch(node, |batch, touched| {
+            if let Some(id) = batch.shard().session_id(client_id)
+                && let Some(client) = batch.shard().session_client(id)
+                && client.owner.name() == user
+            {
+                batch.hold_queue_by_id(id, touched);
+            }
+        });
     }
 
     /// Returns once the current policies apply to every queue and exchange. Not for tasks.
@@ -113,7 +150,7 @@ impl Batch<'_> {
     }
 
     /// See [`Shard::hold_queue`].
-    pub(crate) fn hold_queue_by_id(&mut self, id: QueueId, touched: &mut FlushList) {
+    pub fn hold_queue_by_id(&mut self, id: QueueId, touched: &mut FlushList) {
         let (shard, _, log) = self.parts(touched);
         shard.hold_queue(id, log);
     }

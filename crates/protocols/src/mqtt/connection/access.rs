@@ -9,6 +9,7 @@ use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Inbound, Login};
 use menzil_node::access::{Identity, PermissionCheck, Right};
 use menzil_node::sessions::anonymous;
+use menzil_node::sessions::permissions::Permissions;
 use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
 use menzil_node::users::Account;
 
@@ -79,6 +80,10 @@ impl Connection {
             && let Some(permissions) = &mut self.access.permissions
             && !permissions.may_consume().await
         {
+            if let Some(shard) = self.state.link.shard() {
+                let client_id: &[u8] = self.inbound.client_id();
+                shard.hold_for_refused(&self.state.node, self.access.user(), Some(client_id));
+            }
             return Err(Refused {
                 reason: ReasonCode::NotAuthorized,
                 advice: "resuming the session needs read permission on the queue \
@@ -103,10 +108,12 @@ impl Connection {
     fn resumes_deliveries(&self) -> bool {
         let matters = self.access.permissions.is_some() && self.inbound.wants_to_resume();
         let shard = self.state.link.shard().filter(|_| matters);
-        let session = shard.and_then(|shard| {
-            shard.inspect(|shard| shard.view_session(&self.own_session(shard)?.client_id))
-        });
-        session.is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
+        shard.is_some_and(|shard| {
+            shard.inspect(|shard| {
+                self.own_session(shard)
+                    .is_some_and(|own| Permissions::are_needed_to_resume(shard, &own.client_id))
+            })
+        })
     }
 
     /// The session with its client identifier, unless another user owns it.
@@ -199,6 +206,11 @@ impl Connection {
                 batch.review_rules(id, self.access.topics.clone(), touched);
             }
             let access = &mut self.access;
+            if let Some(permissions) = &mut access.permissions
+                && permissions.forbids_resuming(batch.shard(), &client.client_id)
+            {
+                batch.hold_queue_by_id(id, touched);
+            }
             let mut may = |right: Right, text: &[u8]| {
                 let answer = access.is_permitted(right, text);
                 answer.filter(|is_permitted| !(*is_permitted && only_suspends))

@@ -1,0 +1,63 @@
+//! Queues and MQTT sessions that are on hold and that nobody reads.
+
+use menzil_core::Shard;
+use menzil_model::{QueueId, text_of};
+
+use super::Host;
+use super::finding::{Finding, Kind, ObjectType};
+use super::report::Report;
+use super::words::{argument, count, quoted, vhost_option};
+
+pub(super) fn examine(host: &Host<'_>, report: &mut Report) {
+    for id in host.shard.inspect(Shard::holds) {
+        report.add_with(Kind::OnHold, host.audience(), || {
+            of_queue(host, id).or_else(|| of_session(host, id))
+        });
+    }
+}
+
+fn of_queue(host: &Host<'_>, id: QueueId) -> Option<Finding> {
+    let queue = host.shard.inspect(|shard| shard.view_queue_by_id(id))?;
+    if queue.consumers > 0 {
+        return None;
+    }
+    let name = &queue.definition.name;
+    let text = format!(
+        "Queue {} is on hold with {}, because a client lost a permission, the disk was full or a \
+         link stopped. It is neither expired nor auto-deleted, so it can grow.",
+        quoted(name),
+        count(queue.ready + queue.unsettled, "message"),
+    );
+    let fix = format!(
+        "Restore the permission or the link and start a consumer, which ends the hold. If no \
+         consumer will return, run `menzil ctl delete_queue{} {}`, which deletes its messages.",
+        vhost_option(&host.shard.name),
+        argument(name),
+    );
+    Some(Finding::of_queue(Kind::OnHold, name, text, fix))
+}
+
+fn of_session(host: &Host<'_>, id: QueueId) -> Option<Finding> {
+    let session = host
+        .shard
+        .inspect(|shard| shard.view_session(&shard.session_client(id)?.client_id))?;
+    if session.connection.is_some() {
+        return None;
+    }
+    let text = format!(
+        "The MQTT session of client {} is on hold with {}, because its user lost a permission or \
+         its login. It does not expire.",
+        quoted(&session.client_id),
+        count(session.ready, "message"),
+    );
+    let fix = format!(
+        "Restore the user's access and let the client connect, which ends the hold. If it will not \
+         return, run `menzil ctl delete_mqtt_session{} {}`, which deletes its messages.",
+        vhost_option(&host.shard.name),
+        argument(&session.client_id),
+    );
+    Some(Finding {
+        object_type: ObjectType::MqttSession,
+        ..Finding::new(Kind::OnHold, &text_of(&session.client_id), text, fix)
+    })
+}

@@ -1,0 +1,217 @@
+//! Remembers who has used each durable queue, so that a lost permission can put it on hold.
+//!
+//! ```text
+//! key := queue user...     of a `Catalogued` fact in the section "queue-users"
+//! value := byte...         for each user, 1 if the user has read the queue and otherwise 0
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_model::{Fact, Name, QueueId};
+
+use super::{is_at_risk, key_of_queue, queue_of_key};
+use crate::api::{ChannelKey, Log, Request};
+use crate::shard::Shard;
+
+const SECTION: &str = "queue-users";
+
+/// A further user replaces the earliest one, preferably one who has not read the queue.
+const USERS_MAX: usize = 8;
+
+/// A user who has declared or read a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueUser {
+    /// The user's name.
+    pub name: Name,
+    /// Whether the user has consumed from the queue or sent `basic.get`.
+    pub is_reader: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::shard) struct QueueUsers {
+    journaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
+    /// These take precedence.
+    unjournaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
+    /// Consecutive queues with the same users share one list.
+    latest: Arc<[QueueUser]>,
+}
+
+impl Shard {
+    /// Records that the channel's user declares or reads a queue.
+    pub(in crate::shard) fn note_user(
+        &mut self,
+        key: ChannelKey,
+        id: QueueId,
+        is_reader: bool,
+        log: &mut dyn Log,
+    ) {
+        let queue = self.queues.by_id.get(&id);
+        if !queue.is_some_and(|queue| queue.is_durable() && !queue.definition.exclusive) {
+            return;
+        }
+        if let Some(connection) = self.clients.connections.get(&key.connection) {
+            self.lockout.users.add(id, &connection.user, is_reader);
+            self.journal_users(id, log);
+        }
+    }
+
+    /// Journals the changed users of a queue that can expire or be auto-deleted.
+    pub(in crate::shard) fn journal_users(&mut self, id: QueueId, log: &mut dyn Log) {
+        if self.lockout.journals_holds
+            && self.queues.by_id.get(&id).is_some_and(is_at_risk)
+            && let Some(users) = self.lockout.users.unjournaled.get(&id)
+            && log.may_grow(0)
+        {
+            let fact = users_fact(id, users);
+            self.journal_without_fsync(log, fact, true);
+        }
+    }
+
+    /// The selected users of all durable queues, each with the queue's name.
+    #[doc(hidden)]
+    pub fn queue_users(&self, is_selected: impl Fn(&Name) -> bool) -> Vec<(Name, QueueUser)> {
+        let mut found = Vec::new();
+        for (id, users) in self.lockout.users.all() {
+            for user in users.iter().filter(|user| is_selected(&user.name)) {
+                let queue = self.queues.by_id.get(id);
+                found.extend(queue.map(|queue| (queue.definition.name.clone(), user.clone())));
+            }
+        }
+        found
+    }
+
+    /// Puts a queue on hold if this user, who is locked out, has used it. The queue forgets the
+    /// user, so that one revocation causes one hold.
+    #[doc(hidden)]
+    pub fn hold_queue_for(&mut self, queue: &Name, user: &Name, log: &mut dyn Log) {
+        if let Some(id) = self.queue_id(queue.as_bytes())
+            && self.lockout.users.remove(id, user)
+        {
+            self.hold_queue(id, log);
+            self.journal_users(id, log);
+        }
+    }
+
+    /// An external backend reports no revocation, so a refused request is its first sign.
+    pub(in crate::shard) fn hold_refused_queue(
+        &mut self,
+        key: ChannelKey,
+        request: Option<&Request>,
+        log: &mut dyn Log,
+    ) {
+        let queue = match request {
+            Some(Request::QueueDeclare(declare)) => &declare.queue,
+            Some(Request::Consume(consume)) => &consume.queue,
+            Some(Request::Get { queue, .. }) => queue,
+            _ => return,
+        };
+        if let Some(connection) = self.clients.connections.get(&key.connection) {
+            let user = connection.user.clone();
+            self.hold_queue_for(queue, &user, log);
+        }
+    }
+}
+
+impl QueueUsers {
+    fn of(&self, id: QueueId) -> &[QueueUser] {
+        match self
+            .unjournaled
+            .get(&id)
+            .or_else(|| self.journaled.get(&id))
+        {
+            Some(users) => users,
+            None => &[],
+        }
+    }
+
+    fn all(&self) -> impl Iterator<Item = (&QueueId, &Arc<[QueueUser]>)> {
+        self.journaled
+            .iter()
+            .filter(|(id, _)| !self.unjournaled.contains_key(id))
+            .chain(&self.unjournaled)
+    }
+
+    fn add(&mut self, id: QueueId, name: &Name, is_reader: bool) {
+        let known = self.of(id);
+        if known
+            .iter()
+            .any(|user| user.name == *name && (user.is_reader || !is_reader))
+        {
+            return;
+        }
+        let mut users = known.to_vec();
+        users.retain(|user| user.name != *name);
+        if users.len() >= USERS_MAX {
+            users.remove(users.iter().position(|user| !user.is_reader).unwrap_or(0));
+        }
+        let name = name.clone();
+        users.push(QueueUser { name, is_reader });
+        let users = self.share(users);
+        self.unjournaled.insert(id, users);
+    }
+
+    /// Returns whether the user was known.
+    fn remove(&mut self, id: QueueId, name: &Name) -> bool {
+        let mut users = self.of(id).to_vec();
+        let Some(index) = users.iter().position(|user| user.name == *name) else {
+            return false;
+        };
+        users.remove(index);
+        let users = self.share(users);
+        self.unjournaled.insert(id, users);
+        true
+    }
+
+    fn share(&mut self, users: Vec<QueueUser>) -> Arc<[QueueUser]> {
+        if *self.latest != *users {
+            self.latest = users.into();
+        }
+        Arc::clone(&self.latest)
+    }
+
+    /// Applies a metadata fact, if it lists the users of a queue.
+    pub(super) fn apply(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
+        if section.as_bytes() == SECTION.as_bytes()
+            && let Some(id) = queue_of_key(key)
+        {
+            let entries = key.iter().skip(1).zip(value.unwrap_or_default());
+            let users = entries.map(|(name, flag)| QueueUser {
+                name: name.clone(),
+                is_reader: *flag == 1,
+            });
+            let shared = self.share(users.collect());
+            self.journaled.insert(id, shared);
+            self.unjournaled.remove(&id);
+        }
+    }
+
+    pub(super) fn forget_queue(&mut self, id: QueueId) {
+        self.journaled.remove(&id);
+        self.unjournaled.remove(&id);
+    }
+
+    /// The part that belongs in a checkpoint.
+    pub(in crate::shard) fn snapshot(&self) -> Self {
+        Self {
+            journaled: self.journaled.clone(),
+            ..Self::default()
+        }
+    }
+
+    pub(in crate::shard) fn write_to_checkpoint(&self, sink: &mut dyn FnMut(&Fact)) {
+        for (id, users) in &self.journaled {
+            sink(&users_fact(*id, users));
+        }
+    }
+}
+
+fn users_fact(id: QueueId, users: &[QueueUser]) -> Fact {
+    let mut key = key_of_queue(id);
+    key.extend(users.iter().map(|user| user.name.clone()));
+    Fact::Catalogued {
+        section: Name::from(SECTION),
+        key,
+        value: Some(users.iter().map(|user| u8::from(user.is_reader)).collect()),
+    }
+}
