@@ -60,7 +60,7 @@ pub use api::{
 };
 pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus, forwarding};
 #[doc(hidden)]
-pub use api::{TransferError, import};
+pub use api::{ReplayRefusal, TargetName, TransferError, import};
 pub use deprecated::*;
 pub use headers::LastDeath;
 #[doc(hidden)]
@@ -74,6 +74,8 @@ pub use mqtt::{Glob, Translation, is_plain_character};
 pub use mqtt::{shared_filter_of_name, shared_queue_hint};
 #[doc(hidden)]
 pub use policy::Inclusion;
+#[doc(hidden)]
+pub use policy::creator as policy_creator;
 pub use policy::{
     Applied, Pattern, PoliciesView, PolicyError, PolicyOutcome, PolicyRequest, PolicyTrial,
     Reach as PolicyReach,
@@ -97,14 +99,16 @@ pub use shard::{
 pub use shard::{ConsumerProgress, Notice, NoticeKind, RoutingCost};
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
 #[doc(hidden)]
+pub use shard::{
+    DryRunTotals, ReceiveLimits, ReplayError, ReplayOptions, ReplayedMessage, TransferTarget,
+};
+#[doc(hidden)]
 pub use shard::{Export, Handoff};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 #[doc(hidden)]
 pub use shard::{ObjectLimit, ObjectLimits, ResumedSessionClient, ShardRules, Stamp, Stamps};
 #[doc(hidden)]
 pub use shard::{OldestView, QueueUser};
-#[doc(hidden)]
-pub use shard::{ReplayedMessage, TransferTarget};
 #[doc(hidden)]
 pub use shard::{batch_split_fact, is_resume_fact};
 pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};

@@ -98,7 +98,7 @@ pub use age::OldestView;
 pub use checkpoint::{Draft, Frozen, QUEUES_PER_SCAN};
 pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, UnroutableDelayed};
-pub use destination::TransferTarget;
+pub use destination::{DryRunTotals, TransferTarget};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use handoff::{Export, Handoff};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
@@ -106,9 +106,10 @@ pub use lockout::users::QueueUser;
 pub use object_limits::{ObjectLimit, ObjectLimits};
 pub use outline::Outline;
 pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
-pub use reroute::{MoveError, ReplayTarget, ReplayedMessage};
+pub use reroute::{MoveError, ReplayError, ReplayOptions, ReplayTarget, ReplayedMessage};
 pub use resume::{batch_split_fact, is_resume_fact};
 pub use rules::{ShardRules, Stamp, Stamps};
+pub use session::ReceiveLimits;
 pub use session::{Permitted, ResumedSessionClient, SessionClient};
 pub use session::{
     RetainedLevel, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats,

@@ -20,8 +20,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use menzil_cluster::{Barrier, Cut};
 use menzil_core::{
-    ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen, MoveError,
-    Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_PER_SCAN, QueueSummary, Refusal,
+    ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen, Object,
+    Output, PublishRef, QUEUES_COUNTED, QUEUES_PER_SCAN, QueueSummary, Refusal, ReplayError,
     SessionStats, Shard, Summary, TopicPublish,
 };
 use menzil_journal::Freeze;
@@ -232,7 +232,19 @@ impl ShardDriver {
 
     /// All policies.
     pub fn policies(&self) -> Vec<PolicyDefinition> {
-        self.state.lock().shard.policies().cloned().collect()
+        let mut all: Vec<_> = self.state.lock().shard.policies().cloned().collect();
+        for policy in &mut all {
+            menzil_core::policy_creator::set(policy, None);
+        }
+        all
+    }
+
+    /// See [`Shard::skip_shared_subscriptions`].
+    pub(crate) fn skip_shared_subscriptions(&self, node: &Node, policy: &PolicyDefinition) {
+        self.with_batch(node, |batch, touched| {
+            let (shard, mut outlet, log) = batch.parts(touched);
+            shard.skip_shared_subscriptions(outlet.now_ms, policy, log, &mut outlet);
+        });
     }
 
     /// The effective settings of an exchange or queue.
@@ -414,7 +426,7 @@ impl Batch<'_> {
         delivery: (ChannelKey, DeliveryTag),
         message: menzil_core::ReplayedMessage<'_>,
         touched: &mut FlushList,
-    ) -> Result<(), MoveError> {
+    ) -> Result<(), ReplayError> {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.replay_delivery(outlet.now_ms, delivery, message, log, &mut outlet)
     }
@@ -426,7 +438,7 @@ impl Batch<'_> {
         target: (menzil_core::ReplayTarget, &Name),
         message: menzil_core::ReplayedMessage<'_>,
         touched: &mut FlushList,
-    ) -> Option<Result<(), MoveError>> {
+    ) -> Option<Result<(), ReplayError>> {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.replay_ready_entry(outlet.now_ms, entry, target, message, log, &mut outlet)
     }
