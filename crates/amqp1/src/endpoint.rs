@@ -226,7 +226,10 @@ impl Endpoint {
             return;
         };
         let cx = &mut self.cx;
-        if fault.is_some_and(|fault| fault.condition() == condition::UNAUTHORIZED_ACCESS) {
+        if matches!(
+            fault.map(Fault::condition),
+            Some(condition::UNAUTHORIZED_ACCESS | condition::RESOURCE_LIMIT_EXCEEDED)
+        ) {
             for slot in &session.slots {
                 if let Slot::Outgoing(outgoing) = slot {
                     cx.ask(outgoing.link.id, Request::Link(LinkRequest::Hold));

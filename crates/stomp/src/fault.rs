@@ -15,6 +15,7 @@ pub struct Fault {
     /// One more header: `receipt-id` or `subscription`.
     pub(crate) header: Option<(&'static str, Box<[u8]>)>,
     pub(crate) is_fatal: bool,
+    is_limit: bool,
 }
 
 impl Fault {
@@ -25,7 +26,22 @@ impl Fault {
             detail: detail.into(),
             header: None,
             is_fatal: true,
+            is_limit: false,
         }
+    }
+
+    /// A fatal error for input that is valid, but exceeds a limit of the broker.
+    pub(crate) fn limit(message: &'static str, detail: String) -> Self {
+        Self {
+            is_limit: true,
+            ..Self::fatal(message, detail)
+        }
+    }
+
+    /// Whether a limit of the broker has caused the error.
+    #[doc(hidden)]
+    pub fn is_limit(&self) -> bool {
+        self.is_limit
     }
 
     /// An error after which the connection stays open, as it does in RabbitMQ.

@@ -273,7 +273,7 @@ fn malformed(detail: impl Into<String>) -> Fault {
 
 #[cold]
 pub(crate) fn too_large(detail: String) -> Fault {
-    Fault::fatal("Frame too large", detail)
+    Fault::limit("Frame too large", detail)
 }
 
 pub(crate) fn put_header(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {

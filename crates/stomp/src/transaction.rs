@@ -49,7 +49,7 @@ impl Transaction {
                 "The transaction has more than {frames_max} frames: commit more often, or raise \
                  tx_messages_max."
             );
-            return Err(Fault::fatal("Transaction too large", detail));
+            return Err(Fault::limit("Transaction too large", detail));
         }
         self.operations.push(operation);
         Ok(())
@@ -89,7 +89,7 @@ impl Transactions {
                 "The open transactions are larger than {bytes_max} bytes: commit more often, or \
                  raise tx_bytes_max."
             );
-            return Err(Fault::fatal("Transaction too large", detail));
+            return Err(Fault::limit("Transaction too large", detail));
         }
         Ok(transaction)
     }

@@ -1,5 +1,6 @@
 """The number of messages in a transaction is limited, because other clients wait during its commit."""
 
+import pytest
 from link_fixtures import Site
 from mqtt_node import node  # noqa: F401
 from stomp_fixtures import LISTENERS, raw
@@ -38,3 +39,33 @@ def test_each_transaction_may_reach_the_limit_and_many_recipients_count(node):
         client.send("COMMIT", transaction="t")
         assert "raise tx_messages_max" in client.last_error()[1]
     assert (site.length("q0"), site.length("q8")) == (6, 2)
+
+
+@pytest.mark.parametrize("protocol", ["amqp", "stomp"])
+@pytest.mark.parametrize("limit", [{"tx_messages_max": 1}, {"tx_bytes_max": "1 MiB"}], ids=["messages", "bytes"])
+def test_a_transaction_over_a_limit_keeps_the_input_of_its_worker(node, protocol, limit):
+    site = Site(node(**limit, **LISTENERS))
+    site.call("queue.declare", queue="auto", durable=True, auto_delete=True)
+    site.declare("limited", {"x-queue-type": "quorum", "x-delivery-limit": 0})
+    site.declare("results")
+    sources = ["auto", "limited"]
+    result = b"x" * 600_000
+    for queue in sources:
+        site.publish(queue, [b"job"])
+    if protocol == "amqp":
+        with site.open() as conn:
+            for queue in sources:
+                conn.call(1, "basic.consume", queue=queue)
+                conn.expect(1, "basic.deliver")
+            conn.call(1, "tx.select")
+            conn.send_bytes(conn.publish_frames(1, "", "results", result) * 2)
+            conn.expect_close(1, 406)
+    else:
+        with raw(site.server).connect() as client:
+            for queue in sources:
+                client.send("SUBSCRIBE", destination=f"/amq/queue/{queue}", id=queue, ack="client")
+            client.messages(2)
+            client.call("BEGIN", transaction="t")
+            client.write(rawstomp.encode("SEND", {"destination": "/amq/queue/results", "transaction": "t"}, result) * 2)
+            assert "raise tx_" in client.last_error()[1]
+    assert [site.length(queue) for queue in sources] == [1, 1]

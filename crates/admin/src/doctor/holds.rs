@@ -23,14 +23,15 @@ fn of_queue(host: &Host<'_>, id: QueueId) -> Option<Finding> {
     }
     let name = &queue.definition.name;
     let text = format!(
-        "Queue {} is on hold with {}, because a client lost a permission, the disk was full or a \
-         link stopped. It is neither expired nor auto-deleted, so it can grow.",
+        "Queue {} is on hold with {}, because a client lost a permission or reached a limit, the \
+         disk was full or a link stopped. It is neither expired nor auto-deleted, so it can grow.",
         quoted(name),
         count(queue.ready + queue.unsettled, "message"),
     );
     let fix = format!(
-        "Restore the permission or the link and start a consumer, which ends the hold. If no \
-         consumer will return, run `menzil ctl delete_queue{} {}`, which deletes its messages.",
+        "Restore the permission or the link, or raise the limit, and start a consumer, which ends \
+         the hold. If no consumer will return, run `menzil ctl delete_queue{} {}`, which \
+         deletes its messages.",
         vhost_option(&host.shard.name),
         argument(name),
     );

@@ -300,6 +300,17 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// Whether a limit that RabbitMQ lacks has refused a request that is otherwise valid.
+    pub(crate) fn is_own_limit(&self) -> bool {
+        matches!(
+            self,
+            Self::NoRoom
+                | Self::LimitReached { .. }
+                | Self::TransactionTooLarge { .. }
+                | Self::WeightTooHigh { .. }
+        )
+    }
+
     /// Returns whether the error closes the whole connection instead of only the channel.
     pub fn is_hard(&self) -> bool {
         matches!(

@@ -688,7 +688,7 @@ impl Shard {
                 LinkOutput::PublishRefused(refusal),
             );
         }
-        if refusal == Refusal::NoRoom {
+        if refusal.is_own_limit() {
             self.hold_queues_of_channel(key, cx.log);
         }
         let hard = refusal.is_hard() && !is_link;

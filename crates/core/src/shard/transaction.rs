@@ -331,7 +331,8 @@ impl Clients {
             && transaction.weight > limit
         {
             self.uncount_publish(key);
-            let what = "uncommitted messages (commit more often, or raise tx_messages_max)";
+            let what = "uncommitted messages (each counts once for every 8 queues or sessions \
+                        that it reaches; commit more often, or raise tx_messages_max)";
             return Err(Refusal::LimitReached { what, limit });
         }
         if publish.is_viewed {

@@ -156,6 +156,14 @@ impl<'a> Executor<'a> {
     }
 
     fn send(&mut self, outgoing: Outgoing) {
+        let connection = self.batch.link.id;
+        if let Outgoing::ConnectionException { violation, .. } = &outgoing
+            && violation.code == Code::ResourceError
+            && let Some((batch, _)) = self.batch.lock()
+        {
+            batch.interrupt(connection);
+            batch.hold_queues_of(connection);
+        }
         self.done.is_closing |= matches!(outgoing, Outgoing::ConnectionException { .. });
         self.batch
             .send(|outbound| outbound.amqp().map(|amqp| amqp.send(outgoing)));

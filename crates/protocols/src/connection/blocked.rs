@@ -79,6 +79,9 @@ impl BlockedState {
         *self = match *self {
             _ if self.deadline().is_some_and(|at_ms| now_ms < at_ms) => return None,
             Self::Newcomer if is_node_near_limit() || is_near_limit() => {
+                if let Some(shard) = link.shard() {
+                    shard.batch(node).interrupt(link.id);
+                }
                 return Some(CloseCause::NearLimit);
             }
             Self::Free | Self::Newcomer => {

@@ -234,6 +234,7 @@ impl<R> ConnectionState<R> {
                      assembling_bytes_per_node",
                     &self.link.fields(&[]),
                 );
+                self.interrupt();
                 self.abort("not enough memory for its message");
             }
         }
@@ -256,7 +257,14 @@ impl<R> ConnectionState<R> {
     /// can return with a new one; the queues of any other are put on hold.
     pub(crate) fn revoke(&self, has_expired: bool) {
         self.interrupt();
-        if !has_expired && let Some(shard) = self.link.shard() {
+        if !has_expired {
+            self.hold_queues();
+        }
+    }
+
+    /// See [`menzil_core::Shard::hold_queues_of`].
+    pub(crate) fn hold_queues(&self) {
+        if let Some(shard) = self.link.shard() {
             shard.batch(&self.node).hold_queues_of(self.link.id);
         }
     }

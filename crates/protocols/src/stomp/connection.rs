@@ -263,6 +263,10 @@ impl Connection {
     }
 
     pub(super) fn fail(&mut self, fault: &Fault, level: Logger) {
+        if fault.is_limit() && self.is_open() {
+            self.state.interrupt();
+            self.state.hold_queues();
+        }
         let why = format!("closed by the server: {fault}");
         self.finish(|one| one.error(fault), level, &why);
     }
