@@ -64,6 +64,11 @@ pub async fn commit(node: &Arc<Node>, shard: Option<&ShardDriver>, record: Recor
     timeout(COMMIT_PATIENCE, committed).await.unwrap_or(false)
 }
 
+/// Writes the records that still wait in memory to the server's log. Call it at the end of a stop.
+pub fn discard_deferred(node: &Node) {
+    *node.audit.deferred.lock() = DeferredRecords::default();
+}
+
 fn has_current_catalog(node: &Node) -> bool {
     let cluster = node.cluster.as_ref();
     cluster.is_none_or(|cluster| cluster.check_catalog(node.clock.uptime_ms()).is_ok())
@@ -117,14 +122,16 @@ async fn collect_here(node: &Arc<Node>) -> bool {
     let round = tokio::spawn(async move {
         let _turn = turn;
         // Taken first, so that no record of a later round is older than these.
-        let deferred = std::mem::take(&mut *node.audit.deferred.lock());
+        let mut deferred = std::mem::take(&mut *node.audit.deferred.lock());
         let (outboxes, is_complete) = committed_outboxes(&node).await;
         if outboxes.is_empty() && deferred.0.is_empty() {
             return is_complete;
         }
         let stored = tokio::task::spawn_blocking(move || {
             let is_stored = store(&node, &outboxes, &deferred).is_ok();
-            if !is_stored {
+            if is_stored {
+                deferred.0.clear();
+            } else {
                 let records_max = node.settings.audit_records_max;
                 node.audit.deferred.lock().restore(deferred, records_max);
             }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use menzil_base::log;
 use menzil_model::{ConnectionId, Map};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -21,7 +22,7 @@ pub(crate) struct AuditState {
     pub(crate) deferred: Mutex<DeferredRecords>,
 }
 
-/// Records that no outbox could take.
+/// Records that no outbox could take. Those that are still here when it is dropped are logged.
 #[derive(Default)]
 pub(crate) struct DeferredRecords(pub(crate) BTreeMap<Category, DeferredCategory>);
 
@@ -44,7 +45,9 @@ impl DeferredRecords {
 
     /// Puts back records that were taken earlier and could not be stored.
     pub(crate) fn restore(&mut self, earlier: Self, records_max: u64) {
-        for (category, later) in std::mem::replace(self, earlier).0 {
+        let recent = std::mem::take(&mut self.0);
+        *self = earlier;
+        for (category, later) in recent {
             let all = self.0.entry(category).or_default();
             all.lost.add_evictions(later.lost);
             for record in later.records {
@@ -53,6 +56,18 @@ impl DeferredRecords {
         }
         for category in self.0.values_mut() {
             category.trim(records_max);
+        }
+    }
+}
+
+impl Drop for DeferredRecords {
+    fn drop(&mut self) {
+        let records = self.0.values().flat_map(|category| &category.records);
+        for record in records.filter(|record| record.stage() != Stage::Withdrawn) {
+            log::warn(
+                "an audit record could not be committed before the stop",
+                &[("record", &serde_json::json!(record))],
+            );
         }
     }
 }

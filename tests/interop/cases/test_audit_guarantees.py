@@ -127,3 +127,20 @@ def test_a_full_disk_lets_an_operator_export_and_delete(full_node, until):
     expected = [("definitions.exported", ""), ("messages.deleted", "q"), ("queue.purged", "q")]
     until(lambda: trail(api) == expected, "the records")
     assert trail(api, "details")[1][2] == {"affected": 1}
+
+
+def test_a_stop_on_a_full_disk_logs_the_records_that_it_cannot_commit(full_node):
+    conn = full_node.amqp()
+    channel = conn.channel()
+    for queue in "q", "empty", "last":
+        declare(conn, channel, queue)
+    publisher = Publisher(full_node)
+    publisher.fill()
+    publisher.conn.abort()
+    # These fill the outbox of the virtual host.
+    for _ in range(2100):
+        conn.call(channel, "queue.purge", queue="empty")
+    conn.call(channel, "queue.purge", queue="last")
+    conn.abort()
+    full_node.stop()
+    assert any("queue.purged" in line and "last" in line for line in full_node.logged().splitlines())
