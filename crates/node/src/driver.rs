@@ -95,6 +95,8 @@ pub struct Node {
     pub(crate) fetches: FetchQueue,
     pub pager: Arc<crate::pager::Pager>,
     pub connections: Mutex<HashMap<ConnectionId, Arc<ConnectionHandle>>>,
+    /// Has a receiver for each HTTP connection that may still send a response. A stop waits for them.
+    pub http_connections: watch::Sender<()>,
     pub connections_accepted: AtomicU64,
     pub connections_refused: AtomicU64,
     /// The number of MQTT publishes denied for lack of permission.

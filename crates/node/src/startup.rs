@@ -154,6 +154,7 @@ impl Startup {
             mqtt_denied: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
+            http_connections: watch::Sender::new(()),
             assembling_bytes: AtomicU64::new(0),
             paused_publishers: parking_lot::Mutex::default(),
             publisher_paused: tokio::sync::Notify::new(),

@@ -266,6 +266,7 @@ impl Server {
         ingest.stop();
         threads.stop(&node);
         node.discards.flush();
+        menzil_node::audit::discard_deferred(&node);
         log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
         crate::log::flush();
         Ok(())
@@ -402,13 +403,17 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
         while !node.connections.lock().is_empty() {
             tokio::time::sleep(STOP_LOOK_EVERY).await;
         }
+        node.http_connections.closed().await;
     };
     let patience = Duration::from_secs(node.settings.stop_seconds);
     if tokio::time::timeout(patience, waiting).await.is_err() {
         let left = node.connections.lock().len();
         log::warn(
             "connections did not close in time",
-            &[("connections", &left)],
+            &[
+                ("connections", &left),
+                ("http_connections", &node.http_connections.receiver_count()),
+            ],
         );
     }
     if let Some(cluster) = &node.cluster {

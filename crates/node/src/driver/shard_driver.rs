@@ -53,6 +53,8 @@ pub struct ShardDriver {
     is_deleted: AtomicBool,
     /// Each [`Admission`] holds it for reading.
     admissions: Arc<tokio::sync::RwLock<()>>,
+    /// HTTP requests that may change the shard hold it for reading.
+    requests: Arc<tokio::sync::RwLock<()>>,
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
     /// Connections whose output waits for a commit.
@@ -108,6 +110,7 @@ impl ShardDriver {
             }),
             is_deleted: AtomicBool::new(false),
             admissions: Arc::default(),
+            requests: Arc::default(),
             waiting: Mutex::default(),
             timer: Notify::new(),
             latencies: Mutex::default(),

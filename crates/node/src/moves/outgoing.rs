@@ -11,6 +11,7 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_cluster::{Leadership, NodeId};
 use menzil_core::Export;
+use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,9 +26,10 @@ use crate::driver::{Node, fetcher};
 /// How long the successor may take to accept, which includes its wait for memory.
 const OFFER_PATIENCE: Duration = Duration::from_secs(10);
 const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
-/// How long new clients and HTTP requests that are under way may take. No connection pauses yet.
+/// How long new clients and HTTP requests that only read may take. No connection pauses yet.
 const ADMISSION_PATIENCE: Duration = Duration::from_millis(250);
-/// How long the connections that cannot follow may take to execute their input. No other pauses yet.
+/// How long HTTP requests and the connections that cannot follow may take to execute their input.
+/// No other connection pauses yet.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const COMMIT_PATIENCE: Duration = Duration::from_secs(10);
@@ -89,7 +91,7 @@ impl Move {
         };
         self.plan.leadership.pause_admission();
         let _ = timeout(ADMISSION_PATIENCE, self.shard.admissions_ended()).await;
-        self.close_connections(ConnectionHandle::can_move).await;
+        drop(self.finish_input(ConnectionHandle::can_move).await);
         let own_copy = self.hand_off(node, cluster, successor).await;
         drop(self);
         if let Some(own_copy) = own_copy {
@@ -127,7 +129,7 @@ impl Move {
     }
 
     async fn transfer_without_handoff(&mut self, cluster: &Cluster) {
-        self.close_connections(ConnectionHandle::can_resume).await;
+        let _paused = self.finish_input(ConnectionHandle::can_resume).await;
         let record = |node: &Node, shard: &ShardDriver| {
             shard.with_batch(node, |batch, _| batch.record_undelivered());
         };
@@ -135,6 +137,16 @@ impl Move {
         // The closed connections get no confirm once the leadership has ended.
         let _ = timeout(COMMIT_PATIENCE, self.node.log.sync(&self.shard.marks)).await;
         self.settle(cluster, true);
+    }
+
+    /// Finishes the work that cannot follow. New HTTP requests wait while the guard is held.
+    async fn finish_input(
+        &self,
+        survives: fn(&ConnectionHandle) -> bool,
+    ) -> Option<OwnedRwLockWriteGuard<()>> {
+        let requests = timeout(CLOSE_PATIENCE, self.shard.pause_requests());
+        let (paused, ()) = tokio::join!(requests, self.close_connections(survives));
+        paused.ok()
     }
 
     /// Closes the other connections in order, while this node can still execute their input.

@@ -187,8 +187,15 @@ impl Front {
         body: &mut Option<Content>,
     ) -> Option<Response> {
         let response = if node == self.cluster().ok()?.me() {
-            let (shards, _admissions) = here::shards(&self.admin.node, vhosts)?;
-            here::answer(self, shards, parts.clone(), body.take().unwrap_or_default()).await
+            let (shards, admissions) = here::shards(&self.admin.node, vhosts)?;
+            here::answer(
+                self,
+                shards,
+                &admissions,
+                parts.clone(),
+                body.take().unwrap_or_default(),
+            )
+            .await
         } else {
             let remote = forward::open(self, node, parts, vhosts).await?;
             remote.send(parts, body.take().unwrap_or_default()).await?

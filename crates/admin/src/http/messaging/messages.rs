@@ -175,9 +175,13 @@ pub(crate) async fn get(
     if settle != Settle::Requeue {
         budget::removal::admit_get(&reader)?;
     }
+    let node = Arc::clone(&change.node);
+    let marks = change.shard.marks.clone();
+    let count_max = wanted.count.0.min(MESSAGES_MAX);
+    let (sender, settled) = tokio::sync::oneshot::channel();
     let work = move |mut client: Client| async move {
         let (mut messages, mut bytes) = (Vec::new(), 0);
-        while (messages.len() as u64) < wanted.count.0.min(MESSAGES_MAX)
+        while (messages.len() as u64) < count_max
             && bytes < MESSAGES_BYTES_MAX as u64
             && let Some(got) = client.get(name.name()).await?
         {
@@ -191,10 +195,20 @@ pub(crate) async fn get(
             record.add_detail("messages", messages.len());
             record.finish().await;
         }
+        if settle != Settle::Requeue && !messages.is_empty() {
+            // The response must reveal no message whose publish is not committed.
+            node.log.sync(&marks).await?;
+        }
         client.settle(settle);
-        Ok((messages, wanted))
+        let _ = sender.send(messages);
+        Ok(())
     };
-    let (messages, wanted) = change.carry_out(work).await?;
+    let committed = change.carry_out(work).await;
+    let messages = settled.await.unwrap_or_default();
+    // A removal whose commit is unknown may have left the only copy here.
+    if settle == Settle::Requeue || messages.is_empty() {
+        committed?;
+    }
     blocking(move || {
         let all: Vec<_> = messages.iter().map(|got| shown(got, &wanted)).collect();
         let mut response = ok_with_payloads(&all, all.iter().map(|one| &one.payload))?;

@@ -17,7 +17,7 @@ use menzil_base::config::Settings;
 use menzil_node::catalog::audit::SystemUser;
 use menzil_node::driver::Node;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tower_service::Service as _;
 
@@ -44,8 +44,6 @@ pub struct Service {
     slots: Arc<Slots>,
     site: Arc<Site>,
     system_user: Option<Arc<SystemUser>>,
-    /// Has a receiver for each connection that may still send a response.
-    serving: watch::Sender<()>,
 }
 
 impl Service {
@@ -55,7 +53,6 @@ impl Service {
             slots: Arc::default(),
             site: Arc::default(),
             system_user: None,
-            serving: watch::Sender::new(()),
         }
     }
 
@@ -73,11 +70,6 @@ impl Service {
             system_user: user.map(Arc::new),
             ..self
         }
-    }
-
-    /// After a stop has begun, waits until the requests in progress have been answered.
-    pub(super) async fn finished(&self) {
-        self.serving.closed().await;
     }
 
     /// To be held for a connection from its accept on. `None` where there are too many.
@@ -117,7 +109,7 @@ impl Service {
         has_mqtt: bool,
         is_query: &AtomicBool,
     ) -> Option<Vec<u8>> {
-        let _serving = self.serving.subscribe();
+        let _serving = node.http_connections.subscribe();
         let router = self.router.clone();
         let (upgrade, mut upgrades) = mpsc::channel(1);
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
@@ -150,6 +142,7 @@ impl Service {
         let mut stopping = node.stopping.subscribe();
         // What fails here is the client's own doing, and it was told where it can be.
         tokio::select! {
+            biased;
             _ = &mut connection => return None,
             Some(mut head) = upgrades.recv() => {
                 head.extend_from_slice(&connection.into_parts().read_buf);

@@ -92,9 +92,6 @@ impl Socket {
                 slot.hold(async { drop(served.await) }).await;
             });
         }
-        drop(self);
-        // One of the requests in progress may be the one that asked for the stop.
-        let _ = tokio::time::timeout(LAST_RESPONSES_TIMEOUT, api.finished()).await;
     }
 }
 
@@ -142,7 +139,6 @@ fn by_short_path<T>(path: &Path, open: impl FnOnce(&Path) -> io::Result<T>) -> i
     open(path)
 }
 
-const LAST_RESPONSES_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
 /// The socket's path in a data directory.

@@ -18,6 +18,15 @@ use crate::meters::Totals;
 /// Held while a new client or a request is on its way into a shard. A move waits briefly for it.
 pub struct Admission {
     _guard: OwnedRwLockReadGuard<()>,
+    /// Held while an HTTP request may change the shard. Every transfer waits longer for this.
+    request: parking_lot::Mutex<Option<OwnedRwLockReadGuard<()>>>,
+}
+
+impl Admission {
+    /// Notes that the request makes no further change.
+    pub fn end_changes(&self) {
+        *self.request.lock() = None;
+    }
 }
 
 /// A shard's last state on the old leader.
@@ -35,7 +44,23 @@ impl ShardDriver {
     pub fn admit(&self) -> Option<Admission> {
         let guard = Arc::clone(&self.admissions).try_read_owned().ok()?;
         let admits = (self.marks.leadership()).is_none_or(|one| one.admits_clients());
-        admits.then_some(Admission { _guard: guard })
+        admits.then_some(Admission {
+            _guard: guard,
+            request: parking_lot::Mutex::default(),
+        })
+    }
+
+    /// As [`Self::admit`], for an HTTP request.
+    pub fn admit_request(&self) -> Option<Admission> {
+        let request = Arc::clone(&self.requests).try_read_owned().ok()?;
+        let mut admission = self.admit()?;
+        *admission.request.get_mut() = Some(request);
+        Some(admission)
+    }
+
+    /// Waits for the changes of admitted HTTP requests, and admits none until the guard is dropped.
+    pub(crate) async fn pause_requests(&self) -> tokio::sync::OwnedRwLockWriteGuard<()> {
+        Arc::clone(&self.requests).write_owned().await
     }
 
     /// Completes when no [`Admission`] is held.

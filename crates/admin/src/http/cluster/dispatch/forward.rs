@@ -141,11 +141,13 @@ async fn serve_one(
     let envelope = read_frame(&mut stream, ENVELOPE_BYTES_MAX).await.ok()?;
     let envelope: Envelope = serde_json::from_slice(&envelope).ok()?;
     let vhosts: Vec<_> = envelope.vhosts.iter().map(|name| Name::cut(name)).collect();
+    let serving = node.http_connections.subscribe();
     let (shards, admissions) = here::shards(node, &vhosts).unzip();
     write_frame(&mut stream, &[u8::from(shards.is_some())])
         .await
         .ok()?;
     let (shards, caller) = (shards?, envelope.caller.accept(node, cluster, from).ok());
+    let admissions: Arc<[_]> = admissions?.into();
     let watched = envelope.watched_for.map(|age| Watched {
         snapshots: Arc::clone(&front.admin.snapshots),
         stream_opened: Instant::now().checked_sub(age).unwrap_or_else(Instant::now),
@@ -158,13 +160,16 @@ async fn serve_one(
             parts.extensions.insert(watched.clone());
         }
         let (front, shards, caller) = (front.clone(), shards.clone(), caller.clone());
+        let admissions = Arc::clone(&admissions);
         async move {
             let answered = async {
                 parts
                     .extensions
                     .insert(caller.ok_or_else(ApiError::login_refused)?);
                 front.check_catalog(&parts).await?;
-                Reply::Ok(here::answer(&front, shards, parts, Content::new(body)).await)
+                Reply::Ok(
+                    here::answer(&front, shards, &admissions, parts, Content::new(body)).await,
+                )
             };
             Ok::<_, Infallible>(answered.await.into_response())
         }
@@ -173,7 +178,7 @@ async fn serve_one(
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(&mut stream), service)
         .await;
-    drop(admissions);
+    drop(serving);
     // Closing with a refused body unread would take the refusal back.
     let _ = timeout(
         DISCARD_MAX,

@@ -20,6 +20,8 @@ use crate::http::objects::queue_snapshot::Watched;
 use crate::http::prelude::*;
 use crate::http::response::list::Part;
 use crate::http::response::reply::{charge, metered};
+use crate::http::routes::Route;
+use crate::http::routes::effect::Effect;
 
 /// Tells the node that asked that the leadership ended during the request. No client sees it.
 pub(super) const DEPOSED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
@@ -34,12 +36,30 @@ pub(super) fn shards(
 ) -> Option<(Vec<Arc<ShardDriver>>, Vec<Admission>)> {
     let admitted = vhosts.iter().map(|name| {
         let shard = node.shards.get(name.as_bytes())?;
-        shard.admit().map(|admission| (shard, admission))
+        shard.admit_request().map(|admission| (shard, admission))
     });
     admitted.collect()
 }
 
+/// A transfer of the leadership waits for the handler of a change, but not for its slow client.
 pub(super) async fn answer(
+    front: &Front,
+    shards: Vec<Arc<ShardDriver>>,
+    admissions: &[Admission],
+    parts: Parts,
+    body: Content,
+) -> Response {
+    let is_change = Route::find(&parts.method, parts.uri.path())
+        .is_some_and(|route| matches!(route.effect, Effect::Changes(_) | Effect::Destroys(_)));
+    if !is_change {
+        admissions.iter().for_each(Admission::end_changes);
+    }
+    let response = run_handler(front, shards, parts, body).await;
+    admissions.iter().for_each(Admission::end_changes);
+    response
+}
+
+async fn run_handler(
     front: &Front,
     shards: Vec<Arc<ShardDriver>>,
     mut parts: Parts,
