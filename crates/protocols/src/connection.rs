@@ -50,6 +50,7 @@ use self::events::{Event, Events};
 pub(crate) use batch::LazyBatch;
 pub(crate) use blocked::{CloseCause, probe};
 pub(crate) use boundary::{Boundary, big_endian};
+pub(crate) use closing::is_closed_by_entry;
 pub(crate) use entry::accept_offer;
 pub(crate) use framed::{FrameHandler, Framed, Wait};
 pub(crate) use permissions::{Permissions, Revocation};
@@ -124,6 +125,9 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
 
     /// May be called early.
     fn on_timer(&mut self, now_ms: u64);
+
+    /// An orderly close has begun, so the arrived input must not wait for a rate limit.
+    fn lift_rate_limits(&mut self) {}
 
     /// Starts the protocol's closing handshake. Its frame must follow the pending confirms.
     fn close(&mut self, cause: ServerClose<'_>);
@@ -360,7 +364,7 @@ impl<H: Handler> Task<H> {
     }
 
     async fn finish(&mut self, mut end: End<H::CloseReason>) {
-        let is_closed_by_entry = closing::is_closed_by_entry(self.0.state());
+        let is_closed_by_entry = is_closed_by_entry(self.0.state());
         if is_closed_by_entry {
             self.0.state().interrupt();
         }
@@ -466,9 +470,14 @@ impl<H: Handler> Task<H> {
                 Event::Woken => {
                     if closing.is_none() && !self.0.awaits_close_reply() {
                         closing = Closing::begin(self.0.state());
+                        if closing.is_some() {
+                            self.0.lift_rate_limits();
+                        }
                     }
                     // First, so that the client is told this cause and not one that follows from it.
-                    self.close_if_due(&mut closing);
+                    if self.0.state().end.is_none() {
+                        self.close_if_due(&mut closing);
+                    }
                     if self.0.state().end.is_none() {
                         self.on_wake(closing.is_some());
                     }

@@ -243,3 +243,19 @@ def test_a_drained_leader_confirms_the_clients_that_cannot_move(cluster, pki):
     confirmed = {one.name: one.confirms() for one in publishers}
     until(lambda: None not in stored(cluster.leader(), publishers).values(), "the next leader")
     assert confirmed == stored(cluster.leader(), publishers)
+
+
+@pytest.mark.parametrize("is_follower", [False, True])
+def test_a_stop_executes_the_input_that_waits_for_an_mqtt_rate_limit(is_follower):
+    with Cluster(3 if is_follower else 1, ["mqtt_publishes_per_second=1", "stop_seconds=20"]) as nodes:
+        nodes.wait_until_replicated()
+        entry = nodes.followers()[0] if is_follower else nodes[0]
+        for queue in "data", "will":
+            entry.api("PUT", f"queues/%2F/{queue}", {"durable": True, "arguments": {"x-queue-type": "quorum"}})
+            entry.api("POST", f"bindings/%2F/e/amq.topic/q/{queue}", {"routing_key": queue})
+        device = rawmqtt.Client.connect(*entry.address("mqtt"), "device", will=("will", b"gone", 1, False))
+        device.sock.sendall(rawmqtt.packet(0x30, b"\0\4datax") * 80 + b"\xe0\0")
+        entry.stop()
+        entry.start()
+        nodes.wait_until_replicated()
+        assert {one["name"]: one["messages"] for one in entry.api("GET", "queues/%2F")} == {"data": 80, "will": 0}

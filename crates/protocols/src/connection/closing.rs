@@ -124,8 +124,8 @@ pub(super) fn stop_or_drain<R>(state: &ConnectionState<R>) -> Option<ServerClose
     is_drained.then_some(ServerClose::Maintenance)
 }
 
-/// On the leader, after a tunnel's input has ended: whether its entry node is closing the client.
-pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
+/// On the leader: whether the entry node of a tunnel is closing the client. It takes the message.
+pub(crate) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
     let Some(substream) = state.link.substream() else {
         return false;
     };
@@ -135,7 +135,7 @@ pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
             return true;
         }
     }
-    // A move may have taken the message.
+    // A move or a rate-limited connection may have taken the message.
     state.link.closes_for_transfer() && state.link.writer().is_closed_by_peer()
 }
 

@@ -179,16 +179,36 @@ impl Handler for Connection {
     }
 
     fn deadline_ms(&self) -> Option<u64> {
-        let all = [self.inbound.throttled_until_ms(), self.inbound.deadline()];
+        /// How often a tunnel that waits for its rate limit checks for its entry node's close.
+        const CHECK_INTERVAL_MS: u64 = 250;
+        let mut resume_ms = self.inbound.throttled_until_ms();
+        if let Some(at_ms) = &mut resume_ms
+            && self.state.link.tunnel_origin.is_some()
+        {
+            *at_ms = (*at_ms).min(self.state.now_ms() + CHECK_INTERVAL_MS);
+        }
+        let all = [resume_ms, self.inbound.deadline()];
         all.into_iter().flatten().min()
     }
 
     fn on_timer(&mut self, now_ms: u64) {
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
         if self.inbound.throttled_until_ms().is_some() {
+            if connection::is_closed_by_entry(&self.state) {
+                self.state.interrupt();
+                self.state.link.close_for_transfer();
+            }
             self.decode_buffered();
         }
         self.state.link.on_idle(now_ms);
+    }
+
+    fn lift_rate_limits(&mut self) {
+        let was_throttled = self.inbound.throttled_until_ms().is_some();
+        self.inbound.expand().lift_rate_limits();
+        if was_throttled {
+            self.decode_buffered();
+        }
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {

@@ -51,6 +51,12 @@ impl Throttle {
 }
 
 impl Inbound {
+    /// Removes the rate limits, so that a closing connection can finish its input.
+    #[doc(hidden)]
+    pub fn lift_rate_limits(&mut self) {
+        self.throttle = None;
+    }
+
     /// Returns the time until which the driver must not read. It then calls [`Inbound::receive`]
     /// with an empty slice.
     pub fn throttled_until_ms(&self) -> Option<u64> {
