@@ -120,3 +120,18 @@ def test_only_a_ca_whose_own_root_is_valid_issues_certificates(node, files, tmp_
     bundle = tmp_path / "bundle.pem"
     bundle.write_text("".join((files / f"{name}.pem").read_text() for name in listed.split()))
     assert is_admitted(tls_node(node, files, tls_client_ca=bundle), files, client) == expected
+
+
+def test_a_selection_is_refused_although_its_value_is_in_the_path(site):
+    site.queue("q", "a")
+    for target in "queues/%2F/q/contents?exchange=q", "connections/username/app?vhost=app":
+        assert site.api.request("DELETE", target).status == 400
+    assert payloads(site.api, "q") == ["a"]
+    assert site.api.request("DELETE", "queues/%2F/q/contents?queue=q").status == 204
+
+
+def test_a_control_alias_refuses_the_options_of_other_operations(site):
+    site.api.put("policies/%2F/p", {"pattern": "^a", "definition": {"max-length": 1}})
+    for query, more in ("vhost=app", {}), ("", {"vhosts": ["app"]}), ("", {"queue": "a"}):
+        assert site.api.request("POST", f"control/clear-policy?{query}", {"name": "p"} | more).status == 400
+    assert site.api.request("POST", "control/clear-policy?vhost=", {"name": "p"}).json == {"cleared": "p"}

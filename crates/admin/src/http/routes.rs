@@ -1,5 +1,6 @@
 //! Routes, and the guards that every request passes on the way to its handler (ADR 0046).
 
+mod control;
 pub(super) mod effect;
 pub(super) mod fields;
 pub(super) mod options;
@@ -112,6 +113,7 @@ impl Route {
             return Ok(body);
         };
         let check = Check {
+            route: self.path,
             effect: &self.effect,
             action,
             options: self.options_in_uri(parts),

@@ -46,6 +46,8 @@ impl Options {
 
 /// The check of one request.
 pub(super) struct Check {
+    /// The path of the route's row.
+    pub(super) route: &'static str,
     pub(super) effect: &'static Effect,
     pub(super) action: &'static Action,
     pub(super) options: Options,
@@ -65,6 +67,7 @@ impl Check {
     }
 
     fn check_json(&mut self, given: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
+        super::control::check(&self.options, given)?;
         // A client may delete an object by sending what a `GET` returned for it.
         let is_object = matches!(self.action.echo, Echo::Object | Echo::IngestRule)
             && given.contains_key("name");
@@ -154,8 +157,25 @@ impl Check {
         if let Some(text) = self.options.parameter(name) {
             return is_same(text);
         }
-        let mut parameters = self.options.path.iter();
-        parameters.any(|(own, text)| *own != "vhost" && is_same(text))
+        self.aliased_parameter(name)
+            .and_then(|own| self.options.parameter(own))
+            .is_some_and(is_same)
+    }
+
+    /// The path's parameter for which this option is another name.
+    fn aliased_parameter(&self, option: &str) -> Option<&'static str> {
+        let resource = self.route.split('/').nth(2)?;
+        Some(match (resource, normalized(option).as_str()) {
+            ("queues", "queue" | "stream")
+            | ("exchanges", "exchange")
+            | ("connections", "connection") => "name",
+            ("users" | "permissions" | "topic-permissions", "name") => "user",
+            ("bindings", "exchange") => "source",
+            ("bindings", "queue") if self.options.parameter("kind") == Some("q") => "destination",
+            ("mqtt", "clientid" | "name") => "client_id",
+            ("nodes" | "reset", "name") => "node",
+            _ => return None,
+        })
     }
 
     /// Whether the option names a part of a message. In an unbinding it describes the binding.

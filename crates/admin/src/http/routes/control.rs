@@ -1,0 +1,47 @@
+//! The options of `/api/control/{question}`, whose row lists those of all its operations.
+
+use std::collections::BTreeMap;
+
+use serde_json::value::RawValue;
+
+use super::fields::CONTROL;
+use super::options::Options;
+use crate::http::prelude::*;
+
+/// Refuses the options that only another operation reads.
+pub(super) fn check(options: &Options, body: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
+    let obeyed: &[&str] = match options.parameter("question") {
+        Some("set-policy" | "clear-policy") => &["vhost", "name", "pattern"],
+        Some("cancel-delays") => &["vhost", "exchange", "ids"],
+        Some("queue" | "explain" | "effective" | "delays") => return check_vhost(options, body),
+        Some(_) | None => return Ok(()),
+    };
+    let is_given = |name: &str| body.get(name).is_some_and(|value| value.get() != "null");
+    let mut names = CONTROL.iter().map(|field| field.name);
+    match names.find(|name| is_given(name) && !obeyed.contains(name)) {
+        Some(name) => Err(refusal(name, "remove it")),
+        None => check_vhost(options, body),
+    }
+}
+
+/// The URL may only repeat the body's virtual host. Clients of 0.1.0 send an empty one.
+fn check_vhost(options: &Options, body: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
+    let named: Option<String> = body
+        .get("vhost")
+        .and_then(|value| serde_json::from_str(value.get()).ok());
+    let vhost = named.as_deref().unwrap_or("/");
+    if options
+        .query
+        .all("vhost")
+        .all(|given| given.is_empty() || given == vhost)
+    {
+        return Ok(());
+    }
+    Err(refusal("vhost", "give it in the body, not in the URL"))
+}
+
+fn refusal(name: &str, advice: &str) -> ApiError {
+    ApiError::bad_request(format_args!(
+        "{name}: this operation would ignore the option, so nothing was done; {advice}"
+    ))
+}
