@@ -24,10 +24,13 @@ const NODE_BYTES_MAX: usize = 64 << 20;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts a trace, or sets the end of the running one with the same kind and name.
+///
+/// Only an administrator takes over or shortens the trace of another user.
 pub fn start(
     draft: &mut CatalogDraft<'_>,
     vhost: &str,
     trace: MessageTrace,
+    is_administrator: bool,
 ) -> Result<(), ChangeError> {
     let now = trace.started_at;
     let mut traces = draft.catalog.vhost(vhost.as_bytes()).message_traces.clone();
@@ -41,9 +44,16 @@ pub fn start(
         )
         .into());
     }
-    traces.push(MessageTrace {
-        started_at: running.map_or(now, |running| running.started_at),
-        ..trace
+    traces.push(match running {
+        Some(running) if running.user != trace.user && !is_administrator => MessageTrace {
+            ends_at: running.ends_at.max(trace.ends_at),
+            ..running
+        },
+        Some(running) => MessageTrace {
+            started_at: running.started_at,
+            ..trace
+        },
+        None => trace,
     });
     traces.retain(|other| other.ends_at + RETENTION_MS > now);
     traces.sort_by_key(|other| std::cmp::Reverse(other.ends_at));

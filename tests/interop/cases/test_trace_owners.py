@@ -98,3 +98,12 @@ def test_a_backends_user_cannot_read_its_trace_after_a_revocation(node, pki, tmp
         # Another password starts a login that has no cached answers.
         assert "payroll" not in str(api.as_user("ada", "other").get(TRACES))
         assert running(api) == ["payroll"]
+
+
+def test_a_monitoring_user_neither_takes_over_nor_shortens_the_trace_of_another(node):
+    api = node().api()
+    trace_queue(api, "q")
+    before = api.get(TRACES)["vhosts"][0]["traces"]
+    monitor(api).post(TRACES, {"kind": "queue", "name": "q", "seconds": 1})
+    api.delete("users/ada")
+    assert api.get(TRACES)["vhosts"][0]["traces"] == before

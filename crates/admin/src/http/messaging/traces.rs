@@ -13,6 +13,7 @@ use menzil_node::access::Owner;
 use menzil_node::catalog::MessageTrace;
 use menzil_node::changes;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::users::Tag;
 use menzil_node::{owners, traces};
 
 use crate::http::prelude::*;
@@ -152,7 +153,8 @@ pub(crate) async fn start(change: Change, Body(asked): Body<TraceRequest>) -> Re
             trace.object = object;
         }
         changes::change(&change.node, &change.caller.identity.name, |draft| {
-            traces::start(draft, &text(&change.shard.name), trace)
+            let is_administrator = change.caller.has(Tag::Administrator);
+            traces::start(draft, &text(&change.shard.name), trace, is_administrator)
         })?;
         no_content()
     })
