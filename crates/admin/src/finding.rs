@@ -74,6 +74,7 @@ pub(crate) enum Kind {
     ConnectionChurn,
     RoutingCost,
     CertificateExpiry,
+    UnusableCa,
     BackupRetention,
     LowLimit,
     ClockSkew,

@@ -66,6 +66,13 @@ impl Tls {
             .map_or_else(Vec::new, |material| material.certificates())
     }
 
+    /// The subjects of the clients' CAs that may not issue certificates.
+    #[doc(hidden)]
+    pub fn unusable_cas(&self) -> Vec<String> {
+        self.material()
+            .map_or_else(Vec::new, |material| material.unusable_cas())
+    }
+
     /// Whether the certificate is only used as a clients' CA, by listeners that allow an expired one.
     pub fn allows_expiry_of(&self, certificate: &Certificate) -> bool {
         self.material()

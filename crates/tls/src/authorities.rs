@@ -10,7 +10,7 @@ use rustls::{CertificateError, Error, RootCertStore};
 use x509_cert::der::Decode as _;
 use x509_cert::{Certificate, TbsCertificate};
 
-use crate::certificate::{may_issue, names_other_key};
+use crate::certificate::{explained, may_issue, names_other_key};
 use crate::outline::Outline;
 use crate::signature::check_issuer;
 
@@ -99,6 +99,31 @@ impl Authorities {
         }
         found.sort_by_key(|one| Reverse(rank(one.limit, now)));
         found
+    }
+
+    /// Replaces `UnknownIssuer` if the chain names a listed certificate that may not issue others.
+    pub(crate) fn explain(
+        &self,
+        error: Error,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> Error {
+        const WHY: &str = "its issuer is listed, but may not issue certificates: issue the CA \
+                           again with CA:TRUE and the key usage keyCertSign";
+        let chain = std::iter::once(&**der).chain(intermediates.iter().map(|one| &**one));
+        let mut chain = chain.take(1 + INTERMEDIATES_MAX).filter_map(Outline::read);
+        let has_unusable_issuer = |issued: Outline| {
+            self.iter()
+                .any(|one| one.roots.is_empty() && one.outline.subject == issued.issuer)
+        };
+        if matches!(
+            error,
+            Error::InvalidCertificate(CertificateError::UnknownIssuer)
+        ) && chain.any(has_unusable_issuer)
+        {
+            return explained(WHY).into();
+        }
+        error
     }
 
     fn candidate<'a>(

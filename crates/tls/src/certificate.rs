@@ -27,6 +27,16 @@ pub fn may_issue(one: &TbsCertificate) -> bool {
     })
 }
 
+/// Whether a listed certificate may not issue others, although it appears to be meant as a CA.
+pub fn is_unusable_ca(one: &TbsCertificate) -> bool {
+    let is_meant_as_ca = match one.get_extension::<BasicConstraints>() {
+        Ok(Some((_, constraints))) => constraints.ca,
+        // A self-signed certificate may be listed for its own sake.
+        Ok(None) | Err(_) => one.subject() != one.issuer(),
+    };
+    is_meant_as_ca && !may_issue(one)
+}
+
 /// Whether the certificate identifies another key than that of `ca` as its issuer's.
 pub(crate) fn names_other_key(one: &TbsCertificate, ca: &TbsCertificate) -> bool {
     let Ok(Some((_, named))) = one.get_extension::<AuthorityKeyIdentifier>() else {

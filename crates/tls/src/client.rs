@@ -221,16 +221,18 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let policy = &self.policy;
+        let explain = |error| policy.authorities.explain(error, der, intermediates);
         if let Some(whole) = policy.pinned(der) {
             check_validity(whole.tbs_certificate(), now)?;
             check_purpose(whole.tbs_certificate(), ID_KP_CLIENT_AUTH)?;
         } else if let Some(whole) = version_1(der) {
             check_validity(whole.tbs_certificate(), now)?;
             let candidates = policy.authorities.candidates(der, &[], now);
-            let ca = select(candidates, |ca| policy.check_version_1(ca, &whole, der))?;
+            let ca = select(candidates, |ca| policy.check_version_1(ca, &whole, der))
+                .map_err(explain)?;
             policy.check_dates(&ca, now)?;
         } else {
-            self.check_chain(der, intermediates, now)?;
+            self.check_chain(der, intermediates, now).map_err(explain)?;
         }
         Ok(ClientCertVerified::assertion())
     }

@@ -22,7 +22,7 @@ mod watch;
 use rustls::crypto::CryptoProvider;
 
 pub use authorities::Authorities;
-pub use certificate::may_issue;
+pub use certificate::{is_unusable_ca, may_issue};
 pub use client::{ClientPolicy, ClientVerifier};
 pub use expiry::{CaValidityError, allow_expired_ca, is_expired_ca_allowed};
 #[cfg(feature = "ureq")]

@@ -11,6 +11,7 @@ import types
 import pytest
 from collection_fixtures import add_rule
 from command_line import binary
+from doctor_repairs import clears
 from link_fixtures import Site, until
 from mqtt_node import node  # noqa: F401
 from test_auth_backends import needs, service_paths
@@ -39,6 +40,7 @@ def files(tmp_path_factory):
     issue("valid", "fleet", CA)
     issue("expired", "fleet", CA, -1, key="valid")
     issue("expiring", "fleet", CA, 20, key="valid")
+    issue("unusable", "fleet", f"{CA}\nkeyUsage=digitalSignature", key="valid")
     issue("namesake", "fleet", CA)
     issue("middle", "middle", CA, issuer="valid")
     issue("server", "server", LEAF, issuer="valid")
@@ -169,3 +171,20 @@ def test_a_database_of_an_expired_ca_is_reported_and_refused(node, files):
         server.mqtt().publish("sensors/1", b"{}", 1)
         until(lambda: REASON in server.logged(), 20)
         assert "sslrootcert" in until(lambda: warnings(server))[0]
+
+
+@clears("unusable_ca")
+def test_a_ca_that_may_not_issue_is_reported_until_it_is_issued_again(node, files, tmp_path):
+    listed = tmp_path / "ca.pem"
+    listed.write_text((files / "unusable.pem").read_text())
+    server = tls_node(node, files, tls_client_ca=listed)
+
+    def is_reported():
+        return any(one["kind"] == "unusable_ca" for one in server.api().get("doctor")["findings"])
+
+    until(lambda: is_reported() and "a CA in tls_client_ca may not issue" in server.logged())
+    assert not is_admitted(server, files, "server")
+    until(lambda: "its issuer is listed, but may not issue" in server.logged())
+    listed.write_text((files / "valid.pem").read_text())
+    server.reload()
+    until(lambda: is_admitted(server, files, "server") and not is_reported(), 60)

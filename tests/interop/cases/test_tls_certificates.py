@@ -134,7 +134,7 @@ def test_a_listed_self_signed_certificate_is_trusted(node, folder):
     for client in "listed", "leaf":
         for version in VERSIONS:
             connect(broker, folder, client, version).disconnect()
-    for client, why in [("unlisted", "is not in tls_client_ca"), ("minted", "neither its issuer"),
+    for client, why in [("unlisted", "is not in tls_client_ca"), ("minted", "may not issue"),
                         ("serving", "clientAuth"), ("old", "it has expired"), ("p521", "such as P-521")]:
         assert_refused(broker, folder, client, why)
 

@@ -1,4 +1,5 @@
 //! Finds certificates that expire soon: those of listeners, and the CAs of outgoing connections.
+//! Also finds the clients' CAs that may not issue certificates.
 
 use menzil_base::tls::{cas_in_use, is_expired_ca_allowed};
 use menzil_node::driver::Node;
@@ -32,6 +33,19 @@ pub(super) fn examine(node: &Node, report: &mut Report) {
     for expiry in all {
         report.add(Audience::Monitors, expiry.finding(now));
     }
+    for subject in node.tls.unusable_cas() {
+        report.add(Audience::Monitors, unusable_ca(&subject));
+    }
+}
+
+fn unusable_ca(subject: &str) -> Finding {
+    let text = format!(
+        "CA {} in tls_client_ca may not issue certificates, so its clients are refused.",
+        quoted(subject)
+    );
+    let fix = "Issue the CA again with the same key, CA:TRUE and the key usage keyCertSign, and \
+               replace its file. The server loads it within 10 seconds.";
+    Finding::new(Kind::UnusableCa, subject, text, fix.to_owned())
 }
 
 fn of_listeners(node: &Node) -> impl Iterator<Item = Expiry> {

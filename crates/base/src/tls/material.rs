@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_tls::{ClientPolicy, ClientVerifier};
+use menzil_tls::{ClientPolicy, ClientVerifier, is_unusable_ca};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -29,6 +29,8 @@ struct Profile {
     /// The server's chain, followed by the clients' CAs.
     certificates: Vec<Certificate>,
     chain_length: usize,
+    /// The subjects of the clients' CAs that may not issue certificates.
+    unusable_cas: Vec<String>,
 }
 
 #[derive(PartialEq)]
@@ -97,6 +99,17 @@ impl Material {
         all
     }
 
+    pub(super) fn unusable_cas(&self) -> Vec<String> {
+        let mut all: Vec<_> = self
+            .0
+            .values()
+            .flat_map(|profile| profile.unusable_cas.clone())
+            .collect();
+        all.sort();
+        all.dedup();
+        all
+    }
+
     pub(super) fn allows_expiry_of(&self, certificate: &Certificate) -> bool {
         self.0.values().all(|profile| {
             let position = profile
@@ -136,7 +149,16 @@ impl Profile {
                 &[("subject", &one.subject)],
             );
         }
+        let unusable_cas = files.unusable_cas()?;
+        for subject in &unusable_cas {
+            log::warn(
+                "a CA in tls_client_ca may not issue certificates, so its clients are refused: \
+                 issue it again with CA:TRUE and the key usage keyCertSign",
+                &[("subject", subject)],
+            );
+        }
         Ok(Self {
+            unusable_cas,
             chain_length: files.chain.certificates()?.len(),
             options,
             files,
@@ -168,6 +190,24 @@ impl Files {
                 &options.client_certificates,
             )?,
         })
+    }
+
+    /// A CA that is also listed in a usable edition does not count.
+    fn unusable_cas(&self) -> Result<Vec<String>, String> {
+        let Some(file) = &self.authorities else {
+            return Ok(Vec::new());
+        };
+        let listed = file.parsed_certificates()?.into_iter().map(|(one, _)| one);
+        let (mut unusable, others): (Vec<_>, Vec<_>) = listed.partition(is_unusable_ca);
+        unusable.retain(|one| {
+            others
+                .iter()
+                .all(|other| other.subject_public_key_info() != one.subject_public_key_info())
+        });
+        Ok(unusable
+            .iter()
+            .map(|one| one.subject().to_string())
+            .collect())
     }
 
     fn verifies_clients(&self) -> bool {
