@@ -50,6 +50,11 @@ impl Queue {
         returning.map_or(0, |all| all.requeues.len() as u64)
     }
 
+    /// Whether a message waits for a consumer, a retry or a dead-letter target.
+    pub(crate) fn has_waiting_messages(&self) -> bool {
+        self.message_count() + self.index.delayed_count() + self.pending_dead_letter_count() > 0
+    }
+
     /// The message count that clients see: ready entries, and requeued ones that soon will be.
     pub(crate) fn message_count(&self) -> u64 {
         self.ready_count() + self.deferred_requeue_count()

@@ -173,6 +173,12 @@ impl Shard {
         all
     }
 
+    pub(super) fn exchange_has_delayed_messages(&self, exchange: &[u8]) -> bool {
+        self.queues
+            .find_delay_queue(&self.topology, exchange)
+            .is_some_and(|(_, queue)| queue.index.len() > 0)
+    }
+
     /// Lists up to `count` delayed messages with a sequence above `after`, in order of due time.
     /// Returns `None` if the exchange does not delay messages.
     pub fn list_delays(

@@ -183,7 +183,10 @@ impl Shard {
         }
         if let Some(exchange) = self.topology.exchange(name.as_bytes()) {
             let id = exchange.id;
-            if if_unused && self.topology.has_bindings_from(id) {
+            if if_unused
+                && (self.topology.has_bindings_from(id)
+                    || self.exchange_has_delayed_messages(name.as_bytes()))
+            {
                 return Err(Refusal::InUse(Object::Exchange(name.clone())));
             }
             self.audit_exchange_deletion(cx, key.connection, name.as_bytes());

@@ -180,7 +180,7 @@ impl Shard {
                     // leaves.
                     return Err(Refusal::ReservedPrefix(Object::Queue(name)));
                 }
-                if if_empty && queue.message_count() > 0 {
+                if if_empty && queue.has_waiting_messages() {
                     return Err(Refusal::NotEmpty(name));
                 }
                 if if_unused && self.streams.consumer_count(queue) > 0 {

@@ -139,7 +139,7 @@ pub(crate) async fn declare(
 
 /// Deletes an exchange and its bindings.
 #[cfg_attr(test, utoipa::path(delete, path = "/api/exchanges/{vhost}/{name}", tag = "exchanges", params(
-    ("if-unused" = Option<bool>, Query, description = "Delete only if the exchange is the source of no binding"),
+    ("if-unused" = Option<bool>, Query, description = "Delete only if the exchange is the source of no binding and has no delayed messages"),
 )))]
 pub(crate) async fn delete(
     change: Change,

@@ -202,7 +202,7 @@ fn with_type(arguments: Table, kind: Option<&str>) -> Table {
 
 /// Deletes a queue and its messages.
 #[cfg_attr(test, utoipa::path(delete, path = "/api/queues/{vhost}/{name}", tag = "queues", params(
-    ("if-empty" = Option<bool>, Query, description = "Delete only if the queue has no ready messages"),
+    ("if-empty" = Option<bool>, Query, description = "Delete only if no message is ready, or waits for a retry or a dead-letter target"),
     ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this"),
     ("if-unused" = Option<bool>, Query, description = "Delete only if the queue has no consumers"),
 )))]
