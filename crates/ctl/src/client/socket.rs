@@ -58,8 +58,13 @@ impl Transport for Connected {
         let timeout = timeout.for_read();
         self.stream
             .set_read_timeout(timeout.not_zero().map(|after| *after))?;
-        let read = self.stream.read(self.buffers.input_append_buf());
-        let amount = read.map_err(|error| failed(error, timeout))?;
+        let amount = loop {
+            match self.stream.read(self.buffers.input_append_buf()) {
+                // A read with a timeout is not restarted after a signal.
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                read => break read.map_err(|error| failed(error, timeout))?,
+            }
+        };
         self.buffers.input_appended(amount);
         Ok(amount > 0)
     }
