@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use menzil_core::{
     EntryState, FetchRequest, Holder, PeekedEntry, QueueHead, StartOffset, StreamMessages,
     StreamRun, Targets,
@@ -53,11 +54,27 @@ impl Cursor {
         self.read(entries)
     }
 
-    /// The next entries, with an empty message in place of each that has not expired.
-    pub(crate) fn next_run_unread(&self, count: usize) -> Vec<Peeked> {
+    /// The entries of the next run, without their messages.
+    pub(crate) fn next_entries(&self) -> Vec<PeekedEntry> {
+        let mut entries = self.entries(RUN_MESSAGES_MAX);
+        truncate_to_run(&mut entries);
+        entries
+    }
+
+    /// As [`Cursor::next_entries`], whatever their state is.
+    pub(crate) fn next_entries_of_all_states(&self) -> Vec<PeekedEntry> {
+        self.after
+            .0
+            .checked_add(1)
+            .and_then(|first| run_of_all_states(&self.shard, self.queue, Sequence(first)))
+            .unwrap_or_default()
+    }
+
+    /// The entries, with an empty message in place of each that has not expired.
+    pub(crate) fn unread(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
         let empty = Arc::new(Message::copied(b"", b"", &[0, 0], b""));
         let now = self.shard.now_ms(&self.node);
-        self.entries(count.min(RUN_MESSAGES_MAX))
+        entries
             .into_iter()
             .map(|entry| Peeked {
                 message: (!entry.has_expired(now)).then(|| Arc::clone(&empty)),
@@ -87,7 +104,7 @@ impl Cursor {
         holders
     }
 
-    fn entries(&self, count: usize) -> Vec<PeekedEntry> {
+    pub(crate) fn entries(&self, count: usize) -> Vec<PeekedEntry> {
         let Some(first) = self.after.0.checked_add(1).map(Sequence) else {
             return Vec::new();
         };
@@ -95,7 +112,7 @@ impl Cursor {
         slice.map(menzil_core::QueueSlice::open).unwrap_or_default()
     }
 
-    fn read(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
+    pub(crate) fn read(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
         let mut run = read(&self.node, &self.shard, entries, self.body_bytes);
         if self.state != EntryState::Unacknowledged {
             let now = self.shard.now_ms(&self.node);
@@ -126,6 +143,8 @@ pub struct StreamMessage {
     pub message: Option<Arc<Message>>,
     /// Whether a read that starts behind this message would decompress its batch again.
     pub is_within_batch: bool,
+    /// The filter value that every message of its stream protocol batch has.
+    pub filter_value: Option<Bytes>,
 }
 
 /// The offset at which reading a stream starts, and its messages from there. Runs are sized for `count` messages.
@@ -151,6 +170,9 @@ pub fn stream_messages<'a>(
     });
     let messages = entries.flat_map(move |(from, (end, entry), time_ms)| {
         let mut lost = entry.is_none().then(|| (end.0 - 1, None));
+        let filter_value = entry
+            .as_deref()
+            .and_then(StreamMessages::common_filter_value);
         let mut messages = entry.map(|entry| StreamMessages::new(&name, &entry, from, end.0));
         std::iter::from_fn(move || {
             let (offset, message) = lost.take().or_else(|| messages.as_mut()?.next())?;
@@ -158,6 +180,7 @@ pub fn stream_messages<'a>(
                 offset,
                 time_ms,
                 message,
+                filter_value: filter_value.clone(),
                 is_within_batch: messages
                     .as_ref()
                     .is_some_and(StreamMessages::is_within_compressed_batch),
@@ -214,6 +237,9 @@ fn run_of_all_states(
         entries.extend(slice?.open());
     }
     entries.sort_by_key(PeekedEntry::sequence);
+    for (behind, entry) in (0..).zip(entries.iter_mut().rev()) {
+        entry.behind = entry.behind.max(behind);
+    }
     truncate_to_run(&mut entries);
     Some(entries)
 }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use menzil_core::{PeekedEntry, QueueSlice, StartOffset};
+use menzil_core::{PeekedEntry, StartOffset, StreamMessages};
 use menzil_model::fact::Range;
 use menzil_model::{Message, Name, Sequence};
 
@@ -36,6 +36,8 @@ pub struct Selection {
     pub began: Moment,
     /// Only the entries in these ascending ranges, which were ready at the beginning.
     pub ready: Option<Arc<[Range]>>,
+    /// Whether an entry stays selected when it is delivered, or begins to wait for a retry.
+    pub includes_delivered: bool,
     /// If false, the selected messages may be empty.
     pub needs_messages: bool,
     /// Only these entries, in ascending order.
@@ -90,13 +92,12 @@ impl Selection {
 
     fn read_queue(&self) -> Run {
         let mut run = Run::default();
-        let entries = if self.needs_messages {
-            self.cursor.clone().next_run(usize::MAX)
-        } else {
-            self.cursor.next_run_unread(usize::MAX)
-        };
-        for peeked in entries {
+        for peeked in self.next_entries() {
             let entry = &peeked.entry;
+            if self.ends_before(entry) {
+                run.next = None;
+                break;
+            }
             if entry.arrival() >= self.end {
                 // Older messages can follow only with a lower priority.
                 run.next = (entry.has_priority()).then(|| entry.last_sequence_of_priority());
@@ -108,6 +109,35 @@ impl Selection {
             }
         }
         run
+    }
+
+    fn next_entries(&self) -> Vec<Peeked> {
+        let mut cursor = self.cursor.clone();
+        if let Some(range) = self.ready.as_ref().and_then(|ranges| ranges.first()) {
+            cursor.after = cursor.after.max(Sequence(range.first.0.saturating_sub(1)));
+        }
+        let entries = self.entries_at(&cursor);
+        if self.needs_messages {
+            cursor.read(entries)
+        } else {
+            cursor.unread(entries)
+        }
+    }
+
+    fn entries_at(&self, cursor: &Cursor) -> Vec<PeekedEntry> {
+        if self.includes_delivered {
+            cursor.next_entries_of_all_states()
+        } else {
+            cursor.next_entries()
+        }
+    }
+
+    fn ends_before(&self, entry: &PeekedEntry) -> bool {
+        self.ready.as_ref().is_some_and(|ranges| {
+            ranges
+                .last()
+                .is_none_or(|range| range.last < entry.sequence())
+        })
     }
 
     fn read_next_id(&self, ids: &[Sequence]) -> Run {
@@ -129,7 +159,7 @@ impl Selection {
         }
         cursor.after = Sequence(sequence.0.checked_sub(1)?);
         cursor
-            .next_run_unread(1)
+            .unread(cursor.entries(1))
             .pop()
             .filter(|one| one.entry.sequence() == sequence)
     }
@@ -152,7 +182,7 @@ impl Selection {
         };
         let Some(message) = message else {
             run.skipped += 1;
-            if run.unreadable.is_none() && self.is_still_ready(&entry) {
+            if run.unreadable.is_none() && self.is_still_selected(&entry) {
                 run.unreadable = Some(self.cursor.id_of(&entry));
             }
             return;
@@ -176,14 +206,14 @@ impl Selection {
         annotated.map_or(message, Arc::new)
     }
 
-    fn is_still_ready(&self, entry: &PeekedEntry) -> bool {
-        let (cursor, sequence) = (&self.cursor, entry.sequence());
+    fn is_still_selected(&self, entry: &PeekedEntry) -> bool {
+        let mut cursor = self.cursor.clone();
+        let sequence = entry.sequence();
         if entry.has_expired(cursor.shard.now_ms(&cursor.node)) {
             return false;
         }
-        let slice =
-            (cursor.shard).inspect(|shard| shard.peek(cursor.queue, cursor.state, sequence, 1));
-        let found = slice.map(QueueSlice::open).unwrap_or_default();
+        cursor.after = Sequence(sequence.0.saturating_sub(1));
+        let found = self.entries_at(&cursor);
         found.first().is_some_and(|one| one.sequence() == sequence)
     }
 
@@ -211,6 +241,10 @@ impl Selection {
                 Some(message) if self.began.recognizes_time(node, shard, one.time_ms) => {
                     self.skip_if_removed(expected..one.offset, &mut run);
                     run.scanned += 1;
+                    let message = match &one.filter_value {
+                        Some(value) => Arc::new(StreamMessages::with_filter_value(&message, value)),
+                        None => message,
+                    };
                     bytes += message.total_bytes();
                     if (self.is_wanted)(&message, None, message.body_bytes()) {
                         run.select(position, message, true);

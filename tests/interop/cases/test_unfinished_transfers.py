@@ -12,10 +12,12 @@ from command_line import binary
 from migration import migrate
 from mqtt_node import node  # noqa: F401
 from test_full_disk import small_disk  # noqa: F401
-from test_message_actions import QUORUM, Site, act, numbers, shared, site, started  # noqa: F401
+from test_message_actions import QUORUM, STREAM, Site, act, numbers, shared, site, started  # noqa: F401
 from test_message_import import PUBLISH, line
+from test_message_selections import hold
 
 import rawamqp1
+import rawstream
 
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
 
@@ -121,10 +123,10 @@ def test_exports_copies_and_moves_keep_the_annotations_of_a_modified_outcome(sit
 
 
 @contextlib.contextmanager
-def deletion(site):
+def deletion(site, *options):
     """A deletion that waits at its question. It yields the process, and a function that agrees."""
     terminal, device = os.openpty()
-    with subprocess.Popen(site.command("messages", "delete", "q"), stdin=device, stderr=device,
+    with subprocess.Popen(site.command("messages", "delete", "q", *options), stdin=device, stderr=device,
                           stdout=subprocess.PIPE) as process, open(terminal, "r+b", 0) as screen:
         def read_until(text):
             shown = b""
@@ -183,6 +185,7 @@ def test_a_message_that_a_consumer_takes_between_two_requests_counts_as_skipped(
 def test_a_move_to_a_shared_subscription_says_why_it_is_refused(site):
     site.queue("q", "a")
     assert "topic filter" in site.menzil("messages", "move", "q", "--to", "mqtt.share/group/key", code=1)
+    assert "topic filter" in site.api.request("POST", "queues/%2F/mqtt.share%2Fg%2Fk/import", b"{}").json["reason"]
 
 
 def test_only_unmarked_lines_of_a_local_restore_need_a_login(node, tmp_path):
@@ -195,3 +198,90 @@ def test_only_unmarked_lines_of_a_local_restore_need_a_login(node, tmp_path):
     file.write_bytes(exported.strip() + b'\n{"payload": "b"}\n')
     assert "line 2 and later: not sent" in site.menzil(*PUBLISH, "q", file, code=1)
     assert "3 messages" in site.menzil("messages", "delete", "q", "--dry-run")
+
+
+@pytest.mark.parametrize("options", [[], ["--size-min", 1]], ids=["all", "filtered"])
+def test_a_confirmed_count_deletes_no_other_messages(site, options):
+    site.queue("q", *numbers(10))
+    with deletion(site, "--count", 3, *options) as (process, agree), site.node.amqp() as conn:
+        hold(conn, 2)
+        agree(b"Not included: 2 messages")
+        assert (process.communicate()[0].splitlines()[0], process.returncode) == (b"1 message deleted", 1)
+        assert site.bodies("q") == numbers(10)[3:]
+
+
+@pytest.mark.parametrize("consumed", [0, 2])
+def test_an_export_includes_delivered_messages_and_counts_consumed_ones(site, consumed):
+    site.queue("q", *[b"x" * 200_000] * 80)
+    with subprocess.Popen(site.command("messages", "export", "q"), **PIPES) as export, site.node.amqp() as conn:
+        export.stdout.readline()
+        hold(conn, 70)
+        for _ in range(consumed):
+            site.take("q")
+        assert len(export.stdout.readlines()) == 79 - consumed
+        assert ("Not included: 2 messages" in export.stderr.read()) == bool(consumed)
+    assert export.returncode == bool(consumed)
+
+
+@pytest.mark.parametrize("action, counts", [("copy", (4, 1)), ("move", (2, 3))])
+def test_a_filtered_action_accounts_for_what_consumers_took(site, action, counts):
+    site.queue("q", *numbers(5))
+    site.queue("to")
+    fields = {"to": "to", "filter": {"size_min": 1}}
+    start = site.api.post(f"queues/%2F/q/{action}", fields | {"count": 0})
+    site.take("q")
+    with site.node.amqp() as conn:
+        hold(conn, 2)
+        result = act(site.api, action, "q", after=start["next"], **fields)
+    assert (result["affected"], result["skipped"]) == counts
+
+
+def test_a_replay_counts_the_messages_that_consumers_took(site):
+    site.queue("q", *numbers(3))
+    start = site.api.post("queues/%2F/q/replay", {"to": "queue", "count": 0})
+    site.take("q")
+    assert site.api.post("queues/%2F/q/replay", {"after": start["next"]})["missing"] == 1
+
+
+@pytest.mark.parametrize("requeue", [True, False], ids=["retry", "dead letter"])
+def test_a_queue_with_a_waiting_message_is_not_empty(site, requeue):
+    site.queue("q", "a", **QUORUM, **{
+        "x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000, "x-overflow": "reject-publish",
+        "x-dead-letter-strategy": "at-least-once", "x-dead-letter-exchange": "absent"})
+    with site.node.amqp() as conn:
+        channel = hold(conn, 1)
+        conn.send(channel, "basic.reject", delivery_tag=1, requeue=requeue)
+        conn.call(channel, "queue.declare", queue="q", passive=True)
+    assert site.api.request("DELETE", "queues/%2F/q?if-empty=true").status == 400
+    assert site.api.request("DELETE", "queues/%2F/q?if-messages-at-most=0").status == 409
+
+
+def test_an_exchange_with_delayed_messages_is_in_use(site):
+    route = "exchanges/%2F/later"
+    site.api.put(route, {"type": "x-delayed-message", "arguments": {"x-delayed-type": "direct"}})
+    with site.node.amqp() as conn:
+        channel = conn.channel()
+        conn.publish(channel, "later", "q", b"a", {"headers": {"x-delay": 600_000}})
+        conn.call(channel, "exchange.declare", exchange="later", passive=True)
+    assert site.api.request("DELETE", f"{route}?if-unused=true").status == 400
+    site.api.delete(route)
+
+
+def test_a_copy_and_an_export_keep_the_filter_value_of_a_batch(site):
+    for name in "q", "to":
+        site.queue(name, **STREAM)
+    with contextlib.closing(rawstream.Client.open(site.node.place("stream"))) as client:
+        client.declare_publisher("q")
+        client.publish([b"a"], filter_value="f")
+    act(site.api, "copy", "q", to="to")
+    site.api.post("queues/%2F/to/import", site.export("q")[0])
+    with site.node.amqp() as conn:
+        channel = conn.channel()
+        conn.call(channel, "basic.qos", prefetch_count=2)
+        conn.call(channel, "basic.consume", queue="to", arguments={"x-stream-offset": "first", "x-stream-filter": "f"})
+        assert [conn.expect(channel, "basic.deliver").body for _ in range(2)] == [b"a", b"a"]
+
+
+def test_many_control_bytes_are_exported_as_base64(site):
+    site.queue("q", bytes(100_000), bytes(10))
+    assert [json.loads(one)["payload_encoding"] for one in site.export("q")] == ["base64", "string"]

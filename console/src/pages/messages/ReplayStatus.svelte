@@ -22,7 +22,10 @@
   </div>
 {:else if progress}
   {const { replayed, unroutable, refused, refusals, allow, denied, tried, to, state, error } = $derived(progress)}
-  <div class={['notice', error ? 'lost' : replayed && replayed === tried ? 'ok' : 'warn']} role="status">
+  <div
+    class={['notice', error ? 'lost' : replayed && replayed === tried && !progress.missing ? 'ok' : 'warn']}
+    role="status"
+  >
     <p>
       <b>
         {state === 'stopped' ? 'Stopped.' : ''}
@@ -33,6 +36,7 @@
       </b>
       {#if !tried && !error}The messages are no longer ready in this queue.{/if}
     </p>
+    {#if progress.missing}<p>Not included: {plural(progress.missing, 'message')} no longer ready.</p>{/if}
     {#if unroutable}
       <p>
         {stayed(unroutable)}

@@ -43,7 +43,10 @@
     </p>
     {#if reason}<p>{visible(sentence(reason))}</p>{/if}
     {#if skipped}<p>Not included: {plural(skipped, 'message')} no longer ready, expired or unreadable.</p>{/if}
-    {#if unacknowledged}<p>Not included: {plural(unacknowledged, 'unacknowledged message')}.</p>{/if}
+    {#if unacknowledged}
+      <p>Not included: {plural(unacknowledged, 'unacknowledged message')}.</p>
+      <p>That number includes messages that wait for a retry or a dead-letter target.</p>
+    {/if}
   </div>
   <div class="row"><button onclick={onclose} {@attach (button) => button.focus()}>Close</button></div>
 {/if}

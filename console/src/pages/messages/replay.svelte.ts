@@ -10,6 +10,7 @@ type Counts = Record<'replayed' | 'unroutable' | 'refused' | 'denied', number>;
 
 export interface Progress extends Counts {
   tried: number;
+  missing: number;
   /** How many messages are expected to be tried. */
   total: number;
   to: Schema['ReplayTo'];
@@ -41,7 +42,7 @@ export class Replay {
       const count = progress.tried - progress.replayed;
       return this.run(queue, { ...request, count, [option]: true }, count);
     };
-    const counts = { replayed: 0, unroutable: 0, refused: 0, denied: 0, tried: 0 };
+    const counts = { replayed: 0, unroutable: 0, refused: 0, denied: 0, tried: 0, missing: 0 };
     this.progress = { ...counts, total, to, state: 'running', refusals: [], allow };
     const progress: Progress = this.progress;
     let after: string | null | undefined;
@@ -53,6 +54,7 @@ export class Replay {
           progress[outcome] += result[outcome];
           progress.tried += result[outcome];
         }
+        progress.missing += result.missing ?? 0;
         const added = result.refusals?.filter((one) => progress.refusals.every(({ reason }) => reason !== one.reason));
         progress.refusals = [...progress.refusals, ...(added ?? [])].slice(0, REFUSALS_MAX);
         after = progress.tried < limit ? result.next : undefined;

@@ -100,7 +100,7 @@ export class Transfer {
     return progress;
   }
 
-  /** Saves a file only if the export is complete. */
+  /** Saves a file only if the whole response has arrived. */
   async export(): Promise<void> {
     const { vhost, name, conditions } = this.#selection;
     const response = await session.send(address('/api/queues/{vhost}/{name}/export', { vhost, name, ...conditions }));
@@ -114,6 +114,7 @@ export class Transfer {
         parts.push(new Blob([part]));
         progress.scanned = progress.affected += part.reduce((lines, byte) => lines + Number(byte === NEWLINE), 0);
       }
+      if (progress.state === 'running') progress.skipped = Math.max(header('Expected') - progress.affected, 0);
       await reader?.cancel();
     } catch {
       progress.reason = 'The connection ended early. The server log has the cause';

@@ -57,6 +57,28 @@ impl StreamMessages {
         }
     }
 
+    /// The filter value of a stream protocol batch, if all of its messages have the same one.
+    #[doc(hidden)]
+    pub fn common_filter_value(entry: &Message) -> Option<Bytes> {
+        let batch = BatchMetadata::from_message(entry)?;
+        let mut values = batch.filter_values();
+        let value = values.next()?;
+        (!batch.has_unfiltered && values.next().is_none()).then(|| Bytes::copy_from_slice(value))
+    }
+
+    /// Returns a message of a batch with the header by which a stream filters single messages.
+    #[doc(hidden)]
+    pub fn with_filter_value(message: &Message, value: &[u8]) -> Message {
+        let properties =
+            properties_with_header(message, b"x-stream-filter-value", Value::LongString(value));
+        Message::copied(
+            message.exchange(),
+            message.routing_key(),
+            &properties,
+            &contiguous_body(message),
+        )
+    }
+
     /// Whether the next message is in the same compressed batch as the previous one.
     #[doc(hidden)]
     pub fn is_within_compressed_batch(&self) -> bool {
@@ -153,11 +175,21 @@ impl Iterator for StreamMessages {
 
 /// Returns the message's encoded properties with the `x-stream-offset` header set.
 pub(crate) fn properties_with_offset(message: &Message, offset: u64) -> Vec<u8> {
-    const NAME: &[u8] = b"x-stream-offset";
+    properties_with_header(
+        message,
+        b"x-stream-offset",
+        Value::I64(offset.cast_signed()),
+    )
+}
+
+#[inline]
+fn properties_with_header<'a>(message: &'a Message, header: &'a [u8], value: Value<'a>) -> Vec<u8> {
     let properties = Properties::of_stored(message.properties());
-    let own = properties.header_fields().filter(|(name, _)| *name != NAME);
+    let own = properties
+        .header_fields()
+        .filter(|(name, _)| *name != header);
     let mut headers = Vec::with_capacity(message.properties().len() + 32);
-    for (name, value) in own.chain([(NAME, Value::I64(offset.cast_signed()))]) {
+    for (name, value) in own.chain([(header, value)]) {
         headers.put_short_string(name);
         write_value(&mut headers, value);
     }

@@ -134,6 +134,8 @@ fn messages(count: u64) -> String {
 fn unacknowledged_note(count: u64) -> Option<String> {
     (count > 0).then(|| {
         let count = messages(count);
-        format!("Not included: {count} that consumers have not acknowledged")
+        format!(
+            "Not included: {count} waiting for an acknowledgement, a retry or a dead-letter target"
+        )
     })
 }

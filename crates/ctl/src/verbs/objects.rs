@@ -251,7 +251,11 @@ fn replay(
             "denied",
             "may not be published by this user, or name an internal exchange",
         ),
-        ("skipped", "are not dead letters"),
+        ("skipped", "are not dead letters or are no longer ready"),
+        (
+            "missing",
+            "were delivered or removed before the replay reached them",
+        ),
     ];
     let reasons = reasons
         .into_iter()

@@ -38,6 +38,8 @@ pub struct Resume {
     /// on are skipped, or one that fails again would be replayed forever.
     pub end: u64,
     pub began: Moment,
+    /// How many of the messages that were ready at the start have not been examined.
+    pub unexamined: u64,
 }
 
 /// The result of [`Client::replay_dead_letters`].
@@ -51,6 +53,12 @@ pub struct DeadLettersReplayed {
 }
 
 impl DeadLettersReplayed {
+    fn count_missing(&mut self, replay: &DeadLetterReplay, end: &Resume) {
+        if self.tried() < replay.count {
+            self.counts.missing = end.unexamined;
+        }
+    }
+
     fn tried(&self) -> u64 {
         self.counts.replayed + self.failed()
     }
@@ -67,12 +75,16 @@ impl Client {
         &mut self,
         replay: DeadLetterReplay,
     ) -> Result<DeadLettersReplayed, Failure> {
-        let next_arrival = self
-            .shard
-            .inspect(|shard| shard.next_arrival(replay.queue_id));
+        let (next_arrival, queue) = self.shard.inspect(|shard| {
+            (
+                shard.next_arrival(replay.queue_id),
+                shard.view_queue_by_id(replay.queue_id),
+            )
+        });
         let start = replay.resume.unwrap_or_else(|| Resume {
             after: Sequence(0),
             end: next_arrival.unwrap_or_default(),
+            unexamined: queue.map_or(0, |queue| queue.ready),
             began: Moment::now(&self.node, &self.shard, replay.queue_id),
         });
         let mut done = DeadLettersReplayed::default();
@@ -116,11 +128,13 @@ impl Client {
             };
             let run = self.read(replay, next_run).await?;
             if run.is_empty() {
+                done.count_missing(replay, &at);
                 return Ok(None);
             }
             for peeked in run {
                 let is_new = peeked.entry.arrival() >= at.end;
                 if is_new && !peeked.entry.has_priority() {
+                    done.count_missing(replay, &at);
                     return Ok(None);
                 }
                 if done.tried() >= replay.count
@@ -129,6 +143,7 @@ impl Client {
                     return Ok(Some(at));
                 }
                 at.after = peeked.entry.sequence();
+                at.unexamined = at.unexamined.saturating_sub(u64::from(!is_new));
                 if is_new || !at.began.recognizes(&self.shard, &peeked.entry) {
                     done.skipped += 1;
                 } else {

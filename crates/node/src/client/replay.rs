@@ -25,6 +25,9 @@ pub struct Replayed {
     pub refusals: Vec<ReplayRefusal>,
     /// Messages that the user is not permitted to publish.
     pub denied: u64,
+    /// Messages that were no longer ready when the replay reached their position.
+    #[serde(skip)]
+    pub missing: u64,
     /// Ready messages left in the queue.
     pub remaining: u64,
 }
@@ -56,12 +59,13 @@ impl Client {
         options: ReplayOptions,
     ) -> Result<Replayed, Failure> {
         let mut done = Replayed::default();
-        for _ in 0..count {
+        for tried in 0..count {
             if self.unsettled.len() >= STAYING_MAX {
                 break;
             }
             self.take_turn().await?;
             let Some(got) = self.get(queue.clone()).await? else {
+                done.missing = count - tried;
                 break;
             };
             self.keep(got.message.total_bytes());

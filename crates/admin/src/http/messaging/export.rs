@@ -63,8 +63,10 @@ struct Line<'a> {
 /// Each line is a message as `…/import` reads it. Messages that arrive after the
 /// request are left out. If the export fails, as it does when a stream discards messages before
 /// they are read, the connection is closed before the body ends. The
-/// headers `Menzil-Ready` and `Menzil-Unacknowledged` give the queue's counts at the start. Needs
-/// read permission on the queue.
+/// headers `Menzil-Ready` and `Menzil-Unacknowledged` give the queue's counts at the start. A message
+/// that is delivered meanwhile is exported unless it has left the queue. For a queue without a
+/// filter, `Menzil-Expected` is the number of lines if none leaves or expires. Needs read
+/// permission on the queue.
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/export", tag = "messages", params(
     ("count" = Option<u64>, Query, description = "Maximum number of messages; all by default"),
     ("key" = Option<String>, Query, description = "As in `…/scan`"),
@@ -82,7 +84,14 @@ pub(crate) async fn export(
 ) -> Reply {
     let count = query.number("count")?.unwrap_or(u64::MAX);
     let filter = Filter::of(&query)?;
-    let (selection, queue) = selection::open(&change, &name, filter, Requeued::Include).await?;
+    let is_unfiltered = filter.is_empty();
+    let (selection, queue) = selection::open(&change, &name, filter, Requeued::Exclude).await?;
+    let expected = (is_unfiltered && !selection.is_stream).then(|| {
+        [(
+            HeaderName::from_static("menzil-expected"),
+            queue.ready.min(count).to_string(),
+        )]
+    });
     let export = Box::new(Export {
         change,
         name,
@@ -105,7 +114,7 @@ pub(crate) async fn export(
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
     let body = axum::body::Body::new(Lines::Sending(export));
-    Ok((headers, counts, kept, body).into_response())
+    Ok((headers, counts, expected, kept, body).into_response())
 }
 
 impl Export {
@@ -202,7 +211,7 @@ impl Export {
                 properties: Properties::of_stored(message.properties()),
                 body: &[],
             },
-            payload: Payload::text_or_base64(message, u64::MAX),
+            payload: Payload::compact(message),
         };
         self.chunk.push_json(&line, [&line.payload])?;
         self.chunk

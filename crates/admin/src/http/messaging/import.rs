@@ -11,11 +11,11 @@ use menzil_node::client::{Client, ImportError};
 use self::result::MessagesImported;
 use self::upload::Upload;
 use super::messages::HEADER_FRAME_BYTES;
+use super::selection::find_destination;
 use crate::http::access::caller::allowed;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing_object};
+use crate::http::request::change::Change;
 use crate::http::request::fields::Short;
-use crate::http::request::read_request::text;
 use crate::message_lines;
 
 /// The largest integer that every JSON parser reads exactly.
@@ -92,17 +92,7 @@ async fn check_destination(change: &Change, name: &Short) -> Result<(), ApiError
         may_write,
         "this needs write permission on exchange 'amq.default'",
     )?;
-    let queue = change
-        .shard
-        .inspect(|shard| shard.topology().queue(name.as_bytes()));
-    if queue.is_none() {
-        return Err(missing_object(
-            "queue",
-            name.as_bytes(),
-            &text(&change.shard.name),
-        ));
-    }
-    Ok(())
+    find_destination(change, name).map(drop)
 }
 
 /// Each batch has its own client, and so the permissions that the caller has now.

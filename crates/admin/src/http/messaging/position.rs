@@ -1,7 +1,7 @@
 //! Where a move, copy or deletion continues, and which messages it began with.
 //!
 //! ```text
-//! source-destination-after-end-moment{4}-unexamined-checked{2}-(distance-length)*
+//! source-destination-after-end-moment{4}-examined-unexamined-checked{2}-(distance-length)*
 //! ```
 //! The pairs are the ranges of the entries that were ready at the start. The client keeps all of the
 //! state, so the work continues after a restart and on the next leader.
@@ -26,6 +26,7 @@ pub(super) struct Position {
     pub(super) after: Sequence,
     pub(super) end: u64,
     pub(super) began: Moment,
+    pub(super) examined: u64,
     /// How many of the messages that were ready at the start no request has examined.
     pub(super) unexamined: u64,
     pub(super) checked: DryRunTotals,
@@ -45,6 +46,7 @@ impl Position {
             after: selection.cursor.after,
             end: selection.end,
             began: selection.began,
+            examined: 0,
             unexamined: ready_count,
             checked: DryRunTotals::default(),
             ready: selection.ready.clone().unwrap_or_default(),
@@ -66,6 +68,26 @@ impl Position {
         selection.ready = Some(Arc::clone(&self.ready));
     }
 
+    /// The start of a selection that has only the queue's messages before this position.
+    pub(super) fn examined_part(&self) -> Self {
+        let ready = self
+            .ready
+            .iter()
+            .take_while(|range| range.first <= self.after)
+            .map(|range| Range {
+                first: range.first,
+                last: range.last.min(self.after),
+            });
+        Self {
+            after: Sequence(0),
+            examined: 0,
+            unexamined: self.examined,
+            checked: DryRunTotals::default(),
+            ready: ready.collect(),
+            ..*self
+        }
+    }
+
     pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
         numbers_in(text)
             .and_then(|numbers| Self::from_numbers(&numbers))
@@ -79,9 +101,9 @@ impl Position {
     fn from_numbers(numbers: &[u64]) -> Option<Self> {
         let (&[source, destination, after, end], rest) = numbers.split_first_chunk::<4>()?;
         let (began, rest) = rest.split_first_chunk()?;
-        let (&[unexamined, count, bytes], rest) = rest.split_first_chunk::<3>()?;
+        let (&[examined, unexamined, count, bytes], rest) = rest.split_first_chunk::<4>()?;
         // The client can send any number, and sums of these must not overflow.
-        i64::try_from(unexamined.max(count).max(bytes)).ok()?;
+        i64::try_from(examined.max(unexamined).max(count).max(bytes)).ok()?;
         let (pairs, []) = rest.as_chunks::<2>() else {
             return None;
         };
@@ -97,6 +119,7 @@ impl Position {
             after: Sequence(after),
             end,
             began: Moment::from_numbers(*began),
+            examined,
             unexamined,
             checked: DryRunTotals { count, bytes },
             ready: ranges.collect::<Option<_>>()?,
@@ -109,7 +132,7 @@ impl fmt::Display for Position {
         write!(f, "{}-{}", self.source.0, self.destination.0)?;
         write!(f, "-{}-{}-{}", self.after.0, self.end, self.began)?;
         let DryRunTotals { count, bytes } = self.checked;
-        write!(f, "-{}-{count}-{bytes}", self.unexamined)?;
+        write!(f, "-{}-{}-{count}-{bytes}", self.examined, self.unexamined)?;
         let mut previous = 0;
         for Range { first, last } in self.ready.iter() {
             write!(f, "-{}-{}", first.0 - previous, last.0 - first.0)?;

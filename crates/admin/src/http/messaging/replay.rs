@@ -78,6 +78,9 @@ struct ReplayResult {
     /// For dead letters: messages of other groups or without `x-death`, and IDs that are not ready.
     #[serde(skip_serializing_if = "Option::is_none")]
     skipped: Option<u64>,
+    /// Messages that were delivered or removed before the replay reached them. Absent if it is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missing: Option<u64>,
     /// For dead letters: the `after` that continues the replay. Absent at the end of the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
@@ -97,6 +100,7 @@ impl ReplayResult {
             denied: counts.denied,
             remaining: counts.remaining,
             skipped: None,
+            missing: (counts.missing > 0).then_some(counts.missing),
             next: None,
         }
     }
@@ -164,17 +168,18 @@ async fn replay_dead_letters(change: Change, name: &Short, asked: Replay) -> Rep
         skipped: Some(done.skipped + absent),
         next: done
             .next
-            .map(|at| format!("{}-{}-{}", at.after.0, at.end, at.began)),
+            .map(|at| format!("{}-{}-{}-{}", at.after.0, at.end, at.unexamined, at.began)),
         ..ReplayResult::new(&done.counts, options, shows_clients)
     })
 }
 
 fn resume_of(text: &str, cursor: &Cursor) -> Result<Resume, ApiError> {
     let parse = || {
-        let [after, end, began @ ..] = <[u64; 6]>::try_from(numbers_in(text)?).ok()?;
+        let [after, end, unexamined, began @ ..] = <[u64; 7]>::try_from(numbers_in(text)?).ok()?;
         Some(Resume {
             after: Sequence(after),
             end,
+            unexamined,
             began: Moment::from_numbers(began),
         })
     };

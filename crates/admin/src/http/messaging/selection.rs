@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use menzil_core::{EntryState, QueueView, Right, Subject};
-use menzil_model::{Escaped, Message, Sequence};
+use menzil_model::{Escaped, Message, QueueId, Sequence};
 use menzil_node::moment::Moment;
 use menzil_node::peek::Cursor;
 use menzil_node::selection::Selection;
@@ -133,6 +133,7 @@ pub(super) async fn open(
         end: stream.map_or(next_arrival, |stream| stream.next_offset),
         began: Moment::now(&change.node, &change.shard, queue.definition.id),
         ready: ready.as_deref().map(Arc::from),
+        includes_delivered: true,
         needs_messages: true,
         ids: None,
         is_wanted: Arc::new(is_wanted),
@@ -150,4 +151,17 @@ pub(super) async fn check_may_read(change: &Change, name: &Short) -> Result<(), 
         Escaped(name.as_bytes()),
         menzil_core::shared_queue_hint(name.as_bytes())
     )))
+}
+
+/// The queue that is to receive moved, copied or imported messages.
+pub(super) fn find_destination(change: &Change, name: &Short) -> Result<QueueId, ApiError> {
+    let name = name.as_bytes();
+    match change.shard.inspect(|shard| shard.topology().queue(name)) {
+        Some(queue) => Ok(queue),
+        None if name.starts_with(b"mqtt.share/") => Err(ApiError::bad_request(
+            "a shared subscription receives messages only through its topic filter; choose \
+             another queue, or replay the messages through their exchange",
+        )),
+        None => Err(missing_object("queue", name, &text(&change.shard.name))),
+    }
 }

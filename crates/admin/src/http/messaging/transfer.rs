@@ -12,7 +12,7 @@ use super::position::Position;
 use super::selection::{self, MessageConditions, Requeued};
 use crate::http::access::caller::allowed;
 use crate::http::prelude::*;
-use crate::http::request::change::{Change, missing_object};
+use crate::http::request::change::Change;
 use crate::http::request::fields::{Count, Short};
 use crate::http::request::read_request::text;
 
@@ -50,7 +50,8 @@ struct TransferResult {
     /// Messages that were delivered meanwhile, have expired or cannot be read.
     skipped: u64,
     /// The part of `skipped` that left the queue before a request reached it. The last response of
-    /// an action without `filter` and `ids` counts it. It includes the work of a request that was repeated.
+    /// an action without `ids` counts it, whether or not those messages match `filter`. It
+    /// includes the work of a request that was repeated.
     missing: u64,
     /// Names the first unreadable message, and the first offsets that a stream discarded.
     skipped_details: Vec<String>,
@@ -61,6 +62,9 @@ struct TransferResult {
     unacknowledged: u64,
     /// The `after` that continues the work; null once it has finished or stopped.
     next: Option<String>,
+    /// If a dry run ends before its queue does: the `after` that selects only what it has counted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    counted: Option<String>,
     /// Why the work stopped before its end.
     stopped: Option<StopCause>,
     /// The same as a sentence, with what to do about it.
@@ -109,7 +113,7 @@ struct Prepared {
     source: QueueView,
     /// The IDs that name no message, if no earlier request has counted them.
     absent: u64,
-    /// Whether every ready message of a classic or quorum queue is selected.
+    /// Whether every ready message of a classic or quorum queue is examined.
     is_whole_queue: bool,
 }
 
@@ -196,6 +200,7 @@ async fn transfer(
         0
     };
     done.skipped += absent + missing;
+    let is_preview = asked.dry_run == Some(true) && count_max > 0 && source.stream.is_none();
     let left = if asked.count == Some(0) {
         Some(source)
     } else {
@@ -203,11 +208,17 @@ async fn transfer(
     };
     let next = done.next.map(|after| Position {
         after,
+        examined: position.examined + done.scanned,
         unexamined,
         checked: done.checked,
         ..position
     });
+    let counted = match &next {
+        Some(next) if is_preview => Some(next.examined_part().to_string()),
+        Some(_) | None => None,
+    };
     ok(&TransferResult {
+        counted,
         remaining: left.as_ref().map_or(0, |queue| queue.ready),
         unacknowledged: left.map_or(0, |queue| queue.unsettled),
         next: next.as_ref().map(Position::to_string),
@@ -229,7 +240,6 @@ async fn prepare(
         conditions.map_or_else(|| Filter::of(&Query::default()), MessageConditions::filter)?;
     let needs_bodies = kind != Kind::Delete || filter.reads_bodies();
     let needs_messages = kind != Kind::Delete || !filter.is_empty();
-    let is_unfiltered = filter.is_empty() && asked.ids.is_none();
     let is_gone = |id| (change.shard).inspect(|shard| shard.next_arrival(id).is_none());
     selection::check_may_read(change, name).await?;
     if resumed
@@ -264,6 +274,8 @@ async fn prepare(
         ));
     }
     position.restrict(&mut selection);
+    // A count must include the messages that consumers may return before it is confirmed.
+    selection.includes_delivered = kind == Kind::Copy || asked.dry_run == Some(true);
     selection.needs_messages = needs_messages;
     selection.cursor.body_bytes = if needs_bodies { u64::MAX } else { 0 };
     let named = selection::resolve(&selection.cursor, asked.ids.as_deref()).await?;
@@ -272,7 +284,7 @@ async fn prepare(
         Some(_) | None => 0,
     };
     selection.ids = named.map(|named| named.sequences.into());
-    let is_whole_queue = is_unfiltered && !selection.is_stream;
+    let is_whole_queue = asked.ids.is_none() && !selection.is_stream;
     let work = Transfer {
         selection,
         action,
@@ -333,14 +345,7 @@ async fn action_of(
         may_write,
         "this needs write permission on exchange 'amq.default'",
     )?;
-    let queue = (change.shard).inspect(|shard| shard.topology().queue(to.as_bytes()));
-    if queue.is_none() && to.as_bytes().starts_with(b"mqtt.share/") {
-        return Err(ApiError::bad_request(
-            "to: a shared subscription receives messages only through its topic filter; choose \
-             another queue, or replay the messages through their exchange",
-        ));
-    }
-    let queue = queue.ok_or_else(|| missing_object("queue", to.as_bytes(), &vhost))?;
+    let queue = selection::find_destination(change, to)?;
     if kind == Kind::Move && queue == source.definition.id {
         return Err(ApiError::bad_request(
             "to: the destination is the source; name another queue",
@@ -383,6 +388,7 @@ fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> Transf
         remaining: 0,
         unacknowledged: 0,
         next: None,
+        counted: None,
         stopped,
         reason,
     }

@@ -13,6 +13,9 @@ const STEP_BYTES: usize = 6 << 10;
 /// The memory of a payload and its message beside their bytes, approximately.
 const OVERHEAD_BYTES: u64 = 128;
 
+/// Escapes of up to this size never turn a text into base64.
+const ESCAPE_ALLOWANCE_BYTES: u64 = 64 << 10;
+
 /// Bytes that are not encoded yet. Only an [`Answer`](super::answer::Answer) can serialize it.
 #[derive(Clone)]
 pub(crate) struct Payload {
@@ -68,6 +71,16 @@ impl Payload {
             None => payload.form = Form::Base64,
         }
         payload
+    }
+
+    /// A whole body: as text, unless it is not UTF-8 or its escapes make it much longer than base64.
+    pub(crate) fn compact(message: &Message) -> Self {
+        let text = Self::text_or_base64(message, u64::MAX);
+        if text.encoded_bytes > message.body_bytes() * 3 / 2 + ESCAPE_ALLOWANCE_BYTES {
+            Self::base64(message, u64::MAX)
+        } else {
+            text
+        }
     }
 
     pub(crate) fn is_text(&self) -> bool {

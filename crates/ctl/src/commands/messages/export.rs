@@ -54,6 +54,9 @@ impl Arguments {
             Some(file) => write_file(body, file, &bar),
             None => write_lines(body, io::stdout().lock(), is_shown, &bar),
         };
+        let missing = header("menzil-expected")
+            .unwrap_or(0)
+            .saturating_sub(bar.position());
         let count = messages(bar.position());
         bar.finish_and_clear();
         match written {
@@ -69,6 +72,12 @@ impl Arguments {
         if let Some(note) = header("menzil-unacknowledged").and_then(unacknowledged_note) {
             warning(&note);
         }
+        if missing > 0 {
+            return Err(Exit::Data.because(format!(
+                "Not included: {} that expired or left the queue during the export",
+                messages(missing)
+            )));
+        }
         Ok(())
     }
 }
@@ -76,12 +85,42 @@ impl Arguments {
 /// The file is synced, because its messages may be deleted from their queue next.
 fn write_file(body: impl Read, name: &Path, bar: &ProgressBar) -> io::Result<()> {
     let named = |error: io::Error| io::Error::other(format!("{}: {error}", name.display()));
+    if name.is_file() {
+        return replace_file(body, name, bar).map_err(named);
+    }
     let file = File::create(name).map_err(named)?;
     write_lines(body, &file, false, bar)?;
     if name.is_file() {
         file.sync_all().map_err(named)?;
+        sync_directory_of(name).map_err(named)?;
     }
     Ok(())
+}
+
+/// The earlier file stays until the whole response is on disk, if its directory is writable.
+fn replace_file(body: impl Read, name: &Path, bar: &ProgressBar) -> io::Result<()> {
+    // Opening it refuses a read-only file, which a rename would replace.
+    let earlier = File::options().write(true).open(name)?;
+    let name = name.canonicalize()?;
+    let temporary = match tempfile::NamedTempFile::new_in(name.parent().unwrap_or(&name)) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            earlier.set_len(0)?;
+            write_lines(body, &earlier, false, bar)?;
+            return earlier.sync_all();
+        }
+        created => created?,
+    };
+    let file = temporary.as_file();
+    file.set_permissions(earlier.metadata()?.permissions())?;
+    write_lines(body, file, false, bar)?;
+    file.sync_all()?;
+    temporary.persist(&name)?;
+    sync_directory_of(&name)
+}
+
+fn sync_directory_of(file: &Path) -> io::Result<()> {
+    let file = file.canonicalize()?;
+    File::open(file.parent().unwrap_or(&file))?.sync_all()
 }
 
 fn write_lines(

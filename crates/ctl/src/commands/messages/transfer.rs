@@ -72,6 +72,8 @@ struct Totals {
     is_lower_bound: bool,
     /// Why the work ended early.
     stopped: Option<String>,
+    /// The last response's `counted`, if messages remain behind those that were counted.
+    counted: Option<Value>,
 }
 
 impl<'a> Job<'a> {
@@ -100,9 +102,9 @@ impl<'a> Job<'a> {
         self.send_to(to, ("copy", "copied"))
     }
 
-    /// Deletes no message that arrived or was requeued while the question was open.
+    /// Deletes only the messages that its question has counted.
     pub(super) fn delete(mut self, has_yes_flag: bool) -> Result<(), Error> {
-        let start = self.start()?;
+        let mut start = self.start()?;
         if !has_yes_flag && !self.selection.dry_run {
             let selected = self.count_selected(&start)?;
             let count = selected.affected;
@@ -110,6 +112,16 @@ impl<'a> Job<'a> {
             let question = format!("Delete {} from queue '{queue}'?", messages(count));
             if count == 0 {
                 return selected.report("deleted");
+            }
+            match &selected.counted {
+                Some(Value::Null) => return Err(Exit::Unavailable.because(
+                    "a server before release 0.4.0 cannot limit a deletion to the messages that \
+                     --count has counted; name them with --id, or add --yes",
+                )),
+                Some(counted) => {
+                    start = json!({ "next": counted, "remaining": number(&start, "remaining") })
+                }
+                None => {}
             }
             confirm(&question, false)?;
             self.confirmed = Some(selected);
@@ -135,7 +147,9 @@ impl<'a> Job<'a> {
     }
 
     fn count_selected(&self, start: &Value) -> Result<Totals, Error> {
-        if let Some(affected) = self.unfiltered_count(start) {
+        if let Some(affected) = self.unfiltered_count(start)
+            && affected == number(start, "remaining")
+        {
             return Ok(Totals {
                 affected,
                 ..Totals::default()
@@ -172,7 +186,7 @@ impl<'a> Job<'a> {
         if is_dry_run {
             return totals.report(&format!("would be {done}"));
         }
-        // With a filter, or before release 0.4.0, the server does not count what consumers take.
+        // Before release 0.4.0, the server does not count what consumers take.
         if self.removes_messages() && !totals.is_lower_bound {
             let expected = match &self.confirmed {
                 Some(confirmed) => confirmed.affected + confirmed.skipped,
@@ -269,7 +283,9 @@ impl Totals {
         if self.skipped > 0 {
             let count = messages(self.skipped);
             return Err(Exit::Data.because(format!(
-                "Not included: {count} no longer ready, expired or unreadable"
+                "Not included: {count} no longer ready, expired or unreadable. A restart or a \
+                 change of leader also skips transient messages. List the queue to see what \
+                 remains, and run the command again if needed"
             )));
         }
         Ok(())
@@ -283,6 +299,8 @@ impl Totals {
             self.skipped = self.skipped.saturating_sub(number(response, "missing"));
         }
         self.unacknowledged = number(response, "unacknowledged");
+        self.counted =
+            (!field(response, "next").is_null()).then(|| field(response, "counted").clone());
         let reason = Some(field(response, "reason")).filter(|reason| !reason.is_null());
         self.stopped = reason.map(|reason| escaped(&text(reason)));
         if let Some(why) = &mut self.stopped

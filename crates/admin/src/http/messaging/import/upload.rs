@@ -89,19 +89,19 @@ impl<'a> Upload<'a> {
             .message_bytes_max
             .as_usize()
             .saturating_mul(ESCAPE_BYTES_MAX);
-        let setting = if line_bytes.saturating_sub(METADATA_BYTES_MAX) > payload_bytes_max {
-            "message_bytes_max"
+        let advice = if line_bytes.saturating_sub(METADATA_BYTES_MAX) > payload_bytes_max {
+            "raise the setting message_bytes_max"
         } else if !caller.identity.is_owner
             && line_bytes > node.settings.http_body_bytes_max.as_usize()
         {
-            "http_body_bytes_max"
+            "import it on the server with --data-dir, which is exempt from http_body_bytes_max"
         } else {
             return node
                 .blocked_reason()
                 .map_or(Ok(()), |why| Err(ApiError::unavailable(why)));
         };
         Err(ApiError::bad_request(format_args!(
-            "the line is too long; raise the setting {setting}"
+            "the line is too long; {advice}"
         )))
     }
 
