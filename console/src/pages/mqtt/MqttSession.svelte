@@ -22,10 +22,11 @@
   const isOwn = $derived(session.data?.anonymous === false && session.data.user === login.user?.name);
 
   async function remove(): Promise<void> {
-    const { queued, in_flight, subscriptions, connected, will } = await api.get(PATH, key);
-    const messages = queued + in_flight;
+    const { queued, in_flight, shared_queued, subscriptions, connected, will } = await api.get(PATH, key);
+    const messages = queued + in_flight + (shared_queued ?? 0);
     const sentences = [
       `This destroys the session, its ${plural(subscriptions, 'subscription')} and ${plural(messages, 'message')}.`,
+      shared_queued && `That includes ${count(shared_queued)} in shared subscriptions that have no other member.`,
       connected && 'The client is disconnected.',
       will && 'Its will message is published.',
       'It cannot be undone.',
@@ -38,7 +39,7 @@
       counted: {
         noun: 'message',
         shown: messages,
-        current: () => api.get(PATH, key).then((now) => now.queued + now.in_flight),
+        current: () => api.get(PATH, key).then((now) => now.queued + now.in_flight + (now.shared_queued ?? 0)),
       },
       run: async (bound) => {
         await api.delete(PATH, { ...key, ...bound });

@@ -45,9 +45,19 @@ fn of_session(host: &Host<'_>, id: QueueId) -> Option<Finding> {
     if session.connection.is_some() {
         return None;
     }
+    let shared = match host
+        .shard
+        .inspect(|shard| shard.shared_backlog_of(&session.client_id))
+    {
+        0 => String::new(),
+        messages => format!(
+            " and {} in shared subscriptions that have no other member",
+            count(messages, "message")
+        ),
+    };
     let text = format!(
-        "The MQTT session of client {} is on hold with {}, because its user lost a permission or \
-         its login. It does not expire.",
+        "The MQTT session of client {} is on hold with {}{shared}, because its user lost a \
+         permission or its login. It does not expire.",
         quoted(&session.client_id),
         count(session.ready, "message"),
     );

@@ -6,7 +6,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use menzil_base::log;
-use menzil_core::{Options, SessionOwner, SessionSummary};
+use menzil_core::{Options, SessionOwner, SessionSummary, Shard};
 use menzil_model::fact::Subscription;
 use menzil_model::{Name, text_of};
 use menzil_node::commit_log::NotLeader;
@@ -52,7 +52,7 @@ pub(crate) async fn show(
 
 /// Deletes a session and its queued messages, closes its connection and publishes its will.
 #[cfg_attr(test, utoipa::path(delete, path = "/api/mqtt/sessions/{vhost}/{client_id}", tag = "mqtt", params(
-    ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this"),
+    ("if-messages-at-most" = Option<u64>, Query, description = "Answer 409 rather than delete more messages than this, including `shared_queued`"),
 )))]
 pub(crate) async fn delete(
     change: Change,
@@ -63,8 +63,9 @@ pub(crate) async fn delete(
     blocking(move || {
         let shown = Name::cut(client_id.as_bytes());
         let has_more = Cell::new(false);
-        let is_within_bound = |session: &SessionSummary| {
-            has_more.set(session.ready + session.in_flight > bound);
+        let is_within_bound = |shard: &Shard, session: &SessionSummary| {
+            let shared = shard.shared_backlog_of(&session.client_id);
+            has_more.set(session.ready + session.in_flight + shared > bound);
             !has_more.get()
         };
         match end(
@@ -104,7 +105,12 @@ pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
         let clients = views::sessions(&change.shard)
             .filter(is_away)
             .map(|one| one.client_id);
-        let count = end(&change, clients, is_away, ("away_seconds", &seconds))?;
+        let count = end(
+            &change,
+            clients,
+            |_, one| is_away(one),
+            ("away_seconds", &seconds),
+        )?;
         ok(&DeletedCount { deleted: count })
     })
     .await
@@ -113,13 +119,14 @@ pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
 fn end(
     change: &Change,
     clients: impl IntoIterator<Item = Bytes>,
-    is_meant: impl Fn(&SessionSummary) -> bool,
+    is_meant: impl Fn(&Shard, &SessionSummary) -> bool,
     which: log::Field<'_>,
 ) -> Result<usize, NotLeader> {
     let (caller, shard) = (&change.caller, &change.shard);
     let may_end = reach(&change.node, caller, Tag::Administrator);
-    let count =
-        shard.delete_sessions(&change.node, clients, |one| may_end(one) && is_meant(one))?;
+    let count = shard.delete_sessions(&change.node, clients, |shard, one| {
+        may_end(one) && is_meant(shard, one)
+    })?;
     if count > 0 {
         log::info(
             "MQTT sessions deleted by an operator",
@@ -223,7 +230,11 @@ fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
     }))?;
     let mut object = json(&request.node, driver, &session);
     let details: Vec<_> = subscriptions.iter().map(of_subscription).collect();
-    extend(&mut object, json!({ "subscription_details": details }));
+    let shared = driver.inspect(|shard| shard.shared_backlog_of(client_id));
+    extend(
+        &mut object,
+        json!({ "subscription_details": details, "shared_queued": shared }),
+    );
     request.query.one(object)
 }
 
@@ -259,6 +270,9 @@ struct MqttSession {
     dropped: u64,
     /// QoS 0 messages that were not queued because the client was offline.
     dropped_offline: u64,
+    /// Messages of shared subscriptions that end with the session, their last member. Not in lists.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shared_queued: Option<u64>,
     /// The first 1000 subscriptions. Not in lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     subscription_details: Option<Vec<MqttSubscription>>,
@@ -305,6 +319,7 @@ fn json(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> Value {
         ages: ages(node, shard, session),
         dropped: session.dropped,
         dropped_offline: session.dropped_offline,
+        shared_queued: None,
         subscription_details: None,
     })
 }

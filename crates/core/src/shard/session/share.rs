@@ -18,6 +18,43 @@ use crate::queue::{Queue, RemovedEntryCounter, sequence_range_ignoring_flags};
 use crate::topology::Topology;
 
 impl Shard {
+    /// The queues of shared subscriptions.
+    #[doc(hidden)]
+    pub fn shared_queues(&self) -> Vec<QueueId> {
+        self.sessions
+            .groups
+            .iter()
+            .filter_map(|(_, group)| group.queue)
+            .collect()
+    }
+
+    /// How many messages of shared subscriptions would be discarded with a client's session,
+    /// because it is their last member. Those that are assigned to the session are not included.
+    #[doc(hidden)]
+    pub fn shared_backlog_of(&self, client_id: &[u8]) -> u64 {
+        let Some(id) = self.session_id(client_id) else {
+            return 0;
+        };
+        let session = self
+            .queues
+            .by_id
+            .get(&id)
+            .and_then(|queue| queue.role.session());
+        self.sessions
+            .groups
+            .iter()
+            .filter(|(_, group)| group.members().eq([id]) && !group.is_suspended(id))
+            .filter_map(|(_, group)| self.queues.by_id.get(&group.queue?))
+            .map(|queue| {
+                let assigned = session
+                    .iter()
+                    .flat_map(|session| session.assigned.values())
+                    .filter(|one| one.group == queue.definition.id);
+                queue.index.len().saturating_sub(assigned.count() as u64)
+            })
+            .sum()
+    }
+
     /// Creates the missing queues of the shared subscriptions in `facts`. Returns the journal index
     /// that the SUBACK waits for, or 0 if none was created.
     pub(super) fn create_missing_shared_queues(

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use menzil_core::mqtt_import::{Refusal, Step};
 use menzil_core::{
     Discard, DiscardReason, DiscardSource, Glob, Permitted, ResumedSessionClient, SessionClient,
-    SessionOwner, SessionSummary, TopicPublish, TopicRights,
+    SessionOwner, SessionSummary, Shard, TopicPublish, TopicRights,
 };
 use menzil_model::{ConnectionId, Name, QueueId};
 
@@ -100,7 +100,7 @@ impl ShardDriver {
         &self,
         node: &Node,
         clients: impl IntoIterator<Item = Bytes>,
-        is_selected: impl Fn(&SessionSummary) -> bool,
+        is_selected: impl Fn(&Shard, &SessionSummary) -> bool,
     ) -> Result<usize, NotLeader> {
         let mut count = 0;
         for client_id in clients {
@@ -108,7 +108,7 @@ impl ShardDriver {
                 let (shard, mut outlet, log) = batch.parts(touched);
                 if shard
                     .view_session(&client_id)
-                    .is_some_and(|one| is_selected(&one))
+                    .is_some_and(|one| is_selected(shard, &one))
                 {
                     shard.delete_session(outlet.now_ms, &client_id, log, &mut outlet);
                     count += 1;
