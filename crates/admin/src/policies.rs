@@ -2,7 +2,7 @@
 //! not for tasks.
 
 use menzil_base::log;
-use menzil_core::{PolicyError, Refusal, policy_creator};
+use menzil_core::{PolicyError, Refusal};
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, text_of};
 use menzil_node::commit_log::NotLeader;
@@ -20,30 +20,17 @@ pub(crate) fn set(
     (name, is_operator): (&str, bool),
     parts: &PolicyParts,
 ) -> Result<Result<PolicyDefinition, Vec<PolicyError>>, NotLeader> {
-    match definitions::policy_of(name, is_operator, parts) {
-        Ok(policy) => store(node, shard, policy),
-        mistakes @ Err(_) => Ok(mistakes),
-    }
-}
-
-/// As [`set`], for a policy that has been validated.
-pub(crate) fn store(
-    node: &Node,
-    shard: &ShardDriver,
-    policy: PolicyDefinition,
-) -> Result<Result<PolicyDefinition, Vec<PolicyError>>, NotLeader> {
+    let policy = match definitions::policy_of(name, is_operator, parts) {
+        Ok(policy) => policy,
+        mistakes @ Err(_) => return Ok(mistakes),
+    };
     let mut touched = FlushList::new();
     let done = shard.batch(node).set_policy(policy.clone(), &mut touched);
     node.flush(&mut touched);
     if let Err(refusal) = done {
         return Ok(Err(vec![mistake_of(&refusal, shard)]));
     }
-    if policy_creator::of(&policy).is_some() {
-        // The creator may have lost a right since the check.
-        menzil_node::owners::policies::review(node, shard);
-    }
-    let name = text_of(policy.name.as_bytes());
-    finish(node, shard, "policy set", (&name, policy.is_operator))?;
+    finish(node, shard, "policy set", (name, is_operator))?;
     Ok(Ok(policy))
 }
 
@@ -85,9 +72,6 @@ pub(crate) struct Policy {
     /// With `usage=true`, unless counting takes over half a second.
     #[serde(skip_serializing_if = "Option::is_none")]
     usage: Option<Usage>,
-    /// With `usage=true`: true if the policy does not apply to MQTT shared subscriptions.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    skips_shared_subscriptions: Option<bool>,
 }
 
 /// The objects that use a policy, directly or below a layered policy.
@@ -115,11 +99,9 @@ pub(crate) fn json_with_usage(
         pattern: text_of(&policy.pattern),
         apply_to: policy.apply_to.name(),
         priority: policy.priority,
-        definition: json_of(&policy_creator::as_requested(policy).definition),
+        definition: json_of(&policy.definition),
         precedence,
         usage,
-        skips_shared_subscriptions: (precedence.is_some() && policy_creator::skips_shared(policy))
-            .then_some(true),
     })
 }
 

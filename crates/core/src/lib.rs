@@ -74,8 +74,6 @@ pub use mqtt::{Glob, Translation, is_plain_character};
 pub use mqtt::{shared_filter_of_name, shared_queue_hint};
 #[doc(hidden)]
 pub use policy::Inclusion;
-#[doc(hidden)]
-pub use policy::creator as policy_creator;
 pub use policy::{
     Applied, Pattern, PoliciesView, PolicyError, PolicyOutcome, PolicyRequest, PolicyTrial,
     Reach as PolicyReach,

@@ -3,7 +3,6 @@
 //!
 //! Invariant: a rule is never deleted here, and a capture keeps its queue.
 
-pub mod policies;
 pub mod traces;
 
 use std::collections::BTreeSet;
@@ -96,9 +95,6 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         return;
     }
     traces::stop_recording(node);
-    for shard in node.shards.all() {
-        policies::review(node, &shard);
-    }
     let owned = changed.links.iter().filter(|(_, state)| {
         (state.creator.as_ref()).is_some_and(|user| users.contains(&Name::cut(user.as_bytes())))
     });
@@ -114,7 +110,6 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
 /// Applies the current rights of all creators to a virtual host. It does not wait for the disk,
 /// because every start and every new leader repeats it.
 pub(crate) fn review(node: &Node, shard: &ShardDriver) {
-    policies::review(node, shard);
     let vhost = &shard.name;
     if node
         .catalog

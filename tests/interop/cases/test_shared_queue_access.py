@@ -8,6 +8,7 @@ from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
 from test_auth_backends import needs, service_paths
 from test_mqtt_access import ADA, GUEST, OF_GUEST, rule
+from test_oauth2 import EVERYTHING, issuer  # noqa: F401
 from tls_fixtures import may, pki  # noqa: F401
 from web_service import web_service
 
@@ -143,53 +144,62 @@ def test_an_http_backend_is_asked_for_the_filter(node, pki, tmp_path):
             assert [may(conn, "basic.get", queue=name) for name in (SECRET, OWN)] == [False, True]
 
 
-DIVERTING = {"max-length": 0, "dead-letter-exchange": "", "dead-letter-routing-key": "out"}
+DEAD_LETTERS = {"dead-letter-exchange": "", "dead-letter-routing-key": "out"}
 
 
-def set_policy(server, definition):
-    Site(server).declare("mail")
-    server.api(**ADA).put("policies/%2F/p", {"pattern": "^m", "apply-to": "queues", "definition": definition})
-
-
-def assert_policy_skips_only_backlogs(server, definition):
-    api = server.api()
-    assert api.get("policies/%2F/p")["definition"] == definition
-    assert api.get("queues/%2F/mail")["effective_policy_definition"] == definition
-    before = Site(server).count(SECRET)
-    server.mqtt(level=5, **GUEST).publish("cmd/2", b"later", 1)
-    assert Site(server).count(SECRET) == before + 1
-    assert api.get("policies/%2F", usage="true")[0]["skips_shared_subscriptions"]
+def set_policy(api, name, definition, pattern="^mqtt", priority=0):
+    """Returns the status."""
+    policy = {"pattern": pattern, "apply-to": "queues", "definition": definition, "priority": priority}
+    return api.request("PUT", f"policies/%2F/{name}", policy).status
 
 
 @restrictions
-def test_the_limit_of_a_restricted_user_skips_backlogs_also_after_an_import(server, how):
+def test_no_policy_change_shortens_a_forbidden_backlog(server, how):
     restrict(server, how)
-    set_policy(server, {"max-length": 0})
-    exported = server.api().get("definitions/%2F")["policies"]
-    server.api().delete("policies/%2F/p")
-    server.api().post("definitions/%2F", {"policies": exported})
-    assert Site(server).count(SECRET) == 1
-    assert_policy_skips_only_backlogs(server, {"max-length": 0})
+    ada = server.api(**ADA)
+    assert set_policy(ada, "own", {"max-length": 0}, "/own/") == 201
+    assert set_policy(ada, "low", {"max-length": 0}) == 401
+    assert set_policy(ada, "high", {"max-length": 1, "message-ttl": 0, "expires": 1}, priority=1) == 201
+    assert set_policy(ada, "low", {"max-length": 0}) == 201
+    assert ada.request("DELETE", "policies/%2F/high").status == 401
+    assert (Site(server).count(SECRET), Site(server).count(OWN)) == (1, 0)
 
 
-def test_the_policy_of_a_user_without_permissions_skips_backlogs(server):
+@restrictions
+def test_empty_permissions_do_not_exempt_a_policymaker_with_forbidden_topics(server, how):
     server.api().put("permissions/%2F/ada", {"configure": "", "write": "", "read": ""})
-    set_policy(server, DIVERTING)
-    assert Site(server).count("out") == 0
-    assert_policy_skips_only_backlogs(server, DIVERTING)
+    assert set_policy(server.api(**ADA), "before", DEAD_LETTERS) == 201
+    restrict(server, how)
+    assert set_policy(server.api(**ADA), "after", DEAD_LETTERS) == 401
 
 
-@pytest.mark.parametrize("how", ["permissions", "rules", "deletion"])
-def test_a_policy_leaves_backlogs_when_its_creator_loses_a_topic(server, how):
-    set_policy(server, DIVERTING)
-    until(lambda: Site(server).count("out") == 2)
-    assert server.api().get("definitions")["policies"][0]["definition"] == DIVERTING
-    server.crash()
-    if how == "deletion":
-        server.api().delete("users/ada")
-    else:
+@pytest.mark.parametrize("how", ["permissions", "cleared", "deleted"])
+@pytest.mark.parametrize("is_layered", [True, False])
+def test_a_backlog_keeps_dead_lettering_when_a_policymaker_loses_a_right(server, how, is_layered):
+    api, ada = server.api(), server.api(**ADA)
+    assert set_policy(api if is_layered else ada, "base", DEAD_LETTERS | {"max-length": 1}) == 201
+    if is_layered:
+        assert set_policy(ada, "top", {"message-ttl": 9_999_999, "layered": True}, priority=1) == 201
+    if how == "permissions":
         restrict(server, how)
-    until(lambda: not server.api().get(path("queues", "/", SECRET))["effective_policy_definition"])
-    assert_policy_skips_only_backlogs(server, DIVERTING)
-    server.crash()
-    assert Site(server).count(SECRET) == 1
+    else:
+        api.delete("users/ada" if how == "deleted" else "permissions/%2F/ada")
+    server.mqtt(level=5, **GUEST).publish("cmd/2", b"later", 1)
+    until(lambda: Site(server).count("out") == 1)
+
+
+def test_the_policy_of_a_token_holder_applies_to_backlogs(node, issuer):
+    server = node(issuer.settings)
+    Site(server).declare("out")
+    fill(server, "cmd")
+    api = server.api(user="alice", password=issuer.token(scope=f"{EVERYTHING} mq.tag:policymaker"))
+    assert set_policy(api, "p", DEAD_LETTERS | {"max-length": 0}) == 201
+    until(lambda: Site(server).count("out") == 1)
+
+
+def test_the_deletion_of_a_last_member_counts_the_backlog(server):
+    api, session = server.api(), "mqtt/sessions/%2F/member-cmd"
+    assert api.get(session)["shared_queued"] == 1
+    assert api.request("DELETE", session + "?if-messages-at-most=0").status == 409
+    server.mqtt("second", **GUEST, **durable(5)).subscribe(("$share/g/cmd/#", 1))
+    api.delete(session + "?if-messages-at-most=0")

@@ -6,7 +6,6 @@
 use menzil_model::{Name, Value};
 
 use super::ObjectKind;
-use super::creator::SKIP_SHARED;
 use crate::arguments::{as_string, interval_to_milliseconds, parse_duration_value};
 use crate::queue::{Overflow, RequestedSettings, RetryKind};
 
@@ -254,7 +253,7 @@ pub(crate) const RETAIN_AGE: &str = "retain-age";
 pub(super) const LAYERED: &str = "layered";
 
 /// All policy keys.
-pub(super) static KEYS: [PolicyKey; 37] = {
+pub(super) static KEYS: [PolicyKey; 36] = {
     use MergeRule::{ByType, Higher, Imposed, Limit, Lower, Own};
     const BYTES: &str = "is not a valid maximum memory in bytes";
     const NAME: &str = "a string of at most 255 bytes";
@@ -269,14 +268,6 @@ pub(super) static KEYS: [PolicyKey; 37] = {
             "is not a valid layered value",
             "true or false",
             Some(Imposed),
-            Imposed,
-        ),
-        new_policy_key(
-            SKIP_SHARED,
-            |value| matches!(value, Value::Bool(_)),
-            "is not a valid skip-shared-subscriptions value",
-            "true or false",
-            None,
             Imposed,
         ),
         new_policy_key(

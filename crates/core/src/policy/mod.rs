@@ -9,7 +9,6 @@
 //! kinds.
 
 mod check;
-pub mod creator;
 mod error;
 mod keys;
 mod pattern;
@@ -24,7 +23,6 @@ mod view;
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Name, Value};
 
-use self::creator::SKIP_SHARED;
 use self::keys::LAYERED;
 pub use self::pattern::{Inclusion, Pattern};
 use crate::api::{Warning, Warnings};
@@ -244,19 +242,10 @@ fn values_with_inheritance<'a>(
         if !is_match {
             continue;
         }
-        // A skipped policy still hides the next ones and keeps its `overflow`. Otherwise another
-        // policy's limit would discard the messages that this one dead-lettered or refused.
-        let is_skipped = subject == ObjectKind::ClassicQueue
-            && name.starts_with(b"mqtt.share/")
-            && creator::skips_shared(&policy.definition);
         for (name, value) in policy.definition.definition.fields() {
-            let Some(key) = PolicyKey::find_by_name(name) else {
+            let Some(key) = PolicyKey::find_by_name(name).filter(|key| key.name != LAYERED) else {
                 continue;
             };
-            if [LAYERED, SKIP_SHARED].contains(&key.name) || (is_skipped && key.name != "overflow")
-            {
-                continue;
-            }
             if !given.iter().any(|other| std::ptr::eq(other.key, key)) {
                 given.push(EffectiveValue {
                     key,
@@ -265,7 +254,7 @@ fn values_with_inheritance<'a>(
                 });
             }
         }
-        if is_skipped || !policy.is_layered {
+        if !policy.is_layered {
             break;
         }
     }

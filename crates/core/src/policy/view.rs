@@ -1,6 +1,6 @@
 //! A snapshot of the policies, so that patterns can be matched without blocking the shard.
 
-use menzil_model::fact::QueueDefinition;
+use menzil_model::fact::{PolicyDefinition, QueueDefinition};
 use menzil_model::{Name, Table, TableBuilder};
 
 use super::{ObjectKind, Policies, Policy};
@@ -21,6 +21,15 @@ pub struct Applied {
 }
 
 impl PoliciesView {
+    /// Replaces or removes an ordinary policy in this snapshot only.
+    #[doc(hidden)]
+    pub fn replace(&mut self, name: &Name, policy: Option<PolicyDefinition>) {
+        match policy {
+            Some(policy) => self.0.set(policy),
+            None => self.0.remove(name, false),
+        }
+    }
+
     /// Returns the policies that apply to a queue.
     pub fn of_queue(&self, queue: &QueueDefinition) -> Applied {
         self.applied_policies(ObjectKind::of_queue(queue), queue.name.as_bytes())

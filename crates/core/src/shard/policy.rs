@@ -12,7 +12,10 @@ use super::publish::PendingEntries;
 use super::watch::MonitoringState;
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log, Refusal};
-use crate::policy::{ObjectKind, POLICIES_MAX, Policies, creator, queue_settings_with_warnings};
+use crate::policy::{
+    ObjectKind, POLICIES_MAX, Policies, PoliciesView, effective_queue_settings,
+    queue_settings_with_warnings,
+};
 use crate::queue::Overflow;
 use crate::retention::Retention;
 use crate::topology::Topology;
@@ -121,27 +124,6 @@ impl Shard {
         Ok(index)
     }
 
-    /// Makes a policy skip shared subscriptions, unless it was replaced meanwhile. A full disk does
-    /// not prevent this.
-    #[doc(hidden)]
-    pub fn skip_shared_subscriptions(
-        &mut self,
-        now: u64,
-        policy: &PolicyDefinition,
-        log: &mut dyn Log,
-        effects: &mut dyn Effects,
-    ) {
-        if self.policies.find(&policy.name, policy.is_operator) != Some(policy) {
-            return;
-        }
-        let mut policy = policy.clone();
-        creator::skip_shared(&mut policy);
-        let mut cx = Context { now, log, effects };
-        self.journal_and_apply(&mut cx, Fact::PolicySet(policy), true);
-        self.sweep
-            .list_objects_to_refresh(&self.topology, &self.queues);
-    }
-
     /// Clears a policy. Returns the journal index to wait for, or `None` if there is no such
     /// policy.
     pub fn clear_policy(
@@ -160,6 +142,18 @@ impl Shard {
         self.sweep
             .list_objects_to_refresh(&self.topology, &self.queues);
         Some(index)
+    }
+
+    /// The queue's name, if its length limits under these policies would remove messages at once.
+    #[doc(hidden)]
+    pub fn name_if_trimmed(&self, id: QueueId, policies: &PoliciesView) -> Option<Name> {
+        let queue = self.queues.by_id.get(&id)?;
+        let settings = effective_queue_settings(&queue.definition, &policies.0);
+        let is_trimmed = settings != *queue.settings
+            && settings.overflow == Overflow::DropHead
+            && settings
+                .exceeds_length_limit(queue.index.ready_count(), queue.ready_size_for_limit());
+        is_trimmed.then(|| queue.definition.name.clone())
     }
 
     /// Whether a policy change is still being applied. If so, [`Shard::expire`] is due and

@@ -235,19 +235,7 @@ impl ShardDriver {
 
     /// All policies.
     pub fn policies(&self) -> Vec<PolicyDefinition> {
-        let mut all: Vec<_> = self.state.lock().shard.policies().cloned().collect();
-        for policy in &mut all {
-            menzil_core::policy_creator::set(policy, None);
-        }
-        all
-    }
-
-    /// See [`Shard::skip_shared_subscriptions`].
-    pub(crate) fn skip_shared_subscriptions(&self, node: &Node, policy: &PolicyDefinition) {
-        self.with_batch(node, |batch, touched| {
-            let (shard, mut outlet, log) = batch.parts(touched);
-            shard.skip_shared_subscriptions(outlet.now_ms, policy, log, &mut outlet);
-        });
+        self.state.lock().shard.policies().cloned().collect()
     }
 
     /// The effective settings of an exchange or queue.

@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
-use menzil_core::{PolicyError, PolicyReach, Right, Subject};
+use menzil_core::{PolicyError, PolicyReach, Right, Shard, Subject};
+use menzil_model::Name;
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_node::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::owners;
 
 use super::policy_usage;
 use crate::definitions::{PolicyParts, policy_of};
@@ -190,16 +190,13 @@ fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, Api
 }
 
 fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewPolicy) -> Reply {
+    let parts = body.into();
+    if let Ok(policy) = policy_of(name, is_operator, &parts) {
+        check_redirection(change, &policy)?;
+        check_backlogs(change, name, Some(policy))?;
+    }
     let is_new = find(&change.shard, name, is_operator).is_err();
-    let set = match policy_of(name, is_operator, &body.into()) {
-        Ok(mut policy) => {
-            check_redirection(change, &policy)?;
-            let owner = Owner::present(&change.node.users, &change.caller.identity);
-            owners::policies::attribute(&change.node, &change.shard, &owner, &mut policy);
-            policies::store(&change.node, &change.shard, policy)?
-        }
-        mistakes @ Err(_) => mistakes,
-    };
+    let set = policies::set(&change.node, &change.shard, (name, is_operator), &parts)?;
     if query.flag("describe") {
         return ok(&described(&change.shard, set)?);
     }
@@ -209,7 +206,7 @@ fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewP
 
 /// A policy that redirects messages needs the permissions that the same arguments need in a
 /// declaration, for every name that it can match. A policymaker without any permission has the tag
-/// only to manage policies for others.
+/// only to manage policies for others, unless topics are forbidden to that user.
 fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), Denial> {
     let (shard, identity) = (&change.shard, &change.caller.identity);
     let (owner, vhost) = (
@@ -221,6 +218,7 @@ fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), D
         || ![Right::Configure, Right::Write, Right::Read]
             .into_iter()
             .any(has_right)
+            && !owner.has_topic_restrictions(vhost)
     {
         return Ok(());
     }
@@ -246,6 +244,36 @@ fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), D
             ApplyTo::All | ApplyTo::Queues | ApplyTo::ClassicQueues
         ) {
             owner.check_reads_all_backlogs(vhost, &policy.pattern)?;
+        }
+    }
+    Ok(())
+}
+
+/// A user with topic restrictions may not shorten a shared backlog that the user may not read.
+/// Clearing a policy can do that too, because the next matching one then applies.
+fn check_backlogs(
+    change: &Change,
+    name: &str,
+    policy: Option<PolicyDefinition>,
+) -> Result<(), Denial> {
+    let shard = &change.shard;
+    let vhost = shard.name.as_bytes();
+    let owner = Owner::present(&change.node.users, &change.caller.identity);
+    if owner.is_administrator() || !owner.has_topic_restrictions(vhost) {
+        return Ok(());
+    }
+    let mut policies = shard.inspect(Shard::view_policies);
+    policies.replace(&Name::cut(name.as_bytes()), policy);
+    for id in shard.inspect(Shard::shared_queues) {
+        if let Some(queue) = shard.inspect(|shard| shard.name_if_trimmed(id, &policies))
+            && owner
+                .check(vhost, Subject::Queue(queue.as_bytes(), Right::Read))
+                .is_err()
+        {
+            return Err(owner.refuse(format_args!(
+                "may not read the shared subscription '{queue}', and a length limit would remove \
+                 its messages: narrow the policy's pattern, or ask an administrator"
+            )));
         }
     }
     Ok(())
@@ -280,6 +308,7 @@ fn invalid(mistakes: Vec<PolicyError>) -> ApiError {
 }
 
 fn clear(change: &Change, name: &str, is_operator: bool) -> Reply {
+    check_backlogs(change, name, None)?;
     if policies::clear(&change.node, &change.shard, (name, is_operator))? {
         no_content()
     } else {

@@ -1,6 +1,6 @@
 //! An owner's access to MQTT topics.
 
-use menzil_core::{Inclusion, TopicRights};
+use menzil_core::{Inclusion, Right, Subject, TopicRights};
 use menzil_model::Escaped;
 
 use super::{Denial, Owner};
@@ -30,7 +30,7 @@ impl Owner {
     pub fn check_reads_all_backlogs(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
         // No topic rule covers every topic, because `#` leaves out those that begin with `$`.
         if self.topic_rights().is_none() && self.may_bind_topic(vhost, b"#")?
-            || !Self::can_match_backlogs(pattern)
+            || matches!(Inclusion::of(pattern, OTHER_QUEUES), Inclusion::Complete)
         {
             return Ok(());
         }
@@ -41,8 +41,14 @@ impl Owner {
         ))
     }
 
-    pub(crate) fn can_match_backlogs(pattern: &[u8]) -> bool {
-        !matches!(Inclusion::of(pattern, OTHER_QUEUES), Inclusion::Complete)
+    /// Whether topic permissions or topic rules keep the user from reading some MQTT topic.
+    pub fn has_topic_restrictions(&self, vhost: &[u8]) -> bool {
+        let every_topic = Subject::Topic {
+            exchange: self.users.topics.exchange.as_bytes(),
+            key: b"#",
+            right: Right::Read,
+        };
+        self.topic_rights().is_some() || self.check(vhost, every_topic).is_err()
     }
 
     fn may_bind_topic(&self, vhost: &[u8], topic: &[u8]) -> Result<bool, Denial> {
