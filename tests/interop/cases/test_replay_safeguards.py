@@ -262,3 +262,21 @@ def test_a_move_stops_if_any_dead_letter_target_could_overflow(site):
     site.queue("to", **{"x-message-ttl": 0, "x-dead-letter-exchange": "amq.fanout"})
     assert act(site.api, "move", "from", to="to")["stopped"]
     assert (site.bodies("from"), site.bodies("full")) == (["a"], ["old"])
+
+
+def test_a_target_that_expires_into_a_full_queue_counts_as_full(site):
+    site.queue("dead", "old", **{"x-max-length": 1})
+    bind(site, "expiring", **dead_letters_to("dead"), **{"x-message-ttl": 0})
+    bind(site, "plain")
+    capture(site, "a")
+    assert replay(site.api, "captured")["refused"] == 1
+    assert replay(site.api, "captured", allow_full=True)["replayed"] == 1
+    assert (site.bodies("plain"), site.bodies("dead")) == (["a"], ["old"])
+
+
+def test_a_dry_run_does_not_add_up_messages_that_expire_at_once(site):
+    site.queue("dead")
+    site.queue("from", *numbers(5))
+    site.queue("to", **dead_letters_to("dead"), **{"x-message-ttl": 0, "x-max-length": 2})
+    for is_dry_run in True, False:
+        assert site.api.post("queues/%2F/from/move", {"to": "to", "dry_run": is_dry_run})["affected"] == 5

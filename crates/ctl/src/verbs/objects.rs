@@ -244,7 +244,8 @@ fn replay(
     let reasons = [
         (
             "unroutable",
-            "are still unroutable or would return to this queue (see `menzil explain route`)",
+            "are still unroutable or would return to this queue (see `menzil explain route`); \
+             if only MQTT clients subscribe to them, first remove the alternate exchange",
         ),
         ("refused", "were refused by a target or by a full disk"),
         (

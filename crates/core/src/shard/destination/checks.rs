@@ -67,6 +67,7 @@ impl Shard {
             .ok_or(TransferError::TargetDeleted)?;
         let bytes = size_for_limit(queue, message);
         let mut requirements = Requirements::of_transfer(is_durable, target);
+        let stays = !expires_at_once(queue, ttl_of(message));
         // The consumers of a queue may make room for each message.
         if queue.role.is_stream() || queue.consumers.has_no_consumers() {
             requirements.pending = *totals;
@@ -76,8 +77,10 @@ impl Shard {
         publish.ttl = ttl_of(message);
         self.check_targets(&Context { now, log, effects }, &mut publish, requirements)
             .map_err(|refused| refused.error)?;
-        totals.count += 1;
-        totals.bytes += bytes;
+        if stays {
+            totals.count += 1;
+            totals.bytes += bytes;
+        }
         Ok(())
     }
 
@@ -95,6 +98,15 @@ impl Shard {
                 .iter()
                 .filter(|id| self.is_target_full(**id, &publish.message, requirements.pending)),
         );
+        // A single target must keep the message, which is the stricter check.
+        if publish.targets.len() + publish.sessions.len() + publish.groups.len() > 1 {
+            full.extend(
+                publish
+                    .targets
+                    .iter()
+                    .filter(|id| self.expires_into_full_queue(cx, **id, publish)),
+            );
+        }
         let mut refusal = TargetError::from(TransferError::TargetDeleted);
         if let Some(id) = full.first() {
             refusal = TargetError {
@@ -137,6 +149,28 @@ impl Shard {
                 size_for_limit(queue, message),
             )
             && !self.delivers_at_once(queue)
+    }
+
+    fn expires_into_full_queue(
+        &mut self,
+        cx: &Context<'_>,
+        id: QueueId,
+        publish: &RoutedPublish,
+    ) -> bool {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return false;
+        };
+        if !expires_at_once(queue, publish.ttl) || self.delivers_at_once(queue) {
+            return false;
+        }
+        // Earlier messages may still wait to be dead-lettered.
+        let pending = DryRunTotals {
+            count: queue.index.ready_count(),
+            bytes: queue.ready_size_for_limit(),
+        };
+        self.targets_on_expiry(cx, id, &publish.message)
+            .into_iter()
+            .any(|target| self.is_target_full(target, &publish.message, pending))
     }
 
     /// With message groups, an idle consumer may be unable to take the message.

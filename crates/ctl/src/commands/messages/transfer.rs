@@ -138,7 +138,11 @@ impl<'a> Job<'a> {
         self.fields.insert("to".into(), json!(destination.to));
         (self.fields).insert("to_vhost".into(), json!(destination.to_vhost));
         let done = format!("{done} to queue '{}'", escaped(&destination.to));
-        self.finish(&self.start()?, &done)
+        let start = self.start()?;
+        if self.selection.dry_run && start.get("missing").is_none() {
+            warning("menzil: before release 0.4.0, a dry run does not check the destination");
+        }
+        self.finish(&start, &done)
     }
 
     /// Checks the request, and fixes which messages it applies to.
