@@ -53,6 +53,10 @@ pub(crate) struct Arguments {
     /// by default on the host of --from
     #[arg(long, value_name = "URL", requires = "messages", verbatim_doc_comment)]
     from_amqp: Option<String>,
+    /// Also move queues whose delivery limit could discard
+    /// messages if the connection is lost
+    #[arg(long, requires = "messages", verbatim_doc_comment)]
+    allow_discard: bool,
     /// Print the report as JSON, with every object
     #[arg(long)]
     json: bool,
@@ -83,7 +87,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         let target = target_client(&arguments.target, "--messages")?;
         let source = Source::read(&from).map_err(Failure::new)?;
         let address = messages::Address::of(&url, arguments, &source)?;
-        return messages::move_all(&source, &address, &target);
+        return messages::move_all(&source, &address, &target, arguments.allow_discard);
     }
     let target = arguments
         .apply

@@ -51,7 +51,21 @@ def test_a_queue_that_discards_returned_messages_is_migrated_only_with_a_dead_le
     migrate(*words, "--apply")
     assert "delivery limit of 0" in migrate(*words, "--messages", code=1).stderr
     limit(source, {"dead-letter-exchange": "amq.fanout"})
+    assert "routes to another queue" in migrate(*words, "--messages", code=1).stderr
+    for broker in source, target:
+        broker.queue("dead")
+    source.api.post("bindings/%2F/e/amq.fanout/q/dead", {})
     migrate(*words, "--messages")
+    assert target.bodies("q") == ["a"]
+
+
+def test_a_low_delivery_limit_is_no_failure_if_the_queue_is_empty_or_the_risk_is_accepted(brokers):
+    source, target, words = brokers
+    source.queue("q", **QUORUM, **{"x-delivery-limit": 2})
+    migrate(*words, "--apply")
+    assert "listed as empty" in migrate(*words, "--messages").stdout
+    source.put("q", "a")
+    migrate(*words, "--messages", "--allow-discard")
     assert target.bodies("q") == ["a"]
 
 

@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use super::source::number;
+use super::source::{Source, key, number, text};
 
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
@@ -16,12 +16,17 @@ pub(super) const DISCONNECTS_MAX: u64 = 3;
 #[derive(Clone, Copy)]
 pub(super) struct DeliveryLimit {
     pub(super) count: u64,
-    has_dead_letter_exchange: bool,
+    has_dead_letter_route: bool,
 }
 
 impl DeliveryLimit {
     /// `None` if it is disabled. The imported queue's policy is used if the source lists none.
-    pub(super) fn of(definition: &Value, listed: &Value, imported: &Value) -> Option<Self> {
+    pub(super) fn of(
+        source: &Source,
+        definition: &Value,
+        listed: &Value,
+        imported: &Value,
+    ) -> Option<Self> {
         const POLICY: &str = "effective_policy_definition";
         let policy = listed.get(POLICY).or_else(|| imported.get(POLICY));
         let queue = json!({"arguments": definition.get("arguments"), POLICY: policy});
@@ -33,14 +38,39 @@ impl DeliveryLimit {
         };
         Some(Self {
             count,
-            has_dead_letter_exchange: is_set("dead-letter-exchange"),
+            has_dead_letter_route: has_dead_letter_route(source, listed, &queue),
         })
     }
 
     /// Whether the lost connections of one shovel could make the source discard a message.
     pub(super) fn is_too_low(self) -> bool {
-        self.count < DISCONNECTS_MAX && !self.has_dead_letter_exchange
+        self.count < DISCONNECTS_MAX && !self.has_dead_letter_route
     }
+}
+
+/// Whether the definitions have a queue or a binding for the dead letters of a queue. Binding keys
+/// are compared only for a direct exchange and a fixed routing key.
+fn has_dead_letter_route(source: &Source, listed: &Value, settings: &Value) -> bool {
+    let (vhost, name) = key(listed);
+    let setting = |key| values_of(settings, key).find_map(Value::as_str);
+    let Some(exchange) = setting("dead-letter-exchange") else {
+        return false;
+    };
+    let routing_key = setting("dead-letter-routing-key");
+    if exchange.is_empty() {
+        return routing_key.is_some_and(|target| {
+            target != name && source.queues.iter().any(|one| key(one) == (vhost, target))
+        });
+    }
+    let is_direct = source
+        .exchanges
+        .iter()
+        .any(|one| key(one) == (vhost, exchange) && text(one, "type") == "direct");
+    source.section("bindings").iter().any(|binding| {
+        text(binding, "vhost") == vhost
+            && text(binding, "source") == exchange
+            && (!is_direct || routing_key.is_none_or(|key| key == text(binding, "routing_key")))
+    })
 }
 
 /// How many more messages the queue takes. `None` without a length limit, or if consumers make room.

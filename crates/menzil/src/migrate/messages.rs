@@ -89,6 +89,7 @@ fn escaped(text: &str) -> String {
 /// A queue of the source that is to be emptied.
 #[derive(Clone, Copy)]
 struct SourceQueue<'a> {
+    broker: &'a Source,
     /// Its entry in the list of queues.
     listed: &'a Value,
     definition: &'a Value,
@@ -108,6 +109,8 @@ struct Moving<'a> {
     queue: &'a str,
     shovel: String,
     has_delivery_limit: bool,
+    /// The messages that the source listed, or 0 if its own consumers may take them.
+    expected: u64,
     moved: u64,
     moved_at: Instant,
     /// The last poll found nothing left.
@@ -116,7 +119,12 @@ struct Moving<'a> {
     is_explained: bool,
 }
 
-pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> Result<(), Failure> {
+pub(super) fn move_all(
+    source: &Source,
+    address: &Address,
+    target: &Client,
+    allows_discard: bool,
+) -> Result<(), Failure> {
     let is_interrupted = watch_signals()?;
     let own = target.get(&["overview"]).map_err(Failure::new)?;
     if ["node", "listeners"]
@@ -139,49 +147,61 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
         bar.set_style(style);
     }
     let (mut moving, mut failures, mut emptied) = (Vec::new(), Vec::new(), 0_u64);
-    let result = loop {
-        if is_interrupted.load(Ordering::Relaxed) {
-            break Err("interrupted".to_owned());
-        }
-        if moving.len() < QUEUES_AT_ONCE
-            && let Some(queue) = waiting.pop_front()
-        {
-            let name = describe(key(queue.listed));
-            match Moving::start(queue, address, target) {
+    let result =
+        loop {
+            if is_interrupted.load(Ordering::Relaxed) {
+                break Err("interrupted".to_owned());
+            }
+            if moving.len() < QUEUES_AT_ONCE
+                && let Some(queue) = waiting.pop_front()
+            {
+                let name = describe(key(queue.listed));
+                match Moving::start(queue, address, target, allows_discard) {
                 Ok(one) => moving.push(one),
                 Err(StartError::NoRoom(room)) => failures.push(format!(
                     "{name}: not started, because the target has room for only {room} of its \
                      messages; start its consumers on the target, or raise its length limit"
                 )),
+Err(StartError::LowDeliveryLimit(_)) if number(queue.listed, "messages") == Some(0) => {
+bar.suspend(|| print(&format!("Skipped {name}, which is listed as empty.\n")));
+}
                 Err(StartError::LowDeliveryLimit(limit)) => failures.push(format!(
                     "{name}: not started, because its delivery limit of {limit} could discard the \
-                     messages that a lost connection returns; on the source, raise the limit or \
-                     give the queue a dead-letter exchange with a policy"
+                     messages that a lost connection returns; on the source, give the queue a \
+                     dead-letter exchange that routes to another queue, or add --allow-discard"
                 )),
                 Err(StartError::Refused(why)) => break Err(format!("{name}: {why}")),
             }
-            continue;
-        }
-        if moving.is_empty() {
-            break Ok(());
-        }
-        std::thread::sleep(POLL);
-        moving.retain_mut(|one| {
-            let Some(outcome) = one.poll(target, &bar) else {
-                return true;
-            };
-            let name = describe((one.vhost, one.queue));
-            match outcome.map(|()| one.stop(target)) {
-                Ok(Ok(())) => emptied += 1,
-                Ok(Err(why)) => failures.push(format!("{name}: {why}")),
-                Err(why) => {
-                    failures.push(format!("{name}: {why}"));
-                    failures.extend(one.give_up(target));
-                }
+                continue;
             }
-            false
-        });
-    };
+            if moving.is_empty() {
+                break Ok(());
+            }
+            std::thread::sleep(POLL);
+            moving.retain_mut(|one| {
+                let Some(outcome) = one.poll(target, &bar) else {
+                    return true;
+                };
+                let name = describe((one.vhost, one.queue));
+                match outcome.map(|()| one.stop(target)) {
+                    Ok(Ok(())) if one.has_delivery_limit && one.moved < one.expected => {
+                        failures.push(format!(
+                        "{name}: only {} of its {} listed messages arrived; the source may have \
+                         dead-lettered or discarded the rest for its delivery limit or a TTL, so \
+                         check its dead-letter queue",
+                        one.moved, one.expected
+                    ));
+                    }
+                    Ok(Ok(())) => emptied += 1,
+                    Ok(Err(why)) => failures.push(format!("{name}: {why}")),
+                    Err(why) => {
+                        failures.push(format!("{name}: {why}"));
+                        failures.extend(one.give_up(target));
+                    }
+                }
+                false
+            });
+        };
     failures.extend(moving.iter().filter_map(|one| one.give_up(target)));
     failures.extend(result.err());
     let moved = bar.position();
@@ -194,9 +214,7 @@ pub(super) fn move_all(source: &Source, address: &Address, target: &Client) -> R
     if failures.is_empty() {
         return check_none_skipped(skipped);
     }
-    failures.push(
-        "the other messages are still in the source: run the command again to continue".to_owned(),
-    );
+    failures.push("run the command again for the messages that are still in the source".to_owned());
     let failure = if is_interrupted.load(Ordering::Relaxed) {
         Failure::interrupted
     } else {
@@ -263,6 +281,7 @@ fn choose(source: &Source) -> Choice<'_> {
             choice
                 .queues
                 .extend(exported.get(&place).map(|definition| SourceQueue {
+                    broker: source,
                     listed: queue,
                     definition,
                 }));
@@ -286,11 +305,12 @@ fn check_quorum_queue(
     source: SourceQueue<'_>,
     shovel: &str,
     target: &Client,
+    allows_discard: bool,
 ) -> Result<Option<DeliveryLimit>, StartError> {
     let (vhost, queue) = key(source.listed);
     // The shovel reports a missing queue.
     let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
-    let limit = DeliveryLimit::of(source.definition, source.listed, &imported);
+    let limit = DeliveryLimit::of(source.broker, source.definition, source.listed, &imported);
     if target.get(&["parameters", "shovel", vhost, shovel]).is_ok() {
         return Ok(limit);
     }
@@ -300,7 +320,9 @@ fn check_quorum_queue(
         return Err(StartError::NoRoom(room));
     }
     match limit {
-        Some(limit) if limit.is_too_low() => Err(StartError::LowDeliveryLimit(limit.count)),
+        Some(limit) if limit.is_too_low() && !allows_discard => {
+            Err(StartError::LowDeliveryLimit(limit.count))
+        }
         Some(_) | None => Ok(limit),
     }
 }
@@ -311,6 +333,7 @@ impl<'a> Moving<'a> {
         source: SourceQueue<'a>,
         Address(start, query): &Address,
         target: &Client,
+        allows_discard: bool,
     ) -> Result<Self, StartError> {
         let (vhost, queue) = key(source.listed);
         let kind = text(source.listed, "type");
@@ -321,8 +344,8 @@ impl<'a> Moving<'a> {
             "migrate-{hash:08x}: {}",
             queue.chars().take(50).collect::<String>()
         );
-        let has_delivery_limit =
-            kind == "quorum" && check_quorum_queue(source, &shovel, target)?.is_some();
+        let has_delivery_limit = kind == "quorum"
+            && check_quorum_queue(source, &shovel, target, allows_discard)?.is_some();
         // The shovel leaves transient messages transient only if it knows that they are not on disk.
         let arguments = if kind == "classic" {
             json!({"x-queue-type": "classic"})
@@ -357,6 +380,10 @@ impl<'a> Moving<'a> {
             queue,
             shovel,
             has_delivery_limit,
+            expected: match number(source.listed, "consumers") {
+                Some(1..) => 0,
+                Some(0) | None => number(source.listed, "messages").unwrap_or(0),
+            },
             moved: 0,
             moved_at: Instant::now(),
             was_empty: false,
