@@ -36,13 +36,12 @@ impl Shard {
             }
             queue.unused_since = cx.now;
             // An operator who looks at messages does not replace the application.
-            if queue.settings.expires.is_some()
-                && !queue.definition.auto_delete
-                && !key.connection.is_in_process()
-            {
-                self.end_hold(id, cx.log);
+            if !key.connection.is_in_process() {
+                if queue.settings.expires.is_some() && !queue.definition.auto_delete {
+                    self.end_hold(id, cx.log);
+                }
+                self.note_user(key, id, true, cx.log);
             }
-            self.note_user(key, id, true, cx.log);
         }
         self.expire_due_entries(cx, id);
         self.queues.schedule_queue(id);

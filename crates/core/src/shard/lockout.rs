@@ -167,6 +167,16 @@ impl Shard {
             .is_some_and(|id| self.lockout.is_on_hold(id))
     }
 
+    /// Ends the hold of a session whose connected client may read it again.
+    #[doc(hidden)]
+    pub fn end_session_hold(&mut self, connection: ConnectionId, log: &mut dyn Log) {
+        if !self.clients.is_closed_by_broker(connection)
+            && let Some(id) = self.session_of_connection(connection)
+        {
+            self.end_hold(id, log);
+        }
+    }
+
     /// The queue has a new consumer, or the session's client has returned.
     pub(super) fn end_hold(&mut self, id: QueueId, log: &mut dyn Log) {
         self.lockout.kept_sources.remove(&id);

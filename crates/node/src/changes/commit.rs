@@ -153,6 +153,7 @@ impl<'a> CatalogLock<'a> {
             .bytes
             .fetch_add(record.len() as u64, Ordering::Relaxed);
         node.log.sync_journal(ShardId::CATALOG);
+        crate::sessions::review::before_change(node, &draft.catalog);
         *store.in_force.lock() = catalog;
         let changed = draft.catalog;
         take_effect(node, &changed);

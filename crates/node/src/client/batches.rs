@@ -13,6 +13,12 @@ impl Client {
         self.in_batch(|batch, _| batch.hold_queues_of(self.key.connection));
     }
 
+    /// Records the client's user as a reader of the queue, which [`Client::get`] does not do.
+    #[doc(hidden)]
+    pub fn note_reader(&self, queue: &menzil_model::Name) {
+        self.in_batch(|batch, touched| batch.note_reader(self.key, queue, touched));
+    }
+
     /// How many messages [`Client::publish_all`] may take now, or why publishers are blocked.
     pub fn room(&self) -> Result<u64, &'static str> {
         if self.node.refuses_in_process() {

@@ -176,6 +176,7 @@ fn apply_catalog(
         .try_for_each(|fact| changed.apply_as_change(fact))?;
     changed.enforce_feature_level(&cluster.peers)?;
     let kept_connections = node.keeps_connections();
+    sessions::review::before_change(node, &changed);
     node.catalog.replace(&changed, &facts);
     if !kept_connections {
         moves::apply_feature_level(node);

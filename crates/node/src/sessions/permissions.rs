@@ -91,6 +91,11 @@ impl Permissions {
         session.is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
     }
 
+    /// Whether the client is known to have the read permission on its session.
+    pub fn allows_resuming(&mut self) -> bool {
+        self.may_consume_now() == Some(true)
+    }
+
     fn may_consume_now(&mut self) -> Option<bool> {
         for queue in &self.queues {
             if self.guard.may(Subject::Queue(queue, Right::Read))? {

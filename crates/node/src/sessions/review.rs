@@ -17,9 +17,23 @@ use crate::catalog::Catalog;
 use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, FlushList};
 
-/// Reviews the sessions and expiring queues that a change of the catalog affects, and returns once
-/// that is on disk.
-pub(crate) fn after_change(node: &Node, changed: &Catalog) {
+/// Makes queues forget the affected users who have only declared them and may not read them, because
+/// those have no right to lose. Call it while the previous permissions still apply.
+pub(crate) fn before_change(node: &Node, changed: &Catalog) {
+    for (vhost, users) in affected_users(node, changed) {
+        let Some(shard) = node.shards.get(vhost.as_bytes()) else {
+            continue;
+        };
+        for (queue, user) in shard.inspect(|shard| shard.queue_users(|name| users.contains(name))) {
+            if !user.is_reader && !may_read(node, &shard, &queue, &user.name) {
+                shard.forget_user(node, &queue, &user.name);
+            }
+        }
+    }
+}
+
+/// The users whose permissions a change affects, by virtual host.
+fn affected_users<'a>(node: &Node, changed: &'a Catalog) -> BTreeMap<Name, BTreeSet<&'a Name>> {
     let plain = changed
         .permissions
         .changes()
@@ -40,8 +54,14 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
             }
         }
     }
+    by_vhost
+}
+
+/// Reviews the sessions and expiring queues that a change of the catalog affects, and returns once
+/// that is on disk.
+pub(crate) fn after_change(node: &Node, changed: &Catalog) {
     let rules = node.topic_rules.lock().clone();
-    for (vhost, users) in by_vhost {
+    for (vhost, users) in affected_users(node, changed) {
         let Some(shard) = node.shards.get(vhost.as_bytes()) else {
             continue;
         };
@@ -64,16 +84,24 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
 fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, used: &[(Name, QueueUser)]) -> bool {
     let mut has_any = false;
     for (queue, user) in used {
-        let read = PermissionCheck {
-            subject: Subject::Queue(queue.as_bytes(), Right::Read),
-            ..PermissionCheck::virtual_host(shard.name.as_bytes())
-        };
-        if !access::absent(&node.users, &user.name).may_now(read) {
-            shard.hold_queue_for(node, queue, &user.name);
-            has_any = true;
+        if may_read(node, shard, queue, &user.name) {
+            continue;
         }
+        if shard.inspect(|shard| shard.is_user_replaced(queue, &user.name)) {
+            shard.forget_user(node, queue, &user.name);
+        } else {
+            shard.hold_queue_for(node, queue, &user.name);
+        }
+        has_any = true;
     }
     has_any
+}
+
+fn may_read(node: &Node, shard: &ShardDriver, queue: &Name, user: &Name) -> bool {
+    access::absent(&node.users, user).may_now(PermissionCheck {
+        subject: Subject::Queue(queue.as_bytes(), Right::Read),
+        ..PermissionCheck::virtual_host(shard.name.as_bytes())
+    })
 }
 
 /// Begins the holds that a crash or a change of leader has prevented.
@@ -227,6 +255,8 @@ fn apply_permissions(
             .is_some_and(|all| all.forbids_resuming(batch.shard(), client_id))
     {
         batch.hold_queue_by_id(client.session, touched);
+    } else if let Some(connection) = client.connection {
+        batch.end_session_hold(connection, touched);
     }
     batch.review_permissions(
         client.session,

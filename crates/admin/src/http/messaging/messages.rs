@@ -188,6 +188,9 @@ pub(crate) async fn get(
             bytes += got.message.total_bytes();
             messages.push(got);
         }
+        if settle != Settle::Requeue && count_max > 0 {
+            client.note_reader(&name.name());
+        }
         reader.keep(bytes);
         if !messages.is_empty()
             && let Some(mut record) = record

@@ -39,13 +39,8 @@ pub(in crate::shard) struct QueueUsers {
 
 impl Shard {
     /// Records that the channel's user declares or reads a queue.
-    pub(in crate::shard) fn note_user(
-        &mut self,
-        key: ChannelKey,
-        id: QueueId,
-        is_reader: bool,
-        log: &mut dyn Log,
-    ) {
+    #[doc(hidden)]
+    pub fn note_user(&mut self, key: ChannelKey, id: QueueId, is_reader: bool, log: &mut dyn Log) {
         let queue = self.queues.by_id.get(&id);
         if !queue.is_some_and(|queue| queue.is_durable() && !queue.definition.exclusive) {
             return;
@@ -91,6 +86,38 @@ impl Shard {
             self.hold_queue(id, log);
             self.journal_users(id, log);
         }
+    }
+
+    /// Removes a user from the users of a queue, without a hold.
+    #[doc(hidden)]
+    pub fn forget_user(&mut self, queue: &Name, user: &Name, log: &mut dyn Log) {
+        if let Some(id) = self.queue_id(queue.as_bytes())
+            && self.lockout.users.remove(id, user)
+        {
+            self.journal_users(id, log);
+        }
+    }
+
+    /// Whether the user has no consumer on the queue, and a user who came later has one.
+    #[doc(hidden)]
+    pub fn is_user_replaced(&self, queue: &Name, user: &Name) -> bool {
+        let id = self.queue_id(queue.as_bytes());
+        let Some(queue) = id.and_then(|id| self.queues.by_id.get(&id)) else {
+            return false;
+        };
+        let consumes = |name: &Name| {
+            queue
+                .consumers
+                .iter_all()
+                .filter_map(|one| self.clients.consumers.get(&one.consumer))
+                .filter_map(|one| self.clients.connections.get(&one.channel.connection))
+                .any(|connection| connection.user == *name)
+        };
+        let users = self.lockout.users.of(queue.definition.id).iter();
+        !consumes(user)
+            && users
+                .skip_while(|one| one.name != *user)
+                .any(|one| consumes(&one.name))
     }
 
     /// An external backend reports no revocation, so a refused request is its first sign.

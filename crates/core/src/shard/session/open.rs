@@ -296,11 +296,14 @@ impl Shard {
         else {
             return;
         };
-        let state = session.state.clone();
+        let mut state = session.state.clone();
         if session_expires_at(&state).is_some_and(|end| end <= cx.now) {
             if state.expiry > 0 && self.lockout.prevents_expiry(id) {
                 if self.lockout.is_active {
                     self.lockout.sessions.insert(id);
+                } else if let Some(will) = state.will.take() {
+                    self.publish_will(cx, id, &will, false);
+                    self.journal_session_state(cx, at, state.clone());
                 }
                 return self.set_disconnect_time(cx, id, state, None);
             }

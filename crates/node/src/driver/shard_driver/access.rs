@@ -55,6 +55,23 @@ impl ShardDriver {
         });
     }
 
+    /// See [`Shard::forget_user`].
+    pub(crate) fn forget_user(&self, node: &Node, queue: &Name, user: &Name) {
+        self.with_batch(node, |batch, touched| {
+            let (shard, _, log) = batch.parts(touched);
+            shard.forget_user(queue, user, log);
+        });
+    }
+
+    /// See [`Shard::hold_queue`].
+    pub fn hold_queue(&self, node: &Node, queue: &Name) {
+        self.with_batch(node, |batch, touched| {
+            if let Some(id) = batch.shard().topology().queue(queue.as_bytes()) {
+                batch.hold_queue_by_id(id, touched);
+            }
+        });
+    }
+
     /// After an authenticated user is refused, puts the MQTT client's session on hold, or without
     /// a client identifier the user's queues.
     pub fn hold_for_refused(&self, node: &Node, user: &Name, client_id: Option<&[u8]>) {
@@ -153,6 +170,20 @@ impl Batch<'_> {
     pub fn hold_queue_by_id(&mut self, id: QueueId, touched: &mut FlushList) {
         let (shard, _, log) = self.parts(touched);
         shard.hold_queue(id, log);
+    }
+
+    /// See [`Shard::end_session_hold`].
+    pub fn end_session_hold(&mut self, connection: ConnectionId, touched: &mut FlushList) {
+        let (shard, _, log) = self.parts(touched);
+        shard.end_session_hold(connection, log);
+    }
+
+    /// See [`Shard::note_user`].
+    pub(crate) fn note_reader(&mut self, key: ChannelKey, queue: &Name, touched: &mut FlushList) {
+        let (shard, _, log) = self.parts(touched);
+        if let Some(id) = shard.topology().queue(queue.as_bytes()) {
+            shard.note_user(key, id, true, log);
+        }
     }
 
     /// See [`Shard::interrupt_all`].

@@ -210,6 +210,12 @@ impl Connection {
                 && permissions.forbids_resuming(batch.shard(), &client.client_id)
             {
                 batch.hold_queue_by_id(id, touched);
+            } else if access
+                .permissions
+                .as_deref_mut()
+                .is_none_or(Permissions::allows_resuming)
+            {
+                batch.end_session_hold(link.id, touched);
             }
             let mut may = |right: Right, text: &[u8]| {
                 let answer = access.is_permitted(right, text);
