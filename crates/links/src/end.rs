@@ -287,15 +287,21 @@ impl End {
         !matches!(self, Self::Tunnel(_))
     }
 
+    /// Call it before a federation link stops consuming for lack of demand. Another node does not
+    /// know the link, and would take its source for unused.
+    pub(crate) fn hold_idle_source(&mut self) -> Result<(), Fault> {
+        if let Self::Tunnel(end) = self {
+            end.send(hold_request())?;
+        }
+        Ok(())
+    }
+
     /// Asks a Menzil broker at the other end of a connection to put the source on hold.
     pub(crate) fn hold_remote_source(&mut self) -> Result<(), Fault> {
         if self.has_ids()
             && let Self::Amqp091(end) = self
         {
-            end.send(&Request::Cancel {
-                consumer_tag: menzil_core::forwarding::HOLD_TAG.into(),
-                nowait: false,
-            })?;
+            end.send(&hold_request())?;
         }
         Ok(())
     }
@@ -312,5 +318,12 @@ impl End {
         });
         let closed = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
         closed.unwrap_or_else(|_| Err("the broker did not answer the close".into()))
+    }
+}
+
+fn hold_request() -> Request {
+    Request::Cancel {
+        consumer_tag: menzil_core::forwarding::HOLD_TAG.into(),
+        nowait: false,
     }
 }

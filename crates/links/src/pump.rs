@@ -307,6 +307,7 @@ impl Pump {
         self.is_consuming = is_wanted;
         let (consumer_tag, nowait) = (consumer.tag.clone(), false);
         if !is_wanted {
+            self.source.hold_idle_source()?;
             return self
                 .source
                 .send(Request::Cancel {

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use menzil_core::{Right, Subject};
 use menzil_model::{Name, text_of};
+use menzil_node::access::Owner;
 use menzil_node::catalog::Catalog;
 use menzil_node::catalog::link::{SHOVEL, STATIC_SHOVEL};
 use menzil_node::driver::{LinkSources, Node};
@@ -22,13 +24,18 @@ use crate::uri::Protocol;
 /// A virtual host and the name of a queue.
 type Address = (Name, Name);
 
+/// A queue that a link reads, and the link's creator.
+type Claim = (Address, Option<String>);
+
 #[derive(Default)]
 pub(crate) struct Sources {
-    configured: Vec<Address>,
+    configured: Vec<Claim>,
     /// The catalog that `shovels` reflects.
     catalog: Option<Arc<Catalog>>,
-    shovels: BTreeMap<[Name; 3], Vec<Address>>,
-    federated: Vec<Address>,
+    shovels: BTreeMap<[Name; 3], Vec<Claim>>,
+    federated: Vec<Claim>,
+    /// The claims whose creators could not read the queue at the last check.
+    refused: BTreeSet<Claim>,
 }
 
 impl Sources {
@@ -49,38 +56,63 @@ impl Sources {
             self.configured
                 .extend(of_shovel(catalog, &key, &link.definition));
         }
+        let old = old.filter(|old| old.cluster_name() == catalog.cluster_name());
         let mut known = std::mem::take(&mut self.shovels);
+        let mut shovels = Vec::new();
         for (key @ [_, component, _], value) in catalog.parameters.iter() {
             if component.as_bytes() != SHOVEL.as_bytes() {
                 continue;
             }
             let is_unchanged = old.as_ref().is_some_and(|old| {
                 old.parameters.get(key.each_ref()) == Some(value)
-                    && id_of(old, key) == id_of(catalog, key)
-                    && old.cluster_name() == catalog.cluster_name()
+                    && old.links.get(key.each_ref()) == catalog.links.get(key.each_ref())
             });
-            let addresses = match known.remove(key) {
-                Some(addresses) if is_unchanged => addresses,
+            let claims = match known.remove(key) {
+                Some(claims) if is_unchanged => claims,
                 _ => of_shovel(catalog, key, value),
             };
-            self.shovels.insert(key.clone(), addresses);
+            shovels.push((key.clone(), claims));
         }
+        self.shovels = shovels.into_iter().collect();
         self.publish(node);
     }
 
-    pub(crate) fn set_federated(&mut self, node: &Node, addresses: Vec<Address>) {
-        if self.federated != addresses {
-            self.federated = addresses;
+    pub(crate) fn set_federated(&mut self, node: &Node, claims: Vec<Claim>) {
+        if self.federated != claims {
+            self.federated = claims;
             self.publish(node);
         }
     }
 
-    fn publish(&self, node: &Node) {
+    /// A source counts while its link's creator may read it, and is put on hold when that ends.
+    fn publish(&mut self, node: &Node) {
         let mut new = LinkSources::default();
+        let mut refused = BTreeSet::new();
+        let mut owners = BTreeMap::new();
         let shovels = self.shovels.values().flatten().chain(&self.configured);
-        for (vhost, queue) in shovels.chain(&self.federated) {
-            Arc::make_mut(new.entry(vhost.clone()).or_default()).insert(queue.clone());
+        for claim @ ((vhost, queue), creator) in shovels.chain(&self.federated) {
+            let owner = owners
+                .entry(creator)
+                .or_insert_with(|| Owner::stored(&node.users, creator.as_deref()));
+            let read = Subject::Queue(queue.as_bytes(), Right::Read);
+            if owner.is_administrator() || owner.check(vhost.as_bytes(), read).is_ok() {
+                Arc::make_mut(new.entry(vhost.clone()).or_default()).insert(queue.clone());
+            } else {
+                refused.insert(claim.clone());
+            }
         }
+        for ((vhost, queue), _) in refused.difference(&self.refused) {
+            let is_in =
+                |all: &LinkSources| all.get(vhost).is_some_and(|names| names.contains(queue));
+            let was_kept = is_in(&node.link_sources.lock());
+            if was_kept
+                && !is_in(&new)
+                && let Some(shard) = node.shards.get(vhost.as_bytes())
+            {
+                shard.hold_queue(node, queue);
+            }
+        }
+        self.refused = refused;
         let old = std::mem::replace(&mut *node.link_sources.lock(), new.clone());
         for shard in node.shards.all() {
             if old.get(&shard.name) != new.get(&shard.name) {
@@ -92,18 +124,19 @@ impl Sources {
 
 /// The local sources of the federation links among these. A source that is itself federated is left
 /// out, because two such queues would keep each other forever.
-pub(crate) fn of_federation<'a>(links: impl Iterator<Item = (&'a Key, &'a Plan)>) -> Vec<Address> {
-    let mut addresses = Vec::new();
+pub(crate) fn of_federation<'a>(links: impl Iterator<Item = (&'a Key, &'a Plan)>) -> Vec<Claim> {
+    let mut claims = Vec::new();
     let mut federated = BTreeSet::new();
     for (key, plan) in links.filter(|(key, _)| matches!(key.kind, Kind::Queue | Kind::Exchange)) {
         let local = plan.spec().map(|spec| of_spec(spec)).unwrap_or_default();
         if key.kind == Kind::Queue && !local.is_empty() {
             federated.insert((key.vhost.clone(), key.name.clone()));
         }
-        addresses.extend(local);
+        let creator = plan.creator.as_ref().map(|name| text_of(name.as_bytes()));
+        claims.extend(local.into_iter().map(|one| (one, creator.clone())));
     }
-    addresses.retain(|address| !federated.contains(address));
-    addresses
+    claims.retain(|(address, _)| !federated.contains(address));
+    claims
 }
 
 fn id_of(catalog: &Catalog, key: &[Name; 3]) -> u32 {
@@ -113,7 +146,7 @@ fn id_of(catalog: &Catalog, key: &[Name; 3]) -> u32 {
         .map_or(0, |state| state.id)
 }
 
-fn of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> Vec<Address> {
+fn of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> Vec<Claim> {
     let [vhost, component, name] = key;
     let origin = Origin {
         cluster: catalog.cluster_name(),
@@ -123,8 +156,12 @@ fn of_shovel(catalog: &Catalog, key: &[Name; 3], definition: &Value) -> Vec<Addr
         is_static: component.as_bytes() == STATIC_SHOVEL.as_bytes(),
         is_predeclared: false,
     };
+    let creator = catalog.creator(key.each_ref()).map(str::to_owned);
     match shovel::read(definition, &origin).and_then(shovel::runnable) {
-        Ok(spec) => of_spec(&spec),
+        Ok(spec) => of_spec(&spec)
+            .into_iter()
+            .map(|one| (one, creator.clone()))
+            .collect(),
         Err(_) => Vec::new(),
     }
 }

@@ -145,7 +145,7 @@ def test_a_deleted_user_puts_only_the_queues_that_it_used_on_hold_also_after_a_c
     for queue in "consumed", "polled", "foreign":
         declare(guest, 1, queue)
     declare(app, 1, "declared")
-    for conn in app, guest:
+    for conn in guest, app:
         conn.call(1, "basic.consume", queue="consumed")
         conn.call(1, "basic.get", queue="polled")
     expire_all(broker, 3_600_000)
@@ -280,3 +280,82 @@ def test_a_refused_token_destroys_nothing(start_node, issuer):  # noqa: F811
         for queue in "auto", "limited":
             until(lambda: not other.call(1, "queue.declare", queue=queue, passive=True).consumer_count, "the close")
             assert other.call(1, "basic.get", queue=queue, no_ack=True).name == "basic.get-ok"
+
+
+def test_a_hold_ends_when_a_connected_client_may_read_again(broker):  # noqa: F811
+    client = device(broker, "device")
+    client.subscribe(("a", 1))
+    permit(broker, read="^$")
+    assert on_hold(broker) == {"device"}
+    permit(broker)
+    until(lambda: not on_hold(broker), "the end of the hold")
+
+
+def test_a_session_on_hold_publishes_its_will_when_it_would_have_expired(broker, amqp):  # noqa: F811
+    declare(amqp(broker), 1, "wills")
+    broker.api("POST", "bindings/%2F/e/amq.topic/q/wills", {"routing_key": "will"})
+    client = device(broker, "device", will=("will", b"gone", 1, False, b"\x18" + (3600).to_bytes(4)))
+    client.subscribe(("a", 1))
+    permit(broker, read="^$")
+    client.abort()
+    until(lambda: queues(broker) == {"wills": 1}, "the will")
+    assert on_hold(broker) == {"device"}
+
+
+def test_only_a_reader_that_is_locked_out_begins_a_hold(broker, amqp):  # noqa: F811
+    broker.api("PUT", "users/app", {"password": "secret", "tags": "management"})
+    permit(broker, read="^(seen|polled|replaced)$")
+    guest, app = amqp(broker), amqp(broker, **LOGIN)
+    for queue in "published", "seen", "polled", "replaced":
+        declare(guest, 1, queue, arguments={"x-expires": 3_600_000})
+    app.call(1, "queue.declare", queue="published", passive=True)
+    for queue, mode in ("seen", "ack_requeue_true"), ("polled", "ack_requeue_false"):
+        broker.api().as_user("app", "secret").post(f"queues/%2F/{queue}/get", {"count": 1, "ackmode": mode})
+    for conn in app, guest:
+        conn.call(1, "basic.consume", queue="replaced", consumer_tag="c")
+    app.call(1, "basic.cancel", consumer_tag="c")
+    broker.api("DELETE", "users/app")
+    assert on_hold(broker) == {"polled"}
+
+
+def test_a_shovel_keeps_only_a_source_that_its_creator_could_read(broker, amqp):  # noqa: F811
+    broker.api("PUT", "users/app", {"password": "secret", "tags": "policymaker"})
+    permit(broker, read="^own$", configure="^$")
+    for queue in "foreign", "own":
+        fill(amqp(broker), queue)
+        shovel = {"src-uri": "amqp://", "src-queue": queue, "dest-uri": "amqp://", "dest-queue": "missing"}
+        broker.api().as_user("app", "secret").put(f"parameters/shovel/%2F/{queue}", {"value": shovel})
+    expire_all(broker, 500)
+    until(lambda: queues(broker) == {"own": 1}, "the expiry of the foreign queue")
+    permit(broker, read="^$", configure="^$")
+    until(lambda: "a queue is on hold" in broker.log_tail(50), "the hold")
+    broker.stop()
+    broker.start()
+    assert on_hold(broker) == {"own"}
+
+
+@pytest.mark.parametrize("cause", ["stop", "drain", "permission"])
+def test_federation_keeps_a_source_that_another_node_leads(amqp, cause):  # noqa: F811
+    with Cluster(3, [], binary()) as cluster:
+        api = cluster.leader().api
+        api("PUT", "vhosts/down", {})
+        api("PUT", "users/app", {"password": "secret", "tags": ""})
+        for user in "guest", "app":
+            api("PUT", f"permissions/down/{user}", dict.fromkeys(("configure", "write", "read"), ".*"))
+        until(lambda: cluster.leader().ctl("rebalance") and cluster.leader() is not cluster.leader("down"), "a move")
+        up, down = cluster.leader(), cluster.leader("down")
+        declare(amqp(up), 1, "source", auto_delete=True)
+        api("PUT", "queues/down/to", {"durable": True})
+        api("PUT", "parameters/federation-upstream/down/up", {"value": {"uri": "amqp:///%2F", "queue": "source"}})
+        api("PUT", "policies/down/p", {"pattern": "^to$", "definition": {"federation-upstream": "up"}})
+        consumer = amqp(down, vhost="down", **LOGIN)
+        consumer.call(1, "basic.consume", queue="to")
+        until(lambda: up.api("GET", "consumers/%2F"), "the link's consumer")
+        if cause == "stop":
+            down.stop()
+        elif cause == "drain":
+            down.api("PUT", "maintenance")
+        else:
+            api("DELETE", "users/app")
+        until(lambda: not up.api("GET", "consumers/%2F"), "the end of the link's consumer")
+        assert [(one["name"], one["on_hold"]) for one in up.api("GET", "queues/%2F")] == [("source", True)]
