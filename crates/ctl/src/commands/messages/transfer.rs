@@ -119,7 +119,7 @@ impl<'a> Job<'a> {
                      --count has counted; name them with --id, or add --yes",
                 )),
                 Some(counted) => {
-                    start = json!({ "next": counted, "remaining": number(&start, "remaining") })
+                    start = json!({ "next": counted, "remaining": number(&start, "remaining") });
                 }
                 None => {}
             }
