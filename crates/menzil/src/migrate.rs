@@ -9,7 +9,9 @@ mod messages;
 mod mosquitto;
 mod objects;
 mod output;
+mod reconciliation;
 mod report;
+mod shovel;
 mod source;
 
 use std::path::PathBuf;
@@ -86,8 +88,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     if arguments.messages {
         let target = target_client(&arguments.target, "--messages")?;
         let source = Source::read(&from).map_err(Failure::new)?;
-        let address = messages::Address::of(&url, arguments, &source)?;
-        return messages::move_all(&source, &address, &target, arguments.allow_discard);
+        let address = shovel::Address::of(&url, arguments, &source)?;
+        return messages::move_all(&from, source, &address, &target, arguments.allow_discard);
     }
     let target = arguments
         .apply

@@ -63,7 +63,7 @@ def test_a_low_delivery_limit_is_no_failure_if_the_queue_is_empty_or_the_risk_is
     source, target, words = brokers
     source.queue("q", **QUORUM, **{"x-delivery-limit": 2})
     migrate(*words, "--apply")
-    assert "listed as empty" in migrate(*words, "--messages").stdout
+    assert "Not moved" not in migrate(*words, "--messages").stdout
     source.put("q", "a")
     migrate(*words, "--messages", "--allow-discard")
     assert target.bodies("q") == ["a"]

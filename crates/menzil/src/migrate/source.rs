@@ -15,7 +15,8 @@ const PAGE_SIZE: usize = 500;
 const PAGES_MAX: usize = 2_000;
 
 const QUEUES: &str = "queues?enable_queue_totals=true&columns=vhost,name,type,\
-                      policy,effective_policy_definition,messages,messages_unacknowledged,consumers";
+                      policy,effective_policy_definition,state,consumers,messages,\
+                      messages_ready,messages_unacknowledged,messages_dlx,messages_delayed";
 const EXCHANGES: &str =
     "exchanges?columns=vhost,name,type,durable,auto_delete,internal,arguments,messages_delayed";
 const CONNECTIONS: &str = "connections?columns=vhost,name,user,protocol,peer_host";
@@ -24,6 +25,7 @@ const CONNECTIONS: &str = "connections?columns=vhost,name,user,protocol,peer_hos
 /// whether statistics are collected.
 pub(super) struct Source {
     pub(super) overview: Value,
+    pub(super) is_menzil: bool,
     pub(super) nodes: Vec<Value>,
     pub(super) queues: Vec<Value>,
     pub(super) exchanges: Vec<Value>,
@@ -38,12 +40,20 @@ impl Source {
         if text(&overview, "rabbitmq_version").is_empty() {
             return Err(NOT_AN_API.to_owned());
         }
+        let definitions: Map<String, Value> = get(client, "definitions")?;
+        let is_menzil = definitions.get("product_name").and_then(Value::as_str) == Some("Menzil");
+        // Exchanges are read before queues, so that a message that becomes due meanwhile is counted.
+        let mut exchanges = list(client, EXCHANGES)?;
+        if is_menzil {
+            add_delayed_counts(client, &mut exchanges)?;
+        }
         let mut source = Self {
             overview,
-            definitions: get(client, "definitions")?,
+            is_menzil,
+            definitions,
             nodes: get(client, "nodes")?,
             queues: list(client, QUEUES)?,
-            exchanges: list(client, EXCHANGES)?,
+            exchanges,
             connections: list(client, CONNECTIONS)?,
         };
         source.add_internal_exchanges();
@@ -102,6 +112,25 @@ impl Source {
     }
 }
 
+/// Menzil lists the number of delayed messages apart from the exchanges.
+fn add_delayed_counts(client: &Client, exchanges: &mut [Value]) -> Result<(), String> {
+    const PATH: &str = "delayed-exchanges";
+    let delayed: Vec<Value> = match client.stream(PATH) {
+        // Menzil 0.1.0 does not have this route.
+        Err(error) if error.status == Some(404) => return Ok(()),
+        other => parse(other.map_err(|error| explained(&error))?, PATH)?,
+    };
+    for one in &delayed {
+        if let Some(Value::Object(exchange)) =
+            exchanges.iter_mut().find(|other| key(other) == key(one))
+        {
+            let count = number(one, "waiting");
+            exchange.insert("messages_delayed".to_owned(), count.into());
+        }
+    }
+    Ok(())
+}
+
 /// Whether RabbitMQ's MQTT plugin declared the queue of this name.
 pub(super) fn is_mqtt_session(queue: &str) -> bool {
     let rest = queue.strip_prefix("mqtt-subscription-");
@@ -112,6 +141,10 @@ pub(super) fn is_mqtt_session(queue: &str) -> bool {
 /// The virtual host and name of an object.
 pub(super) fn key(object: &Value) -> (&str, &str) {
     (text(object, "vhost"), text(object, "name"))
+}
+
+pub(super) fn describe((vhost, queue): (&str, &str)) -> String {
+    format!("queue {queue:?} in vhost {vhost:?}")
 }
 
 pub(super) fn text<'a>(object: &'a Value, field: &str) -> &'a str {

@@ -1,0 +1,292 @@
+//! Compares what `menzil migrate --messages` did with what the source holds afterwards.
+//!
+//! Invariant: the command succeeds only if the source's last listing shows that every queue and
+//! delayed exchange is empty. A missing count does not show that.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use indicatif::HumanCount;
+use serde_json::Value;
+
+use super::EXIT_BLOCKERS;
+use super::shovel::{Moving, Outcome, SourceQueue};
+use super::source::{Source, describe, flag, key, number, text};
+use crate::{Failure, print};
+
+const RUN_AGAIN: &str = "run the command again for the messages that are still in the source";
+const NO_COUNT: &str = "the source does not report its length; check that it is running";
+
+/// What all passes did, by virtual host and queue.
+#[derive(Default)]
+pub(super) struct Attempts(BTreeMap<(String, String), Attempt>);
+
+#[derive(Default)]
+struct Attempt {
+    outcome: Outcome,
+    /// From the first pass, because a later listing may still count messages that were moved.
+    expected: Option<u64>,
+    moved: u64,
+    /// Why its shovel still exists.
+    shovel_notice: Option<String>,
+}
+
+impl Attempts {
+    pub(super) fn record(
+        &mut self,
+        moving: &Moving<'_>,
+        outcome: Outcome,
+        shovel_notice: Option<String>,
+    ) {
+        let attempt = self.entry((moving.vhost, moving.queue));
+        attempt.outcome = outcome;
+        attempt.expected.get_or_insert(moving.expected);
+        attempt.moved += moving.moved;
+        attempt.shovel_notice = shovel_notice;
+    }
+
+    pub(super) fn record_refusal(&mut self, queue: (&str, &str), outcome: Outcome) {
+        self.entry(queue).outcome = outcome;
+    }
+
+    pub(super) fn may_try(&self, queue: (&str, &str)) -> bool {
+        self.get(queue).is_none_or(|one| {
+            one.shovel_notice.is_none()
+                && matches!(one.outcome, Outcome::Drained | Outcome::NotStarted(_))
+        })
+    }
+
+    /// Whether the source has a new queue, or ready messages in one that was drained.
+    pub(super) fn has_more_to_move(&self, source: &Source) -> bool {
+        movable_queues(source).iter().any(|queue| {
+            self.get(key(queue.listed)).is_none_or(|one| {
+                one.outcome == Outcome::Drained && number(queue.listed, "messages_ready") > Some(0)
+            })
+        })
+    }
+
+    pub(super) fn reconcile(&self, source: &Source) -> Reconciliation {
+        let mut result = Reconciliation {
+            failures: self.failures(),
+            shovel_notices: self.shovel_notices(),
+            ..Reconciliation::default()
+        };
+        let exported = exported_queues(source);
+        for queue in &source.queues {
+            let obstacle = obstacle(queue, exported.contains_key(&key(queue)));
+            result.add_queue(queue, self.get(key(queue)), obstacle);
+        }
+        // A list in pages skips a queue if an earlier one is deleted meanwhile.
+        let listed: BTreeSet<_> = source.queues.iter().map(key).collect();
+        for queue in exported.keys().filter(|one| !listed.contains(*one)) {
+            result.add_remainder(&describe(*queue), None, NO_COUNT);
+        }
+        for exchange in &source.exchanges {
+            result.add_exchange(exchange);
+        }
+        result
+    }
+
+    /// Adds what is known to a failure that prevents the reconciliation.
+    pub(super) fn abandon(&self, failure: Failure) -> Failure {
+        let mut lines = self.failures();
+        lines.extend(self.shovel_notices());
+        lines.extend([failure.text, RUN_AGAIN.to_owned()]);
+        Failure {
+            text: lines.join("\n"),
+            code: failure.code,
+        }
+    }
+
+    fn failures(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for ((vhost, queue), attempt) in &self.0 {
+            if let Outcome::Failed(why) = &attempt.outcome {
+                lines.push(format!("{}: {why}", describe((vhost, queue))));
+            }
+        }
+        lines
+    }
+
+    fn shovel_notices(&self) -> Vec<String> {
+        self.0
+            .values()
+            .filter_map(|one| one.shovel_notice.clone())
+            .collect()
+    }
+
+    fn get(&self, (vhost, queue): (&str, &str)) -> Option<&Attempt> {
+        self.0.get(&(vhost.to_owned(), queue.to_owned()))
+    }
+
+    fn entry(&mut self, (vhost, queue): (&str, &str)) -> &mut Attempt {
+        self.0
+            .entry((vhost.to_owned(), queue.to_owned()))
+            .or_default()
+    }
+}
+
+/// The report and the exit code.
+#[derive(Default)]
+pub(super) struct Reconciliation {
+    queues_emptied: u64,
+    messages_left: u64,
+    /// A line for each queue or exchange that may still hold messages.
+    remainders: Vec<String>,
+    failures: Vec<String>,
+    shovel_notices: Vec<String>,
+}
+
+impl Reconciliation {
+    fn add_queue(&mut self, queue: &Value, attempt: Option<&Attempt>, obstacle: Option<&str>) {
+        let name = describe(key(queue));
+        let count = messages_in(queue);
+        if let (Some(attempt), Some(left)) = (attempt, count) {
+            self.check_total(&name, attempt, left);
+        }
+        let why = match (attempt.map(|one| &one.outcome), count) {
+            (Some(Outcome::Busy), _) => "it still receives messages; its backlog was moved",
+            (Some(Outcome::Drained), Some(0)) => {
+                self.queues_emptied += 1;
+                return;
+            }
+            (_, Some(0)) => return,
+            (Some(Outcome::Failed(_)), _) => "its shovel failed",
+            (Some(Outcome::NotStarted(why)), _) => {
+                self.failures
+                    .push(format!("{name}: not started, because {why}"));
+                "its shovel was not started"
+            }
+            (_, None) => NO_COUNT,
+            _ if number(queue, "messages_ready") > Some(0) => "new messages have arrived",
+            _ => "its messages are unacknowledged, or wait for a retry or to be dead-lettered",
+        };
+        self.add_remainder(&name, count, obstacle.unwrap_or(why));
+    }
+
+    fn add_exchange(&mut self, exchange: &Value) {
+        let is_delayed = text(exchange, "type") == "x-delayed-message"
+            || exchange
+                .get("arguments")
+                .is_some_and(|all| flag(all, "x-delayed"));
+        let count = number(exchange, "messages_delayed");
+        let why = match count {
+            Some(1..) => "its delayed messages have not reached a queue yet",
+            None if is_delayed => "the source does not count its delayed messages",
+            Some(0) | None => return,
+        };
+        let (vhost, name) = key(exchange);
+        self.add_remainder(&format!("exchange {name:?} in vhost {vhost:?}"), count, why);
+    }
+
+    fn check_total(&mut self, name: &str, attempt: &Attempt, left: u64) {
+        let found = attempt.moved + left;
+        if let Some(expected) = attempt.expected
+            && found < expected
+            && !matches!(attempt.outcome, Outcome::Failed(_))
+        {
+            self.failures.push(format!(
+                "{name}: only {found} of its {expected} listed messages arrived or remain; unless \
+                 a consumer has just taken the rest, the source has dead-lettered or discarded \
+                 them for its delivery limit or a TTL, so check its dead-letter queue"
+            ));
+        }
+    }
+
+    fn add_remainder(&mut self, name: &str, count: Option<u64>, why: &str) {
+        self.messages_left += count.unwrap_or(0);
+        let count = count.map_or_else(
+            || "unknown".to_owned(),
+            |count| HumanCount(count).to_string(),
+        );
+        self.remainders.push(format!(
+            "Not moved: {name}, because {why}. Messages in it: {count}.\n"
+        ));
+    }
+
+    pub(super) fn report(self, moved: &HumanCount) -> Result<(), Failure> {
+        print(&self.remainders.concat());
+        let emptied = HumanCount(self.queues_emptied);
+        print(&format!(
+            "Messages moved: {moved}. Queues emptied: {emptied}.\n"
+        ));
+        let mut lines = self.shovel_notices;
+        if self.failures.is_empty() && !self.remainders.is_empty() {
+            lines.push(format!(
+                "the source may not be empty (listed messages that were not moved: {}); run the \
+                 command again when its clients have left, and consume what cannot be moved \
+                 before you remove the source",
+                HumanCount(self.messages_left)
+            ));
+            return Err(Failure {
+                text: lines.join("\n"),
+                code: EXIT_BLOCKERS,
+            });
+        }
+        lines.extend(self.failures);
+        if lines.is_empty() {
+            return Ok(());
+        }
+        lines.push(RUN_AGAIN.to_owned());
+        Err(Failure::new(lines.join("\n")))
+    }
+}
+
+/// The queues that a shovel can empty.
+pub(super) fn movable_queues(source: &Source) -> Vec<SourceQueue<'_>> {
+    let exported = exported_queues(source);
+    source
+        .queues
+        .iter()
+        .filter(|listed| obstacle(listed, exported.contains_key(&key(listed))).is_none())
+        .filter_map(|listed| {
+            Some(SourceQueue {
+                broker: source,
+                listed,
+                definition: exported.get(&key(listed)).copied()?,
+            })
+        })
+        .collect()
+}
+
+fn exported_queues(source: &Source) -> BTreeMap<(&str, &str), &Value> {
+    source
+        .section("queues")
+        .iter()
+        .filter(|one| !flag(one, "auto_delete"))
+        .map(|one| (key(one), one))
+        .collect()
+}
+
+/// Why no shovel can empty a queue.
+fn obstacle(queue: &Value, is_exported: bool) -> Option<&'static str> {
+    let name = text(queue, "name");
+    if text(queue, "type") == "stream" {
+        Some("reading does not empty a stream")
+    } else if !is_exported || name.starts_with("amq.") {
+        Some("it is temporary, or belongs to the broker or an MQTT session")
+    } else if name.starts_with("federation: ") {
+        Some("it belongs to another broker's federation link")
+    } else {
+        None
+    }
+}
+
+/// The messages of a queue in any state, if the source reports them.
+fn messages_in(queue: &Value) -> Option<u64> {
+    // This type of queue stores nothing.
+    if text(queue, "type") == "rabbit_mqtt_qos0_queue" {
+        return Some(0);
+    }
+    // A queue that is not running is listed with its last counts.
+    if ["down", "crashed", "stopped", "minority"].contains(&text(queue, "state")) {
+        return None;
+    }
+    let parts = [
+        "messages_ready",
+        "messages_unacknowledged",
+        "messages_dlx",
+        "messages_delayed",
+    ];
+    let sum: u64 = parts.iter().filter_map(|part| number(queue, part)).sum();
+    Some(number(queue, "messages")?.max(sum))
+}

@@ -1,0 +1,328 @@
+//! The shovel that moves one queue of the source. It runs on the target.
+
+use std::time::{Duration, Instant};
+
+use indicatif::ProgressBar;
+use menzil_ctl::Client;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::{Value, json};
+
+use super::Arguments;
+use super::limits::{DISCONNECTS_MAX, DeliveryLimit, room_of};
+use super::source::{Source, describe, flag, items, key, number, text};
+use crate::{Failure, print};
+
+const NOT_IMPORTED: &str =
+    "the target does not have it: import the definitions first, with --apply";
+const STOP_POLL: Duration = Duration::from_millis(10);
+/// A queue is busy if messages still arrive this long after its backlog was moved.
+const BUSY_DELAY: Duration = Duration::from_secs(3);
+/// The reason for a wait is printed after this long.
+const NOTICE_DELAY: Duration = Duration::from_secs(2);
+/// A queue is given up when its shovel has moved nothing for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The source's AMQP listener with its login, as the parts before and after a virtual host.
+pub(super) struct Address(String, String);
+
+impl Address {
+    pub(super) fn of(url: &str, arguments: &Arguments, source: &Source) -> Result<Self, Failure> {
+        let (scheme, login, host) = split(url);
+        let is_tls = scheme.eq_ignore_ascii_case("https");
+        if let Some(given) = &arguments.from_amqp {
+            let (given, query) = given.split_at(given.find('?').unwrap_or(given.len()));
+            let (scheme, own_login, host) = split(given);
+            let login = if own_login.is_empty() {
+                login
+            } else {
+                own_login
+            };
+            return Ok(Self(format!("{scheme}://{login}{host}"), query.to_owned()));
+        }
+        let (scheme, protocol) = if is_tls {
+            ("amqps", "amqp/ssl")
+        } else {
+            ("amqp", "amqp")
+        };
+        let mut listeners = items(&source.overview, "listeners").iter();
+        let port = listeners
+            .find(|one| text(one, "protocol") == protocol)
+            .and_then(|one| number(one, "port"));
+        let port = port.ok_or_else(|| {
+            Failure::usage(format!(
+                "the source lists no {scheme} listener: pass --from-amqp"
+            ))
+        })?;
+        let host = host
+            .rsplit_once(':')
+            .filter(|(_, port)| !port.ends_with(']'))
+            .map_or(host, |(host, _)| host);
+        let roots = arguments
+            .from_ca_file
+            .as_ref()
+            .filter(|_| is_tls)
+            .and_then(|file| std::path::absolute(file).ok());
+        let query = roots.map(|file| format!("?cacertfile={}", escaped(&file.to_string_lossy())));
+        Ok(Self(
+            format!("{scheme}://{login}{host}:{port}"),
+            query.unwrap_or_default(),
+        ))
+    }
+}
+
+/// The scheme, the login with its `@`, and the host with its port.
+fn split(url: &str) -> (&str, &str, &str) {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    let (login, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
+    (scheme, login, rest.split('/').next().unwrap_or(rest))
+}
+
+fn escaped(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// A queue of the source that is to be emptied.
+#[derive(Clone, Copy)]
+pub(super) struct SourceQueue<'a> {
+    pub(super) broker: &'a Source,
+    /// Its entry in the list of queues.
+    pub(super) listed: &'a Value,
+    pub(super) definition: &'a Value,
+}
+
+/// How an attempt to move a queue ended.
+#[derive(Default, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// No message was ready any more.
+    #[default]
+    Drained,
+    /// The backlog was moved, and new messages keep arriving.
+    Busy,
+    /// A shovel could lose messages, for this reason.
+    NotStarted(String),
+    Failed(String),
+}
+
+/// A queue whose shovel runs.
+pub(super) struct Moving<'a> {
+    pub(super) vhost: &'a str,
+    pub(super) queue: &'a str,
+    shovel: String,
+    has_delivery_limit: bool,
+    /// The listed messages of a queue that has a delivery limit and no consumers, otherwise 0.
+    pub(super) expected: u64,
+    pub(super) moved: u64,
+    /// The lowest sum of moved and waiting messages. The lag is sampled, so a single sum may count
+    /// messages twice.
+    backlog: u64,
+    backlog_moved_at: Option<Instant>,
+    moved_at: Instant,
+    /// The last poll found nothing left.
+    was_empty: bool,
+    /// The reason for a wait has been printed.
+    is_explained: bool,
+}
+
+/// Refuses to start a shovel that could lose messages. Returns the queue's delivery limit.
+fn check_quorum_queue(
+    source: SourceQueue<'_>,
+    shovel: &str,
+    target: &Client,
+    allows_discard: bool,
+) -> Result<Option<DeliveryLimit>, Outcome> {
+    let (vhost, queue) = key(source.listed);
+    // The shovel reports a missing queue.
+    let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
+    let limit = DeliveryLimit::of(source.broker, source.definition, source.listed, &imported);
+    if target.get(&["parameters", "shovel", vhost, shovel]).is_ok() {
+        return Ok(limit);
+    }
+    if let Some(room) = room_of(&imported)
+        && number(source.listed, "messages") > Some(room)
+    {
+        return Err(Outcome::NotStarted(format!(
+            "the target has room for only {room} of its messages; start its consumers on the \
+             target, or raise its length limit"
+        )));
+    }
+    match limit {
+        Some(limit) if limit.is_too_low() && !allows_discard => Err(Outcome::NotStarted(format!(
+            "its delivery limit of {} could discard the messages that a lost connection returns; \
+             on the source, give the queue a dead-letter exchange that routes to another queue, \
+             or add --allow-discard",
+            limit.count
+        ))),
+        Some(_) | None => Ok(limit),
+    }
+}
+
+impl<'a> Moving<'a> {
+    /// It takes over the shovel that an earlier run has left.
+    pub(super) fn start(
+        source: SourceQueue<'a>,
+        Address(start, query): &Address,
+        target: &Client,
+        allows_discard: bool,
+    ) -> Result<Self, Outcome> {
+        let (vhost, queue) = key(source.listed);
+        let kind = text(source.listed, "type");
+        let hash = queue.bytes().fold(0_u32, |hash, byte| {
+            hash.wrapping_mul(31).wrapping_add(byte.into())
+        });
+        let shovel = format!(
+            "migrate-{hash:08x}: {}",
+            queue.chars().take(50).collect::<String>()
+        );
+        let has_delivery_limit = kind == "quorum"
+            && check_quorum_queue(source, &shovel, target, allows_discard)?.is_some();
+        // The shovel leaves transient messages transient only if it knows that they are not on disk.
+        let arguments = if kind == "classic" {
+            json!({"x-queue-type": "classic"})
+        } else {
+            json!({})
+        };
+        let value = json!({
+            "src-uri": format!("{start}/{}{query}", escaped(vhost)),
+            "src-queue": queue,
+            "src-queue-args": arguments,
+            "src-predeclared": true,
+            "dest-uri": format!("amqp:///{}", escaped(vhost)),
+            "dest-queue": queue,
+            "dest-predeclared": true,
+            "dest-import": true,
+            "dest-allow-transient": !flag(source.definition, "durable"),
+            "src-disconnects-max": has_delivery_limit.then_some(DISCONNECTS_MAX),
+        });
+        // What a shovel of an earlier run has moved is not reported again.
+        let earlier = target
+            .get(&["shovels", "vhost", vhost, &shovel])
+            .unwrap_or_default();
+        let put = target.put(
+            &["parameters", "shovel", vhost, &shovel],
+            &json!({"value": value}),
+        );
+        put.map_err(|error| match error.status {
+            Some(400 | 404) if error.to_string().contains("vhost_not_found") => {
+                NOT_IMPORTED.to_owned()
+            }
+            _ => error.to_string(),
+        })
+        .map_err(Outcome::Failed)?;
+        Ok(Self {
+            vhost,
+            queue,
+            shovel,
+            has_delivery_limit,
+            expected: match number(source.listed, "consumers") {
+                Some(0) | None if has_delivery_limit => {
+                    number(source.listed, "messages").unwrap_or(0)
+                }
+                Some(_) | None => 0,
+            },
+            backlog: u64::MAX,
+            backlog_moved_at: None,
+            moved: number(&earlier, "forwarded").unwrap_or(0),
+            moved_at: Instant::now(),
+            was_empty: false,
+            is_explained: false,
+        })
+    }
+
+    /// `None` while there is more to move.
+    pub(super) fn poll(&mut self, target: &Client, bar: &ProgressBar) -> Option<Outcome> {
+        let status = target.get(&["shovels", "vhost", self.vhost, &self.shovel]);
+        let status = status.unwrap_or_else(|error| json!({"reason": error.to_string()}));
+        let moved = number(&status, "forwarded").unwrap_or(self.moved);
+        let before = std::mem::replace(&mut self.moved, moved);
+        bar.inc(moved.saturating_sub(before));
+        bar.set_length(bar.position().max(bar.length().unwrap_or(0)));
+        let is_empty = number(&status, "lag") == Some(0) && text(&status, "state") == "running";
+        if std::mem::replace(&mut self.was_empty, is_empty) && is_empty && moved == before {
+            return Some(Outcome::Drained);
+        }
+        if let Some(lag) = number(&status, "lag") {
+            self.backlog = self.backlog.min(moved + lag);
+        }
+        if moved != before {
+            self.moved_at = Instant::now();
+            if moved > self.backlog
+                && self.backlog_moved_at.get_or_insert(self.moved_at).elapsed() > BUSY_DELAY
+            {
+                return Some(Outcome::Busy);
+            }
+        }
+        let why = ["reason", "blocked"]
+            .into_iter()
+            .find_map(|key| status.get(key).and_then(Value::as_str));
+        if why.is_some_and(|why| why.contains(": 404 NOT_FOUND") && why.starts_with("destination"))
+        {
+            return Some(Outcome::Failed(NOT_IMPORTED.to_owned()));
+        }
+        if let Some(why) = why
+            && self.moved_at.elapsed() > NOTICE_DELAY
+            && !std::mem::replace(&mut self.is_explained, true)
+        {
+            let queue = describe((self.vhost, self.queue));
+            bar.suspend(|| print(&format!("Waiting for {queue}: {why}.\n")));
+        }
+        let why = why.unwrap_or(
+            "no message arrives, for example because another consumer is the only active one",
+        );
+        (self.moved_at.elapsed() > STALL_TIMEOUT).then(|| {
+            let advice = "; check --from-amqp, and the user's permissions in that virtual host";
+            Outcome::Failed(
+                [
+                    why,
+                    if why.starts_with("source") {
+                        advice
+                    } else {
+                        ""
+                    },
+                ]
+                .concat(),
+            )
+        })
+    }
+
+    /// Deletes the shovel, unless the source could discard the messages that it returns.
+    /// Returns what the user must know about a shovel that remains.
+    pub(super) fn finish(&self, outcome: &Outcome, target: &Client) -> Option<String> {
+        let must_stay = self.has_delivery_limit
+            && match outcome {
+                Outcome::Drained | Outcome::NotStarted(_) => false,
+                Outcome::Busy => true,
+                Outcome::Failed(_) => self.may_hold_messages(target),
+            };
+        if must_stay {
+            return Some(format!(
+                "shovel {:?} is not deleted and keeps running if it can, because its queue has a \
+                 delivery limit and could discard returned messages; the next run deletes it \
+                 when the queue is empty",
+                self.shovel
+            ));
+        }
+        let error = self.stop(target).err()?;
+        Some(format!("cannot delete shovel {:?}: {error}", self.shovel))
+    }
+
+    /// A shovel that has returned messages counts too, because a new one would return them again.
+    fn may_hold_messages(&self, target: &Client) -> bool {
+        let Ok(status) = target.get(&["shovels", "vhost", self.vhost, &self.shovel]) else {
+            return true;
+        };
+        text(&status, "state") == "starting"
+            || number(&status, "lag") > Some(0)
+            || text(&status, "reason").starts_with("src-disconnects-max")
+    }
+
+    /// Waits until the shovel is gone, so that the next pass does not read its status.
+    fn stop(&self, target: &Client) -> Result<(), menzil_ctl::Error> {
+        target.delete(&["parameters", "shovel", self.vhost, &self.shovel])?;
+        let status = ["shovels", "vhost", self.vhost, &self.shovel];
+        let started = Instant::now();
+        while target.get(&status).is_ok() && started.elapsed() < STALL_TIMEOUT {
+            std::thread::sleep(STOP_POLL);
+        }
+        Ok(())
+    }
+}

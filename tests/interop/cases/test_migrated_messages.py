@@ -1,0 +1,74 @@
+"""`menzil migrate --messages` succeeds only if the source is empty, and ends beside publishers."""
+
+import subprocess
+import time
+
+from command_line import binary
+from migration import migrate
+from mqtt_node import node  # noqa: F401
+from test_message_actions import QUORUM, numbers
+from test_message_selections import hold
+from test_unfinished_transfers import PIPES, brokers, limit  # noqa: F401
+
+
+def test_messages_that_reach_a_finished_or_new_queue_are_moved(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *numbers(5))
+    source.queue("finished", "a")
+    migrate(*words, "--apply")
+    limit(target, {"max-length": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: target.bodies("finished") and target.bodies("q") and len(target.api.get("shovels")) == 1)
+        source.put("finished", "b")
+        target.queue("new")
+        source.queue("new", "c")
+        target.api.delete("policies/%2F/limit")
+        assert "Messages moved: 8. Queues emptied: 3." in command.stdout.read()
+    assert (command.returncode, target.bodies("finished"), target.bodies("new")) == (0, ["a", "b"], ["c"])
+
+
+def test_unacknowledged_messages_and_delayed_retries_are_reported_as_remaining(brokers):
+    source, _, words = brokers
+    source.queue("q", *numbers(5), **QUORUM, **{"x-delayed-retry-type": "all", "x-delayed-retry-min": 900_000})
+    migrate(*words, "--apply")
+    with source.node.amqp() as conn:
+        conn.send(hold(conn, 2), "basic.reject", delivery_tag=1, requeue=True)
+        done = migrate(*words, "--messages", code=3)
+    assert "wait for a retry" in done.stdout and "Messages moved: 3. Queues emptied: 0." in done.stdout
+    assert "not moved: 2" in done.stderr and "discarded" not in done.stderr
+
+
+def test_delayed_messages_are_reported_as_remaining(brokers):
+    source, _, words = brokers
+    source.api.put("exchanges/%2F/later", {"type": "x-delayed-message", "arguments": {"x-delayed-type": "fanout"}})
+    source.queue("q")
+    source.api.post("bindings/%2F/e/later/q/q", {})
+    migrate(*words, "--apply")
+    migrate(*words, "--messages")
+    message = {"routing_key": "", "payload": "a", "payload_encoding": "string"}
+    source.api.post("exchanges/%2F/later/publish", message | {"properties": {"headers": {"x-delay": 900_000}}})
+    assert "not moved: 1" in migrate(*words, "--messages", code=3).stderr
+
+
+def test_a_migration_reaches_every_queue_and_ends_while_publishers_continue(brokers):
+    source, target, words = brokers
+    busy = [f"busy{number}" for number in range(16)]
+    for name in busy:
+        source.queue(name, **(QUORUM if name == "busy0" else {}))
+        source.api.post(f"bindings/%2F/e/amq.fanout/q/{name}", {})
+    source.queue("quiet", "a")
+    migrate(*words, "--apply")
+    sent = 0
+    with source.node.amqp() as conn, subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        channel = conn.channel()
+        conn.call(channel, "confirm.select")
+        while command.poll() is None:
+            assert sent < 3000, "the migration does not end"
+            conn.publish(channel, "amq.fanout", "", str(sent).encode())
+            conn.expect(channel, "basic.ack")
+            sent += 1
+            time.sleep(0.02)
+    assert (command.returncode, target.bodies("quiet")) == (3, ["a"])
+    migrate(*words, "--messages")
+    assert [target.bodies(name) for name in busy] == [numbers(sent)] * 16
+    assert target.api.get("parameters/shovel") == []
