@@ -82,6 +82,11 @@ pub use policy::{
 pub use queue::{Arrival, Oldest};
 pub use queue::{EntryState, QueueCounters};
 pub use shard::StreamOutcome;
+#[doc(hidden)]
+pub use shard::{
+    ActionStep, DryRunTotals, ReceiveLimits, ReplayError, ReplayOptions, ReplayedMessage,
+    TransferTarget,
+};
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
@@ -96,10 +101,6 @@ pub use shard::{
 };
 pub use shard::{ConsumerProgress, Notice, NoticeKind, RoutingCost};
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
-#[doc(hidden)]
-pub use shard::{
-    DryRunTotals, ReceiveLimits, ReplayError, ReplayOptions, ReplayedMessage, TransferTarget,
-};
 #[doc(hidden)]
 pub use shard::{Export, Handoff};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};

@@ -7,7 +7,6 @@
 
 mod audit;
 mod batches;
-mod dead_letters;
 mod import;
 mod provenance;
 mod replay;
@@ -38,10 +37,9 @@ use crate::reader::Reader;
 use crate::users::Tag;
 
 pub use audit::Attribution;
-pub use dead_letters::{DeadLetterReplay, DeadLettersReplayed, Resume};
 #[doc(hidden)]
 pub use import::ImportError;
-pub use replay::Replayed;
+pub use replay::{ReplayKind, ReplayWork, Replayed};
 pub use session::Session;
 #[doc(hidden)]
 pub use transfer::{Action, Destination, Transfer, TransferStop, Transferred};
@@ -84,7 +82,6 @@ impl From<NotLeader> for Failure {
 
 /// A fetched message, as in `basic.get-ok`.
 pub struct Got {
-    delivery_tag: DeliveryTag,
     pub redelivered: bool,
     pub message_count: u32,
     /// Properties that replace those of the message, if any.
@@ -260,7 +257,6 @@ impl Client {
         };
         self.unsettled.push(delivery_tag);
         Ok(Some(Got {
-            delivery_tag,
             redelivered,
             message_count,
             properties,

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::LazyLock;
 
 use menzil_base::entropy::entropy;
-use menzil_core::PeekedEntry;
+use menzil_core::{ActionStep, PeekedEntry};
 use menzil_model::QueueId;
 
 use crate::driver::Node;
@@ -39,6 +39,15 @@ impl Moment {
             driver,
             last_fact,
             time_ms,
+        }
+    }
+
+    /// A step of the action that began at this moment.
+    pub fn step(&self, shard: &ShardDriver, number: Option<u64>) -> ActionStep {
+        ActionStep {
+            action: digest(&[self.queue, self.driver, self.last_fact, self.time_ms]),
+            number,
+            is_resumed: self.driver != driver_key(shard),
         }
     }
 

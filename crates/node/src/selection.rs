@@ -55,6 +55,8 @@ pub struct Run {
     pub skipped: u64,
     /// The ID or offset of the first message that is still there but cannot be read.
     pub unreadable: Option<u64>,
+    /// Whether a message was skipped because of a restart or a change of leader.
+    pub has_unrecognized: bool,
     /// From the first to the last offset of a stream that was removed before it could be read.
     pub removed: Option<std::ops::Range<u64>>,
     /// The cursor's `after` for the next run; `None` at the end.
@@ -176,7 +178,9 @@ impl Selection {
     fn examine(&self, peeked: Option<Peeked>, run: &mut Run) {
         run.scanned += 1;
         let is_known = |one: &Peeked| self.began.recognizes(&self.cursor.shard, &one.entry);
+        let is_present = peeked.is_some();
         let Some(Peeked { entry, message }) = peeked.filter(is_known) else {
+            run.has_unrecognized |= is_present;
             run.skipped += 1;
             return;
         };

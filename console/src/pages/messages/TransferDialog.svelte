@@ -46,7 +46,8 @@
     const start = await transfer.start('delete');
     const found = isFiltered || id ? await transfer.run('delete', start, { dry_run: true }) : undefined;
     if (found?.state === 'stopped') throw new Error(found.reason ?? 'Counting was stopped. Nothing was deleted.');
-    counted = { start, messages: found?.affected ?? start.remaining };
+    const next = found?.counted ?? start.next;
+    counted = { start: { ...start, next }, messages: found?.affected ?? start.remaining };
   }
 
   onMount(() => {
@@ -59,7 +60,8 @@
   async function submit(allowsTransient = false): Promise<void> {
     if (action === 'export') return transfer.export();
     const fields = action === 'delete' ? { count: counted?.messages } : { to, allow_transient: allowsTransient };
-    await transfer.run(action, counted?.start ?? (await transfer.start(action, fields)), fields);
+    const done = await transfer.run(action, counted?.start ?? (await transfer.start(action, fields)), fields);
+    if (counted && done.state === 'done') done.skipped = Math.max(done.skipped, counted.messages - done.affected);
   }
 </script>
 

@@ -23,6 +23,8 @@ export interface Progress {
   skipped: number;
   unacknowledged: number;
   state: 'running' | 'stopping' | 'stopped' | 'done';
+  /** After a dry run, the position that selects only what it has counted. */
+  counted?: string | null | undefined;
   cause?: Schema['TransferResult']['stopped'];
   reason?: string | null | undefined;
 }
@@ -34,6 +36,9 @@ const PATHS = {
 } as const;
 
 const NEWLINE = 10;
+/** The last line of an export that could not examine every message. */
+const MISSING_REPORT = /\{"missing":(\d+),"destroyed":\d+\}\n$/;
+const MISSING_REPORT_BYTES_MAX = 100;
 
 function filterOf({
   header,
@@ -91,6 +96,7 @@ export class Transfer {
         for (const count of ['affected', 'scanned', 'skipped'] as const) progress[count] += result[count];
         [progress.cause, progress.reason] = [result.stopped, result.reason];
         [progress.unacknowledged, after] = [result.unacknowledged, result.next];
+        progress.counted = result.counted;
         if (progress.affected === fields.count) after = null;
       }
     } catch (error) {
@@ -103,7 +109,8 @@ export class Transfer {
   /** Saves a file only if the whole response has arrived. */
   async export(): Promise<void> {
     const { vhost, name, conditions } = this.#selection;
-    const response = await session.send(address('/api/queues/{vhost}/{name}/export', { vhost, name, ...conditions }));
+    const options = { vhost, name, ...conditions, report_missing: true };
+    const response = await session.send(address('/api/queues/{vhost}/{name}/export', options));
     const header = (which: string): number => Number(response.headers.get(`Menzil-${which}`));
     const progress = this.#begin(Object.keys(conditions).length ? undefined : header('Ready'));
     progress.unacknowledged = header('Unacknowledged');
@@ -119,8 +126,15 @@ export class Transfer {
     } catch {
       progress.reason = 'The connection ended early. The server log has the cause';
     }
+    let file = new Blob(parts);
+    const report = MISSING_REPORT.exec(await file.slice(-MISSING_REPORT_BYTES_MAX).text());
+    if (report) {
+      file = file.slice(0, -report[0].length);
+      progress.affected -= 1;
+      progress.skipped = Number(report[1]);
+    }
     progress.state = progress.state === 'running' && !progress.reason ? 'done' : 'stopped';
-    if (progress.state === 'done') download(`${name}.jsonl`, new Blob(parts));
+    if (progress.state === 'done') download(`${name}.jsonl`, file);
   }
 
   #begin(total: number | undefined): Progress {

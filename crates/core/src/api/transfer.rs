@@ -68,8 +68,8 @@ impl TransferError {
             ),
             Self::WouldExpire => format!(
                 "queue '{target}' would discard the message at once, because its x-message-ttl or \
-                 the message's expiration is 0; start a consumer if the queue has no message \
-                 groups, or choose another queue"
+                 the message's expiration is 0 and no dead-letter queue is certain to have room; \
+                 start a consumer (without message groups), or choose another queue"
             ),
         }
     }

@@ -1,8 +1,10 @@
 //! Stores a message that an operator moves, copies, replays or imports (ADR 0044).
 //!
 //! Invariant: the message is unchanged, and is never dropped as a duplicate. It is refused if its
-//! destination would discard it at once, or would discard another message to make room.
+//! destination would discard it at once, or would discard another message to make room. A stream
+//! may discard any message but those of the same action.
 
+mod actions;
 mod checks;
 
 use std::sync::Arc;
@@ -21,6 +23,8 @@ use crate::delivery::{ForwardedMessageId, RoutedPublish, sequences_to_ranges};
 use crate::headers::restart_cycle_detection;
 use crate::queue::QueueItem;
 
+pub use actions::ActionStep;
+pub(super) use actions::Actions;
 pub(super) use checks::{Requirements, TargetError, expires_at_once};
 
 /// The queue that messages are moved, copied or imported to.
@@ -30,6 +34,8 @@ pub struct TransferTarget {
     pub queue: QueueId,
     /// Whether a message that is on disk may be moved to a queue that is not durable.
     pub allows_transient: bool,
+    /// The action that sends the message.
+    pub step: ActionStep,
 }
 
 /// What the earlier messages of a dry run would have added to its target queue.
@@ -82,7 +88,15 @@ impl Shard {
     ) -> Result<u64, TargetError> {
         publish.message = self.transferred_message(source, publish.message);
         publish.ttl = ttl_of(&publish.message);
-        self.check_targets(cx, &mut publish, requirements)?;
+        self.check_order(&publish, requirements)?;
+        if let Err(refused) = self.check_targets(cx, &mut publish, requirements) {
+            if refused.error == TransferError::TargetFull
+                && let Some((step, target)) = requirements.step.zip(refused.target)
+            {
+                self.actions.refuse(step, target, refused.error);
+            }
+            return Err(refused);
+        }
         let mut pending = PendingEntries::default();
         if let Source::Entry(_, item) = source
             && item.is_on_disk()
@@ -93,6 +107,11 @@ impl Shard {
             self.admission_checker()
                 .check_admission(cx, &publish, true, &mut pending);
         if admission.is_refused() {
+            if let Some(step) = requirements.step {
+                for target in recipients(&publish) {
+                    self.actions.refuse(step, target, TransferError::DiskFull);
+                }
+            }
             return Err(TransferError::DiskFull.into());
         }
         if !admission.reaches_a_queue() {
@@ -100,6 +119,9 @@ impl Shard {
         }
         if let Source::Import(_) = source {
             admission.keys = self.queues.deduplication_keys_of_import(cx.now, &publish);
+        }
+        if let Some(step) = requirements.step {
+            self.count_stream_bytes(step, &publish);
         }
         let is_written = admission.needs_journal_record();
         if is_written && let Source::Import(Some(id)) = source {
@@ -111,6 +133,35 @@ impl Shard {
             self.forwarded.remember_id(id, is_written, index);
         }
         Ok(index)
+    }
+
+    /// Refuses a message that would overtake one for which a target had no room.
+    fn check_order(
+        &mut self,
+        publish: &RoutedPublish,
+        requirements: Requirements,
+    ) -> Result<(), TargetError> {
+        let Some(step) = requirements.step else {
+            return Ok(());
+        };
+        for id in recipients(publish) {
+            if let Some(error) = self.actions.check_order(step, id) {
+                let target = (error == TransferError::TargetFull).then_some(id);
+                return Err(TargetError { error, target });
+            }
+        }
+        Ok(())
+    }
+
+    fn count_stream_bytes(&mut self, step: ActionStep, publish: &RoutedPublish) {
+        for id in &publish.targets {
+            if let Some(queue) = self.queues.by_id.get(id)
+                && queue.role.is_stream()
+            {
+                self.actions
+                    .add_stream_bytes(step, queue, publish.message.total_bytes());
+            }
+        }
     }
 
     fn transferred_message(&self, source: Source<'_>, message: Arc<Message>) -> Arc<Message> {
@@ -141,6 +192,17 @@ impl Source<'_> {
         };
         (vec![settled], item.durable)
     }
+}
+
+fn recipients(publish: &RoutedPublish) -> impl Iterator<Item = QueueId> {
+    let sessions = publish.sessions.iter().map(|one| one.session);
+    let groups = publish.groups.iter().map(|(id, _)| *id);
+    publish
+        .targets
+        .iter()
+        .copied()
+        .chain(sessions)
+        .chain(groups)
 }
 
 fn ttl_of(message: &Message) -> Option<u64> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use menzil_model::{Name, QueueId};
 
 use super::Shard;
-use super::destination::{Source, TransferTarget};
+use super::destination::{ActionStep, Source, TransferTarget};
 use crate::api::forwarding::link_id;
 use crate::api::import::{Import, LINES_REMEMBERED, LineId};
 use crate::api::{ChannelKey, Context, Effects, Log, Object, PublishRef, Refusal};
@@ -16,19 +16,32 @@ use crate::delivery::{AnnouncedMessageIds, ChannelMode, ForwardedMessageId};
 use crate::memory::SlotIndex;
 use crate::routing::Route;
 
+/// How an import arrives.
+#[derive(Clone, Copy)]
+enum Sender {
+    /// In a request with this random number, which stops at a full queue.
+    Request(u64),
+    /// From a link, which has announced this identifier and waits at a full queue.
+    Link(ForwardedMessageId),
+    /// From a publisher, which continues with its next line after a refusal.
+    Channel,
+}
+
 impl Shard {
     /// Executes an import that [`Shard::permit`] has allowed. A refusal leaves the channel open.
+    /// `action` identifies the import if its lines do not.
     #[doc(hidden)]
     pub fn execute_import(
         &mut self,
         now: u64,
         key: ChannelKey,
         publish: &PublishRef<'_>,
+        action: u64,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Result<(), Refusal> {
         let mut cx = Context { now, log, effects };
-        let stored = self.store_import(&mut cx, key, publish, None);
+        let stored = self.store_import(&mut cx, key, publish, Sender::Request(action));
         self.process_pending_work(&mut cx);
         stored.map(drop)
     }
@@ -49,7 +62,12 @@ impl Shard {
         }
         self.audit_import(cx, key, publish.routing_key);
         let (sequence, announced) = self.count_import(key, publish)?;
-        let stored = self.store_import(cx, key, publish, announced);
+        let stored = self.store_import(
+            cx,
+            key,
+            publish,
+            announced.map_or(Sender::Channel, Sender::Link),
+        );
         self.queues.is_resending = false;
         self.queues
             .send_confirm(cx, key, Some(sequence), stored?, true);
@@ -95,9 +113,14 @@ impl Shard {
         cx: &mut Context<'_>,
         key: ChannelKey,
         publish: &PublishRef<'_>,
-        announced: Option<ForwardedMessageId>,
+        sender: Sender,
     ) -> Result<u64, Refusal> {
         let import = Import::from_properties(publish.properties)?;
+        let (announced, action, number) = match sender {
+            Sender::Request(action) => (None, action, None),
+            Sender::Link(id) => (Some(id), id.link, None),
+            Sender::Channel => (None, key.connection.0, import.id.map(|id| id.line)),
+        };
         let name = Name::cut(publish.routing_key);
         let Some(queue) = self.topology.queue(publish.routing_key) else {
             return Err(Refusal::NotFound(Object::Queue(name)));
@@ -124,6 +147,11 @@ impl Shard {
         let target = TransferTarget {
             queue,
             allows_transient: import.allows_transient,
+            step: ActionStep {
+                action: id.map_or(action, |id| id.link),
+                number,
+                is_resumed: id.is_some_and(|id| self.forwarded.has_link(id.link)),
+            },
         };
         self.transfer_to_queue(cx, source, &Arc::new(message), import.is_durable, target)
             .map_err(|error| Refusal::Destination { queue: name, error })

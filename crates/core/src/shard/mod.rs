@@ -98,7 +98,7 @@ pub use age::OldestView;
 pub use checkpoint::{Draft, Frozen, QUEUES_PER_SCAN};
 pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, UnroutableDelayed};
-pub use destination::{DryRunTotals, TransferTarget};
+pub use destination::{ActionStep, DryRunTotals, TransferTarget};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use handoff::{Export, Handoff};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
@@ -222,6 +222,7 @@ pub struct Shard {
     budget: CpuBudget,
     links: link::Amqp1Links,
     forwarded: forwarded::ForwardedIds,
+    actions: destination::Actions,
     /// The number of the last user deletion whose MQTT sessions this shard has ended.
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
@@ -262,6 +263,7 @@ impl Shard {
             budget: CpuBudget::default(),
             links: link::Amqp1Links::default(),
             forwarded: forwarded::ForwardedIds::default(),
+            actions: destination::Actions::default(),
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
             lockout: lockout::Lockout::default(),

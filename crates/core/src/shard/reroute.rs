@@ -9,7 +9,7 @@ use std::sync::Arc;
 use menzil_model::{DeliveryTag, ExchangeId, Message, Name, Properties, QueueId, Sequence};
 
 use super::Shard;
-use super::destination::{Requirements, Source};
+use super::destination::{ActionStep, Requirements, Source};
 use super::route::Router;
 use super::session::with_mqtt_metadata;
 use crate::api::{
@@ -64,13 +64,14 @@ pub struct ReplayedMessage<'a> {
     pub message: &'a Arc<Message>,
     /// What the operator allows.
     pub options: ReplayOptions,
+    /// `None` if the message is replayed alone.
+    pub step: Option<ActionStep>,
 }
 
 /// The checks of a replay that an operator can relax.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReplayOptions {
-    /// Whether full targets are left out, and a stream at its retention limit may be the only
-    /// target that keeps the message.
+    /// Whether full targets are left out, and a stream may discard earlier messages of the replay.
     pub allows_full: bool,
     /// Whether a message that is on disk may be replayed although no target keeps it there.
     pub allows_transient: bool,
@@ -107,28 +108,16 @@ impl Shard {
         let replayed = ReplayedMessage {
             message,
             options: ReplayOptions::default(),
+            step: None,
         };
-        self.replay_delivery(now, delivery, replayed, log, effects)
-            .map_err(MoveError::from)
-    }
-
-    /// As [`Shard::reroute`], with options.
-    #[doc(hidden)]
-    pub fn replay_delivery(
-        &mut self,
-        now: u64,
-        (key, tag): (ChannelKey, DeliveryTag),
-        replayed: ReplayedMessage<'_>,
-        log: &mut dyn Log,
-        effects: &mut dyn Effects,
-    ) -> Result<(), ReplayError> {
+        let (key, tag) = delivery;
         let mut cx = Context { now, log, effects };
         let slot = self.clients.channel_slot(key);
         let delivery = self
             .clients
             .channel(key)
             .and_then(|open| open.deliveries.take(tag));
-        let (slot, delivery) = slot.zip(delivery).ok_or(ReplayError::Unroutable)?;
+        let (slot, delivery) = slot.zip(delivery).ok_or(MoveError::Unroutable)?;
         let moved = self.reroute_delivery(&mut cx, &delivery, replayed);
         if moved.is_ok() {
             self.clients
@@ -138,7 +127,7 @@ impl Shard {
             open.deliveries.insert(delivery);
         }
         self.process_pending_work(&mut cx);
-        moved
+        moved.map_err(MoveError::from)
     }
 
     /// Replaces a ready entry by `message` in the queue `origin`, or in the queues that its
@@ -155,6 +144,7 @@ impl Shard {
         let replayed = ReplayedMessage {
             message,
             options: ReplayOptions::default(),
+            step: None,
         };
         self.replay_ready_entry(now, entry, target, replayed, log, effects)
             .map(|moved| moved.map_err(MoveError::from))
@@ -185,8 +175,7 @@ impl Shard {
             ReplayTarget::Exchange => self
                 .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
         };
-        let moved =
-            held.and_then(|held| self.replay_entry(&mut cx, source, &item, held, replayed.options));
+        let moved = held.and_then(|held| self.replay_entry(&mut cx, source, &item, held, replayed));
         self.queues.schedule_queue(source);
         self.process_pending_work(&mut cx);
         Some(moved)
@@ -216,7 +205,7 @@ impl Shard {
         let item = item.ok_or(ReplayError::Unroutable)?;
         let held =
             self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
-        self.replay_entry(cx, delivery.queue, &item, held, replayed.options)
+        self.replay_entry(cx, delivery.queue, &item, held, replayed)
     }
 
     /// Settles an entry and puts its message into all of the targets, in one record.
@@ -226,14 +215,16 @@ impl Shard {
         source: QueueId,
         item: &QueueItem,
         held: RoutedPublish,
-        options: ReplayOptions,
+        replayed: ReplayedMessage<'_>,
     ) -> Result<(), ReplayError> {
+        let ReplayedMessage { options, step, .. } = replayed;
         if held.has_no_recipients() || held.targets.contains(&source) {
             return Err(ReplayError::Unroutable);
         }
         let requirements = Requirements {
             needs_disk: item.durable && !options.allows_transient,
             allows_full: options.allows_full,
+            step,
             ..Requirements::default()
         };
         match self.transfer_to_targets(cx, Source::Entry(source, item), held, requirements) {

@@ -25,14 +25,14 @@ impl From<Failure> for ImportError {
 
 impl Client {
     /// Executes a publish of [`menzil_core::import`]. The caller must sync the log before it reports
-    /// the result.
+    /// the result. `action` is a random number that all messages of the request share.
     #[doc(hidden)]
-    pub async fn import(&mut self, publish: Publish) -> Result<(), ImportError> {
+    pub async fn import(&mut self, publish: Publish, action: u64) -> Result<(), ImportError> {
         self.wait_for_room().await?;
         let key = self.key;
         let request = Request::Publish(publish.clone());
         let imported = self.if_permitted(request, |_, batch, touched| {
-            batch.execute_import(key, &publish.borrowed(), touched)
+            batch.execute_import(key, &publish.borrowed(), action, touched)
         });
         match imported.await? {
             Ok(()) => Ok(()),

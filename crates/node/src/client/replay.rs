@@ -1,40 +1,74 @@
-//! Routes the messages that a queue captured through their original exchanges again.
+//! Sends captured messages and dead letters back to where they came from.
+//!
+//! The queue is read as a [`Selection`], so messages that are not moved stay untouched.
+
+use std::sync::Arc;
 
 use menzil_base::log;
 use menzil_core::{
-    Publish, ReplayError, ReplayOptions, ReplayRefusal, ReplayedMessage, Request,
-    properties_with_bcc,
+    LastDeath, Publish, ReplayError, ReplayOptions, ReplayRefusal, ReplayTarget, ReplayedMessage,
+    Request, properties_with_bcc,
 };
-use menzil_model::{Message, Name};
-use serde::Serialize;
+use menzil_model::{Message, Name, Sequence};
 
-use super::{Client, Failure, Settle};
+use super::{Client, Failure, STOPPING};
+use crate::reader::spawn_blocking;
+use crate::selection::{Run, Selected, Selection};
+
+/// A replay stops after this many messages that it did not move.
+const STAYING_MAX: u64 = 100_000;
 
 /// The most reasons that one replay reports.
 const REFUSALS_MAX: usize = 10;
 
+/// The work of one call of [`Client::replay`].
+pub struct ReplayWork {
+    pub selection: Selection,
+    pub kind: ReplayKind,
+    pub target: ReplayTarget,
+    pub options: ReplayOptions,
+    /// The most messages to try.
+    pub count: u64,
+}
+
+/// What the queue's messages are.
+pub enum ReplayKind {
+    /// They still name their exchange.
+    Captured,
+    /// The function selects them by their most recent dead-lettering.
+    DeadLetters(Box<dyn Fn(&LastDeath<'_>) -> bool + Send + Sync>),
+}
+
 /// The outcome counts of a replay.
-#[derive(Default, Serialize)]
+#[derive(Default)]
 #[non_exhaustive]
 pub struct Replayed {
     pub replayed: u64,
     pub unroutable: u64,
     pub refused: u64,
     /// The first different reasons for `refused`.
-    #[serde(skip)]
     pub refusals: Vec<ReplayRefusal>,
     /// Messages that the user is not permitted to publish.
     pub denied: u64,
-    /// Messages that were no longer ready when the replay reached their position.
-    #[serde(skip)]
-    pub missing: u64,
+    /// Messages that are not wanted, not dead letters, no longer ready or unreadable.
+    pub skipped: u64,
+    /// Where to continue; `None` at the end of the selection.
+    pub next: Option<Sequence>,
     /// Ready messages left in the queue.
     pub remaining: u64,
 }
 
 impl Replayed {
+    pub fn tried(&self) -> u64 {
+        self.replayed + self.unroutable + self.refused + self.denied
+    }
+
+    pub fn scanned(&self) -> u64 {
+        self.tried() + self.skipped
+    }
+
     /// Counts one attempt. A failure is a missing permission.
-    pub(super) fn count(&mut self, outcome: &Result<Result<(), ReplayError>, Failure>) {
+    fn count(&mut self, outcome: &Result<Result<(), ReplayError>, Failure>) {
         match outcome {
             Ok(Ok(())) => self.replayed += 1,
             Ok(Err(ReplayError::Unroutable)) => self.unroutable += 1,
@@ -50,57 +84,106 @@ impl Replayed {
 }
 
 impl Client {
-    /// Replays up to `count` messages from the head of the queue. Messages that cannot be replayed
-    /// stay unacknowledged until the end, so that later ones can be reached.
-    pub async fn replay(
-        &mut self,
-        queue: &Name,
-        count: u64,
-        options: ReplayOptions,
-    ) -> Result<Replayed, Failure> {
-        let mut done = Replayed::default();
-        for tried in 0..count {
-            if self.unsettled.len() >= STAYING_MAX {
+    /// Each message moves in one journal record. The caller must sync the log before it reports
+    /// the result.
+    pub async fn replay(&mut self, mut work: ReplayWork) -> Result<Replayed, Failure> {
+        let mut done = Replayed {
+            next: Some(work.selection.cursor.after),
+            ..Replayed::default()
+        };
+        'runs: while let Some(after) = done.next {
+            work.selection.cursor.after = after;
+            let run = self.read_for_replay(work.selection.clone()).await?;
+            let mut skipped = 0;
+            for one in &run.selected {
+                if done.tried() >= work.count || done.scanned() - done.replayed >= STAYING_MAX {
+                    break 'runs;
+                }
+                done.skipped += one.skipped - skipped;
+                skipped = one.skipped;
+                done.next = Some(one.position);
+                self.replay_one(&work, one, &mut done).await;
+            }
+            if run.skipped > skipped && done.tried() >= work.count {
                 break;
             }
-            self.take_turn().await?;
-            let Some(got) = self.get(queue.clone()).await? else {
-                done.missing = count - tried;
-                break;
-            };
-            self.keep(got.message.total_bytes());
-            let (delivery, message) = ((self.key, got.delivery_tag), &got.message);
-            if !self.may_replay_to_exchange(message) {
-                done.denied += 1;
-                continue;
-            }
-            let replayed = ReplayedMessage { message, options };
-            let moved = self.if_permitted(as_publish(message), |_, batch, touched| {
-                batch.reroute(delivery, replayed, touched)
-            });
-            let outcome = moved.await;
-            if matches!(outcome, Ok(Ok(()))) {
-                self.unsettled.pop();
-            }
-            done.count(&outcome);
-            if self.node.is_journal_behind() {
-                // This only paces the work; its next reply reports a lost leadership.
-                let _ = self.node.log.sync(&self.shard.marks).await;
-            }
+            done.skipped += run.skipped - skipped;
+            done.next = run.next;
         }
-        self.settle(Settle::Requeue);
-        self.finish_replay(queue, &mut done);
+        self.finish_replay(&work.selection.name, &mut done);
         Ok(done)
     }
 
-    pub(super) fn may_replay_to_exchange(&self, message: &Message) -> bool {
+    /// Reads on a blocking thread, if the user may. A deleted queue has no more messages.
+    async fn read_for_replay(&mut self, selection: Selection) -> Result<Run, Failure> {
+        if *self.node.stopping.borrow() {
+            return Err(STOPPING);
+        }
+        self.take_turn().await?;
+        let get = Request::Get {
+            queue: selection.name.clone(),
+            no_ack: false,
+        };
+        self.if_permitted(get, |_, _, _| ()).await?;
+        let task = spawn_blocking(self.reader.clone(), move || selection.read_run());
+        let run = task.await.map_err(|_| STOPPING)?.unwrap_or_default();
+        self.keep(run.memory_bytes());
+        Ok(run)
+    }
+
+    async fn replay_one(&mut self, work: &ReplayWork, one: &Selected, done: &mut Replayed) {
+        let (message, origin) = match &work.kind {
+            ReplayKind::Captured => (Arc::clone(&one.message), Name::empty()),
+            ReplayKind::DeadLetters(is_wanted) => {
+                let Some(death) = LastDeath::of(&one.message).filter(is_wanted) else {
+                    done.skipped += 1;
+                    return;
+                };
+                let message = Arc::new(death.restore(&one.message));
+                // Only a history that the broker wrote proves that the message returns to where it was.
+                if death.is_from_client && self.check_provenance(&message).await.is_err() {
+                    done.denied += 1;
+                    return;
+                }
+                (message, Name::cut(death.queue))
+            }
+        };
+        if work.target == ReplayTarget::Exchange && !self.may_replay_to_exchange(&message) {
+            done.denied += 1;
+            return;
+        }
+        let replayed = ReplayedMessage {
+            message: &message,
+            options: work.options,
+            step: Some(work.selection.began.step(&self.shard, Some(one.position.0))),
+        };
+        // Over AMQP, a message for one queue is published to the default exchange.
+        let publish = match work.target {
+            ReplayTarget::Queue => as_publish(&Message::copied(b"", origin.as_bytes(), b"", b"")),
+            ReplayTarget::Exchange => as_publish(&message),
+        };
+        let entry = (work.selection.cursor.queue, one.position);
+        let moved = self.if_permitted(publish, |_, batch, touched| {
+            batch.replay_dead_letter(entry, (work.target, &origin), replayed, touched)
+        });
+        match moved.await.transpose() {
+            Some(outcome) => done.count(&outcome),
+            None => done.skipped += 1,
+        }
+        if self.node.is_journal_behind() {
+            // This only paces the work; its next reply reports a lost leadership.
+            let _ = self.node.log.sync(&self.shard.marks).await;
+        }
+    }
+
+    fn may_replay_to_exchange(&self, message: &Message) -> bool {
         self.shard
             .inspect(|shard| shard.permit_replay_to_exchange(message))
             .is_ok()
     }
 
     /// Fills in `remaining` and logs the result.
-    pub(super) fn finish_replay(&self, queue: &Name, done: &mut Replayed) {
+    fn finish_replay(&self, queue: &Name, done: &mut Replayed) {
         done.remaining = self
             .shard
             .queue_stats(queue.as_bytes())
@@ -127,6 +210,3 @@ pub(super) fn as_publish(message: &Message) -> Request {
         body: Vec::new(),
     })
 }
-
-/// A replay stops after this many messages that it did not move.
-pub(super) const STAYING_MAX: usize = 100_000;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_core::{DryRunTotals, Request, TransferError, TransferTarget};
+use menzil_model::fact::Range;
 use menzil_model::{Message, Name, Sequence};
 
 use super::replay::as_publish;
@@ -62,6 +63,10 @@ pub struct Transferred {
     pub skipped: u64,
     /// The ID or offset of the first message that cannot be read.
     pub unreadable: Option<u64>,
+    /// See [`Run::has_unrecognized`].
+    pub has_unrecognized: bool,
+    /// The entries that the dry run of a deletion has counted in this call, in ascending order.
+    pub counted: Vec<Range>,
     /// The first offsets that a stream discarded before they were read.
     pub removed: Option<std::ops::Range<u64>>,
     /// Where to continue; `None` at the end of the selection, or if `stopped` is set.
@@ -114,6 +119,7 @@ impl Client {
         let mut run = read_run(work.selection.clone(), self.reader.clone()).await?;
         self.keep(run.memory_bytes());
         done.unreadable = done.unreadable.or(run.unreadable);
+        done.has_unrecognized |= run.has_unrecognized;
         done.removed = done.removed.take().or_else(|| run.removed.take());
         let denial = self.keep_permitted(work, &mut run.selected).await;
         // The first read does not count, because the next call may have to repeat it.
@@ -200,6 +206,19 @@ async fn read_run(selection: Selection, reader: Option<Arc<Reader>>) -> Result<R
     read.ok_or(TransferStop::SourceDeleted)
 }
 
+impl Transferred {
+    fn count(&mut self, entry: Sequence) {
+        self.affected += 1;
+        match self.counted.last_mut() {
+            Some(range) if range.last.0 + 1 == entry.0 => range.last = entry,
+            Some(_) | None => self.counted.push(Range {
+                first: entry,
+                last: entry,
+            }),
+        }
+    }
+}
+
 impl Action {
     /// `None` for a deletion.
     pub fn destination(&self) -> Option<&Destination> {
@@ -233,7 +252,9 @@ impl Transfer {
         let left = usize::try_from(self.count - done.affected).unwrap_or(usize::MAX);
         let messages = messages.get(..left).unwrap_or(messages);
         if self.is_dry_run && self.action.destination().is_none() {
-            done.affected += messages.len() as u64;
+            for one in messages {
+                done.count(one.position);
+            }
             return (messages.len(), None);
         }
         let Some(to) = self.action.destination() else {

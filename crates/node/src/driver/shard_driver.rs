@@ -411,17 +411,6 @@ impl Batch<'_> {
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
     }
 
-    /// See [`Shard::reroute`].
-    pub(crate) fn reroute(
-        &mut self,
-        delivery: (ChannelKey, DeliveryTag),
-        message: menzil_core::ReplayedMessage<'_>,
-        touched: &mut FlushList,
-    ) -> Result<(), ReplayError> {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.replay_delivery(outlet.now_ms, delivery, message, log, &mut outlet)
-    }
-
     /// See [`Shard::replay_dead_letter`].
     pub(crate) fn replay_dead_letter(
         &mut self,

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use menzil_base::log;
 use menzil_base::message_line::MessageLine;
+use menzil_core::QueueView;
 use menzil_model::{Message, Properties};
 use menzil_node::reader::{Reader, spawn_blocking};
 use menzil_node::selection::{Run, Selection};
@@ -42,6 +43,11 @@ struct Export {
     left: u64,
     has_begun: bool,
     chunk: Answer,
+    /// Whether a last line reports the messages that could not be examined.
+    reports_missing: bool,
+    /// How many of the messages that were ready at the start have not been examined.
+    unexamined: u64,
+    destroyed_at_start: u64,
 }
 
 /// The response's body.
@@ -69,6 +75,7 @@ struct Line<'a> {
 /// permission on the queue.
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/export", tag = "messages", params(
     ("count" = Option<u64>, Query, description = "Maximum number of messages; all by default"),
+    ("report_missing" = Option<bool>, Query, description = "If messages left a queue before they were examined, adds a last line with their number as `missing`, and with the most of them that a purge, a TTL or a limit removed as `destroyed`"),
     ("key" = Option<String>, Query, description = "As in `…/scan`"),
     ("header" = Option<Vec<String>>, Query, description = "As in `…/scan`"),
     ("property" = Option<Vec<String>>, Query, description = "As in `…/scan`"),
@@ -96,6 +103,9 @@ pub(crate) async fn export(
         change,
         name,
         reader: budget::reader()?,
+        reports_missing: query.text("report_missing") == Some("true") && !selection.is_stream,
+        unexamined: queue.ready,
+        destroyed_at_start: destroyed_count(&queue),
         selection,
         left: count,
         has_begun: false,
@@ -164,16 +174,36 @@ impl Export {
             self.check_complete(&run)?;
             self.has_begun = true;
             scanned += run.scanned;
+            self.unexamined = self.unexamined.saturating_sub(run.scanned - run.skipped);
             let count = usize::try_from(self.left).unwrap_or(usize::MAX);
             for one in run.selected.into_iter().take(count) {
                 self.push_line(&one.message, one.is_durable)?;
             }
             match run.next {
                 Some(after) => self.selection.cursor.after = after,
-                None => self.left = 0,
+                None => self.finish(),
             }
         }
         Ok(())
+    }
+
+    fn finish(&mut self) {
+        if self.reports_missing && self.left > 0 && self.unexamined > 0 {
+            let id = self.selection.cursor.queue;
+            let queue = self
+                .change
+                .shard
+                .inspect(|shard| shard.view_queue_by_id(id));
+            let missing = self.unexamined;
+            let destroyed = queue
+                .as_ref()
+                .map_or(u64::MAX, destroyed_count)
+                .saturating_sub(self.destroyed_at_start)
+                .min(missing);
+            let line = format!("{{\"missing\":{missing},\"destroyed\":{destroyed}}}\n");
+            self.chunk.push(Payload::verbatim([Bytes::from(line)]));
+        }
+        self.left = 0;
     }
 
     fn check_complete(&self, run: &Run) -> Result<(), ApiError> {
@@ -219,6 +249,12 @@ impl Export {
         self.left -= 1;
         Ok(())
     }
+}
+
+/// How many messages have left the queue without a consumer's acknowledgement or rejection.
+fn destroyed_count(queue: &QueueView) -> u64 {
+    let counters = &queue.counters;
+    counters.purged + counters.expired + counters.overflowed + counters.limited + counters.damaged
 }
 
 impl Serialize for Line<'_> {

@@ -3,6 +3,7 @@
 mod result;
 mod upload;
 
+use menzil_base::entropy::entropy;
 use menzil_core::import::{LINES_REMEMBERED, LineId};
 use menzil_core::{Publish, Right, Subject};
 use menzil_model::Name;
@@ -64,6 +65,7 @@ pub(crate) async fn import_messages(
     }
     let mut upload = Upload::new(&change, request.into_body());
     let mut result = MessagesImported::default();
+    let action = (entropy() >> u64::BITS) as u64;
     let mut number = parser.first_line;
     loop {
         let mut batch = match upload.next_batch().await {
@@ -82,7 +84,7 @@ pub(crate) async fn import_messages(
         number += texts.len() as u64;
         let parser = parser.clone();
         let lines = blocking(move || Ok(parser.parse_all(first, texts))).await?;
-        result = store(&change, name.name(), lines, result).await?;
+        result = store(&change, name.name(), action, lines, result).await?;
     }
 }
 
@@ -99,6 +101,7 @@ async fn check_destination(change: &Change, name: &Short) -> Result<(), ApiError
 async fn store(
     change: &Change,
     queue: Name,
+    action: u64,
     lines: Vec<Line>,
     mut result: MessagesImported,
 ) -> Result<MessagesImported, ApiError> {
@@ -109,7 +112,7 @@ async fn store(
                 continue;
             }
             let outcome = match publish {
-                Ok(publish) => client.import(publish).await,
+                Ok(publish) => client.import(publish, action).await,
                 Err(error) => Err(error),
             };
             match outcome {

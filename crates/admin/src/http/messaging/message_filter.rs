@@ -67,6 +67,16 @@ impl Filter {
         self.body.is_some()
     }
 
+    /// Whether a delivery can change the result of [`Filter::matches`].
+    pub(crate) fn reads_delivery_counts(&self) -> bool {
+        self.fields.iter().any(|(pointer, _)| {
+            matches!(
+                pointer.as_str(),
+                "/headers" | "/headers/x-delivery-count" | "/headers/x-acquired-count"
+            )
+        })
+    }
+
     /// `counted` replaces the message's properties.
     pub(crate) fn matches(&self, message: &Message, counted: Option<&[u8]>, size: u64) -> bool {
         let has_cause = |cause: &DeadLetterCause| {

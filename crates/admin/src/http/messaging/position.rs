@@ -1,4 +1,4 @@
-//! Where a move, copy or deletion continues, and which messages it began with.
+//! Where a move, copy, replay or deletion continues, and which messages it began with.
 //!
 //! ```text
 //! source-destination-after-end-moment{4}-examined-unexamined-checked{2}-(distance-length)*
@@ -21,7 +21,7 @@ const TEXT_BYTES_MAX: usize = 512 << 10;
 
 pub(super) struct Position {
     pub(super) source: QueueId,
-    /// 0 for a deletion.
+    /// 0 for a replay or deletion.
     pub(super) destination: QueueId,
     pub(super) after: Sequence,
     pub(super) end: u64,
@@ -68,22 +68,52 @@ impl Position {
         selection.ready = Some(Arc::clone(&self.ready));
     }
 
-    /// The start of a selection that has only the queue's messages before this position.
-    pub(super) fn examined_part(&self) -> Self {
-        let ready = self
+    /// Of the entries behind `previous` and up to this position, keeps only those that were counted.
+    pub(super) fn keep_counted(
+        &mut self,
+        previous: Sequence,
+        counted: &[Range],
+    ) -> Result<(), ApiError> {
+        let later = self
             .ready
             .iter()
-            .take_while(|range| range.first <= self.after)
+            .filter(|range| range.last > self.after)
             .map(|range| Range {
-                first: range.first,
-                last: range.last.min(self.after),
+                first: range.first.max(Sequence(self.after.0 + 1)),
+                last: range.last,
             });
+        let ready = self
+            .ready_through(previous)
+            .chain(counted.iter().copied())
+            .chain(later)
+            .collect();
+        self.ready = ready;
+        if self.to_string().len() > TEXT_BYTES_MAX {
+            return Err(ApiError::bad_request(
+                "too many scattered messages have this delivery count; select at most 50,000 with `count`",
+            ));
+        }
+        Ok(())
+    }
+
+    fn ready_through(&self, last: Sequence) -> impl Iterator<Item = Range> {
+        self.ready
+            .iter()
+            .take_while(move |range| range.first <= last)
+            .map(move |range| Range {
+                first: range.first,
+                last: range.last.min(last),
+            })
+    }
+
+    /// The start of a selection that has only the queue's messages before this position.
+    pub(super) fn examined_part(&self) -> Self {
         Self {
             after: Sequence(0),
             examined: 0,
             unexamined: self.examined,
             checked: DryRunTotals::default(),
-            ready: ready.collect(),
+            ready: self.ready_through(self.after).collect(),
             ..*self
         }
     }
@@ -142,6 +172,6 @@ impl fmt::Display for Position {
     }
 }
 
-pub(super) fn numbers_in(text: &str) -> Option<Vec<u64>> {
+fn numbers_in(text: &str) -> Option<Vec<u64>> {
     text.split('-').map(|one| one.parse().ok()).collect()
 }

@@ -3,16 +3,17 @@
 mod refusal;
 
 use menzil_core::{ReplayOptions, ReplayTarget, Right, Subject};
-use menzil_model::Sequence;
-use menzil_node::client::{Client, DeadLetterReplay, Replayed, Resume};
-use menzil_node::moment::Moment;
-use menzil_node::peek::Cursor;
+use menzil_model::QueueId;
+use menzil_node::client::{Client, ReplayKind, ReplayWork};
+use menzil_node::selection::Selection;
 use serde::Serialize;
 
 use self::refusal::RefusedReplay;
 use super::cause::DeadLetterCause;
-use super::position::numbers_in;
-use super::{scan, selection};
+use super::message_filter::Filter;
+use super::position::Position;
+use super::scan;
+use super::selection::{self, Requeued};
 use crate::http::access::caller::allowed;
 use crate::http::objects::queues;
 use crate::http::prelude::*;
@@ -37,11 +38,35 @@ pub(crate) struct Replay {
     after: Option<String>,
     /// Replay messages that are on disk even if no target is durable.
     allow_transient: Option<bool>,
-    /// Leave out full targets, if another keeps the message. That may be a stream at its retention limit.
+    /// Leave out full targets, if another keeps the message, and let a stream discard messages of this replay.
     allow_full: Option<bool>,
 }
 
 impl Replay {
+    fn is_of_dead_letters(&self) -> bool {
+        self.to.is_some() || self.cause.is_some() || self.ids.is_some() || self.after.is_some()
+    }
+
+    fn target(&self) -> ReplayTarget {
+        if self.is_of_dead_letters() && !matches!(self.to, Some(ReplayTo::Exchange)) {
+            ReplayTarget::Queue
+        } else {
+            ReplayTarget::Exchange
+        }
+    }
+
+    fn into_kind(self) -> ReplayKind {
+        if !self.is_of_dead_letters() {
+            return ReplayKind::Captured;
+        }
+        let cause = self.cause;
+        ReplayKind::DeadLetters(Box::new(move |death| {
+            cause
+                .as_ref()
+                .is_none_or(|cause| *cause == DeadLetterCause::of(death))
+        }))
+    }
+
     fn options(&self) -> ReplayOptions {
         ReplayOptions {
             allows_full: self.allow_full == Some(true),
@@ -86,32 +111,13 @@ struct ReplayResult {
     next: Option<String>,
 }
 
-impl ReplayResult {
-    fn new(counts: &Replayed, options: ReplayOptions, shows_clients: bool) -> Self {
-        let refusals = counts
-            .refusals
-            .iter()
-            .map(|one| RefusedReplay::new(one, options, shows_clients));
-        Self {
-            replayed: counts.replayed,
-            unroutable: counts.unroutable,
-            refused: counts.refused,
-            refusals: (counts.refused > 0).then(|| refusals.collect()),
-            denied: counts.denied,
-            remaining: counts.remaining,
-            skipped: None,
-            missing: (counts.missing > 0).then_some(counts.missing),
-            next: None,
-        }
-    }
-}
-
 /// Replays messages that an alternate exchange captured or, with `to`, dead letters.
 ///
 /// A captured message is routed through its original exchange again. A dead letter goes back to
 /// the origin in its `x-death` header, and its header `x-replay-count` is incremented. Each message
 /// moves in one journal record, so a crash cannot lose or duplicate it. A message that cannot be
-/// moved keeps its position, and a request stops after 100,000 of those.
+/// moved keeps its position, and a request stops after 100,000 of those. A target that was full
+/// refuses all later messages of the replay.
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/replay", tag = "messages", request_body = Replay,
     responses((status = 200, body = ReplayResult))))]
 pub(crate) async fn replay(
@@ -119,75 +125,100 @@ pub(crate) async fn replay(
     Path((_, name)): Path<(String, Short)>,
     Body(asked): Body<Replay>,
 ) -> Reply {
-    if asked.to.is_some() || asked.cause.is_some() || asked.ids.is_some() || asked.after.is_some() {
-        return replay_dead_letters(change, &name, asked).await;
+    let is_of_dead_letters = asked.is_of_dead_letters();
+    if !is_of_dead_letters {
+        check_capture_queue(&change, &name).await?;
     }
+    let (mut selection, position) = open(&change, &name, &asked).await?;
+    let named = selection::resolve(&selection.cursor, asked.ids.as_deref()).await?;
+    let absent = named.as_ref().map_or(0, |named| named.absent);
+    let is_whole_queue = named.is_none();
+    selection.ids = named.map(|named| named.sequences.into());
+    let target = asked.target();
+    let options = asked.options();
+    let count = asked.count.unwrap_or(u64::MAX);
+    let shows_clients = change.caller.monitor().is_ok();
+    let work = ReplayWork {
+        selection,
+        kind: asked.into_kind(),
+        target,
+        options,
+        count,
+    };
+    let work = move |mut client: Client| async move { client.replay(work).await };
+    let done = change.carry_out(work).await?;
+
+    let unexamined = position.unexamined.saturating_sub(done.scanned());
+    let mut missing = if is_of_dead_letters { 0 } else { done.skipped };
+    if is_whole_queue && done.next.is_none() {
+        missing += unexamined;
+    }
+    missing = missing.min(count - done.tried());
+    let next = match done.next {
+        Some(after) if is_of_dead_letters && is_whole_queue => Some(Position {
+            after,
+            unexamined,
+            ..position
+        }),
+        Some(_) | None => None,
+    };
+    let refusals = done
+        .refusals
+        .iter()
+        .map(|one| RefusedReplay::new(one, options, target, shows_clients));
+    ok(&ReplayResult {
+        replayed: done.replayed,
+        unroutable: done.unroutable,
+        refused: done.refused,
+        refusals: (done.refused > 0).then(|| refusals.collect()),
+        denied: done.denied,
+        remaining: done.remaining,
+        skipped: is_of_dead_letters.then_some(done.skipped + absent),
+        missing: (missing > 0).then_some(missing),
+        next: next.as_ref().map(Position::to_string),
+    })
+}
+
+async fn check_capture_queue(change: &Change, name: &Short) -> Result<(), ApiError> {
     let may_read = change.may(Subject::Queue(name.as_bytes(), Right::Read));
     allowed(
         may_read.await?,
         "a replay needs read permission on the queue",
     )?;
-    let ready = queues::find(&change.shard, &name)?.ready;
-    let count = asked.count.map_or(ready, |count| count.min(ready));
-    let options = asked.options();
-    let shows_clients = change.caller.monitor().is_ok();
-    let work =
-        move |mut client: Client| async move { client.replay(&name.name(), count, options).await };
-    let counts = change.carry_out(work).await?;
-    ok(&ReplayResult::new(&counts, options, shows_clients))
+    let queue = queues::find(&change.shard, name)?;
+    if queue.owner.is_some() && queue.ready > 0 {
+        return Err(ApiError::bad_request(
+            "the queue is exclusive, so only its connection can remove messages: copy or export them",
+        ));
+    }
+    Ok(())
 }
 
-async fn replay_dead_letters(change: Change, name: &Short, asked: Replay) -> Reply {
-    let cursor = scan::open(&change, name).await?;
-    let named = selection::resolve(&cursor, asked.ids.as_deref()).await?;
-    let absent = named.as_ref().map_or(0, |named| named.absent);
-    let options = asked.options();
-    let shows_clients = change.caller.monitor().is_ok();
-    let cause = asked.cause;
-    let replay = DeadLetterReplay {
-        queue: name.name(),
-        queue_id: cursor.queue,
-        target: match asked.to {
-            None | Some(ReplayTo::Queue) => ReplayTarget::Queue,
-            Some(ReplayTo::Exchange) => ReplayTarget::Exchange,
-        },
-        options,
-        ids: named.map(|named| named.sequences),
-        is_wanted: Box::new(move |death| {
-            (cause.as_ref()).is_none_or(|cause| *cause == DeadLetterCause::of(death))
-        }),
-        count: asked.count.unwrap_or(u64::MAX),
-        resume: asked
-            .after
-            .map(|text| resume_of(&text, &cursor))
-            .transpose()?,
+async fn open(
+    change: &Change,
+    name: &Short,
+    asked: &Replay,
+) -> Result<(Selection, Position), ApiError> {
+    // This refuses a stream.
+    scan::open(change, name).await?;
+    let resumed = asked.after.as_deref().map(Position::parse).transpose()?;
+    let requeued = if resumed.is_some() {
+        Requeued::Include
+    } else {
+        Requeued::Exclude
     };
-    let work = move |mut client: Client| async move { client.replay_dead_letters(replay).await };
-    let done = change.carry_out(work).await?;
-    ok(&ReplayResult {
-        skipped: Some(done.skipped + absent),
-        next: done
-            .next
-            .map(|at| format!("{}-{}-{}-{}", at.after.0, at.end, at.unexamined, at.began)),
-        ..ReplayResult::new(&done.counts, options, shows_clients)
-    })
-}
-
-fn resume_of(text: &str, cursor: &Cursor) -> Result<Resume, ApiError> {
-    let parse = || {
-        let [after, end, unexamined, began @ ..] = <[u64; 7]>::try_from(numbers_in(text)?).ok()?;
-        Some(Resume {
-            after: Sequence(after),
-            end,
-            unexamined,
-            began: Moment::from_numbers(began),
-        })
-    };
-    parse()
-        .filter(|resume| resume.began.is_of(&cursor.shard, cursor.queue))
-        .ok_or_else(|| {
-            ApiError::bad_request(
-                "after: expected the `next` of an earlier replay of this queue; omit it to start again",
-            )
-        })
+    let everything = Filter::of(&Query::default())?;
+    let (mut selection, queue) = selection::open(change, name, everything, requeued).await?;
+    let position =
+        resumed.map_or_else(|| Position::start(&selection, QueueId(0), queue.ready), Ok)?;
+    if !position.began.is_of(&change.shard, queue.definition.id) {
+        return Err(ApiError::bad_request(
+            "after: expected the `next` of an earlier replay of this queue; omit it to start again",
+        ));
+    }
+    if asked.ids.is_none() {
+        position.restrict(&mut selection);
+    }
+    selection.includes_delivered = false;
+    Ok((selection, position))
 }

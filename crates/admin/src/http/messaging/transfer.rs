@@ -1,7 +1,7 @@
 //! Moves, copies and deletes the messages of a queue, in requests of limited duration.
 
 use axum::http::Uri;
-use menzil_core::{QueueView, Right, Subject, TransferError, TransferTarget};
+use menzil_core::{ActionStep, QueueView, Right, Subject, TransferError, TransferTarget};
 use menzil_model::{Escaped, QueueId, Sequence};
 use menzil_node::client::{
     Action, Client, Destination, Failure, Transfer, TransferStop, Transferred,
@@ -53,7 +53,7 @@ struct TransferResult {
     /// an action without `ids` counts it, whether or not those messages match `filter`. It
     /// includes the work of a request that was repeated.
     missing: u64,
-    /// Names the first unreadable message, and the first offsets that a stream discarded.
+    /// The reasons for `skipped` other than delivery, removal and expiry, such as an unreadable message.
     skipped_details: Vec<String>,
     /// Ready messages in the source afterwards. After a first request with a `count` of 0, the work
     /// covers none but these.
@@ -62,7 +62,7 @@ struct TransferResult {
     unacknowledged: u64,
     /// The `after` that continues the work; null once it has finished or stopped.
     next: Option<String>,
-    /// If a dry run ends before its queue does: the `after` that selects only what it has counted.
+    /// After a dry run on a queue: the `after` that selects only what it has counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     counted: Option<String>,
     /// Why the work stopped before its end.
@@ -115,6 +115,8 @@ struct Prepared {
     absent: u64,
     /// Whether every ready message of a classic or quorum queue is examined.
     is_whole_queue: bool,
+    /// Whether this counts for a deletion whose request could select other messages later.
+    lists_counted: bool,
 }
 
 /// Moves ready messages to another queue, in order and unchanged.
@@ -183,6 +185,7 @@ async fn transfer(
         source,
         absent,
         is_whole_queue,
+        lists_counted,
     } = match prepare(&change, name, &asked, kind, resumed).await? {
         Ok(prepared) => prepared,
         Err(stop) => return ok(&stopped_at_once(stop, name, &asked)),
@@ -206,22 +209,28 @@ async fn transfer(
     } else {
         shard.inspect(|shard| shard.view_queue(name.as_bytes()))
     };
-    let next = done.next.map(|after| Position {
-        after,
-        examined: position.examined + done.scanned,
+    let previous = position.after;
+    let examined = if lists_counted {
+        done.affected
+    } else {
+        done.scanned
+    };
+    let mut reached = Position {
+        after: done.next.unwrap_or(Sequence(u64::MAX)),
+        examined: position.examined + examined,
         unexamined,
         checked: done.checked,
         ..position
-    });
-    let counted = match &next {
-        Some(next) if is_preview => Some(next.examined_part().to_string()),
-        Some(_) | None => None,
     };
+    if lists_counted {
+        reached.keep_counted(previous, &done.counted)?;
+    }
     ok(&TransferResult {
-        counted,
+        counted: (is_preview && done.stopped.is_none())
+            .then(|| reached.examined_part().to_string()),
         remaining: left.as_ref().map_or(0, |queue| queue.ready),
         unacknowledged: left.map_or(0, |queue| queue.unsettled),
-        next: next.as_ref().map(Position::to_string),
+        next: done.next.map(|_| reached.to_string()),
         missing,
         ..result_of(done, name, &asked)
     })
@@ -240,6 +249,9 @@ async fn prepare(
         conditions.map_or_else(|| Filter::of(&Query::default()), MessageConditions::filter)?;
     let needs_bodies = kind != Kind::Delete || filter.reads_bodies();
     let needs_messages = kind != Kind::Delete || !filter.is_empty();
+    let lists_counted = kind == Kind::Delete
+        && asked.dry_run == Some(true)
+        && (asked.ids.is_some() || filter.reads_delivery_counts());
     let is_gone = |id| (change.shard).inspect(|shard| shard.next_arrival(id).is_none());
     selection::check_may_read(change, name).await?;
     if resumed
@@ -262,7 +274,8 @@ async fn prepare(
     };
     let (mut selection, queue) = selection::open(change, name, filter, requeued).await?;
     check_source(&queue, asked, kind)?;
-    let action = action_of(change, &queue, asked, kind).await?;
+    let began = resumed.as_ref().map_or(selection.began, |at| at.began);
+    let action = action_of(change, &queue, asked, kind, began.step(&change.shard, None)).await?;
     let destination = action
         .destination()
         .map_or(QueueId(0), |to| to.target.queue);
@@ -298,6 +311,7 @@ async fn prepare(
         source: queue,
         absent,
         is_whole_queue,
+        lists_counted,
     }))
 }
 
@@ -323,6 +337,7 @@ async fn action_of(
     source: &QueueView,
     asked: &TransferRequest,
     kind: Kind,
+    step: ActionStep,
 ) -> Result<Action, ApiError> {
     let vhost = text(&change.shard.name);
     if asked.to_vhost.as_ref().is_some_and(|other| *other != vhost) {
@@ -355,6 +370,7 @@ async fn action_of(
         name: to.name(),
         target: TransferTarget {
             queue,
+            step,
             // The original of a copy stays on disk.
             allows_transient: kind == Kind::Copy || asked.allow_transient == Some(true),
         },
@@ -398,6 +414,11 @@ fn skipped_details(done: &Transferred) -> Vec<String> {
     let mut details = Vec::new();
     if let Some(id) = done.unreadable {
         details.push(format!("message {id} cannot be read"));
+    }
+    if done.has_unrecognized {
+        details.push(
+            "transient messages were skipped after a restart or a change of leader".to_owned(),
+        );
     }
     if let Some(offsets) = &done.removed {
         details.push(format!(

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use menzil_model::{Message, QueueId};
 
-use super::{DryRunTotals, TransferTarget, ttl_of};
+use super::{ActionStep, DryRunTotals, TransferTarget, ttl_of};
 use crate::api::{Context, Effects, Log, TransferError};
 use crate::delivery::RoutedPublish;
 use crate::publish_rules as rules;
@@ -20,12 +20,14 @@ pub(in crate::shard) struct Requirements {
     /// See [`crate::ReplayOptions::allows_full`].
     pub(in crate::shard) allows_full: bool,
     pub(in crate::shard) pending: DryRunTotals,
+    pub(in crate::shard) step: Option<ActionStep>,
 }
 
 impl Requirements {
     pub(super) fn of_transfer(is_durable: bool, target: TransferTarget) -> Self {
         Self {
             needs_disk: is_durable && !target.allows_transient,
+            step: Some(target.step),
             ..Self::default()
         }
     }
@@ -190,16 +192,20 @@ impl Shard {
             needs_disk,
             allows_full,
             pending,
+            step,
         } = requirements;
         let queue = self
             .queues
             .by_id
             .get(&id)
             .ok_or(TransferError::TargetDeleted)?;
-        // Later messages of the same action could push this one out before it is read.
-        let bytes = queue.index.ready_total_bytes() + pending.bytes + publish.message.total_bytes();
-        if !allows_full && stream_bytes_max(queue).is_some_and(|bytes_max| bytes > bytes_max) {
-            return Err(TransferError::TargetFull);
+        if !allows_full && let Some(bytes_max) = stream_bytes_max(queue) {
+            let stored =
+                pending.bytes + step.map_or(0, |step| self.actions.stream_bytes(step, queue));
+            // A stream always keeps its newest message.
+            if stored > 0 && stored + publish.message.total_bytes() > bytes_max {
+                return Err(TransferError::TargetFull);
+            }
         }
         if needs_disk && !queue.is_durable() {
             return Err(TransferError::WouldBeTransient);
@@ -213,8 +219,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether the message is certain to be kept when it expires in the queue. No queue may have
-    /// a limit: other dead letters may fill it first, and it would then refuse or discard messages.
+    /// Whether the message is kept when it expires in the queue. Every dead-letter queue needs room
+    /// for it and for the messages before it, which may still wait to be dead-lettered.
     fn keeps_dead_letter(
         &mut self,
         cx: &Context<'_>,
@@ -223,13 +229,16 @@ impl Shard {
         needs_disk: bool,
     ) -> bool {
         let targets = self.targets_on_expiry(cx, id, message);
+        let earlier = self.queues.by_id.get(&id).map_or((0, 0), |queue| {
+            (queue.index.len(), queue.ready_size_for_limit())
+        });
         let mut queues = targets
             .iter()
             .filter_map(|target| self.queues.by_id.get(target));
-        if queues
-            .clone()
-            .any(|queue| queue.has_length_limit() && !queue.role.is_stream())
-        {
+        if queues.clone().any(|queue| {
+            !queue.role.is_stream()
+                && rules::exceeds_limit(queue, earlier, size_for_limit(queue, message))
+        }) {
             return false;
         }
         queues.any(|queue| {

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use indicatif::ProgressBar;
+use serde_json::Value;
 
 use super::conditions::Conditions;
-use super::{messages, progress_bar, unacknowledged_note};
+use super::{messages, number, progress_bar, unacknowledged_note};
 use crate::client::{Client, path};
 use crate::commands::documents::show::safe_json;
 use crate::error::{Error, Exit};
@@ -39,8 +40,11 @@ impl Arguments {
         }
         let (count, conditions) = (self.count.unwrap_or(u64::MAX), self.conditions.query());
         let route = path(&["queues", vhost, &self.queue, "export"]);
-        let limit = self.count.map(|count| format!("count={count}"));
-        let url = format!("{route}?{}{conditions}", limit.unwrap_or_default());
+        let limit = self.count.map(|count| format!("&count={count}"));
+        let url = format!(
+            "{route}?report_missing=true{}{conditions}",
+            limit.unwrap_or_default()
+        );
         let (headers, body) = client.get_with_headers(&url)?;
         let header = |name: &str| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
         let total = header("menzil-ready").filter(|_| conditions.is_empty());
@@ -59,16 +63,19 @@ impl Arguments {
             .saturating_sub(bar.position());
         let count = messages(bar.position());
         bar.finish_and_clear();
-        match written {
-            Ok(()) => warning(&format!("{count} exported")),
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+        let report = match written {
+            Ok(report) => report,
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe && self.output.is_none() => {
+                return Ok(());
+            }
             Err(error) => {
                 let text = format!(
                     "the export is incomplete after {count}: {error}; check the output file and the server's log"
                 );
                 return Err(Exit::Unavailable.because(text));
             }
-        }
+        };
+        warning(&format!("{count} exported"));
         if let Some(note) = header("menzil-unacknowledged").and_then(unacknowledged_note) {
             warning(&note);
         }
@@ -78,44 +85,65 @@ impl Arguments {
                 messages(missing)
             )));
         }
-        Ok(())
+        report_unexamined(&report)
     }
 }
 
+/// Messages that consumers took are no failure, because they may not match the filter.
+fn report_unexamined(report: &Value) -> Result<(), Error> {
+    let missing = number(report, "missing");
+    let note = format!(
+        "Not examined: {} that expired or left the queue during the export",
+        messages(missing)
+    );
+    let destroyed = number(report, "destroyed");
+    if destroyed > 0 {
+        return Err(Exit::Data.because(format!(
+            "{note}; a purge, a deletion, a TTL or a limit removed up to {destroyed} of them"
+        )));
+    }
+    if missing > 0 {
+        warning(&note);
+    }
+    Ok(())
+}
+
 /// The file is synced, because its messages may be deleted from their queue next.
-fn write_file(body: impl Read, name: &Path, bar: &ProgressBar) -> io::Result<()> {
+fn write_file(body: impl Read, name: &Path, bar: &ProgressBar) -> io::Result<Value> {
     let named = |error: io::Error| io::Error::other(format!("{}: {error}", name.display()));
     if name.is_file() {
         return replace_file(body, name, bar).map_err(named);
     }
     let file = File::create(name).map_err(named)?;
-    write_lines(body, &file, false, bar)?;
+    let report = write_lines(body, &file, false, bar)?;
     if name.is_file() {
         file.sync_all().map_err(named)?;
         sync_directory_of(name).map_err(named)?;
     }
-    Ok(())
+    Ok(report)
 }
 
 /// The earlier file stays until the whole response is on disk, if its directory is writable.
-fn replace_file(body: impl Read, name: &Path, bar: &ProgressBar) -> io::Result<()> {
+fn replace_file(body: impl Read, name: &Path, bar: &ProgressBar) -> io::Result<Value> {
     // Opening it refuses a read-only file, which a rename would replace.
     let earlier = File::options().write(true).open(name)?;
     let name = name.canonicalize()?;
     let temporary = match tempfile::NamedTempFile::new_in(name.parent().unwrap_or(&name)) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             earlier.set_len(0)?;
-            write_lines(body, &earlier, false, bar)?;
-            return earlier.sync_all();
+            let report = write_lines(body, &earlier, false, bar)?;
+            earlier.sync_all()?;
+            return Ok(report);
         }
         created => created?,
     };
     let file = temporary.as_file();
     file.set_permissions(earlier.metadata()?.permissions())?;
-    write_lines(body, file, false, bar)?;
+    let report = write_lines(body, file, false, bar)?;
     file.sync_all()?;
     temporary.persist(&name)?;
-    sync_directory_of(&name)
+    sync_directory_of(&name)?;
+    Ok(report)
 }
 
 fn sync_directory_of(file: &Path) -> io::Result<()> {
@@ -123,18 +151,25 @@ fn sync_directory_of(file: &Path) -> io::Result<()> {
     File::open(file.parent().unwrap_or(&file))?.sync_all()
 }
 
+/// Returns the server's report of missing messages, which is not written, or null.
 fn write_lines(
     body: impl Read,
     output: impl Write,
     is_terminal: bool,
     bar: &ProgressBar,
-) -> io::Result<()> {
+) -> io::Result<Value> {
     let mut output = BufWriter::new(output);
+    let mut report = Value::Null;
     for line in BufReader::with_capacity(1 << 16, body).lines() {
         let line = line?;
+        if line.starts_with(r#"{"missing":"#) {
+            report = serde_json::from_str(&line)?;
+            continue;
+        }
         let line = if is_terminal { safe_json(&line) } else { line };
         writeln!(output, "{line}")?;
         bar.inc(1);
     }
-    output.flush()
+    output.flush()?;
+    Ok(report)
 }

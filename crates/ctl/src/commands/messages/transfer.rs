@@ -66,13 +66,18 @@ pub(super) struct Job<'a> {
 #[derive(Default)]
 struct Totals {
     affected: u64,
+    /// Messages whose omission fails the command.
     skipped: u64,
+    /// Messages that were no longer ready, and that the user has not asked for in particular.
+    passed_over: u64,
+    /// Whether a message was skipped for another reason than its delivery, removal or expiry.
+    has_skipped_details: bool,
     unacknowledged: u64,
     /// A response was lost, so more messages may have been affected.
     is_lower_bound: bool,
     /// Why the work ended early.
     stopped: Option<String>,
-    /// The last response's `counted`, if messages remain behind those that were counted.
+    /// The last response's `counted`; null if it is needed but the server has none.
     counted: Option<Value>,
 }
 
@@ -245,6 +250,13 @@ impl<'a> Job<'a> {
                 }
             }
         }
+        let is_filtered = !self.selection.conditions.query().is_empty();
+        if (is_filtered || totals.affected >= self.count_max())
+            && ids == 0
+            && !totals.has_skipped_details
+        {
+            totals.passed_over = std::mem::take(&mut totals.skipped);
+        }
         totals
     }
 
@@ -284,6 +296,12 @@ impl Totals {
         if let Some(note) = unacknowledged_note(self.unacknowledged) {
             line(&note);
         }
+        if self.skipped == 0 && self.passed_over > 0 {
+            warning(&format!(
+                "Passed over: {} that consumers took, or that expired or left the queue meanwhile",
+                messages(self.passed_over)
+            ));
+        }
         if self.skipped > 0 {
             let count = messages(self.skipped);
             return Err(Exit::Data.because(format!(
@@ -303,8 +321,10 @@ impl Totals {
             self.skipped = self.skipped.saturating_sub(number(response, "missing"));
         }
         self.unacknowledged = number(response, "unacknowledged");
+        self.has_skipped_details |= !items(field(response, "skipped_details")).is_empty();
+        let counted = field(response, "counted");
         self.counted =
-            (!field(response, "next").is_null()).then(|| field(response, "counted").clone());
+            (!counted.is_null() || !field(response, "next").is_null()).then(|| counted.clone());
         let reason = Some(field(response, "reason")).filter(|reason| !reason.is_null());
         self.stopped = reason.map(|reason| escaped(&text(reason)));
         if let Some(why) = &mut self.stopped

@@ -58,11 +58,12 @@ impl Batch<'_> {
         &mut self,
         key: ChannelKey,
         publish: &PublishRef<'_>,
+        action: u64,
         touched: &mut FlushList,
     ) -> Result<(), Refusal> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
-        shard.execute_import(outlet.now_ms, key, publish, log, &mut outlet)
+        shard.execute_import(outlet.now_ms, key, publish, action, log, &mut outlet)
     }
 
     /// See [`menzil_core::Shard::delete_messages`].

@@ -1,6 +1,6 @@
 //! Explains why a replay left messages in their queue.
 
-use menzil_core::{ReplayOptions, ReplayRefusal, TargetName, TransferError};
+use menzil_core::{ReplayOptions, ReplayRefusal, ReplayTarget, TargetName, TransferError};
 use menzil_model::Escaped;
 use serde::Serialize;
 
@@ -18,6 +18,7 @@ impl RefusedReplay {
     pub(super) fn new(
         refusal: &ReplayRefusal,
         options: ReplayOptions,
+        to: ReplayTarget,
         shows_clients: bool,
     ) -> Self {
         let reason = match &refusal.target {
@@ -28,11 +29,16 @@ impl RefusedReplay {
             ),
             None => refusal.error.describe(b""),
         };
-        let option = if refusal.error == TransferError::TargetFull && !options.allows_full {
-            Some("allow_full".to_owned())
-        } else {
-            (refusal.error == TransferError::WouldBeTransient).then(|| "allow_transient".to_owned())
-        };
+        // The only target of a message cannot be left out.
+        let can_relax =
+            to == ReplayTarget::Exchange || matches!(refusal.target, Some(TargetName::Stream(_)));
+        let option =
+            if refusal.error == TransferError::TargetFull && can_relax && !options.allows_full {
+                Some("allow_full".to_owned())
+            } else {
+                (refusal.error == TransferError::WouldBeTransient)
+                    .then(|| "allow_transient".to_owned())
+            };
         Self { reason, option }
     }
 }
@@ -56,8 +62,7 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
     );
     match error {
         TransferError::TargetFull if matches!(target, TargetName::Stream(_)) => {
-            "would discard its oldest messages, and no other target would keep these; raise its \
-             x-max-length-bytes"
+            "would discard messages of this replay; raise its x-max-length-bytes"
         }
         TransferError::TargetFull => "is full; make room in it or raise its limit",
         TransferError::WouldBeTransient if is_mqtt => {
@@ -72,8 +77,8 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
              client; connect a client, or move them to a queue"
         }
         TransferError::WouldExpire => {
-            "would discard the messages, because their TTL would be 0; start a consumer, or move \
-             them to another queue"
+            "would discard the messages, because their TTL would be 0 and no dead-letter queue is \
+             certain to have room; start a consumer, or move them to another queue"
         }
         TransferError::Undeliverable => {
             "would discard the messages, because of a client's Maximum Packet Size, mount point or \

@@ -1,0 +1,147 @@
+"""Moves, replays, exports and imports while clients change the same queues."""
+
+import json
+import os
+import subprocess
+
+import pytest
+from test_message_actions import QUORUM, STREAM, act, numbers, shared, site  # noqa: F401
+from test_message_destinations import dead_letters_to
+from test_message_import import line, restore  # noqa: F401
+from test_message_selections import hold
+from test_replay_safeguards import history, replay
+from test_unfinished_transfers import PIPES, deletion
+
+FROM_WORK = history(("work", ""))
+
+
+def reject(conn, channel, tags):
+    for tag in tags:
+        conn.send(channel, "basic.reject", delivery_tag=tag, requeue=True)
+    conn.call(channel, "queue.declare", queue="q", passive=True)
+
+
+def test_a_confirmed_deletion_spares_messages_that_begin_to_match(site):
+    site.queue("q", *numbers(4), **QUORUM)
+    with site.node.amqp() as conn:
+        reject(conn, hold(conn, 4), [1, 2, 3, 4])
+        reject(conn, hold(conn, 2), [1, 2])
+        channel = hold(conn, 4)
+        reject(conn, channel, [3, 4])
+        for _ in range(2):
+            reject(conn, hold(conn, 2), [1, 2])
+        reject(conn, channel, [1, 2])
+        with deletion(site, "--header", "x-delivery-count=4") as (process, agree):
+            reject(conn, hold(conn, 2), [1, 2])
+            agree(b"y")
+            assert process.communicate()[0] == b"2 messages deleted\n"
+    assert site.bodies("q") == numbers(2)
+
+
+def test_a_filtered_deletion_succeeds_if_consumers_take_other_messages(site):
+    site.queue("q", "a", "match")
+    with deletion(site, "--contains", "match") as (process, agree):
+        site.take("q")
+        agree(b"y")
+        assert (process.communicate()[0], process.returncode) == (b"1 message deleted\n", 0)
+
+
+@pytest.mark.parametrize("options", [["--count", 2], ["--size-min", 1]])
+def test_a_count_or_a_filter_passes_over_an_expired_message(site, until, options):
+    site.queue("q", "a")
+    site.put("q", "expired", properties={"expiration": "0"})
+    site.put("q", "b")
+    until(lambda: len(site.api.request("GET", "queues/%2F/q/export").body.splitlines()) == 2)
+    assert "2 messages deleted" in site.menzil("messages", "delete", "q", "--yes", *options)
+
+
+@pytest.mark.parametrize("is_purged", [True, False])
+def test_a_filtered_export_counts_unexamined_messages_and_fails_for_destroyed_ones(site, is_purged):
+    site.queue("q", *[b"x" * 200_000] * 80)
+    command = site.command("messages", "export", "q", "--size-min", 1)
+    with subprocess.Popen(command, **PIPES) as export, site.node.amqp() as conn:
+        export.stdout.readline()
+        hold(conn, 79)
+        if is_purged:
+            site.api.delete("queues/%2F/q/contents")
+        else:
+            site.take("q")
+        assert ["payload" in json.loads(one) for one in export.stdout] == [True] * 78
+        assert "Not examined: 1 message" in export.stderr.read()
+    assert export.returncode == is_purged
+
+
+def test_an_export_fails_if_the_reader_of_its_named_pipe_ends(site, tmp_path):
+    site.queue("q", *[b"x" * 200_000] * 10)
+    os.mkfifo(tmp_path / "pipe")
+    with subprocess.Popen(site.command("messages", "export", "q", "--output", tmp_path / "pipe"), **PIPES) as export:
+        (tmp_path / "pipe").open().close()
+        assert "incomplete" in export.stderr.read()
+    assert export.returncode
+
+
+@pytest.mark.parametrize("way", ["move", "copy", "replay", "import", "amqp"])
+def test_a_stream_at_its_limit_discards_only_older_messages_for_an_action(site, restore, until, way):
+    bodies = [one.ljust(9000) for one in numbers(4)]
+    site.queue("work", *["x" * 9000] * 3, **STREAM, **{"x-max-length-bytes": 20_000})
+    site.queue("q", *bodies, properties=FROM_WORK)
+    if way == "replay":
+        assert replay(site.api, "q", to="queue")["refused"] == 2
+    elif way in ("move", "copy"):
+        first = site.api.post(f"queues/%2F/q/{way}", {"to": "work", "count": 1})
+        assert act(site.api, way, "q", to="work", after=first["next"])["stopped"] == "destination_full"
+    else:
+        restore(way, "work", [line(body) for body in bodies], code=1)
+    until(lambda: site.bodies("work") == bodies[:2])
+
+
+def test_a_move_into_a_stream_keeps_its_earlier_messages_after_a_restart(site):
+    site.queue("to", **STREAM, **{"x-max-length-bytes": 2000})
+    site.queue("q", *["x" * 900] * 3)
+    first = site.api.post("queues/%2F/q/move", {"to": "to", "count": 1})
+    site.node.crash()
+    assert act(site.api, "move", "q", to="to", after=first["next"])["affected"] == 1
+
+
+def test_no_line_of_a_restore_over_amqp_overtakes_one_that_did_not_fit(site, restore):
+    site.queue("q", **{"x-max-length-bytes": 4})
+    assert "lines 2-4" in restore("amqp", "q", [line(body) for body in ("a", "long", "b", "c")], code=1)
+    assert site.bodies("q") == ["a"]
+
+
+def test_a_target_that_was_full_refuses_the_rest_of_a_replay(site):
+    site.queue("work", **{"x-max-length": 1})
+    site.queue("q", *"abc", properties=FROM_WORK)
+    first = replay(site.api, "q", to="queue", count=2)
+    site.take("work")
+    assert [one["option"] for one in replay(site.api, "q", after=first["next"])["refusals"]] == [None]
+    replay(site.api, "q", to="queue")
+    assert (site.bodies("work"), site.bodies("q")) == (["b"], ["c"])
+
+
+def test_a_replay_covers_only_the_messages_that_were_ready_at_its_start(site):
+    site.queue("work")
+    site.queue("q", *"abc", properties=FROM_WORK, **{"x-max-priority": 3})
+    with site.node.amqp() as conn:
+        channel = hold(conn, 1)
+        start = replay(site.api, "q", to="queue", count=0)
+        site.take("q")
+        reject(conn, channel, [1])
+    site.put("q", "new", properties=FROM_WORK | {"priority": 2})
+    done = replay(site.api, "q", after=start["next"])
+    assert (done["missing"], done["skipped"], site.bodies("work")) == (1, 0, ["c"])
+
+
+def test_captured_messages_that_cannot_be_replayed_stay_ready(site):
+    site.queue("q", *"ab", **QUORUM, **{"x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000})
+    done = replay(site.api, "q")
+    assert (done["unroutable"], done["remaining"]) == (2, 2)
+
+
+def test_a_move_through_a_ttl_of_0_uses_the_room_of_the_dead_letter_queue(site, until):
+    site.queue("q", *numbers(5))
+    site.queue("dead", **{"x-max-length": 3})
+    site.queue("to", **dead_letters_to("dead", ttl=0))
+    assert "dead-letter queue" in site.menzil("messages", "move", "q", "--to", "to", code=1)
+    until(lambda: site.bodies("dead") == numbers(3))
+    assert site.bodies("q") == numbers(3, 5)
