@@ -61,22 +61,34 @@ pub fn start(
     draft.change_vhost(vhost, |entry| entry.message_traces = traces)
 }
 
-/// Ends a trace at `now`. Returns false if it is not running.
+/// The outcome of [`stop`].
+pub enum StopOutcome {
+    Stopped,
+    NotRunning,
+    NotOwner,
+}
+
+/// Ends a trace at `now`, if `may_stop` allows that.
 pub fn stop(
     draft: &mut CatalogDraft<'_>,
     vhost: &str,
     (kind, name): (TraceKind, &str),
     now: u64,
-) -> Result<bool, ChangeError> {
-    let mut was_running = false;
-    draft.change_vhost(vhost, |entry| {
-        for trace in &mut entry.message_traces {
-            if trace.kind == kind && trace.name == name && trace.ends_at > now {
-                (trace.ends_at, was_running) = (now, true);
-            }
-        }
-    })?;
-    Ok(was_running)
+    may_stop: impl Fn(&MessageTrace) -> bool,
+) -> Result<StopOutcome, ChangeError> {
+    let mut traces = draft.catalog.vhost(vhost.as_bytes()).message_traces.clone();
+    let running = traces
+        .iter_mut()
+        .find(|trace| trace.kind == kind && trace.name == name && trace.ends_at > now);
+    let Some(trace) = running else {
+        return Ok(StopOutcome::NotRunning);
+    };
+    if !may_stop(trace) {
+        return Ok(StopOutcome::NotOwner);
+    }
+    trace.ends_at = now;
+    draft.change_vhost(vhost, |entry| entry.message_traces = traces)?;
+    Ok(StopOutcome::Stopped)
 }
 
 /// Ends the traces that have lost their object or their creator's right. It blocks.

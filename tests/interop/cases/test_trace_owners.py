@@ -104,6 +104,8 @@ def test_a_monitoring_user_neither_takes_over_nor_shortens_the_trace_of_another(
     api = node().api()
     trace_queue(api, "q")
     before = api.get(TRACES)["vhosts"][0]["traces"]
-    monitor(api).post(TRACES, {"kind": "queue", "name": "q", "seconds": 1})
+    ada = monitor(api)
+    ada.post(TRACES, {"kind": "queue", "name": "q", "seconds": 1})
+    assert ada.request("DELETE", TRACES, kind="queue", name="q").status == 401
     api.delete("users/ada")
     assert api.get(TRACES)["vhosts"][0]["traces"] == before

@@ -162,6 +162,8 @@ pub(crate) async fn start(change: Change, Body(asked): Body<TraceRequest>) -> Re
 }
 
 /// Stops a message trace. Its stories are kept, and continue. Needs the same permissions as a start.
+///
+/// Only an administrator stops the trace of another user.
 #[cfg_attr(test, utoipa::path(delete, path = "/api/message-traces/{vhost}", tag = "messages", params(
     ("kind" = TraceTarget, Query, description = "What `name` refers to"),
     ("name" = String, Query, description = "The exchange, queue or topic filter"),
@@ -173,13 +175,20 @@ pub(crate) async fn stop(change: Change, query: Query) -> Reply {
     blocking(move || {
         let trace = permitted(&change, target, query.text("name").unwrap_or_default())?;
         let now = change.shard.system_time_ms(&change.node);
-        let was_running = changes::change(&change.node, &change.caller.identity.name, |draft| {
-            traces::stop(draft, &text(&change.shard.name), trace, now)
+        let is_administrator = change.caller.has(Tag::Administrator);
+        let may_stop = |one: &MessageTrace| is_administrator || one.user == change.caller.name();
+        let outcome = changes::change(&change.node, &change.caller.identity.name, |draft| {
+            traces::stop(draft, &text(&change.shard.name), trace, now, may_stop)
         })?;
-        if !was_running {
-            return Err(missing("no such trace is running: see `menzil trace list`"));
+        match outcome {
+            traces::StopOutcome::Stopped => no_content(),
+            traces::StopOutcome::NotRunning => {
+                Err(missing("no such trace is running: see `menzil trace list`"))
+            }
+            traces::StopOutcome::NotOwner => Err(ApiError::not_authorised(
+                "another user started this trace: ask that user or an administrator to stop it",
+            )),
         }
-        no_content()
     })
     .await
 }
