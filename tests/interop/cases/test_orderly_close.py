@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import signal
+import socket
 import subprocess
 import time
 
@@ -259,3 +260,11 @@ def test_a_stop_executes_the_input_that_waits_for_an_mqtt_rate_limit(is_follower
         entry.start()
         nodes.wait_until_replicated()
         assert {one["name"]: one["messages"] for one in entry.api("GET", "queues/%2F")} == {"data": 80, "will": 0}
+
+
+def test_a_stop_does_not_wait_for_an_incomplete_request_head():
+    with Cluster(1, ["stop_seconds=8"]) as nodes, socket.create_connection(nodes[0].address("http")) as client:
+        client.sendall(b"GET /")
+        nodes[0].api("GET", "overview")
+        nodes[0].stop()
+        assert "did not close in time" not in nodes[0].log_tail(50)

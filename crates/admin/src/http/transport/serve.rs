@@ -112,7 +112,9 @@ impl Service {
         let _serving = node.http_connections.subscribe();
         let router = self.router.clone();
         let (upgrade, mut upgrades) = mpsc::channel(1);
+        let has_request = &AtomicBool::new(false);
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+            has_request.store(true, Ordering::Relaxed);
             let entry = match peer {
                 Peer::Tcp(address) => AccessEntry::start(address.ip(), &mut request),
                 Peer::Owner => None,
@@ -149,6 +151,10 @@ impl Service {
                 return Some(head);
             }
             _ = stopping.wait_for(|stopping| *stopping) => {}
+        }
+        // A graceful shutdown would wait for the rest of the first request head.
+        if !has_request.load(Ordering::Relaxed) {
+            return None;
         }
         Pin::new(&mut connection).graceful_shutdown();
         tokio::select! {
