@@ -159,7 +159,9 @@ def test_no_policy_change_shortens_a_forbidden_backlog(server, how):
     ada = server.api(**ADA)
     assert set_policy(ada, "own", {"max-length": 0}, "/own/") == 201
     assert set_policy(ada, "low", {"max-length": 0}) == 401
-    assert set_policy(ada, "high", {"max-length": 1, "message-ttl": 0, "expires": 1}, priority=1) == 201
+    assert set_policy(ada, "high", {"max-length": 1000}, priority=1) == 401
+    assert set_policy(server.api(), "high", {"max-length": 1}, priority=1) == 201
+    assert set_policy(ada, "high", {"max-length": 2, "message-ttl": 0, "expires": 1}, priority=1) == 204
     assert set_policy(ada, "low", {"max-length": 0}) == 201
     assert ada.request("DELETE", "policies/%2F/high").status == 401
     assert (Site(server).count(SECRET), Site(server).count(OWN)) == (1, 0)

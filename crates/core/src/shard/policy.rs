@@ -55,7 +55,7 @@ impl PolicyRefresh {
         self.remaining.is_empty() && !self.is_due
     }
 
-    fn list_objects_to_refresh(&mut self, topology: &Topology, queues: &Queues) {
+    pub(super) fn list_objects_to_refresh(&mut self, topology: &Topology, queues: &Queues) {
         let exchanges = topology.exchanges().map(|exchange| exchange.id);
         let exchanges = exchanges.map(Destination::Exchange);
         let queues = queues
@@ -144,15 +144,20 @@ impl Shard {
         Some(index)
     }
 
-    /// The queue's name, if its length limits under these policies would remove messages at once.
+    /// The queue's name, if these policies would lower a length limit that removes its messages.
     #[doc(hidden)]
     pub fn name_if_trimmed(&self, id: QueueId, policies: &PoliciesView) -> Option<Name> {
         let queue = self.queues.by_id.get(&id)?;
         let settings = effective_queue_settings(&queue.definition, &policies.0);
-        let is_trimmed = settings != *queue.settings
-            && settings.overflow == Overflow::DropHead
-            && settings
-                .exceeds_length_limit(queue.index.ready_count(), queue.ready_size_for_limit());
+        let old = &queue.settings;
+        let is_lower = |new: Option<u64>, current: Option<u64>| {
+            new.is_some_and(|new| {
+                old.overflow != Overflow::DropHead || current.is_none_or(|current| new < current)
+            })
+        };
+        let is_trimmed = settings.overflow == Overflow::DropHead
+            && (is_lower(settings.length_max, old.length_max)
+                || is_lower(settings.bytes_max, old.bytes_max));
         is_trimmed.then(|| queue.definition.name.clone())
     }
 

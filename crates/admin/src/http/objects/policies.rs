@@ -271,7 +271,7 @@ fn check_backlogs(
                 .is_err()
         {
             return Err(owner.refuse(format_args!(
-                "may not read the shared subscription '{queue}', and a length limit would remove \
+                "may not read the shared subscription '{queue}', and a length limit could remove \
                  its messages: narrow the policy's pattern, or ask an administrator"
             )));
         }
