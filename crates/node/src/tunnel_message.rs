@@ -4,7 +4,8 @@
 //! opening        entry: Open            leader: Accepted | Refused, then Ticket, Progress…
 //! planned move   old leader: Pause      entry: Paused      old leader: Moved
 //!                new leader: Offer without progress, on a new substream
-//! entry stops    entry: Interrupt, and closes its end     leader: confirms, and closes its end
+//! entry stops    entry: Closing, then the input that has arrived
+//!                entry: Interrupt, and closes its end     leader: confirms, and closes its end
 //! crash          new leader: Offer with progress, on a new substream
 //!                entry: Resume          new leader: Refused | Ticket, Progress…
 //! ```
@@ -51,6 +52,8 @@ pub enum TunnelMessage {
     /// The input ends because the entry node closes the client, and not because the client has left.
     /// It needs feature level 3.
     Interrupt,
+    /// The entry node has begun to close the client, so rate limits end. It needs feature level 3.
+    Closing,
 }
 
 impl TunnelMessage {
@@ -81,6 +84,7 @@ impl TunnelMessage {
             Self::Paused => out.put_u8(7),
             Self::Moved => out.put_u8(8),
             Self::Interrupt => out.put_u8(11),
+            Self::Closing => out.put_u8(12),
             Self::Offer {
                 client,
                 term,
@@ -141,6 +145,7 @@ impl TunnelMessage {
                 state: string(reader)?,
             },
             11 => Self::Interrupt,
+            12 => Self::Closing,
             _ => return None,
         })
     }

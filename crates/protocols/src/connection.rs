@@ -50,7 +50,7 @@ use self::events::{Event, Events};
 pub(crate) use batch::LazyBatch;
 pub(crate) use blocked::{CloseCause, probe};
 pub(crate) use boundary::{Boundary, big_endian};
-pub(crate) use closing::is_closed_by_entry;
+pub(crate) use closing::take_entry_message;
 pub(crate) use entry::accept_offer;
 pub(crate) use framed::{FrameHandler, Framed, Wait};
 pub(crate) use permissions::{Permissions, Revocation};
@@ -364,7 +364,7 @@ impl<H: Handler> Task<H> {
     }
 
     async fn finish(&mut self, mut end: End<H::CloseReason>) {
-        let is_closed_by_entry = is_closed_by_entry(self.0.state());
+        let is_closed_by_entry = closing::is_closed_by_entry(self.0.state());
         if is_closed_by_entry {
             self.0.state().interrupt();
         }

@@ -124,14 +124,22 @@ pub(super) fn stop_or_drain<R>(state: &ConnectionState<R>) -> Option<ServerClose
     is_drained.then_some(ServerClose::Maintenance)
 }
 
-/// On the leader: whether the entry node of a tunnel is closing the client. It takes the message.
-pub(crate) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
-    let Some(substream) = state.link.substream() else {
-        return false;
-    };
+/// On the leader: takes the next control message of a tunnel's entry node.
+pub(crate) fn take_entry_message<R>(state: &ConnectionState<R>) -> Option<TunnelMessage> {
     let mut cx = Context::from_waker(Waker::noop());
-    while let Poll::Ready(Some(message)) = substream.poll_control(&mut cx) {
-        if TunnelMessage::decode(&message) == Some(TunnelMessage::Interrupt) {
+    match state.link.substream()?.poll_control(&mut cx) {
+        Poll::Ready(message) => TunnelMessage::decode(&message?),
+        Poll::Pending => None,
+    }
+}
+
+/// On the leader: whether the entry node of a tunnel is closing the client. It takes the message.
+pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
+    if state.link.substream().is_none() {
+        return false;
+    }
+    while let Some(message) = take_entry_message(state) {
+        if message == TunnelMessage::Interrupt {
             return true;
         }
     }

@@ -168,6 +168,7 @@ impl ResumableTunnel {
                 // There is nothing for a leader to execute or confirm.
                 return Err(forced());
             }
+            self.upstream.announce_close();
             self.closing = Some(Box::new((cause, input)));
         }
         if let Some(reason) = state.link.take_closing() {

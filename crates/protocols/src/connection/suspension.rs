@@ -89,17 +89,18 @@ fn client_id(node: &Node, link: &ConnectionHandle) -> Option<ClientId> {
 /// Returns whether all input has arrived. The input of a client that has left moves too.
 async fn pause(link: &ConnectionHandle, substream: &Substream) -> bool {
     substream.send_control(&TunnelMessage::Pause.encode());
-    match substream.control().await {
-        Some(answer) => {
-            let answer = TunnelMessage::decode(&answer);
-            if answer == Some(TunnelMessage::Interrupt) {
-                // The entry node was already closing the client.
-                link.close_for_transfer();
-            }
-            answer == Some(TunnelMessage::Paused)
+    while let Some(answer) = substream.control().await {
+        let answer = TunnelMessage::decode(&answer);
+        if answer == Some(TunnelMessage::Closing) {
+            continue;
         }
-        None => !substream.is_reset(),
+        if answer == Some(TunnelMessage::Interrupt) {
+            // The entry node was already closing the client.
+            link.close_for_transfer();
+        }
+        return answer == Some(TunnelMessage::Paused);
     }
+    !substream.is_reset()
 }
 
 /// The second step. `None` if the connection is closing, or must close.

@@ -113,8 +113,11 @@ impl Tunnel {
 
     /// Copies until the leader has executed and confirmed the input that has arrived.
     async fn finish_input(&mut self, handler: &mut impl Handler, link: &ConnectionHandle) {
-        if self.writer.substream().is_some() {
+        if let Some(substream) = self.writer.substream() {
             self.last_input = ArrivedInput::of_tunnel(handler.state());
+            if self.last_input.is_some() {
+                substream.send_control(&TunnelMessage::Closing.encode());
+            }
         }
         let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
         while let Some(input) = &self.last_input {

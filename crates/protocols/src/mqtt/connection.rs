@@ -18,6 +18,7 @@ use menzil_node::access::PermissionCache;
 use menzil_node::driver::link::Refused;
 use menzil_node::moves::Exported;
 use menzil_node::slot::takes_last_places;
+use menzil_node::tunnel_message::TunnelMessage;
 
 use super::Authorization;
 use super::Service;
@@ -194,7 +195,10 @@ impl Handler for Connection {
     fn on_timer(&mut self, now_ms: u64) {
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
         if self.inbound.throttled_until_ms().is_some() {
-            if connection::is_closed_by_entry(&self.state) {
+            let message = connection::take_entry_message(&self.state);
+            if message == Some(TunnelMessage::Closing) {
+                self.inbound.expand().lift_rate_limits();
+            } else if message == Some(TunnelMessage::Interrupt) {
                 self.state.interrupt();
                 self.state.link.close_for_transfer();
             }

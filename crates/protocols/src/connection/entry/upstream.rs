@@ -222,6 +222,15 @@ impl Upstream {
         self.poll_send(cx, true);
     }
 
+    /// Tells the leader that this node has begun to close the client.
+    pub(super) fn announce_close(&self) {
+        if self.takes_input()
+            && let Some(substream) = &self.substream
+        {
+            substream.send_control(&TunnelMessage::Closing.encode());
+        }
+    }
+
     pub(super) fn is_interrupted(&self) -> bool {
         self.last_message.is_some()
     }
@@ -295,6 +304,7 @@ impl Upstream {
             | TunnelMessage::Accepted
             | TunnelMessage::Paused
             | TunnelMessage::Interrupt
+            | TunnelMessage::Closing
             | TunnelMessage::Offer { .. }
             | TunnelMessage::Resume { .. } => return Err(End::Lost),
         }
