@@ -287,11 +287,11 @@ impl End {
         !matches!(self, Self::Tunnel(_))
     }
 
-    /// Call it before a federation link stops consuming for lack of demand. Another node does not
-    /// know the link, and would take its source for unused.
+    /// Call it before a federation link stops consuming for lack of demand. Another node may not
+    /// know the link yet, and would take its source for unused.
     pub(crate) fn hold_idle_source(&mut self) -> Result<(), Fault> {
         if let Self::Tunnel(end) = self {
-            end.send(hold_request())?;
+            end.send(hold_request(menzil_core::forwarding::IDLE_TAG))?;
         }
         Ok(())
     }
@@ -301,7 +301,7 @@ impl End {
         if self.has_ids()
             && let Self::Amqp091(end) = self
         {
-            end.send(&hold_request())?;
+            end.send(&hold_request(menzil_core::forwarding::HOLD_TAG))?;
         }
         Ok(())
     }
@@ -321,9 +321,9 @@ impl End {
     }
 }
 
-fn hold_request() -> Request {
+fn hold_request(tag: &'static str) -> Request {
     Request::Cancel {
-        consumer_tag: menzil_core::forwarding::HOLD_TAG.into(),
+        consumer_tag: tag.into(),
         nowait: false,
     }
 }

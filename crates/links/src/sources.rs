@@ -1,7 +1,10 @@
 //! Tells the shards which of their queues defined links read, so that they keep them (ADR 0043).
 //!
 //! Every node derives the sources of all shovels from the catalog, so a new leader knows them before
-//! it serves. Federation links depend on policies, which only their own leader knows.
+//! it serves. Federation links depend on policies, which only their own leader knows. It reports
+//! their sources, and each node keeps the latest report until a leader replaces it.
+
+pub(crate) mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,15 +13,15 @@ use menzil_core::{Right, Subject};
 use menzil_model::{Name, text_of};
 use menzil_node::access::Owner;
 use menzil_node::catalog::Catalog;
-use menzil_node::catalog::link::{SHOVEL, STATIC_SHOVEL};
+use menzil_node::catalog::link::{SHOVEL, STATIC_SHOVEL, UPSTREAM};
 use menzil_node::driver::{LinkSources, Node};
 use serde_json::Value;
 
-use crate::plan::Plan;
+use self::report::Reports;
 use crate::settings::StaticLink;
 use crate::shovel::{self, Origin};
 use crate::spec::Spec;
-use crate::status::{Key, Kind};
+use crate::upstream::Upstream;
 use crate::uri::Protocol;
 
 /// A virtual host and the name of a queue.
@@ -33,7 +36,9 @@ pub(crate) struct Sources {
     /// The catalog that `shovels` reflects.
     catalog: Option<Arc<Catalog>>,
     shovels: BTreeMap<[Name; 3], Vec<Claim>>,
-    federated: Vec<Claim>,
+    /// For each virtual host with local upstreams, the virtual hosts that they name.
+    upstreams: BTreeMap<Name, BTreeSet<Name>>,
+    reports: Reports,
     /// The claims whose creators could not read the queue at the last check.
     refused: BTreeSet<Claim>,
 }
@@ -74,12 +79,22 @@ impl Sources {
             shovels.push((key.clone(), claims));
         }
         self.shovels = shovels.into_iter().collect();
+        self.upstreams = local_upstreams(catalog);
+        self.reports
+            .retain(|vhost, _| self.upstreams.contains_key(vhost));
         self.publish(node);
     }
 
-    pub(crate) fn set_federated(&mut self, node: &Node, claims: Vec<Claim>) {
-        if self.federated != claims {
-            self.federated = claims;
+    pub(crate) fn has_local_upstreams(&self, vhost: &Name) -> bool {
+        self.upstreams.contains_key(vhost)
+    }
+
+    pub(crate) fn add_reports(&mut self, node: &Node, mut reports: Reports) {
+        reports.retain(|vhost, new| {
+            self.has_local_upstreams(vhost) && self.reports.get(vhost) != Some(&*new)
+        });
+        if !reports.is_empty() {
+            self.reports.extend(reports);
             self.publish(node);
         }
     }
@@ -88,9 +103,10 @@ impl Sources {
     fn publish(&mut self, node: &Node) {
         let mut new = LinkSources::default();
         let mut refused = BTreeSet::new();
+        let federated = report::claims(&self.reports);
         let mut owners = BTreeMap::new();
         let shovels = self.shovels.values().flatten().chain(&self.configured);
-        for claim @ ((vhost, queue), creator) in shovels.chain(&self.federated) {
+        for claim @ ((vhost, queue), creator) in shovels.chain(&federated) {
             let owner = owners
                 .entry(creator)
                 .or_insert_with(|| Owner::stored(&node.users, creator.as_deref()));
@@ -113,6 +129,14 @@ impl Sources {
             }
         }
         self.refused = refused;
+        for (downstream, vhosts) in &self.upstreams {
+            if !self.reports.contains_key(downstream) && node.has_feature_level(3) {
+                for vhost in vhosts {
+                    // The empty name tells the shard that it may have further sources.
+                    Arc::make_mut(new.entry(vhost.clone()).or_default()).insert(Name::empty());
+                }
+            }
+        }
         let old = std::mem::replace(&mut *node.link_sources.lock(), new.clone());
         for shard in node.shards.all() {
             if old.get(&shard.name) != new.get(&shard.name) {
@@ -122,21 +146,22 @@ impl Sources {
     }
 }
 
-/// The local sources of the federation links among these. A source that is itself federated is left
-/// out, because two such queues would keep each other forever.
-pub(crate) fn of_federation<'a>(links: impl Iterator<Item = (&'a Key, &'a Plan)>) -> Vec<Claim> {
-    let mut claims = Vec::new();
-    let mut federated = BTreeSet::new();
-    for (key, plan) in links.filter(|(key, _)| matches!(key.kind, Kind::Queue | Kind::Exchange)) {
-        let local = plan.spec().map(|spec| of_spec(spec)).unwrap_or_default();
-        if key.kind == Kind::Queue && !local.is_empty() {
-            federated.insert((key.vhost.clone(), key.name.clone()));
+fn local_upstreams(catalog: &Catalog) -> BTreeMap<Name, BTreeSet<Name>> {
+    let mut all = BTreeMap::<Name, BTreeSet<Name>>::new();
+    for ([vhost, component, _], value) in catalog.parameters.iter() {
+        if component.as_bytes() == UPSTREAM.as_bytes()
+            && let Ok(upstream) = Upstream::read(value, &text_of(vhost.as_bytes()))
+        {
+            for uri in upstream.uris() {
+                if uri.protocol == Protocol::Local {
+                    all.entry(vhost.clone())
+                        .or_default()
+                        .insert(uri.vhost.clone());
+                }
+            }
         }
-        let creator = plan.creator.as_ref().map(|name| text_of(name.as_bytes()));
-        claims.extend(local.into_iter().map(|one| (one, creator.clone())));
     }
-    claims.retain(|(address, _)| !federated.contains(address));
-    claims
+    all
 }
 
 fn id_of(catalog: &Catalog, key: &[Name; 3]) -> u32 {

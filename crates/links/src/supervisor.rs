@@ -24,7 +24,8 @@ use crate::endpoints::Endpoints;
 use crate::federation::Bindings;
 use crate::plan::{Leadership, Plan, Planner, Plans};
 use crate::settings::StaticLink;
-use crate::sources::{self, Sources};
+use crate::sources::Sources;
+use crate::sources::report::{self, Reports};
 use crate::spec::Source;
 use crate::status::{Key, Kind, Link, State};
 use crate::task::{self, Order};
@@ -34,6 +35,9 @@ use crate::task::{self, Order};
 const POLL: Duration = Duration::from_millis(100);
 const POLL_SHARE: u32 = 20;
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const REPORT_SERVICE: &str = "federation-sources";
+/// Reports are sent when they change, and repeated for nodes that have missed them.
+const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
 /// The links of a node.
 pub struct Links {
@@ -42,6 +46,8 @@ pub struct Links {
     /// Held while plans are made, which blocks the thread.
     planned: Mutex<Planned>,
     running: Mutex<BTreeMap<Key, Running>>,
+    /// The reports of the virtual hosts that this node leads.
+    reports: watch::Sender<Reports>,
 }
 
 #[derive(Default)]
@@ -83,12 +89,14 @@ impl Links {
             configured,
             planned: Mutex::new(planned),
             running: Mutex::default(),
+            reports: watch::Sender::new(Reports::new()),
         })
     }
 
     /// Starts and stops links until the server stops.
     pub async fn run(self: Arc<Self>) {
         crate::end::serve_tunnels(&self.node);
+        tokio::spawn(Arc::clone(&self).exchange_reports());
         loop {
             let (started, is_used) = (Instant::now(), self.is_used());
             if is_used {
@@ -104,6 +112,54 @@ impl Links {
             if self.node.until_stopped(changed).await.is_none() {
                 return;
             }
+        }
+    }
+
+    /// Sends this node's reports and accepts those of other nodes, until the server stops.
+    async fn exchange_reports(self: Arc<Self>) {
+        let Some(cluster) = &self.node.cluster else {
+            return;
+        };
+        let links = Arc::downgrade(&self);
+        cluster
+            .peers
+            .answer(REPORT_SERVICE, move |sender, encoded: report::Encoded| {
+                let links = links.upgrade();
+                async move {
+                    if let Some(links) = links {
+                        let accept = move || links.accept_reports(sender, report::decode(encoded));
+                        let _ = tokio::task::spawn_blocking(accept).await;
+                    }
+                }
+            });
+        let mut reports = self.reports.subscribe();
+        loop {
+            let encoded = report::encode(&reports.borrow_and_update());
+            if !encoded.is_empty() && self.node.has_feature_level(3) {
+                let view = cluster.view();
+                cluster
+                    .ask::<()>(&view.alive, REPORT_SERVICE, &encoded, REPORT_PERIOD)
+                    .await;
+            }
+            let due = tokio::time::timeout(REPORT_PERIOD, reports.changed());
+            if self.node.until_stopped(due).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Ignores the reports of a former leader. It blocks.
+    fn accept_reports(&self, sender: u64, mut reports: Reports) {
+        let mut planned = self.planned.lock();
+        if let Some(cluster) = &self.node.cluster
+            && !planned.is_stopped
+        {
+            reports.retain(|vhost, _| {
+                cluster
+                    .leader_of(vhost.as_bytes())
+                    .is_ok_and(|leader| leader == sender)
+            });
+            planned.sources.add_reports(&self.node, reports);
         }
     }
 
@@ -212,12 +268,28 @@ impl Links {
         }
         let mut running = self.running.lock();
         running.retain(|_, one| one.plan.is_some() || !one.task.is_finished());
-        let plans = running
-            .iter()
-            .filter_map(|(key, one)| Some((key, one.plan.as_ref()?)));
-        let federated = sources::of_federation(plans);
         drop(running);
-        planned.sources.set_federated(node, federated);
+        self.report_sources(&mut planned);
+    }
+
+    fn report_sources(&self, planned: &mut Planned) {
+        let mut reports: Reports = planned
+            .inputs
+            .keys()
+            .filter(|vhost| planned.sources.has_local_upstreams(vhost))
+            .map(|vhost| (vhost.clone(), Vec::new()))
+            .collect();
+        for (key, one) in &*self.running.lock() {
+            if let Some(plan) = &one.plan
+                && let Some(sources) = reports.get_mut(&key.vhost)
+            {
+                sources.extend(report::of_link(key, plan));
+            }
+        }
+        if *self.reports.borrow() != reports {
+            self.reports.send_replace(reports.clone());
+        }
+        planned.sources.add_reports(&self.node, reports);
     }
 
     /// Makes these the links of a virtual host. Its other links get `order`. With `shovels`, only

@@ -359,3 +359,26 @@ def test_federation_keeps_a_source_that_another_node_leads(amqp, cause):  # noqa
             api("DELETE", "users/app")
         until(lambda: not up.api("GET", "consumers/%2F"), "the end of the link's consumer")
         assert [(one["name"], one["on_hold"]) for one in up.api("GET", "queues/%2F")] == [("source", True)]
+
+
+def test_a_source_on_another_node_expires_only_after_its_suspended_link_is_gone(amqp):  # noqa: F811
+    with Cluster(3, [], binary()) as cluster:
+        api = cluster.leader().api
+        api("PUT", "users/app", {"password": "secret", "tags": "policymaker"})
+        api("PUT", "vhosts/down", {})
+        for path in "down/guest", "down/app", "%2F/app":
+            api("PUT", f"permissions/{path}", dict.fromkeys(("configure", "write", "read"), ".*"))
+        until(lambda: cluster.leader().ctl("rebalance") and cluster.leader() is not cluster.leader("down"), "a move")
+        up = cluster.leader()
+        fill(amqp(up), "source")
+        api("PUT", "queues/down/source", {"durable": True})
+        api("PUT", "policies/down/p", {"pattern": "^source$", "definition": {"federation-upstream": "up"}})
+        api().as_user("app", "secret").put("parameters/federation-upstream/down/up", {"value": {"uri": "amqp:///%2F"}})
+        api("DELETE", "permissions/down/app")
+        fill(amqp(up), "unrelated")
+        expire_all(up, 500)
+        until(lambda: [one["name"] for one in up.api("GET", "queues/%2F")] == ["source"], "the other queue's expiry")
+        outlast_expiry()
+        assert up.api("GET", "queues/%2F/source")["messages"] == 1
+        api("DELETE", "queues/down/source")
+        until(lambda: not up.api("GET", "queues/%2F"), "the expiry of the source")

@@ -18,6 +18,9 @@ pub const ARGUMENT: &str = "x-menzil-message-ids";
 /// A link that will return cancels this consumer tag before its own, which puts its source on hold.
 /// Earlier releases ignore it, like any unknown tag.
 pub const HOLD_TAG: &str = "amq.menzil.hold";
+/// Like [`HOLD_TAG`], from a link of this cluster. A known source of a link needs no hold.
+#[doc(hidden)]
+pub const IDLE_TAG: &str = "amq.menzil.idle";
 /// The most message identifiers in one [`Identify`], so that it fits in the smallest frame.
 pub const IDS_MAX: usize = 500;
 /// Set in the identifier of a message that may have been sent before.

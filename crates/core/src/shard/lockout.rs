@@ -65,6 +65,38 @@ impl Shard {
         self.lockout.journals_holds = true;
     }
 
+    /// Enables durable holds on a shard that already serves, and journals what it has only in memory.
+    #[doc(hidden)]
+    pub fn upgrade_to_durable_holds(&mut self, log: &mut dyn Log) {
+        if std::mem::replace(&mut self.lockout.journals_holds, true) {
+            return;
+        }
+        let holds: Vec<_> = self.lockout.holds.keys().copied().collect();
+        for id in holds {
+            if log.may_grow(0) {
+                self.journal_without_fsync(log, hold_fact(id, true), true);
+            }
+        }
+        // The refresh journals the users of each queue, in batches.
+        self.sweep
+            .list_objects_to_refresh(&self.topology, &self.queues);
+    }
+
+    /// Puts the queues that a link's channel consumes from on hold, unless they are kept as sources.
+    #[doc(hidden)]
+    pub fn hold_unknown_sources(&mut self, key: ChannelKey, log: &mut dyn Log) {
+        let unknown: Vec<_> = self
+            .clients
+            .consumers_of_channel(key)
+            .filter_map(|consumer| self.queues.by_id.get(&consumer.queue))
+            .filter(|queue| !self.lockout.link_sources.contains(&queue.definition.name))
+            .map(|queue| queue.definition.id)
+            .collect();
+        for id in unknown {
+            self.hold_queue(id, log);
+        }
+    }
+
     /// Puts the session and the queues that a connection consumes from on hold.
     #[doc(hidden)]
     pub fn hold_queues_of(&mut self, connection: ConnectionId, log: &mut dyn Log) {
@@ -122,7 +154,8 @@ impl Shard {
     }
 
     /// Sets the names of the queues that defined links read. The durable ones are neither expired
-    /// nor auto-deleted, whatever the state of their links.
+    /// nor auto-deleted, whatever the state of their links. The empty name stands for sources that
+    /// are not known yet, and keeps every durable queue from expiring.
     #[doc(hidden)]
     pub fn set_link_sources(&mut self, names: Arc<BTreeSet<Name>>) {
         self.lockout.link_sources = names;
@@ -228,7 +261,9 @@ impl Lockout {
 
     /// Since when clients could have used a queue and did not. `None` while they cannot.
     pub(super) fn unused_since(&self, queue: &Queue) -> Option<u64> {
-        (!self.is_active && !self.keeps(queue)).then(|| queue.unused_since.max(self.ended_at))
+        let may_be_source = queue.is_durable() && self.link_sources.contains(&Name::empty());
+        (!self.is_active && !may_be_source && !self.keeps(queue))
+            .then(|| queue.unused_since.max(self.ended_at))
     }
 
     /// Whether the queue is on hold, or would be at risk if it were not the source of a link.

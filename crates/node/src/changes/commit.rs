@@ -197,7 +197,7 @@ fn publish(node: &Node, changed: &Catalog) {
         if changed.cluster_entry().feature_level >= 3 {
             node.shards
                 .all()
-                .for_each(|shard| shard.enable_durable_holds());
+                .for_each(|shard| shard.enable_durable_holds(node));
         }
     }
     for ([name], vhost) in changed.vhosts.changes() {

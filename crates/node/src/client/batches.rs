@@ -7,10 +7,10 @@ use super::{Client, Failure, MAINTENANCE, STOPPING, UNCONFIRMED_MAX};
 const OUTPUTS_AT_ONCE: usize = 1024;
 
 impl Client {
-    /// Puts the durable queues that the client consumes from on hold, so that they outlast it.
+    /// See [`menzil_core::Shard::hold_unknown_sources`].
     #[doc(hidden)]
     pub fn hold_queues(&self) {
-        self.in_batch(|batch, _| batch.hold_queues_of(self.key.connection));
+        self.in_batch(|batch, touched| batch.hold_unknown_sources(self.key, touched));
     }
 
     /// Records the client's user as a reader of the queue, which [`Client::get`] does not do.

@@ -32,9 +32,12 @@ impl ShardDriver {
         self.state.lock().shard.set_quorum_priorities(true);
     }
 
-    /// See [`Shard::enable_durable_holds`].
-    pub(crate) fn enable_durable_holds(&self) {
-        self.state.lock().shard.enable_durable_holds();
+    /// See [`Shard::upgrade_to_durable_holds`].
+    pub(crate) fn enable_durable_holds(&self, node: &Node) {
+        self.with_batch(node, |batch, touched| {
+            let (shard, _, log) = batch.parts(touched);
+            shard.upgrade_to_durable_holds(log);
+        });
     }
 
     /// Applies [`Node::link_sources`]; see [`Shard::set_link_sources`].
@@ -170,6 +173,12 @@ impl Batch<'_> {
     pub fn hold_queue_by_id(&mut self, id: QueueId, touched: &mut FlushList) {
         let (shard, _, log) = self.parts(touched);
         shard.hold_queue(id, log);
+    }
+
+    /// See [`Shard::hold_unknown_sources`].
+    pub(crate) fn hold_unknown_sources(&mut self, channel: ChannelKey, touched: &mut FlushList) {
+        let (shard, _, log) = self.parts(touched);
+        shard.hold_unknown_sources(channel, log);
     }
 
     /// See [`Shard::end_session_hold`].
