@@ -10,6 +10,8 @@ from test_message_actions import QUORUM, numbers
 from test_message_selections import hold
 from test_unfinished_transfers import PIPES, brokers, limit  # noqa: F401
 
+import rawmqtt
+
 
 def test_messages_that_reach_a_finished_or_new_queue_are_moved(brokers, until):
     source, target, words = brokers
@@ -72,3 +74,20 @@ def test_a_migration_reaches_every_queue_and_ends_while_publishers_continue(brok
     migrate(*words, "--messages")
     assert [target.bodies(name) for name in busy] == [numbers(sent)] * 16
     assert target.api.get("parameters/shovel") == []
+
+
+def test_the_backlog_of_an_mqtt_session_is_reported_as_remaining(brokers):
+    source, _, words = brokers
+    client = rawmqtt.Client.connect(source.node.host, source.node.mqtt_port, "device", clean=False)
+    client.subscribe(("t", 1))
+    client.disconnect()
+    source.api.post("mqtt/publish/%2F", {"topic": "t", "payload": "a", "qos": 1})
+    assert "device" in migrate(*words, "--apply").stdout
+    assert 'MQTT session "device"' in migrate(*words, "--messages", code=3).stdout
+
+
+def test_an_empty_queue_that_the_target_lacks_is_no_failure(brokers):
+    source, _, words = brokers
+    migrate(*words, "--apply")
+    source.queue("later")
+    assert "Messages moved: 0." in migrate(*words, "--messages").stdout

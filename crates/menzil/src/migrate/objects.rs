@@ -98,7 +98,15 @@ fn contents(source: &Source, report: &mut Report) {
         .filter(|one| is_link(one));
     report.difference(PAUSED, links.map(|one| Object::of("parameter", one)));
     let sessions = queues.filter(|one| is_mqtt_session(text(one, "name")));
-    report.difference(MQTT_SESSIONS, sessions.map(|one| Object::of("queue", one)));
+    let own = source.sessions.iter().map(|one| {
+        let named =
+            serde_json::json!({"vhost": text(one, "vhost"), "name": text(one, "client_id")});
+        Object::of("session", &named)
+    });
+    report.difference(
+        MQTT_SESSIONS,
+        sessions.map(|one| Object::of("queue", one)).chain(own),
+    );
     let temporary = source.section("queues").iter();
     let temporary =
         temporary.filter(|one| flag(one, "auto_delete") && !text(one, "name").starts_with("amq."));

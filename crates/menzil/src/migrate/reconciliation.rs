@@ -1,7 +1,7 @@
 //! Compares what `menzil migrate --messages` did with what the source holds afterwards.
 //!
-//! Invariant: the command succeeds only if the source's last listing shows that every queue and
-//! delayed exchange is empty. A missing count does not show that.
+//! Invariant: the command succeeds only if the source's last listing shows that every queue, MQTT
+//! session and delayed exchange is empty. A missing count does not show that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,8 +65,14 @@ impl Attempts {
     }
 
     pub(super) fn reconcile(&self, source: &Source) -> Reconciliation {
+        let empty = source
+            .queues
+            .iter()
+            .filter(|one| messages_in(one) == Some(0))
+            .map(key)
+            .collect();
         let mut result = Reconciliation {
-            failures: self.failures(),
+            failures: self.failures(&empty),
             shovel_notices: self.shovel_notices(),
             ..Reconciliation::default()
         };
@@ -80,6 +86,9 @@ impl Attempts {
         for queue in exported.keys().filter(|one| !listed.contains(*one)) {
             result.add_remainder(&describe(*queue), None, NO_COUNT);
         }
+        for session in &source.sessions {
+            result.add_session(session);
+        }
         for exchange in &source.exchanges {
             result.add_exchange(exchange);
         }
@@ -88,7 +97,7 @@ impl Attempts {
 
     /// Adds what is known to a failure that prevents the reconciliation.
     pub(super) fn abandon(&self, failure: Failure) -> Failure {
-        let mut lines = self.failures();
+        let mut lines = self.failures(&BTreeSet::new());
         lines.extend(self.shovel_notices());
         lines.extend([failure.text, RUN_AGAIN.to_owned()]);
         Failure {
@@ -97,10 +106,14 @@ impl Attempts {
         }
     }
 
-    fn failures(&self) -> Vec<String> {
+    /// Leaves out the `empty` queues that had nothing to move.
+    fn failures(&self, empty: &BTreeSet<(&str, &str)>) -> Vec<String> {
         let mut lines = Vec::new();
         for ((vhost, queue), attempt) in &self.0 {
-            if let Outcome::Failed(why) = &attempt.outcome {
+            let had_nothing = attempt.expected.unwrap_or(0) == 0
+                && attempt.moved == 0
+                && empty.contains(&(vhost.as_str(), queue.as_str()));
+            if !had_nothing && let Outcome::Failed(why) = &attempt.outcome {
                 lines.push(format!("{}: {why}", describe((vhost, queue))));
             }
         }
@@ -161,6 +174,21 @@ impl Reconciliation {
             _ => "its messages are unacknowledged, or wait for a retry or to be dead-lettered",
         };
         self.add_remainder(&name, count, obstacle.unwrap_or(why));
+    }
+
+    fn add_session(&mut self, session: &Value) {
+        let count: u64 = ["queued", "in_flight"]
+            .iter()
+            .filter_map(|part| number(session, part))
+            .sum();
+        if count > 0 {
+            let name = format!(
+                "MQTT session {:?} in vhost {:?}",
+                text(session, "client_id"),
+                text(session, "vhost")
+            );
+            self.add_remainder(&name, Some(count), "only its client can take its messages");
+        }
     }
 
     fn add_exchange(&mut self, exchange: &Value) {

@@ -19,6 +19,7 @@ const QUEUES: &str = "queues?enable_queue_totals=true&columns=vhost,name,type,\
                       messages_ready,messages_unacknowledged,messages_dlx,messages_delayed";
 const EXCHANGES: &str =
     "exchanges?columns=vhost,name,type,durable,auto_delete,internal,arguments,messages_delayed";
+const SESSIONS: &str = "mqtt/sessions?columns=vhost,client_id,queued,in_flight";
 const CONNECTIONS: &str = "connections?columns=vhost,name,user,protocol,peer_host";
 
 /// The responses of the source. Any field may be missing: that depends on the version, and on
@@ -30,6 +31,8 @@ pub(super) struct Source {
     pub(super) queues: Vec<Value>,
     pub(super) exchanges: Vec<Value>,
     pub(super) connections: Vec<Value>,
+    /// The MQTT sessions of a Menzil source, which it does not list as queues.
+    pub(super) sessions: Vec<Value>,
     /// The export, prepared for an import.
     pub(super) definitions: Map<String, Value>,
 }
@@ -55,6 +58,11 @@ impl Source {
             queues: list(client, QUEUES)?,
             exchanges,
             connections: list(client, CONNECTIONS)?,
+            sessions: if is_menzil {
+                list(client, SESSIONS)?
+            } else {
+                Vec::new()
+            },
         };
         source.add_internal_exchanges();
         source.remove_mqtt_sessions();
