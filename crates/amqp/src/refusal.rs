@@ -251,7 +251,7 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
             join(&[b"cannot import the message: ", reason.as_bytes()]),
         ),
         Refusal::Destination { queue, error } => (
-            Code::PreconditionFailed,
+            destination_code(*error),
             error.describe(queue.as_bytes()).into_bytes(),
         ),
         Refusal::UserId { given, user } => (
@@ -384,6 +384,15 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
         )),
     };
     Violation::new(code, text)
+}
+
+/// Tells an importing client whether later lines must wait (405) or may continue (406).
+fn destination_code(error: menzil_core::TransferError) -> Code {
+    if error.is_temporary() || error == menzil_core::TransferError::StreamFull {
+        Code::ResourceLocked
+    } else {
+        Code::PreconditionFailed
+    }
 }
 
 fn precondition_failed(text: String) -> (Code, Vec<u8>) {

@@ -9,6 +9,7 @@ mod client;
 mod commands;
 mod error;
 mod importer;
+mod interrupt;
 mod output;
 mod prompt;
 mod spreadsheet;

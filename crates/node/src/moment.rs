@@ -42,13 +42,21 @@ impl Moment {
         }
     }
 
-    /// A step of the action that began at this moment.
-    pub fn step(&self, shard: &ShardDriver, number: Option<u64>) -> ActionStep {
+    /// A step of the action that began at this moment, and has sent at most `sent_bytes`.
+    pub fn step(&self, shard: &ShardDriver, sent_bytes: u64) -> ActionStep {
         ActionStep {
             action: digest(&[self.queue, self.driver, self.last_fact, self.time_ms]),
-            number,
-            is_resumed: self.driver != driver_key(shard),
+            earlier_bytes: if self.has_same_driver(shard) {
+                0
+            } else {
+                sent_bytes
+            },
         }
+    }
+
+    /// Whether there was no restart or change of leader since.
+    pub fn has_same_driver(&self, shard: &ShardDriver) -> bool {
+        self.driver == driver_key(shard)
     }
 
     pub fn is_of(&self, shard: &ShardDriver, queue: QueueId) -> bool {

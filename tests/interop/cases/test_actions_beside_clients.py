@@ -3,8 +3,10 @@
 import json
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from message_fixtures import user
 from test_message_actions import QUORUM, STREAM, act, numbers, shared, site  # noqa: F401
 from test_message_destinations import dead_letters_to
 from test_message_import import line, restore  # noqa: F401
@@ -96,7 +98,7 @@ def test_a_stream_at_its_limit_discards_only_older_messages_for_an_action(site, 
 
 
 def test_a_move_into_a_stream_keeps_its_earlier_messages_after_a_restart(site):
-    site.queue("to", **STREAM, **{"x-max-length-bytes": 2000})
+    site.queue("to", *["o" * 900] * 2, **STREAM, **{"x-max-length-bytes": 2000})
     site.queue("q", *["x" * 900] * 3)
     first = site.api.post("queues/%2F/q/move", {"to": "to", "count": 1})
     site.node.crash()
@@ -113,6 +115,7 @@ def test_a_target_that_was_full_refuses_the_rest_of_a_replay(site):
     site.queue("work", **{"x-max-length": 1})
     site.queue("q", *"abc", properties=FROM_WORK)
     first = replay(site.api, "q", to="queue", count=2)
+    site.node.crash()
     site.take("work")
     assert [one["option"] for one in replay(site.api, "q", after=first["next"])["refusals"]] == [None]
     replay(site.api, "q", to="queue")
@@ -145,3 +148,94 @@ def test_a_move_through_a_ttl_of_0_uses_the_room_of_the_dead_letter_queue(site, 
     assert "dead-letter queue" in site.menzil("messages", "move", "q", "--to", "to", code=1)
     until(lambda: site.bodies("dead") == numbers(3))
     assert site.bodies("q") == numbers(3, 5)
+
+
+def consume(conn, queue):
+    conn.channel(1)
+    conn.call(1, "basic.consume", queue=queue)
+
+
+def acknowledge(conn):
+    delivery = conn.expect(1, "basic.deliver")
+    conn.send(1, "basic.ack", delivery_tag=delivery.delivery_tag)
+    return delivery.body.decode()
+
+
+def test_a_destination_keeps_room_for_retries_and_unacknowledged_messages(site):
+    retries = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000, "x-max-length": 3}
+    site.queue("q", *"ab", **QUORUM, **retries)
+    site.queue("from", *"cd")
+    with site.node.amqp() as conn:
+        reject(conn, hold(conn, 2), [1])
+        assert act(site.api, "move", "from", to="q")["stopped"] == "destination_full"
+    assert site.bodies("from") == ["d"]
+
+
+@pytest.mark.parametrize("way", ["move", "replay", "import", "amqp", "outbox"])
+def test_an_action_waits_in_order_for_the_consumer_of_a_short_queue(site, restore, way):
+    site.queue("work", **{"x-max-length": 3})
+    site.queue("q", *numbers(9), properties=FROM_WORK)
+    with site.node.amqp() as conn, ThreadPoolExecutor() as pool:
+        consume(conn, "work")
+        received = pool.submit(lambda: [acknowledge(conn) for _ in range(9)])
+        if way == "move":
+            act(site.api, "move", "q", to="work")
+        elif way == "replay":
+            replay(site.api, "q", to="queue")
+        else:
+            restore(way, "work", site.export("q"))
+        assert received.result() == numbers(9)
+
+
+@pytest.mark.parametrize("way", ["move", "replay", "import", "amqp"])
+def test_a_message_that_can_never_fit_blocks_no_other(site, restore, way):
+    site.queue("work", **{"x-max-length-bytes": 3})
+    site.queue("q", "long", "a", properties=FROM_WORK)
+    if way == "move":
+        assert "larger than" in site.menzil("messages", "move", "q", "--to", "work", code=1)
+    elif way == "replay":
+        assert replay(site.api, "q", to="queue")["refused"] == 1
+    else:
+        restore(way, "work", site.export("q"), code=1)
+    assert site.bodies("work") == ["a"]
+
+
+def test_each_run_of_an_outbox_may_fill_a_stream(site, restore):
+    site.queue("log", **STREAM, **{"x-max-length-bytes": 20_000})
+    said = restore("outbox", "log", [line("x" * 9000)] * 4, code=1)
+    assert "another run would discard" in said and "--timeout" not in said
+    assert "2 lines confirmed" in restore("outbox", "log", [])
+
+
+def test_a_shovel_that_imports_obeys_only_the_retention_of_a_stream(site, until):
+    site.queue("log", **STREAM, **{"x-max-length-bytes": 2000})
+    site.queue("q", *["x" * 900] * 4, "last")
+    ends = {"src-uri": "amqp://", "src-queue": "q", "dest-uri": "amqp://", "dest-queue": "log"}
+    site.api.put("parameters/shovel/%2F/s", {"value": ends | {"dest-predeclared": True, "dest-import": True}})
+    until(lambda: site.api.get("queues/%2F/q")["messages"] == 0)
+    site.api.delete("parameters/shovel/%2F/s")
+    assert site.bodies("log")[-1] == "last"
+
+
+@pytest.mark.parametrize("is_purged", [True, False])
+def test_an_action_tells_destroyed_messages_from_consumed_ones_and_its_own(site, is_purged):
+    site.queue("q", *"ab")
+    first = site.api.post("queues/%2F/q/delete-messages", {"count": 1})
+    if is_purged:
+        site.api.delete("queues/%2F/q/contents")
+    else:
+        site.take("q")
+    done = site.api.post("queues/%2F/q/delete-messages", {"after": first["next"]})
+    assert (done["missing"], len(done["skipped_details"])) == (1, is_purged)
+
+
+def test_a_replay_stops_when_its_user_is_deleted(site):
+    site.queue("work", **{"x-max-length": 1})
+    site.queue("q", *numbers(5), properties=FROM_WORK)
+    api = user(site.api, "leaver", read=".*", write=".*")
+    with site.node.amqp() as conn, ThreadPoolExecutor() as pool:
+        consume(conn, "work")
+        done = pool.submit(replay, api, "q", to="queue")
+        conn.expect(1, "basic.deliver")
+        site.api.delete("users/leaver")
+        assert done.result()["replayed"] == 1 and done.result()["denied"] >= 3

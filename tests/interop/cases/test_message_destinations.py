@@ -55,7 +55,7 @@ def test_a_move_stops_before_a_stream_discards_messages(site):
     bodies = [one.ljust(900) for one in numbers(5)]
     site.queue("from", *bodies)
     site.queue("to", **STREAM, **{"x-max-length-bytes": 2000})
-    assert "after 2 messages moved to queue 'to': queue 'to' is full" in site.menzil(
+    assert "after 2 messages moved to queue 'to': stream 'to' is full" in site.menzil(
         "messages", "move", "from", "--to", "to", code=1)
     assert site.bodies("to") + site.bodies("from") == bodies
 

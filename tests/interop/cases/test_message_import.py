@@ -43,6 +43,7 @@ def restore(site, tmp_path):
             return site.menzil(*(("messages", "import") if way == "import" else PUBLISH), queue, file, code=code)
         words = [*PUBLISH, queue, file, "--url", f"amqp://{login}@{site.node.host}:{site.node.port}"]
         words += ["--outbox", tmp_path / "outbox"] if way == "outbox" else []
+        words += ["--timeout", "10"] if code else []
         done = subprocess.run([binary(), *words], capture_output=True, text=True, timeout=120)
         assert done.returncode == code, done.stderr
         return done.stderr

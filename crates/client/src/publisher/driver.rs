@@ -17,6 +17,11 @@ use crate::{Error, ErrorKind, Event, Failure, OpenMessage, PublisherOptions, Sna
 
 /// The precision of timeouts and retry delays.
 const TICK: Duration = Duration::from_millis(50);
+/// The reply code of an import that found no room (ADR 0044).
+const NO_ROOM: u16 = 405;
+/// How that reply starts for a stream, whose consumers make no room.
+const STREAM_FULL: &str = "405 RESOURCE_LOCKED - stream ";
+const NO_ROOM_DELAY: Duration = Duration::from_millis(250);
 const CONFIRM_MODE: [Method<'_>; 1] = [Method::ConfirmSelect(ConfirmSelect { nowait: false })];
 
 pub(super) struct Shared {
@@ -34,7 +39,7 @@ pub(super) struct Shared {
 pub(super) struct State {
     pub(super) window: Window,
     blocked: Option<String>,
-    /// Why there is no connection.
+    /// Why there is no connection, or why an import waits.
     error: Option<Error>,
     close_at: Option<Instant>,
     stop_reason: Option<Error>,
@@ -173,7 +178,10 @@ impl State {
                     sequence,
                     multiple,
                     is_ack,
-                } => self.window.confirm(sequence, multiple, is_ack, now)?,
+                } => {
+                    self.error = None;
+                    self.window.confirm(sequence, multiple, is_ack, now)?;
+                }
                 Incoming::Message(method, message) => {
                     let Method::BasicReturn(reply) = Incoming::method(&method)? else {
                         return Err(Error::protocol("a publisher got a delivery"));
@@ -212,7 +220,7 @@ impl Driver {
         }
     }
 
-    /// Returns only if the first connection fails.
+    /// Returns only if the first connection fails, or if an import must stop.
     async fn stay_connected(
         &self,
         connector: &mut Connector,
@@ -229,13 +237,9 @@ impl Driver {
                 if error.kind != ErrorKind::ChannelClosed {
                     break error;
                 }
-                self.0.update(|state| {
-                    let unknown = state.window.lose_channel(Some(&error));
-                    state.window.events.emit(|| Event::ChannelLost {
-                        error: error.clone(),
-                        unknown,
-                    });
-                });
+                if let Err(error) = self.lose_channel(error).await {
+                    return error;
+                }
                 let topology = &connector.options.topology;
                 if let Err(error) = connection.open_channel(topology, &CONFIRM_MODE).await {
                     break error;
@@ -244,6 +248,32 @@ impl Driver {
             *slot = None;
             self.lose_connection(&error);
         }
+    }
+
+    /// Returns when the next channel may be opened. Fails if the publisher must stop.
+    async fn lose_channel(&self, error: Error) -> Result<(), Error> {
+        let lacks_room =
+            error.reply_code == Some(NO_ROOM) && self.0.state.lock().window.has_pending_import();
+        let unknown = self.0.update(|state| {
+            let unknown = if lacks_room {
+                state.error = Some(error.clone());
+                state.window.postpone()
+            } else {
+                state.window.lose_channel(Some(&error))
+            };
+            state.window.events.emit(|| Event::ChannelLost {
+                error: error.clone(),
+                unknown,
+            });
+            unknown
+        });
+        if lacks_room {
+            if error.text.starts_with(STREAM_FULL) && unknown == 0 {
+                return Err(error);
+            }
+            tokio::time::sleep(NO_ROOM_DELAY).await;
+        }
+        Ok(())
     }
 
     async fn serve(&self, connection: &mut Connection) -> Error {

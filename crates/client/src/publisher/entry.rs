@@ -97,6 +97,11 @@ impl Entry {
         self.method().map(|method| method.exchange)
     }
 
+    /// Whether it is a line of an export that `menzil publish` restores.
+    pub(super) fn is_import(&self) -> bool {
+        self.exchange() == Some(b"amq.menzil.import".as_slice())
+    }
+
     pub(super) fn message_id(&self) -> Option<ShortString> {
         let properties = menzil_model::Properties::parse(self.parts().1).ok()?;
         properties.message_id.map(ShortString::from)

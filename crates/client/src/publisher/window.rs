@@ -280,6 +280,27 @@ impl Window {
         unknown
     }
 
+    pub(super) fn has_pending_import(&self) -> bool {
+        self.pending.iter().any(Entry::is_import)
+    }
+
+    /// The channel was closed because an import found no room. All entries keep their order, and the
+    /// first is sent alone next. Returns the number of entries that became unknown.
+    pub(super) fn postpone(&mut self) -> usize {
+        let is_first_refused = self.pending.len() == 1 && !self.has_expired_pending;
+        let unknown = self.lose_channel(None);
+        self.pending_max = 1;
+        for entry in &mut self.queued {
+            entry.refusals = 0;
+            // The broker stores imports in order, and confirms one that it already has.
+            if is_first_refused && entry.is_import() {
+                entry.state = MessageState::Waiting;
+                entry.may_be_stored = false;
+            }
+        }
+        if is_first_refused { 0 } else { unknown }
+    }
+
     /// Ends the entry that caused a refusal, which clears the other suspects. If its exchange is
     /// missing, so is that of all entries that name the same one.
     fn refuse(&mut self, entry: Entry, error: &Error) {

@@ -1,7 +1,7 @@
 //! The reasons why a message is not moved, copied or imported.
 
 use bytes::Bytes;
-use menzil_model::{Escaped, Name};
+use menzil_model::{Escaped, Name, QueueId};
 
 /// Why a message was not moved, copied or imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,8 +10,14 @@ pub enum TransferError {
     NotReady,
     /// The target queue no longer exists.
     TargetDeleted,
-    /// The target queue or stream is at its length limit, whatever its overflow behaviour.
+    /// The target queue is at its length limit, whatever its overflow behaviour.
     TargetFull,
+    /// The target queue has room only once its consumers acknowledge messages.
+    TargetBusy,
+    /// The target stream would discard messages of the same action.
+    StreamFull,
+    /// The message alone exceeds the target's limit in bytes.
+    TooLarge,
     /// The disk has no room for the message.
     DiskFull,
     /// The message is on disk, and the target queue is not durable.
@@ -29,6 +35,8 @@ pub struct ReplayRefusal {
     pub error: TransferError,
     /// The target that the reason applies to; `None` for a full disk.
     pub target: Option<TargetName>,
+    /// The ID of that target.
+    pub queue: Option<QueueId>,
 }
 
 /// A target of a replay, as an operator knows it.
@@ -47,6 +55,11 @@ pub enum TargetName {
 }
 
 impl TransferError {
+    /// Whether consumers can make room for the message.
+    pub fn is_temporary(self) -> bool {
+        matches!(self, Self::TargetFull | Self::TargetBusy | Self::DiskFull)
+    }
+
     /// The error as a sentence about the target queue, with what to do about it.
     pub fn describe(self, target: &[u8]) -> String {
         let target = Escaped(target);
@@ -56,6 +69,18 @@ impl TransferError {
             Self::TargetFull => {
                 format!("queue '{target}' is full; make room in it or raise its length limit")
             }
+            Self::TargetBusy => format!(
+                "queue '{target}' is full, counting the messages that are unacknowledged or wait \
+                 for a retry; let its consumers finish them, or raise its length limit"
+            ),
+            Self::StreamFull => format!(
+                "stream '{target}' is full of this run's messages, and another run would discard \
+                 them; read them first, or raise its x-max-length-bytes"
+            ),
+            Self::TooLarge => format!(
+                "a message is larger than the max-length-bytes of queue '{target}'; raise that \
+                 limit, or choose another queue"
+            ),
             Self::Undeliverable => {
                 format!("the client of queue '{target}' cannot receive the message")
             }

@@ -6,6 +6,7 @@
 
 mod actions;
 mod checks;
+mod order;
 
 use std::sync::Arc;
 
@@ -26,6 +27,7 @@ use crate::queue::QueueItem;
 pub use actions::ActionStep;
 pub(super) use actions::Actions;
 pub(super) use checks::{Requirements, TargetError, expires_at_once};
+pub use order::FullTargets;
 
 /// The queue that messages are moved, copied or imported to.
 #[derive(Clone, Copy, Debug)]
@@ -34,11 +36,11 @@ pub struct TransferTarget {
     pub queue: QueueId,
     /// Whether a message that is on disk may be moved to a queue that is not durable.
     pub allows_transient: bool,
-    /// The action that sends the message.
-    pub step: ActionStep,
+    /// The action that sends the message. `None` for a link, which only a stream's retention limits.
+    pub step: Option<ActionStep>,
 }
 
-/// What the earlier messages of a dry run would have added to its target queue.
+/// What the earlier messages of an action have added to its target, or would have in a dry run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DryRunTotals {
     /// The number of messages.
@@ -88,15 +90,7 @@ impl Shard {
     ) -> Result<u64, TargetError> {
         publish.message = self.transferred_message(source, publish.message);
         publish.ttl = ttl_of(&publish.message);
-        self.check_order(&publish, requirements)?;
-        if let Err(refused) = self.check_targets(cx, &mut publish, requirements) {
-            if refused.error == TransferError::TargetFull
-                && let Some((step, target)) = requirements.step.zip(refused.target)
-            {
-                self.actions.refuse(step, target, refused.error);
-            }
-            return Err(refused);
-        }
+        self.check_targets(cx, &mut publish, requirements)?;
         let mut pending = PendingEntries::default();
         if let Source::Entry(_, item) = source
             && item.is_on_disk()
@@ -107,11 +101,6 @@ impl Shard {
             self.admission_checker()
                 .check_admission(cx, &publish, true, &mut pending);
         if admission.is_refused() {
-            if let Some(step) = requirements.step {
-                for target in recipients(&publish) {
-                    self.actions.refuse(step, target, TransferError::DiskFull);
-                }
-            }
             return Err(TransferError::DiskFull.into());
         }
         if !admission.reaches_a_queue() {
@@ -133,24 +122,6 @@ impl Shard {
             self.forwarded.remember_id(id, is_written, index);
         }
         Ok(index)
-    }
-
-    /// Refuses a message that would overtake one for which a target had no room.
-    fn check_order(
-        &mut self,
-        publish: &RoutedPublish,
-        requirements: Requirements,
-    ) -> Result<(), TargetError> {
-        let Some(step) = requirements.step else {
-            return Ok(());
-        };
-        for id in recipients(publish) {
-            if let Some(error) = self.actions.check_order(step, id) {
-                let target = (error == TransferError::TargetFull).then_some(id);
-                return Err(TargetError { error, target });
-            }
-        }
-        Ok(())
     }
 
     fn count_stream_bytes(&mut self, step: ActionStep, publish: &RoutedPublish) {
@@ -192,17 +163,6 @@ impl Source<'_> {
         };
         (vec![settled], item.durable)
     }
-}
-
-fn recipients(publish: &RoutedPublish) -> impl Iterator<Item = QueueId> {
-    let sessions = publish.sessions.iter().map(|one| one.session);
-    let groups = publish.groups.iter().map(|(id, _)| *id);
-    publish
-        .targets
-        .iter()
-        .copied()
-        .chain(sessions)
-        .chain(groups)
 }
 
 fn ttl_of(message: &Message) -> Option<u64> {

@@ -89,10 +89,6 @@ impl ForwardedIds {
         self.identity = Some(identity);
     }
 
-    pub(super) fn has_link(&self, link: u64) -> bool {
-        self.windows.contains_key(&link)
-    }
-
     /// If a forwarded message is already stored, returns the journal index that its confirm must
     /// wait for. Only a resend searches the link's identifiers, so a linear search is enough.
     pub(super) fn find_original_of_resend(&self, id: ForwardedMessageId) -> Option<u64> {

@@ -23,7 +23,7 @@ enum Sender {
     Request(u64),
     /// From a link, which has announced this identifier and waits at a full queue.
     Link(ForwardedMessageId),
-    /// From a publisher, which continues with its next line after a refusal.
+    /// From a publisher, which keeps its lines in order after a refusal.
     Channel,
 }
 
@@ -116,10 +116,9 @@ impl Shard {
         sender: Sender,
     ) -> Result<u64, Refusal> {
         let import = Import::from_properties(publish.properties)?;
-        let (announced, action, number) = match sender {
-            Sender::Request(action) => (None, action, None),
-            Sender::Link(id) => (Some(id), id.link, None),
-            Sender::Channel => (None, key.connection.0, import.id.map(|id| id.line)),
+        let announced = match sender {
+            Sender::Link(id) => Some(id),
+            Sender::Request(_) | Sender::Channel => None,
         };
         let name = Name::cut(publish.routing_key);
         let Some(queue) = self.topology.queue(publish.routing_key) else {
@@ -143,15 +142,20 @@ impl Shard {
         if let Some(index) = original {
             return Ok(index);
         }
+        let action = match sender {
+            Sender::Request(action) => Some(id.map_or(action, |id| id.link)),
+            Sender::Link(_) => None,
+            // An outbox keeps the identifiers of its lines from one run to the next.
+            Sender::Channel => Some(key.connection.0),
+        };
         let source = Source::Import(id);
         let target = TransferTarget {
             queue,
             allows_transient: import.allows_transient,
-            step: ActionStep {
-                action: id.map_or(action, |id| id.link),
-                number,
-                is_resumed: id.is_some_and(|id| self.forwarded.has_link(id.link)),
-            },
+            step: action.map(|action| ActionStep {
+                action,
+                earlier_bytes: 0,
+            }),
         };
         self.transfer_to_queue(cx, source, &Arc::new(message), import.is_durable, target)
             .map_err(|error| Refusal::Destination { queue: name, error })

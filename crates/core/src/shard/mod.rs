@@ -98,7 +98,7 @@ pub use age::OldestView;
 pub use checkpoint::{Draft, Frozen, QUEUES_PER_SCAN};
 pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, UnroutableDelayed};
-pub use destination::{ActionStep, DryRunTotals, TransferTarget};
+pub use destination::{ActionStep, DryRunTotals, FullTargets, TransferTarget};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use handoff::{Export, Handoff};
 pub use ingest::{BacklogView, CollectionRules, Receipt};

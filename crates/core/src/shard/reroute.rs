@@ -9,7 +9,7 @@ use std::sync::Arc;
 use menzil_model::{DeliveryTag, ExchangeId, Message, Name, Properties, QueueId, Sequence};
 
 use super::Shard;
-use super::destination::{ActionStep, Requirements, Source};
+use super::destination::{ActionStep, FullTargets, Requirements, Source};
 use super::route::Router;
 use super::session::with_mqtt_metadata;
 use crate::api::{
@@ -66,6 +66,8 @@ pub struct ReplayedMessage<'a> {
     pub options: ReplayOptions,
     /// `None` if the message is replayed alone.
     pub step: Option<ActionStep>,
+    /// The targets that had no room for an earlier message.
+    pub full: &'a FullTargets,
 }
 
 /// The checks of a replay that an operator can relax.
@@ -109,6 +111,7 @@ impl Shard {
             message,
             options: ReplayOptions::default(),
             step: None,
+            full: &FullTargets::default(),
         };
         let (key, tag) = delivery;
         let mut cx = Context { now, log, effects };
@@ -145,6 +148,7 @@ impl Shard {
             message,
             options: ReplayOptions::default(),
             step: None,
+            full: &FullTargets::default(),
         };
         self.replay_ready_entry(now, entry, target, replayed, log, effects)
             .map(|moved| moved.map_err(MoveError::from))
@@ -214,7 +218,7 @@ impl Shard {
         cx: &mut Context<'_>,
         source: QueueId,
         item: &QueueItem,
-        held: RoutedPublish,
+        mut held: RoutedPublish,
         replayed: ReplayedMessage<'_>,
     ) -> Result<(), ReplayError> {
         let ReplayedMessage { options, step, .. } = replayed;
@@ -227,13 +231,20 @@ impl Shard {
             step,
             ..Requirements::default()
         };
-        match self.transfer_to_targets(cx, Source::Entry(source, item), held, requirements) {
+        let stored = replayed
+            .full
+            .check(&mut held, options.allows_full)
+            .and_then(|()| {
+                self.transfer_to_targets(cx, Source::Entry(source, item), held, requirements)
+            });
+        match stored {
             Ok(_) => Ok(()),
             Err(refused) if refused.error == TransferError::TargetDeleted => {
                 Err(ReplayError::Unroutable)
             }
             Err(refused) => Err(ReplayError::Refused(ReplayRefusal {
                 error: refused.error,
+                queue: refused.target,
                 target: refused
                     .target
                     .and_then(|id| Some(name_of_target(self.queues.by_id.get(&id)?))),

@@ -233,9 +233,9 @@ fn replay(
         .chain(transient)
         .chain(full)
         .collect();
-    let done = context
-        .client
-        .post(&["queues", context.vhost(), queue, "replay"], &body)
+    let route = ["queues", context.vhost(), queue, "replay"];
+    let notice = "menzil: interrupted, but the replay continues on the server";
+    let done = crate::interrupt::with_notice(notice, || context.client.post(&route, &body))
         .or_missing(Exit::Data, &what)?;
     let [replayed, remaining] = ["replayed", "remaining"].map(|key| field(&done, key));
     context
@@ -250,29 +250,33 @@ fn replay(
         ("refused", "were refused by a target or by a full disk"),
         (
             "denied",
-            "may not be published by this user, or name an internal exchange",
+            "may not be read or published by this user, or name an internal exchange",
         ),
         ("skipped", "are not dead letters or are no longer ready"),
-        (
-            "missing",
-            "were delivered or removed before the replay reached them",
-        ),
     ];
     let reasons = reasons
         .into_iter()
         .filter(|(key, _)| field(&done, key).as_u64() > Some(0));
-    match joined(
+    let staying = joined(
         reasons.map(|(key, why)| format!("{} {why}", field(&done, key))),
         ", ",
-    )
-    .as_str()
-    {
-        "" => Ok(()),
-        reasons => Err(Exit::Data.because(format!(
-            "{reasons}; they remain in the queue{}",
-            refusal_lines(&done)
-        ))),
+    );
+    let mut problems = Vec::new();
+    if let Some(missing @ 1..) = field(&done, "missing").as_u64() {
+        problems.push(format!(
+            "{missing} were delivered or removed before the replay reached them"
+        ));
     }
+    if !staying.is_empty() {
+        problems.push(format!(
+            "{staying}; they remain in the queue{}",
+            refusal_lines(&done)
+        ));
+    }
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(Exit::Data.because(problems.join(". ")))
 }
 
 /// The server's reasons for the refused messages of a replay, each after a line break.

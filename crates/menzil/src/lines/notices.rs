@@ -9,6 +9,8 @@ use menzil_client::{ErrorKind, Event, Events};
 /// The limit for one `PERIOD`.
 const NOTICES_MAX: u32 = 10;
 const PERIOD: Duration = Duration::from_mins(1);
+/// The reply code of an import that waits for room.
+const NO_ROOM: u16 = 405;
 
 /// Reports events above `bar` until they end.
 pub(super) async fn report(mut events: Events, bar: ProgressBar) {
@@ -58,6 +60,9 @@ impl Outage {
             // A publisher's channel is closed for a refused message, which its line reports.
             Event::ChannelLost { error, .. } if error.kind == ErrorKind::Cancelled => {
                 return Some(format!("{error}; subscribing again"));
+            }
+            Event::ChannelLost { error, .. } if error.reply_code == Some(NO_ROOM) => {
+                format!("{error}; retrying")
             }
             Event::ConnectionLost { error, .. } => {
                 format!("connection lost: {error}; reconnecting")

@@ -25,9 +25,25 @@ impl From<Failure> for ImportError {
 
 impl Client {
     /// Executes a publish of [`menzil_core::import`]. The caller must sync the log before it reports
-    /// the result. `action` is a random number that all messages of the request share.
+    /// the result. `action` is a random number that all messages of the request share. `waits` counts
+    /// how often they have waited for consumers.
     #[doc(hidden)]
-    pub async fn import(&mut self, publish: Publish, action: u64) -> Result<(), ImportError> {
+    pub async fn import(
+        &mut self,
+        publish: Publish,
+        action: u64,
+        waits: &mut u32,
+    ) -> Result<(), ImportError> {
+        loop {
+            match self.try_import(&publish, action).await {
+                Err(ImportError::Destination(error))
+                    if self.wait_for_consumers(error, waits).await => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn try_import(&mut self, publish: &Publish, action: u64) -> Result<(), ImportError> {
         self.wait_for_room().await?;
         let key = self.key;
         let request = Request::Publish(publish.clone());

@@ -3,15 +3,17 @@
 //! The queue is read as a [`Selection`], so messages that are not moved stay untouched.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_core::{
-    LastDeath, Publish, ReplayError, ReplayOptions, ReplayRefusal, ReplayTarget, ReplayedMessage,
-    Request, properties_with_bcc,
+    FullTargets, LastDeath, Publish, ReplayError, ReplayOptions, ReplayRefusal, ReplayTarget,
+    ReplayedMessage, Request, properties_with_bcc,
 };
 use menzil_model::{Message, Name, Sequence};
 
 use super::{Client, Failure, STOPPING};
+use crate::access::{Identity, PermissionCache};
 use crate::reader::spawn_blocking;
 use crate::selection::{Run, Selected, Selection};
 
@@ -21,6 +23,9 @@ const STAYING_MAX: u64 = 100_000;
 /// The most reasons that one replay reports.
 const REFUSALS_MAX: usize = 10;
 
+/// How long a replay uses permissions that it has checked.
+const RUN_TIME_MAX: Duration = Duration::from_millis(500);
+
 /// The work of one call of [`Client::replay`].
 pub struct ReplayWork {
     pub selection: Selection,
@@ -29,6 +34,12 @@ pub struct ReplayWork {
     pub options: ReplayOptions,
     /// The most messages to try.
     pub count: u64,
+    /// The `full` of the previous call.
+    pub full: FullTargets,
+    /// The `bytes` of all earlier calls.
+    pub earlier_bytes: u64,
+    /// Returns the user for as long as the login is valid.
+    pub login: Box<dyn Fn() -> Option<Identity> + Send + Sync>,
 }
 
 /// What the queue's messages are.
@@ -52,6 +63,13 @@ pub struct Replayed {
     pub denied: u64,
     /// Messages that are not wanted, not dead letters, no longer ready or unreadable.
     pub skipped: u64,
+    /// The part of `skipped` that is not wanted or not a dead letter.
+    pub unwanted: u64,
+    /// The size of the replayed messages.
+    pub bytes: u64,
+    pub full: FullTargets,
+    /// Whether it stopped because the user lost the login or the read permission.
+    pub is_revoked: bool,
     /// Where to continue; `None` at the end of the selection.
     pub next: Option<Sequence>,
     /// Ready messages left in the queue.
@@ -89,11 +107,23 @@ impl Client {
     pub async fn replay(&mut self, mut work: ReplayWork) -> Result<Replayed, Failure> {
         let mut done = Replayed {
             next: Some(work.selection.cursor.after),
+            full: std::mem::take(&mut work.full),
             ..Replayed::default()
         };
         'runs: while let Some(after) = done.next {
             work.selection.cursor.after = after;
-            let run = self.read_for_replay(work.selection.clone()).await?;
+            if !self.renew_permissions(&work) {
+                done.is_revoked = true;
+                break;
+            }
+            let run = match self.read_for_replay(work.selection.clone()).await {
+                Err(Failure::Refused(_)) if done.scanned() > 0 => {
+                    done.is_revoked = true;
+                    break;
+                }
+                run => run?,
+            };
+            let read_at = Instant::now();
             let mut skipped = 0;
             for one in &run.selected {
                 if done.tried() >= work.count || done.scanned() - done.replayed >= STAYING_MAX {
@@ -103,6 +133,9 @@ impl Client {
                 skipped = one.skipped;
                 done.next = Some(one.position);
                 self.replay_one(&work, one, &mut done).await;
+                if read_at.elapsed() >= RUN_TIME_MAX {
+                    continue 'runs;
+                }
             }
             if run.skipped > skipped && done.tried() >= work.count {
                 break;
@@ -112,6 +145,17 @@ impl Client {
         }
         self.finish_replay(&work.selection.name, &mut done);
         Ok(done)
+    }
+
+    /// Returns false if the login has ended.
+    fn renew_permissions(&mut self, work: &ReplayWork) -> bool {
+        let Some(identity) = (work.login)() else {
+            return false;
+        };
+        let now_ms = self.node.clock.now_ms();
+        self.guard =
+            PermissionCache::of(&self.node.users, &identity, &self.shard.name, None, now_ms);
+        true
     }
 
     /// Reads on a blocking thread, if the user may. A deleted queue has no more messages.
@@ -136,6 +180,7 @@ impl Client {
             ReplayKind::Captured => (Arc::clone(&one.message), Name::empty()),
             ReplayKind::DeadLetters(is_wanted) => {
                 let Some(death) = LastDeath::of(&one.message).filter(is_wanted) else {
+                    done.unwanted += 1;
                     done.skipped += 1;
                     return;
                 };
@@ -152,21 +197,39 @@ impl Client {
             done.denied += 1;
             return;
         }
-        let replayed = ReplayedMessage {
-            message: &message,
-            options: work.options,
-            step: Some(work.selection.began.step(&self.shard, Some(one.position.0))),
-        };
         // Over AMQP, a message for one queue is published to the default exchange.
         let publish = match work.target {
             ReplayTarget::Queue => as_publish(&Message::copied(b"", origin.as_bytes(), b"", b"")),
             ReplayTarget::Exchange => as_publish(&message),
         };
         let entry = (work.selection.cursor.queue, one.position);
-        let moved = self.if_permitted(publish, |_, batch, touched| {
-            batch.replay_dead_letter(entry, (work.target, &origin), replayed, touched)
-        });
-        match moved.await.transpose() {
+        let mut waits = 0;
+        let outcome = loop {
+            let replayed = ReplayedMessage {
+                message: &message,
+                options: work.options,
+                step: Some(work.selection.began.step(&self.shard, work.earlier_bytes)),
+                full: &done.full,
+            };
+            let moved = self
+                .if_permitted(publish.clone(), |_, batch, touched| {
+                    batch.replay_dead_letter(entry, (work.target, &origin), replayed, touched)
+                })
+                .await;
+            let Ok(Some(Err(ReplayError::Refused(refusal)))) = &moved else {
+                break moved;
+            };
+            // With `allows_full`, the next attempt leaves out the recorded target.
+            let tries_again = self.wait_for_consumers(refusal.error, &mut waits).await
+                || (done.full.record(refusal) && work.options.allows_full);
+            if !tries_again {
+                break moved;
+            }
+        };
+        if matches!(outcome, Ok(Some(Ok(())))) {
+            done.bytes += message.total_bytes();
+        }
+        match outcome.transpose() {
             Some(outcome) => done.count(&outcome),
             None => done.skipped += 1,
         }

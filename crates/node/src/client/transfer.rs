@@ -28,6 +28,9 @@ const UNCOMMITTED_BYTES_MAX: u64 = 256 << 10;
 /// What a message's record takes beside the message, approximately.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 
+/// How often an action waits for [`RETRY_AFTER`] before a busy destination counts as full.
+const WAITS_MAX: u32 = 1000;
+
 /// What to do with the selected messages.
 pub enum Action {
     Move(Destination),
@@ -49,7 +52,7 @@ pub struct Transfer {
     pub count: u64,
     /// Only count the selected messages, and check that the destination would accept them.
     pub is_dry_run: bool,
-    /// The totals of the earlier calls of a dry run.
+    /// The totals of the earlier calls.
     pub checked: DryRunTotals,
 }
 
@@ -65,6 +68,8 @@ pub struct Transferred {
     pub unreadable: Option<u64>,
     /// See [`Run::has_unrecognized`].
     pub has_unrecognized: bool,
+    /// Whether a message was skipped because it can never fit into the destination.
+    pub has_oversized: bool,
     /// The entries that the dry run of a deletion has counted in this call, in ascending order.
     pub counted: Vec<Range>,
     /// The first offsets that a stream discarded before they were read.
@@ -72,7 +77,7 @@ pub struct Transferred {
     /// Where to continue; `None` at the end of the selection, or if `stopped` is set.
     pub next: Option<Sequence>,
     pub stopped: Option<TransferStop>,
-    /// The totals of a dry run, including its earlier calls.
+    /// The totals, including those of earlier calls.
     pub checked: DryRunTotals,
     /// Bytes that were written since the last wait for a commit.
     pub uncommitted_bytes: u64,
@@ -126,12 +131,12 @@ impl Client {
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
         let (scanned, mut skipped, mut rest) = (done.scanned, 0, run.selected.as_slice());
         let mut has_begun = false;
+        let mut waits = 0;
         while !rest.is_empty() {
             let is_late = has_begun && Instant::now() >= deadline;
             if is_late || done.affected >= work.count || !self.has_room(work, deadline).await? {
                 return Ok(());
             }
-            has_begun = true;
             let slice = self.if_all_permitted(work.requests(), |_, batch, touched| {
                 work.apply((batch, touched), rest, done)
             });
@@ -141,7 +146,16 @@ impl Client {
                 (done.next, done.scanned) = (Some(last.position), scanned + last.scanned);
                 done.skipped += last.skipped - std::mem::replace(&mut skipped, last.skipped);
             }
-            stop.map_or(Ok(()), Err)?;
+            if count > 0 {
+                has_begun = true;
+                waits = 0;
+            }
+            match stop {
+                Some(TransferStop::Refused(error))
+                    if self.wait_for_consumers(error, &mut waits).await => {}
+                Some(stop) => return Err(stop),
+                None => {}
+            }
             rest = later;
             self.pace(done).await?;
         }
@@ -183,6 +197,19 @@ impl Client {
             }
         }
         Ok(true)
+    }
+
+    /// Gives the consumers of a busy destination time to acknowledge. Returns whether to try again.
+    pub(super) async fn wait_for_consumers(&self, error: TransferError, waits: &mut u32) -> bool {
+        if error != TransferError::TargetBusy || *waits >= WAITS_MAX {
+            return false;
+        }
+        *waits += 1;
+        // Consumers receive a moved message only after its commit.
+        if *waits == 1 && self.node.log.sync(&self.shard.marks).await.is_err() {
+            return false;
+        }
+        self.node.sleep(RETRY_AFTER).await
     }
 
     /// Lets other tasks run, and waits for a commit if enough has been written.
@@ -274,9 +301,14 @@ impl Transfer {
                 Ok(()) if self.is_dry_run => done.affected += 1,
                 Ok(()) => {
                     done.affected += 1;
+                    done.checked.bytes += one.message.total_bytes();
                     done.uncommitted_bytes += one.message.total_bytes() + RECORD_OVERHEAD_BYTES;
                 }
                 Err(TransferStop::Refused(TransferError::NotReady)) => done.skipped += 1,
+                Err(TransferStop::Refused(TransferError::TooLarge)) => {
+                    done.skipped += 1;
+                    done.has_oversized = true;
+                }
                 Err(stop) => return (at, Some(stop)),
             }
         }

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use hyper::body::Frame;
 use menzil_base::log;
 use menzil_base::message_line::MessageLine;
-use menzil_core::QueueView;
 use menzil_model::{Message, Properties};
 use menzil_node::reader::{Reader, spawn_blocking};
 use menzil_node::selection::{Run, Selection};
@@ -20,6 +19,7 @@ use serde::ser::{SerializeMap as _, Serializer};
 
 use super::message_filter::Filter;
 use super::payload::PayloadEncoding;
+use super::position::destroyed_count;
 use super::selection::{self, Requeued};
 use crate::http::budget;
 use crate::http::prelude::*;
@@ -249,12 +249,6 @@ impl Export {
         self.left -= 1;
         Ok(())
     }
-}
-
-/// How many messages have left the queue without a consumer's acknowledgement or rejection.
-fn destroyed_count(queue: &QueueView) -> u64 {
-    let counters = &queue.counters;
-    counters.purged + counters.expired + counters.overflowed + counters.limited + counters.damaged
 }
 
 impl Serialize for Line<'_> {

@@ -106,13 +106,14 @@ async fn store(
     mut result: MessagesImported,
 ) -> Result<MessagesImported, ApiError> {
     let work = move |mut client: Client| async move {
+        let mut waits = 0;
         for (number, publish) in lines {
             if result.has_stopped() {
                 result.skip();
                 continue;
             }
             let outcome = match publish {
-                Ok(publish) => client.import(publish, action).await,
+                Ok(publish) => client.import(publish, action, &mut waits).await,
                 Err(error) => Err(error),
             };
             match outcome {

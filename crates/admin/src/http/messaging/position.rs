@@ -1,16 +1,18 @@
 //! Where a move, copy, replay or deletion continues, and which messages it began with.
 //!
 //! ```text
-//! source-destination-after-end-moment{4}-examined-unexamined-checked{2}-(distance-length)*
+//! source-destination-after-end-moment{4}-examined-unexamined-checked{2}-skipped-destroyed
+//!     -disk-count-target{count}-(distance-length)*
 //! ```
 //! The pairs are the ranges of the entries that were ready at the start. The client keeps all of the
 //! state, so the work continues after a restart and on the next leader.
 
 use std::fmt;
 
-use menzil_core::DryRunTotals;
+use menzil_core::{DryRunTotals, FullTargets, QueueView};
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
+use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::moment::Moment;
 use menzil_node::selection::Selection;
 
@@ -30,6 +32,11 @@ pub(super) struct Position {
     /// How many of the messages that were ready at the start no request has examined.
     pub(super) unexamined: u64,
     pub(super) checked: DryRunTotals,
+    /// How many of the examined messages were skipped.
+    pub(super) skipped: u64,
+    /// The source's [`destroyed_count`] at the start, plus what this action has deleted.
+    pub(super) destroyed: u64,
+    pub(super) full: FullTargets,
     pub(super) ready: Arc<[Range]>,
 }
 
@@ -38,7 +45,7 @@ impl Position {
     pub(super) fn start(
         selection: &Selection,
         destination: QueueId,
-        ready_count: u64,
+        source: &QueueView,
     ) -> Result<Self, ApiError> {
         let start = Self {
             source: selection.cursor.queue,
@@ -47,7 +54,10 @@ impl Position {
             end: selection.end,
             began: selection.began,
             examined: 0,
-            unexamined: ready_count,
+            unexamined: source.ready,
+            skipped: 0,
+            destroyed: destroyed_count(source),
+            full: FullTargets::default(),
             checked: DryRunTotals::default(),
             ready: selection.ready.clone().unwrap_or_default(),
         };
@@ -58,6 +68,17 @@ impl Position {
             ));
         }
         Ok(start)
+    }
+
+    /// The most skipped messages that were destroyed rather than consumed. The counters of another
+    /// leader, or those after a restart, exclude none.
+    pub(super) fn destroyed_max(&self, shard: &ShardDriver, source: Option<&QueueView>) -> u64 {
+        match source {
+            Some(queue) if self.began.has_same_driver(shard) => destroyed_count(queue)
+                .checked_sub(self.destroyed)
+                .map_or(self.skipped, |count| count.min(self.skipped)),
+            Some(_) | None => self.skipped,
+        }
     }
 
     /// Limits a selection of the source to the messages that are left.
@@ -114,6 +135,8 @@ impl Position {
             unexamined: self.examined,
             checked: DryRunTotals::default(),
             ready: self.ready_through(self.after).collect(),
+            skipped: 0,
+            full: FullTargets::default(),
             ..*self
         }
     }
@@ -132,8 +155,10 @@ impl Position {
         let (&[source, destination, after, end], rest) = numbers.split_first_chunk::<4>()?;
         let (began, rest) = rest.split_first_chunk()?;
         let (&[examined, unexamined, count, bytes], rest) = rest.split_first_chunk::<4>()?;
+        let (&[skipped, destroyed, disk, targets], rest) = rest.split_first_chunk::<4>()?;
+        let (targets, rest) = rest.split_at_checked(usize::try_from(targets).ok()?)?;
         // The client can send any number, and sums of these must not overflow.
-        i64::try_from(examined.max(unexamined).max(count).max(bytes)).ok()?;
+        i64::try_from(examined | unexamined | count | bytes | skipped | destroyed).ok()?;
         let (pairs, []) = rest.as_chunks::<2>() else {
             return None;
         };
@@ -152,6 +177,12 @@ impl Position {
             examined,
             unexamined,
             checked: DryRunTotals { count, bytes },
+            skipped,
+            destroyed,
+            full: FullTargets {
+                queues: targets.iter().copied().map(QueueId).collect(),
+                has_disk: disk != 0,
+            },
             ready: ranges.collect::<Option<_>>()?,
         })
     }
@@ -163,6 +194,16 @@ impl fmt::Display for Position {
         write!(f, "-{}-{}-{}", self.after.0, self.end, self.began)?;
         let DryRunTotals { count, bytes } = self.checked;
         write!(f, "-{}-{}-{count}-{bytes}", self.examined, self.unexamined)?;
+        write!(f, "-{}-{}", self.skipped, self.destroyed)?;
+        write!(
+            f,
+            "-{}-{}",
+            u8::from(self.full.has_disk),
+            self.full.queues.len()
+        )?;
+        for target in &self.full.queues {
+            write!(f, "-{}", target.0)?;
+        }
         let mut previous = 0;
         for Range { first, last } in self.ready.iter() {
             write!(f, "-{}-{}", first.0 - previous, last.0 - first.0)?;
@@ -170,6 +211,12 @@ impl fmt::Display for Position {
         }
         Ok(())
     }
+}
+
+/// How many messages have left the queue without a consumer's acknowledgement or rejection.
+pub(super) fn destroyed_count(queue: &QueueView) -> u64 {
+    let counters = &queue.counters;
+    counters.purged + counters.expired + counters.overflowed + counters.limited + counters.damaged
 }
 
 fn numbers_in(text: &str) -> Option<Vec<u64>> {

@@ -129,7 +129,7 @@ pub(crate) async fn replay(
     if !is_of_dead_letters {
         check_capture_queue(&change, &name).await?;
     }
-    let (mut selection, position) = open(&change, &name, &asked).await?;
+    let (mut selection, mut position) = open(&change, &name, &asked).await?;
     let named = selection::resolve(&selection.cursor, asked.ids.as_deref()).await?;
     let absent = named.as_ref().map_or(0, |named| named.absent);
     let is_whole_queue = named.is_none();
@@ -138,18 +138,41 @@ pub(crate) async fn replay(
     let options = asked.options();
     let count = asked.count.unwrap_or(u64::MAX);
     let shows_clients = change.caller.monitor().is_ok();
+    let Change { node, caller, .. } = change.clone();
+    let selected = selection
+        .ids
+        .as_ref()
+        .map_or(position.unexamined, |ids| ids.len() as u64);
     let work = ReplayWork {
         selection,
         kind: asked.into_kind(),
         target,
         options,
         count,
+        full: std::mem::take(&mut position.full),
+        earlier_bytes: position.checked.bytes,
+        login: Box::new(move || {
+            caller.confirm(&node).ok()?;
+            caller.identity.renewed(&node.users, &node.clock)
+        }),
     };
     let work = move |mut client: Client| async move { client.replay(work).await };
-    let done = change.carry_out(work).await?;
+    let mut done = change.carry_out(work).await?;
+    if done.is_revoked {
+        done.denied += selected
+            .saturating_sub(done.scanned())
+            .min(count - done.tried());
+        done.next = None;
+    }
+    position.checked.bytes += done.bytes;
 
     let unexamined = position.unexamined.saturating_sub(done.scanned());
-    let mut missing = if is_of_dead_letters { 0 } else { done.skipped };
+    let skipped = if is_whole_queue {
+        done.unwanted
+    } else {
+        done.skipped + absent
+    };
+    let mut missing = done.skipped + absent - skipped;
     if is_whole_queue && done.next.is_none() {
         missing += unexamined;
     }
@@ -158,22 +181,25 @@ pub(crate) async fn replay(
         Some(after) if is_of_dead_letters && is_whole_queue => Some(Position {
             after,
             unexamined,
+            full: done.full,
             ..position
         }),
         Some(_) | None => None,
     };
-    let refusals = done
+    let mut refusals: Vec<_> = done
         .refusals
         .iter()
-        .map(|one| RefusedReplay::new(one, options, target, shows_clients));
+        .map(|one| RefusedReplay::new(one, options, target, shows_clients))
+        .collect();
+    refusals.dedup();
     ok(&ReplayResult {
         replayed: done.replayed,
         unroutable: done.unroutable,
         refused: done.refused,
-        refusals: (done.refused > 0).then(|| refusals.collect()),
+        refusals: (done.refused > 0).then_some(refusals),
         denied: done.denied,
         remaining: done.remaining,
-        skipped: is_of_dead_letters.then_some(done.skipped + absent),
+        skipped: is_of_dead_letters.then_some(skipped),
         missing: (missing > 0).then_some(missing),
         next: next.as_ref().map(Position::to_string),
     })
@@ -209,8 +235,7 @@ async fn open(
     };
     let everything = Filter::of(&Query::default())?;
     let (mut selection, queue) = selection::open(change, name, everything, requeued).await?;
-    let position =
-        resumed.map_or_else(|| Position::start(&selection, QueueId(0), queue.ready), Ok)?;
+    let position = resumed.map_or_else(|| Position::start(&selection, QueueId(0), &queue), Ok)?;
     if !position.began.is_of(&change.shard, queue.definition.id) {
         return Err(ApiError::bad_request(
             "after: expected the `next` of an earlier replay of this queue; omit it to start again",

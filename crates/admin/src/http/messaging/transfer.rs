@@ -53,7 +53,7 @@ struct TransferResult {
     /// an action without `ids` counts it, whether or not those messages match `filter`. It
     /// includes the work of a request that was repeated.
     missing: u64,
-    /// The reasons for `skipped` other than delivery, removal and expiry, such as an unreadable message.
+    /// The reasons for `skipped` other than delivery, such as a purge or an unreadable message.
     skipped_details: Vec<String>,
     /// Ready messages in the source afterwards. After a first request with a `count` of 0, the work
     /// covers none but these.
@@ -90,7 +90,10 @@ impl From<TransferError> for StopCause {
         match error {
             TransferError::NotReady => Self::SourceDeleted,
             TransferError::TargetDeleted => Self::DestinationDeleted,
-            TransferError::TargetFull => Self::DestinationFull,
+            TransferError::TargetFull
+            | TransferError::TargetBusy
+            | TransferError::StreamFull
+            | TransferError::TooLarge => Self::DestinationFull,
             TransferError::DiskFull => Self::DiskFull,
             TransferError::WouldBeTransient => Self::DestinationTransient,
             TransferError::WouldExpire | TransferError::Undeliverable => Self::DestinationDiscards,
@@ -220,12 +223,17 @@ async fn transfer(
         examined: position.examined + examined,
         unexamined,
         checked: done.checked,
+        skipped: position.skipped + done.skipped,
         ..position
     };
     if lists_counted {
         reached.keep_counted(previous, &done.counted)?;
     }
-    ok(&TransferResult {
+    if kind == Kind::Delete && asked.dry_run != Some(true) {
+        reached.destroyed += done.affected;
+    }
+    let destroyed = reached.destroyed_max(&shard, left.as_ref());
+    let mut result = TransferResult {
         counted: (is_preview && done.stopped.is_none())
             .then(|| reached.examined_part().to_string()),
         remaining: left.as_ref().map_or(0, |queue| queue.ready),
@@ -233,7 +241,13 @@ async fn transfer(
         next: done.next.map(|_| reached.to_string()),
         missing,
         ..result_of(done, name, &asked)
-    })
+    };
+    if is_whole_queue && is_finished && result.affected < count_max && destroyed > 0 {
+        result.skipped_details.push(format!(
+"a purge, a deletion, a TTL or a limit may have removed up to {destroyed} of the messages"
+));
+    }
+    ok(&result)
 }
 
 /// The work, or the reason to stop if a queue that `resumed` names is gone.
@@ -275,12 +289,25 @@ async fn prepare(
     let (mut selection, queue) = selection::open(change, name, filter, requeued).await?;
     check_source(&queue, asked, kind)?;
     let began = resumed.as_ref().map_or(selection.began, |at| at.began);
-    let action = action_of(change, &queue, asked, kind, began.step(&change.shard, None)).await?;
+    let sent_bytes = match &resumed {
+        _ if asked.dry_run == Some(true) => 0,
+        // A request whose response was lost may have moved the difference.
+        Some(at) if kind == Kind::Move && queue.ready < at.unexamined => u64::MAX,
+        Some(at) => at.checked.bytes,
+        None => 0,
+    };
+    let action = action_of(
+        change,
+        &queue,
+        asked,
+        kind,
+        began.step(&change.shard, sent_bytes),
+    )
+    .await?;
     let destination = action
         .destination()
         .map_or(QueueId(0), |to| to.target.queue);
-    let position =
-        resumed.map_or_else(|| Position::start(&selection, destination, queue.ready), Ok)?;
+    let position = resumed.map_or_else(|| Position::start(&selection, destination, &queue), Ok)?;
     if position.source != queue.definition.id || position.destination != destination {
         return Err(ApiError::bad_request(
             "after: it belongs to other queues; omit it to start again",
@@ -370,7 +397,7 @@ async fn action_of(
         name: to.name(),
         target: TransferTarget {
             queue,
-            step,
+            step: Some(step),
             // The original of a copy stays on disk.
             allows_transient: kind == Kind::Copy || asked.allow_transient == Some(true),
         },
@@ -392,7 +419,7 @@ fn stopped_at_once(stop: TransferStop, name: &Short, asked: &TransferRequest) ->
 
 fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> TransferResult {
     let to = asked.to.as_ref().map(Short::as_bytes).unwrap_or_default();
-    let skipped_details = skipped_details(&done);
+    let skipped_details = skipped_details(&done, to);
     let explained = (done.stopped).map(|stop| explain(stop, name.as_bytes(), to));
     let (stopped, reason) = explained.unzip();
     TransferResult {
@@ -410,10 +437,13 @@ fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> Transf
     }
 }
 
-fn skipped_details(done: &Transferred) -> Vec<String> {
+fn skipped_details(done: &Transferred, to: &[u8]) -> Vec<String> {
     let mut details = Vec::new();
     if let Some(id) = done.unreadable {
         details.push(format!("message {id} cannot be read"));
+    }
+    if done.has_oversized {
+        details.push(TransferError::TooLarge.describe(to));
     }
     if done.has_unrecognized {
         details.push(

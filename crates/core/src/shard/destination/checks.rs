@@ -27,7 +27,7 @@ impl Requirements {
     pub(super) fn of_transfer(is_durable: bool, target: TransferTarget) -> Self {
         Self {
             needs_disk: is_durable && !target.allows_transient,
-            step: Some(target.step),
+            step: target.step,
             ..Self::default()
         }
     }
@@ -77,8 +77,12 @@ impl Shard {
         let properties = republished_properties(message.properties(), is_durable);
         let mut publish = republish_to_queues(vec![target.queue], Arc::clone(message), &properties);
         publish.ttl = ttl_of(message);
-        self.check_targets(&Context { now, log, effects }, &mut publish, requirements)
-            .map_err(|refused| refused.error)?;
+        if let Err(refused) =
+            self.check_targets(&Context { now, log, effects }, &mut publish, requirements)
+            && refused.error != TransferError::TargetBusy
+        {
+            return Err(refused.error);
+        }
         if stays {
             totals.count += 1;
             totals.bytes += bytes;
@@ -111,9 +115,12 @@ impl Shard {
         }
         let mut refusal = TargetError::from(TransferError::TargetDeleted);
         if let Some(id) = full.first() {
+            let too_small = full
+                .iter()
+                .find(|id| self.never_fits(**id, &publish.message));
             refusal = TargetError {
-                error: TransferError::TargetFull,
-                target: Some(*id),
+                error: too_small.map_or(TransferError::TargetFull, |_| TransferError::TooLarge),
+                target: Some(*too_small.unwrap_or(id)),
             };
             if !requirements.allows_full {
                 return Err(refusal);
@@ -127,13 +134,46 @@ impl Shard {
             outcomes.push((id, self.check_queue_keeps(cx, id, publish, requirements)));
         }
         for (id, outcome) in outcomes {
-            let Err(error) = outcome else { return Ok(()) };
+            let Err(error) = outcome else {
+                return self.check_unacknowledged(publish);
+            };
             refusal = TargetError {
                 error,
                 target: Some(id),
             };
         }
         Err(refusal)
+    }
+
+    fn never_fits(&self, id: QueueId, message: &Message) -> bool {
+        self.queues.by_id.get(&id).is_some_and(|queue| {
+            queue
+                .settings
+                .bytes_max
+                .is_some_and(|limit| size_for_limit(queue, message) > limit)
+        })
+    }
+
+    /// Refuses the message if a target would drop one when its consumers return theirs.
+    fn check_unacknowledged(&self, publish: &RoutedPublish) -> Result<(), TargetError> {
+        for queue in publish
+            .targets
+            .iter()
+            .filter_map(|id| self.queues.by_id.get(id))
+        {
+            let returning = with_returning(queue, (0, 0));
+            // A queue with a limit of 0 is meant to keep nothing.
+            if returning.0 > 0
+                && queue.settings.length_max != Some(0)
+                && rules::exceeds_limit(queue, returning, size_for_limit(queue, &publish.message))
+            {
+                return Err(TargetError {
+                    error: TransferError::TargetBusy,
+                    target: Some(queue.definition.id),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// A stream is never full, because being at its retention limit is its normal state.
@@ -144,12 +184,12 @@ impl Shard {
         if let Some(collection) = self.ingest.ingest_rules_of_queue(id) {
             return queue.index.len() >= collection.backlog_max;
         }
+        let mut earlier = (pending.count, pending.bytes);
+        if queue.consumers.has_no_consumers() {
+            earlier = with_returning(queue, earlier);
+        }
         !queue.role.is_stream()
-            && rules::exceeds_limit(
-                queue,
-                (pending.count, pending.bytes),
-                size_for_limit(queue, message),
-            )
+            && rules::exceeds_limit(queue, earlier, size_for_limit(queue, message))
             && !self.delivers_at_once(queue)
     }
 
@@ -204,7 +244,7 @@ impl Shard {
                 pending.bytes + step.map_or(0, |step| self.actions.stream_bytes(step, queue));
             // A stream always keeps its newest message.
             if stored > 0 && stored + publish.message.total_bytes() > bytes_max {
-                return Err(TransferError::TargetFull);
+                return Err(TransferError::StreamFull);
             }
         }
         if needs_disk && !queue.is_durable() {
@@ -237,7 +277,11 @@ impl Shard {
             .filter_map(|target| self.queues.by_id.get(target));
         if queues.clone().any(|queue| {
             !queue.role.is_stream()
-                && rules::exceeds_limit(queue, earlier, size_for_limit(queue, message))
+                && rules::exceeds_limit(
+                    queue,
+                    with_returning(queue, earlier),
+                    size_for_limit(queue, message),
+                )
         }) {
             return false;
         }
@@ -247,6 +291,16 @@ impl Shard {
                 && stream_bytes_max(queue).is_none()
         })
     }
+}
+
+/// Adds the entries that can become ready again, if the queue would drop others for them.
+fn with_returning(queue: &Queue, pending: (u64, u64)) -> (u64, u64) {
+    let count = (queue.index.len() - queue.index.ready_count())
+        .saturating_sub(queue.pending_dead_letter_count());
+    if count == 0 || queue.role.is_stream() || !queue.drops_head_on_overflow() {
+        return pending;
+    }
+    (pending.0 + count, pending.1 + queue.index.unsettled_bytes())
 }
 
 fn stream_bytes_max(queue: &Queue) -> Option<u64> {

@@ -70,7 +70,7 @@ struct Totals {
     skipped: u64,
     /// Messages that were no longer ready, and that the user has not asked for in particular.
     passed_over: u64,
-    /// Whether a message was skipped for another reason than its delivery, removal or expiry.
+    /// Whether a message was skipped for another reason than its delivery.
     has_skipped_details: bool,
     unacknowledged: u64,
     /// A response was lost, so more messages may have been affected.
@@ -305,7 +305,7 @@ impl Totals {
         if self.skipped > 0 {
             let count = messages(self.skipped);
             return Err(Exit::Data.because(format!(
-                "Not included: {count} no longer ready, expired or unreadable. A restart or a \
+                "Not included: {count} no longer ready, expired, unreadable or too large. A restart or a \
                  change of leader also skips transient messages. List the queue to see what \
                  remains, and run the command again if needed"
             )));

@@ -78,9 +78,12 @@ impl MessagesImported {
 fn stop_of(error: TransferError) -> Option<ImportStop> {
     match error {
         TransferError::TargetDeleted => Some(ImportStop::DestinationDeleted),
-        TransferError::TargetFull => Some(ImportStop::DestinationFull),
+        TransferError::TargetFull | TransferError::TargetBusy | TransferError::StreamFull => {
+            Some(ImportStop::DestinationFull)
+        }
         TransferError::DiskFull => Some(ImportStop::DiskFull),
         TransferError::NotReady
+        | TransferError::TooLarge
         | TransferError::WouldBeTransient
         | TransferError::WouldExpire
         | TransferError::Undeliverable => None,

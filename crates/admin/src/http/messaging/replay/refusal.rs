@@ -5,7 +5,7 @@ use menzil_model::Escaped;
 use serde::Serialize;
 
 /// One reason why messages were refused.
-#[derive(Serialize)]
+#[derive(PartialEq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct RefusedReplay {
     /// Names the target, and says what to do. Client identifiers need the `monitoring` tag.
@@ -32,13 +32,18 @@ impl RefusedReplay {
         // The only target of a message cannot be left out.
         let can_relax =
             to == ReplayTarget::Exchange || matches!(refusal.target, Some(TargetName::Stream(_)));
-        let option =
-            if refusal.error == TransferError::TargetFull && can_relax && !options.allows_full {
-                Some("allow_full".to_owned())
-            } else {
-                (refusal.error == TransferError::WouldBeTransient)
-                    .then(|| "allow_transient".to_owned())
-            };
+        let lacks_room = matches!(
+            refusal.error,
+            TransferError::TargetFull
+                | TransferError::TargetBusy
+                | TransferError::StreamFull
+                | TransferError::TooLarge
+        );
+        let option = if lacks_room && can_relax && !options.allows_full {
+            Some("allow_full".to_owned())
+        } else {
+            (refusal.error == TransferError::WouldBeTransient).then(|| "allow_transient".to_owned())
+        };
         Self { reason, option }
     }
 }
@@ -61,10 +66,16 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
         TargetName::Session(_) | TargetName::SharedSubscription(_)
     );
     match error {
-        TransferError::TargetFull if matches!(target, TargetName::Stream(_)) => {
-            "would discard messages of this replay; raise its x-max-length-bytes"
+        TransferError::TargetFull | TransferError::StreamFull
+            if matches!(target, TargetName::Stream(_)) =>
+        {
+            "would discard messages of this replay, as would another replay; read them first, or \
+             raise its x-max-length-bytes"
         }
-        TransferError::TargetFull => "is full; make room in it or raise its limit",
+        TransferError::TargetFull | TransferError::TargetBusy | TransferError::StreamFull => {
+            "is full; make room in it or raise its limit"
+        }
+        TransferError::TooLarge => "has a limit in bytes that one message exceeds; raise it",
         TransferError::WouldBeTransient if is_mqtt => {
             "would take the messages off the disk, because of QoS 0 or a session that is not \
              persistent; bind a durable queue"
