@@ -113,7 +113,7 @@ def test_no_line_of_a_restore_over_amqp_overtakes_one_that_did_not_fit(site, res
 
 def test_a_target_that_was_full_refuses_the_rest_of_a_replay(site):
     site.queue("work", **{"x-max-length": 1})
-    site.queue("q", *"abc", properties=FROM_WORK)
+    site.queue("q", *"abc", properties=FROM_WORK, **QUORUM)
     first = replay(site.api, "q", to="queue", count=2)
     site.node.crash()
     site.take("work")
