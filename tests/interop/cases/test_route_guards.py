@@ -15,7 +15,8 @@ PURGE = "queues/%2F/ready/contents"
 # The query options that select nothing. Every other one must be refused by a route that does not take it.
 HARMLESS = set("""
     age buckets by columns consumer_details default_vhost describe disable_stats encoding focus force progress
-    first_line import_id redirect_uri resource_server sort sort_reverse step timezone truncate usage use_regex watch
+    first_line import_id redirect_uri report_missing resource_server sort sort_reverse step timezone truncate usage
+    use_regex watch
 """.split())
 
 
