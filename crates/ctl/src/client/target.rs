@@ -236,10 +236,15 @@ fn config(timeout: Duration) -> ConfigBuilder<AgentScope> {
         .http_status_as_error(false)
         .proxy(None)
         .max_redirects(0)
+        .max_idle_age(IDLE_TIME_MAX)
         .timeout_connect(Some(timeout))
         .timeout_per_read(Some(timeout))
         .timeout_per_write(Some(timeout))
 }
+
+/// A connection is not reused after this time, so that a request does not coincide with the server
+/// closing it. By default, Menzil does that after 10 seconds.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A large import may wait long for a slow disk.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
