@@ -106,20 +106,38 @@ impl Sources {
         let federated = report::claims(&self.reports);
         let mut owners = BTreeMap::new();
         let shovels = self.shovels.values().flatten().chain(&self.configured);
-        for claim @ ((vhost, queue), creator) in shovels.chain(&federated) {
+        let claims = shovels.map(|claim| (claim, false)).chain(
+            federated
+                .iter()
+                .map(|(claim, is_cyclic)| (claim, *is_cyclic)),
+        );
+        for (claim @ ((vhost, queue), creator), is_cyclic) in claims {
             let owner = owners
                 .entry(creator)
                 .or_insert_with(|| Owner::stored(&node.users, creator.as_deref()));
             let read = Subject::Queue(queue.as_bytes(), Right::Read);
-            if owner.is_administrator() || owner.check(vhost.as_bytes(), read).is_ok() {
-                Arc::make_mut(new.entry(vhost.clone()).or_default()).insert(queue.clone());
+            let may_read = owner.check(vhost.as_bytes(), read).is_ok();
+            if may_read || owner.is_administrator() {
+                let sources = new.entry(vhost.clone()).or_default();
+                let names = if is_cyclic {
+                    &mut sources.cyclic
+                } else {
+                    &mut sources.names
+                };
+                Arc::make_mut(names).insert(queue.clone());
+                if may_read && let Some(creator) = creator {
+                    Arc::make_mut(&mut sources.creators)
+                        .insert(queue.clone(), Name::cut(creator.as_bytes()));
+                }
             } else {
                 refused.insert(claim.clone());
             }
         }
         for ((vhost, queue), _) in refused.difference(&self.refused) {
-            let is_in =
-                |all: &LinkSources| all.get(vhost).is_some_and(|names| names.contains(queue));
+            let is_in = |all: &LinkSources| {
+                all.get(vhost)
+                    .is_some_and(|one| one.names.contains(queue) || one.cyclic.contains(queue))
+            };
             let was_kept = is_in(&node.link_sources.lock());
             if was_kept
                 && !is_in(&new)
@@ -133,7 +151,8 @@ impl Sources {
             if !self.reports.contains_key(downstream) && node.has_feature_level(3) {
                 for vhost in vhosts {
                     // The empty name tells the shard that it may have further sources.
-                    Arc::make_mut(new.entry(vhost.clone()).or_default()).insert(Name::empty());
+                    Arc::make_mut(&mut new.entry(vhost.clone()).or_default().names)
+                        .insert(Name::empty());
                 }
             }
         }

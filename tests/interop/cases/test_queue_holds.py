@@ -382,3 +382,46 @@ def test_a_source_on_another_node_expires_only_after_its_suspended_link_is_gone(
         assert up.api("GET", "queues/%2F/source")["messages"] == 1
         api("DELETE", "queues/down/source")
         until(lambda: not up.api("GET", "queues/%2F"), "the expiry of the source")
+
+
+def test_a_source_in_a_cycle_of_links_expires_only_when_it_is_empty(broker, amqp):  # noqa: F811
+    fill(amqp(broker), "source")
+    broker.api("PUT", "vhosts/down", {})
+    broker.api("PUT", "permissions/down/guest", dict.fromkeys(("configure", "write", "read"), ".*"))
+    broker.api("PUT", "queues/down/source", {"durable": True})
+    for vhost, other in ("down", "%2F"), ("%2F", "down"):
+        broker.api("PUT", f"parameters/federation-upstream/{vhost}/up", {"value": {"uri": f"amqp:///{other}"}})
+        broker.api("PUT", f"parameters/federation-upstream/{vhost}/up/pause")
+        broker.api("PUT", f"policies/{vhost}/p", {"pattern": "^source$", "definition": {"federation-upstream": "up"}})
+    until(lambda: len(broker.api("GET", "federation-links")) == 2, "both links")
+    broker.api("PUT", "operator-policies/%2F/expiry", {"pattern": "^source$", "definition": {"expires": 500}})
+    outlast_expiry()
+    assert [one["messages"] for one in broker.api("GET", "queues/%2F")] == [1]
+    broker.api("DELETE", "queues/%2F/source/contents")
+    until(lambda: not broker.api("GET", "queues/%2F"), "the expiry of the empty source")
+
+
+def test_a_source_is_put_on_hold_if_its_creator_loses_the_permission_during_a_failover(amqp):  # noqa: F811
+    with Cluster(3, [], binary()) as cluster:
+        catalog, old = cluster.leader(None), cluster.followers(None)[0]
+        catalog.api("PUT", "users/app", {"password": "secret", "tags": "policymaker"})
+        permit(catalog)
+        cluster.wait_until_replicated()
+
+        def has_moved():
+            if cluster.leader() is not old:
+                old.api("POST", "cluster/transfers", {"vhost": "/", "node": old.name})
+            return cluster.leader() is old
+
+        until(has_moved, "the transfer")
+        fill(amqp(old), "source", arguments={"x-expires": 3_600_000})
+        shovel = {"src-uri": "amqp://", "src-queue": "source", "dest-uri": "amqp://", "dest-queue": "missing"}
+        permit(catalog, configure="^$")
+        old.api().as_user("app", "secret").put("parameters/shovel/%2F/s", {"value": shovel})
+        until(lambda: on_hold(old) == {"source"}, "the link")
+        fill(amqp(old), "committed")
+        old.pause()
+        permit(catalog, read="^$", configure="^$")
+        new = cluster.leader()
+        old.resume()
+        until(lambda: "a queue is on hold" in new.log_tail(100), "the hold")

@@ -35,6 +35,9 @@ pub(super) struct Lockout {
     pub(super) users: users::QueueUsers,
     /// See [`Shard::set_link_sources`].
     link_sources: Arc<BTreeSet<Name>>,
+    cyclic_sources: Arc<BTreeSet<Name>>,
+    /// See [`Shard::set_link_creators`].
+    link_creators: Arc<BTreeMap<Name, Name>>,
     /// The auto-delete queues that outlive their last consumer only because a link is defined.
     pub(super) kept_sources: BTreeSet<QueueId>,
     /// See [`Shard::excuse_deliveries`].
@@ -90,6 +93,7 @@ impl Shard {
             .consumers_of_channel(key)
             .filter_map(|consumer| self.queues.by_id.get(&consumer.queue))
             .filter(|queue| !self.lockout.link_sources.contains(&queue.definition.name))
+            .filter(|queue| !self.lockout.cyclic_sources.contains(&queue.definition.name))
             .map(|queue| queue.definition.id)
             .collect();
         for id in unknown {
@@ -155,9 +159,11 @@ impl Shard {
 
     /// Sets the names of the queues that defined links read. The durable ones are neither expired
     /// nor auto-deleted, whatever the state of their links. The empty name stands for sources that
-    /// are not known yet, and keeps every durable queue from expiring.
+    /// are not known yet, and keeps every durable queue from expiring. The sources in `cyclic` are
+    /// kept only while they have messages, because their links exist as long as they do.
     #[doc(hidden)]
-    pub fn set_link_sources(&mut self, names: Arc<BTreeSet<Name>>) {
+    pub fn set_link_sources(&mut self, names: Arc<BTreeSet<Name>>, cyclic: Arc<BTreeSet<Name>>) {
+        self.lockout.cyclic_sources = cyclic;
         self.lockout.link_sources = names;
     }
 
@@ -222,6 +228,7 @@ impl Shard {
 
     /// Deletes a queue whose `x-expires` has passed, unless its clients were locked out meanwhile.
     pub(super) fn expire_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        self.note_link_creator(id, cx.log);
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
@@ -271,7 +278,13 @@ impl Lockout {
         self.is_on_hold(queue.definition.id)
             || is_at_risk(queue)
                 && queue.consumers.has_no_consumers()
-                && self.link_sources.contains(&queue.definition.name)
+                && self.is_needed_by_link(queue)
+    }
+
+    fn is_needed_by_link(&self, queue: &Queue) -> bool {
+        let name = &queue.definition.name;
+        self.link_sources.contains(name)
+            || self.cyclic_sources.contains(name) && queue.index.len() > 0
     }
 
     pub(super) fn has_timers_to_restart(&self) -> bool {

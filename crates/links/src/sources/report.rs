@@ -41,8 +41,8 @@ pub(crate) fn of_link(key: &Key, plan: &Plan) -> Vec<FederatedSource> {
         .collect()
 }
 
-/// Links that form a cycle are left out, because their queues would keep each other forever.
-pub(super) fn claims(reports: &Reports) -> Vec<Claim> {
+/// Returns each claim, and whether its link is part of a cycle.
+pub(super) fn claims(reports: &Reports) -> Vec<(Claim, bool)> {
     let mut graph = Graph::new();
     for (vhost, sources) in reports {
         for source in sources {
@@ -53,9 +53,8 @@ pub(super) fn claims(reports: &Reports) -> Vec<Claim> {
     let mut claims = Vec::new();
     for (downstream, sources) in &graph {
         for source in sources {
-            if !reads_from(&graph, &source.address, downstream) {
-                claims.push((source.address.clone(), source.creator.clone()));
-            }
+            let claim = (source.address.clone(), source.creator.clone());
+            claims.push((claim, reads_from(&graph, &source.address, downstream)));
         }
     }
     claims

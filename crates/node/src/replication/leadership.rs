@@ -99,13 +99,13 @@ fn promote(
     if catalog.cluster_entry().feature_level >= 3 {
         shard.enable_durable_holds();
     }
-    shard.set_link_sources(
-        node.link_sources
-            .lock()
-            .get(name)
-            .cloned()
-            .unwrap_or_default(),
-    );
+    let sources = node
+        .link_sources
+        .lock()
+        .get(name)
+        .cloned()
+        .unwrap_or_default();
+    shard.set_link_sources(sources.names, sources.cyclic);
     shard.set_clock_lead(leadership.clock_lead_ms);
     let mut log = node.log.of(leadership.shard, &marks);
     rules.apply(now_ms, &mut shard, &mut log);

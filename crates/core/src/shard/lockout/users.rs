@@ -49,6 +49,31 @@ impl Shard {
             self.lockout.users.add(id, &connection.user, is_reader);
             self.journal_users(id, log);
         }
+        self.note_link_creator(id, log);
+    }
+
+    /// Sets, for each source, the creator of a link who may read it. That user counts as a reader,
+    /// so the next leader or start notices a lost permission even if the link has never consumed.
+    #[doc(hidden)]
+    pub fn set_link_creators(&mut self, creators: &Arc<BTreeMap<Name, Name>>, log: &mut dyn Log) {
+        self.lockout.link_creators = Arc::clone(creators);
+        for name in creators.keys() {
+            if let Some(id) = self.queue_id(name.as_bytes()) {
+                self.note_link_creator(id, log);
+            }
+        }
+    }
+
+    pub(super) fn note_link_creator(&mut self, id: QueueId, log: &mut dyn Log) {
+        if let Some(queue) = self.queues.by_id.get(&id)
+            && let Some(creator) = self.lockout.link_creators.get(&queue.definition.name)
+            && queue.is_durable()
+            && !queue.definition.exclusive
+            && !self.lockout.is_on_hold(id)
+        {
+            self.lockout.users.add(id, creator, true);
+            self.journal_users(id, log);
+        }
     }
 
     /// Journals the changed users of a queue that can expire or be auto-deleted.

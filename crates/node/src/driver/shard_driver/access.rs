@@ -42,10 +42,16 @@ impl ShardDriver {
 
     /// Applies [`Node::link_sources`]; see [`Shard::set_link_sources`].
     pub fn apply_link_sources(&self, node: &Node) {
-        let names = node.link_sources.lock().get(&self.name).cloned();
+        let sources = node
+            .link_sources
+            .lock()
+            .get(&self.name)
+            .cloned()
+            .unwrap_or_default();
         self.with_batch(node, |batch, touched| {
             let (shard, mut outlet, log) = batch.parts(touched);
-            shard.set_link_sources(names.unwrap_or_default());
+            shard.set_link_sources(sources.names, sources.cyclic);
+            shard.set_link_creators(&sources.creators, log);
             shard.release_kept_sources(outlet.now_ms, log, &mut outlet);
         });
     }
