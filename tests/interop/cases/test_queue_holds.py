@@ -7,7 +7,7 @@ from conftest import declare, put
 from doctor_repairs import clears, follow
 from mqtt_node import node as start_node  # noqa: F401
 from stomp_fixtures import raw
-from test_full_disk import SETTINGS, small_disk  # noqa: F401
+from test_full_disk import SETTINGS, Publisher, small_disk  # noqa: F401
 from test_lockout import EXPIRING, LOGIN, broker, consume, device, outlast_expiry, permit, queues  # noqa: F401
 from test_oauth2 import issuer  # noqa: F401
 from test_offset_commits import READER
@@ -241,13 +241,19 @@ def test_a_full_disk_refuses_only_the_commit_of_a_new_offset_and_destroys_nothin
     with contextlib.closing(Node(binary(), ["stomp=127.0.0.1:0", "disk_free_limit=0", *SETTINGS])) as node:
         node.data = str(small_disk / "data")
         node.start()
-        conn = amqp(node)
-        consume(conn, "auto", auto_delete=True)
-        consume(conn, "limited", arguments=LIMITED)
-        fill(conn, "plain")
-        fill(conn, "stream", arguments={"x-queue-type": "stream"})
+        publisher = amqp(node)
+        fill(publisher, "auto", auto_delete=True)
+        fill(publisher, "limited", arguments=LIMITED)
+        fill(publisher, "plain")
+        fill(publisher, "stream", arguments={"x-queue-type": "stream"})
+        declare(publisher, 1, "q")
+        conn = amqp(node)  # It never publishes, so the alarm does not block it.
+        for queue in "auto", "limited":
+            conn.call(1, "basic.consume", queue=queue)
+            conn.expect(1, "basic.deliver")
         with contextlib.suppress(OSError):
             (small_disk / "ballast").write_bytes(bytes(24 << 20))
+        Publisher(node).fill()
         use_up_disk(amqp(node))
 
         with raw(node).connect() as client:
@@ -258,12 +264,20 @@ def test_a_full_disk_refuses_only_the_commit_of_a_new_offset_and_destroys_nothin
 
         conn.call(1, "tx.select")
         conn.call(1, "basic.qos", prefetch_count=9)
-        conn.call(1, "basic.consume", queue="stream", arguments=READER, consumer_tag="reader")
-        conn.send(1, "basic.ack", delivery_tag=conn.expect(1, "basic.deliver").delivery_tag)
-        conn.call(1, "basic.cancel", consumer_tag="reader")
-        conn.send(1, "tx.commit")
-        conn.expect_close(1, 406)
-        assert queues(node) == {"auto": 1, "limited": 1, "plain": 0, "stream": 1}
+        # Each new estimate of the next checkpoint's size can leave room for some more offsets.
+        for number in range(20000):
+            reader = READER | {"x-stream-consumer-name": f"{number:0200}"}
+            conn.call(1, "basic.consume", queue="stream", arguments=reader, consumer_tag="reader")
+            conn.send(1, "basic.ack", delivery_tag=conn.expect(1, "basic.deliver").delivery_tag)
+            conn.call(1, "basic.cancel", consumer_tag="reader")
+            try:
+                conn.call(1, "tx.commit")
+            except rawamqp.ChannelClosed as refusal:
+                assert "406" in str(refusal) and "disk is full" in str(refusal)
+                break
+        else:
+            pytest.fail("the full disk refused no offset")
+        assert queues(node).items() > {"auto": 1, "limited": 1, "plain": 0, "stream": 1}.items()
 
 
 def test_a_refused_token_destroys_nothing(start_node, issuer):  # noqa: F811
