@@ -69,7 +69,7 @@ impl Importer {
         let mut failures = Vec::new();
         let mut stopped_line = 0;
         if self.stopped.is_none() {
-            let response = self.request_until_answered(batch)?;
+            let response = self.request_while_advancing(batch)?;
             failures.extend(items(field(&response, "failures")).iter().map(|one| {
                 (
                     field(one, "line").as_u64().unwrap_or_default(),
@@ -86,6 +86,28 @@ impl Importer {
             failures.extend(rest.map(|line| (*line, reason.clone())));
         }
         Ok(failures)
+    }
+
+    /// Repeats a request that stopped at a full queue, for as long as consumers make room.
+    fn request_while_advancing(&self, batch: &ImportBatch) -> Result<Value, Error> {
+        let mut reached = None;
+        loop {
+            let response = self.request_until_answered(batch)?;
+            let line = field(&response, "stopped_line").as_u64();
+            if line.is_some() && line < reached {
+                // This response would name stored lines as failed.
+                return Err(Exit::Unavailable.because(reason_of(&response)));
+            }
+            // A line that failed alone could be stored after later ones.
+            if field(&response, "stopped") != "destination_full"
+                || line == reached
+                || !items(field(&response, "failures")).is_empty()
+            {
+                return Ok(response);
+            }
+            reached = line;
+            std::thread::sleep(RETRY_DELAY);
+        }
     }
 
     /// At the timeout, it returns the response that got furthest, unless a response was lost.
