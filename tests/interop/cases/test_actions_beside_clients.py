@@ -11,7 +11,7 @@ from test_message_actions import QUORUM, STREAM, act, numbers, shared, site  # n
 from test_message_destinations import dead_letters_to
 from test_message_import import line, restore  # noqa: F401
 from test_message_selections import hold
-from test_replay_safeguards import history, replay
+from test_replay_safeguards import bind, capture, history, replay
 from test_unfinished_transfers import PIPES, deletion
 
 FROM_WORK = history(("work", ""))
@@ -171,7 +171,7 @@ def test_a_destination_keeps_room_for_retries_and_unacknowledged_messages(site):
     assert site.bodies("from") == ["d"]
 
 
-@pytest.mark.parametrize("way", ["move", "replay", "import", "amqp", "outbox"])
+@pytest.mark.parametrize("way", ["move", "expiry", "replay", "import", "amqp", "outbox"])
 def test_an_action_waits_in_order_for_the_consumer_of_a_short_queue(site, restore, way):
     site.queue("work", **{"x-max-length": 3})
     site.queue("q", *numbers(9), properties=FROM_WORK)
@@ -180,6 +180,9 @@ def test_an_action_waits_in_order_for_the_consumer_of_a_short_queue(site, restor
         received = pool.submit(lambda: [acknowledge(conn) for _ in range(9)])
         if way == "move":
             act(site.api, "move", "q", to="work")
+        elif way == "expiry":
+            site.queue("to", **dead_letters_to("work", ttl=0))
+            act(site.api, "move", "q", to="to")
         elif way == "replay":
             replay(site.api, "q", to="queue")
         else:
@@ -198,6 +201,37 @@ def test_a_message_that_can_never_fit_blocks_no_other(site, restore, way):
     else:
         restore(way, "work", site.export("q"), code=1)
     assert site.bodies("work") == ["a"]
+
+
+def test_an_idle_consumer_does_not_admit_a_message_that_can_never_fit(site):
+    site.queue("work", **{"x-max-length-bytes": 3})
+    site.queue("q", "long", properties=FROM_WORK)
+    with site.node.amqp() as conn:
+        consume(conn, "work")
+        assert "larger than" in site.menzil("messages", "move", "q", "--to", "work", code=1)
+        assert replay(site.api, "q", to="queue", allow_full=True)["refused"] == 1
+    assert site.bodies("q") == ["long"]
+
+
+def test_allow_full_does_not_leave_out_a_queue_with_a_busy_consumer(site):
+    bind(site, "archive")
+    bind(site, "work", **{"x-max-length": 1})
+    capture(site, "abc")
+    with site.node.amqp() as conn:
+        consume(conn, "work")
+        assert replay(site.api, "captured", allow_full=True)["refused"] == 2
+    assert site.bodies("captured") == ["b", "c"]
+
+
+def test_allow_full_leaves_out_a_queue_only_while_it_is_full(site):
+    bind(site, "work", "old", **{"x-max-length": 1})
+    capture(site, "abc")
+    first = replay(site.api, "captured", allow_full=True, count=1)
+    bind(site, "archive")
+    second = replay(site.api, "captured", allow_full=True, count=1, after=first["next"])
+    site.take("work")
+    assert replay(site.api, "captured", allow_full=True, after=second["next"])["refused"] == 1
+    assert (site.bodies("archive"), site.bodies("captured")) == (["b"], ["a", "c"])
 
 
 def test_each_run_of_an_outbox_may_fill_a_stream(site, restore):

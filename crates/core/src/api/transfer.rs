@@ -71,7 +71,8 @@ impl TransferError {
             }
             Self::TargetBusy => format!(
                 "queue '{target}' is full, counting the messages that are unacknowledged or wait \
-                 for a retry; let its consumers finish them, or raise its length limit"
+                 for a retry; let its consumers finish them, or raise its length limit (with a \
+                 TTL of 0, that of its dead-letter queue)"
             ),
             Self::StreamFull => format!(
                 "stream '{target}' is full of this run's messages, and another run would discard \

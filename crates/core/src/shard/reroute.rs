@@ -4,6 +4,7 @@
 //! to, and a dead letter has its origin in `x-death`. Each move is one record (ADR 0011), so after
 //! a crash the message is either where it was or where it went.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use menzil_model::{DeliveryTag, ExchangeId, Message, Name, Properties, QueueId, Sequence};
@@ -218,7 +219,7 @@ impl Shard {
         cx: &mut Context<'_>,
         source: QueueId,
         item: &QueueItem,
-        mut held: RoutedPublish,
+        held: RoutedPublish,
         replayed: ReplayedMessage<'_>,
     ) -> Result<(), ReplayError> {
         let ReplayedMessage { options, step, .. } = replayed;
@@ -231,12 +232,14 @@ impl Shard {
             step,
             ..Requirements::default()
         };
-        let stored = replayed
-            .full
-            .check(&mut held, options.allows_full)
-            .and_then(|()| {
-                self.transfer_to_targets(cx, Source::Entry(source, item), held, requirements)
-            });
+        let left_out = if options.allows_full {
+            self.targets_without_room(cx, &held, requirements.pending)
+        } else {
+            BTreeSet::new()
+        };
+        let stored = replayed.full.check(&held, &left_out).and_then(|()| {
+            self.transfer_to_targets(cx, Source::Entry(source, item), held, requirements)
+        });
         match stored {
             Ok(_) => Ok(()),
             Err(refused) if refused.error == TransferError::TargetDeleted => {

@@ -219,10 +219,8 @@ impl Client {
             let Ok(Some(Err(ReplayError::Refused(refusal)))) = &moved else {
                 break moved;
             };
-            // With `allows_full`, the next attempt leaves out the recorded target.
-            let tries_again = self.wait_for_consumers(refusal.error, &mut waits).await
-                || (done.full.record(refusal) && work.options.allows_full);
-            if !tries_again {
+            if !self.wait_for_consumers(refusal.error, &mut waits).await {
+                done.full.record(refusal);
                 break moved;
             }
         };

@@ -1,5 +1,6 @@
 //! Decides whether the targets of a moved message would keep it, and discard no other for it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use menzil_model::{Message, QueueId};
@@ -97,22 +98,18 @@ impl Shard {
         publish: &mut RoutedPublish,
         requirements: Requirements,
     ) -> Result<(), TargetError> {
-        let mut full = self.full_subscribers(publish);
-        full.extend(
-            publish
+        if !requirements.allows_full
+            && let Some(id) = publish
                 .targets
                 .iter()
-                .filter(|id| self.is_target_full(**id, &publish.message, requirements.pending)),
-        );
-        // A single target must keep the message, which is the stricter check.
-        if publish.targets.len() + publish.sessions.len() + publish.groups.len() > 1 {
-            full.extend(
-                publish
-                    .targets
-                    .iter()
-                    .filter(|id| self.expires_into_full_queue(cx, **id, publish)),
-            );
+                .find(|id| self.drops_on_return(**id, &publish.message))
+        {
+            return Err(TargetError {
+                error: TransferError::TooLarge,
+                target: Some(*id),
+            });
         }
+        let full = self.targets_without_room(cx, publish, requirements.pending);
         let mut refusal = TargetError::from(TransferError::TargetDeleted);
         if let Some(id) = full.first() {
             let too_small = full
@@ -143,6 +140,44 @@ impl Shard {
             };
         }
         Err(refusal)
+    }
+
+    /// The targets that are full for this message now.
+    pub(in crate::shard) fn targets_without_room(
+        &mut self,
+        cx: &Context<'_>,
+        publish: &RoutedPublish,
+        pending: DryRunTotals,
+    ) -> BTreeSet<QueueId> {
+        let mut full = self.full_subscribers(publish);
+        full.extend(
+            publish
+                .targets
+                .iter()
+                .filter(|id| self.is_target_full(**id, &publish.message, pending)),
+        );
+        // A single target must keep the message, which is the stricter check.
+        if publish.targets.len() + publish.sessions.len() + publish.groups.len() > 1 {
+            full.extend(
+                publish
+                    .targets
+                    .iter()
+                    .filter(|id| self.expires_into_full_queue(cx, **id, publish)),
+            );
+        }
+        full
+    }
+
+    /// Whether the queue would drop the message for its size if a consumer returned it. A queue
+    /// with a limit of 0 is meant to keep nothing.
+    fn drops_on_return(&self, id: QueueId, message: &Message) -> bool {
+        self.never_fits(id, message)
+            && self.queues.by_id.get(&id).is_some_and(|queue| {
+                !queue.role.is_stream()
+                    && queue.drops_head_on_overflow()
+                    && queue.settings.length_max != Some(0)
+                    && queue.settings.bytes_max != Some(0)
+            })
     }
 
     fn never_fits(&self, id: QueueId, message: &Message) -> bool {
@@ -202,7 +237,7 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return false;
         };
-        if !expires_at_once(queue, publish.ttl) || self.delivers_at_once(queue) {
+        if !expires_at_once(queue, ttl_of(&publish.message)) || self.delivers_at_once(queue) {
             return false;
         }
         // Earlier messages may still wait to be dead-lettered.
@@ -250,46 +285,50 @@ impl Shard {
         if needs_disk && !queue.is_durable() {
             return Err(TransferError::WouldBeTransient);
         }
-        if expires_at_once(queue, publish.ttl)
-            && !self.delivers_at_once(queue)
-            && !self.keeps_dead_letter(cx, id, &publish.message, needs_disk)
-        {
-            return Err(TransferError::WouldExpire);
+        if self.drops_on_return(id, &publish.message) {
+            return Err(TransferError::TooLarge);
+        }
+        if expires_at_once(queue, publish.ttl) && !self.delivers_at_once(queue) {
+            return self.check_dead_letter_kept(cx, id, &publish.message, needs_disk);
         }
         Ok(())
     }
 
-    /// Whether the message is kept when it expires in the queue. Every dead-letter queue needs room
+    /// The message must be kept when it expires in the queue. Every dead-letter queue needs room
     /// for it and for the messages before it, which may still wait to be dead-lettered.
-    fn keeps_dead_letter(
+    fn check_dead_letter_kept(
         &mut self,
         cx: &Context<'_>,
         id: QueueId,
         message: &Message,
         needs_disk: bool,
-    ) -> bool {
+    ) -> Result<(), TransferError> {
         let targets = self.targets_on_expiry(cx, id, message);
         let earlier = self.queues.by_id.get(&id).map_or((0, 0), |queue| {
             (queue.index.len(), queue.ready_size_for_limit())
         });
-        let mut queues = targets
+        let queues = targets
             .iter()
             .filter_map(|target| self.queues.by_id.get(target));
-        if queues.clone().any(|queue| {
-            !queue.role.is_stream()
-                && rules::exceeds_limit(
-                    queue,
-                    with_returning(queue, earlier),
-                    size_for_limit(queue, message),
-                )
-        }) {
-            return false;
-        }
-        queues.any(|queue| {
+        if !queues.clone().any(|queue| {
             (queue.is_durable() || !needs_disk)
                 && !expires_at_once(queue, None)
                 && stream_bytes_max(queue).is_none()
-        })
+        }) {
+            return Err(TransferError::WouldExpire);
+        }
+        let mut outcome = Ok(());
+        for queue in queues.filter(|queue| !queue.role.is_stream()) {
+            let bytes = size_for_limit(queue, message);
+            if rules::exceeds_limit(queue, with_returning(queue, earlier), bytes) {
+                if queue.consumers.has_no_consumers() || rules::exceeds_limit(queue, (0, 0), bytes)
+                {
+                    return Err(TransferError::WouldExpire);
+                }
+                outcome = Err(TransferError::TargetBusy);
+            }
+        }
+        outcome
     }
 }
 

@@ -21,35 +21,33 @@ pub struct FullTargets {
 }
 
 impl FullTargets {
-    /// Remembers a refusal if its cause is a lack of room. Returns whether it added a queue.
-    pub fn record(&mut self, refusal: &ReplayRefusal) -> bool {
+    /// Remembers a refusal if its cause is a lack of room.
+    pub fn record(&mut self, refusal: &ReplayRefusal) {
         self.has_disk |= refusal.error == TransferError::DiskFull;
-        (refusal.error.is_temporary() || refusal.error == TransferError::StreamFull)
+        if (refusal.error.is_temporary() || refusal.error == TransferError::StreamFull)
             && self.queues.len() < TARGETS_MAX
-            && refusal.queue.is_some_and(|id| self.queues.insert(id))
+        {
+            self.queues.extend(refusal.queue);
+        }
     }
 
-    /// Refuses a message for one of these targets or, with `allows_full`, leaves them out.
+    /// Refuses a message that would enter one of these targets. It enters none of `left_out`.
     pub(in crate::shard) fn check(
         &self,
-        publish: &mut RoutedPublish,
-        allows_full: bool,
+        publish: &RoutedPublish,
+        left_out: &BTreeSet<QueueId>,
     ) -> Result<(), TargetError> {
         if self.has_disk {
             return Err(TransferError::DiskFull.into());
         }
-        let mut target = None;
-        let mut keeps = |id: QueueId| {
-            let is_full = self.queues.contains(&id);
-            if is_full {
-                target = Some(id);
-            }
-            !is_full
-        };
-        publish.targets.retain(|id| keeps(*id));
-        publish.sessions.retain(|one| keeps(one.session));
-        publish.groups.retain(|(id, _)| keeps(*id));
-        if target.is_some() && (!allows_full || publish.has_no_recipients()) {
+        let target = publish
+            .targets
+            .iter()
+            .copied()
+            .chain(publish.sessions.iter().map(|one| one.session))
+            .chain(publish.groups.iter().map(|(id, _)| *id))
+            .find(|id| self.queues.contains(id) && !left_out.contains(id));
+        if target.is_some() {
             return Err(TargetError {
                 error: TransferError::TargetFull,
                 target,

@@ -34,10 +34,7 @@ impl RefusedReplay {
             to == ReplayTarget::Exchange || matches!(refusal.target, Some(TargetName::Stream(_)));
         let lacks_room = matches!(
             refusal.error,
-            TransferError::TargetFull
-                | TransferError::TargetBusy
-                | TransferError::StreamFull
-                | TransferError::TooLarge
+            TransferError::TargetFull | TransferError::StreamFull | TransferError::TooLarge
         );
         let option = if lacks_room && can_relax && !options.allows_full {
             Some("allow_full".to_owned())
@@ -72,7 +69,11 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
             "would discard messages of this replay, as would another replay; read them first, or \
              raise its x-max-length-bytes"
         }
-        TransferError::TargetFull | TransferError::TargetBusy | TransferError::StreamFull => {
+        TransferError::TargetBusy => {
+            "is full, counting the messages that are unacknowledged or wait for a retry; let its \
+             consumers finish them, or raise its limit (with a TTL of 0, that of its dead-letter queue)"
+        }
+        TransferError::TargetFull | TransferError::StreamFull => {
             "is full; make room in it or raise its limit"
         }
         TransferError::TooLarge => "has a limit in bytes that one message exceeds; raise it",
