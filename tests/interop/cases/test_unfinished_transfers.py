@@ -165,6 +165,16 @@ def test_a_deletion_continues_after_a_restart(site):
         assert (process.communicate()[0], process.returncode) == (b"at least 3 messages deleted\n", 0)
 
 
+def test_a_deletion_fails_if_messages_are_missing_after_a_retry(site):
+    site.queue("q", *numbers(3))
+    with deletion(site) as (process, agree):
+        site.take("q")
+        site.node.stop()
+        agree(b"retrying")
+        site.node.start()
+        assert (process.communicate()[0], process.returncode) == (b"at least 2 messages deleted\n", 1)
+
+
 def test_a_deletion_fails_if_a_consumer_took_a_selected_message(site):
     site.queue("q", *numbers(3))
     with deletion(site) as (process, agree):

@@ -70,6 +70,8 @@ struct Totals {
     skipped: u64,
     /// Messages that were no longer ready, and that the user has not asked for in particular.
     passed_over: u64,
+    /// Messages that were missing after a response was lost.
+    unaccounted: u64,
     /// Whether a message was skipped for another reason than its delivery.
     has_skipped_details: bool,
     unacknowledged: u64,
@@ -310,6 +312,13 @@ impl Totals {
                  remains, and run the command again if needed"
             )));
         }
+        if self.unaccounted > 0 {
+            let count = messages(self.unaccounted);
+            return Err(Exit::Data.because(format!(
+                "The outcome is unknown for {count}. The unanswered request may have handled them, \
+                 or they were consumed, expired, purged or transient. Check the queues"
+            )));
+        }
         Ok(())
     }
 
@@ -318,6 +327,7 @@ impl Totals {
         self.skipped += number(response, "skipped");
         if self.is_lower_bound {
             // The request whose response was lost may have removed these.
+            self.unaccounted += number(response, "missing");
             self.skipped = self.skipped.saturating_sub(number(response, "missing"));
         }
         self.unacknowledged = number(response, "unacknowledged");
