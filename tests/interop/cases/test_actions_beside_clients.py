@@ -161,8 +161,8 @@ def acknowledge(conn):
     return delivery.body.decode()
 
 
-def test_a_destination_keeps_room_for_retries_and_unacknowledged_messages(site):
-    retries = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000, "x-max-length": 3}
+def test_a_destination_keeps_room_for_retries_but_not_for_unacknowledged_messages(site):
+    retries = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000, "x-max-length": 2}
     site.queue("q", *"ab", **QUORUM, **retries)
     site.queue("from", *"cd")
     with site.node.amqp() as conn:
@@ -172,7 +172,7 @@ def test_a_destination_keeps_room_for_retries_and_unacknowledged_messages(site):
 
 
 @pytest.mark.parametrize("way", ["move", "expiry", "replay", "import", "amqp", "outbox"])
-def test_an_action_waits_in_order_for_the_consumer_of_a_short_queue(site, restore, way):
+def test_an_action_delivers_in_order_to_the_consumer_of_a_short_queue(site, restore, way):
     site.queue("work", **{"x-max-length": 3})
     site.queue("q", *numbers(9), properties=FROM_WORK)
     with site.node.amqp() as conn, ThreadPoolExecutor() as pool:
@@ -219,18 +219,18 @@ def test_allow_full_does_not_leave_out_a_queue_with_a_busy_consumer(site):
     capture(site, "abc")
     with site.node.amqp() as conn:
         consume(conn, "work")
-        assert replay(site.api, "captured", allow_full=True)["refused"] == 2
-    assert site.bodies("captured") == ["b", "c"]
+        assert replay(site.api, "captured", allow_full=True)["replayed"] == 3
+        assert [acknowledge(conn) for _ in range(3)] == list("abc")
 
 
 def test_allow_full_leaves_out_a_queue_only_while_it_is_full(site):
     bind(site, "work", "old", **{"x-max-length": 1})
-    capture(site, "abc")
-    first = replay(site.api, "captured", allow_full=True, count=1)
+    site.queue("captured", *"abc", properties=history(("work", "amq.topic")))
+    first = replay(site.api, "captured", to="exchange", allow_full=True, count=1)
     bind(site, "archive")
-    second = replay(site.api, "captured", allow_full=True, count=1, after=first["next"])
+    second = replay(site.api, "captured", to="exchange", allow_full=True, count=1, after=first["next"])
     site.take("work")
-    assert replay(site.api, "captured", allow_full=True, after=second["next"])["refused"] == 1
+    assert replay(site.api, "captured", to="exchange", allow_full=True, after=second["next"])["refused"] == 1
     assert (site.bodies("archive"), site.bodies("captured")) == (["b"], ["a", "c"])
 
 
@@ -264,12 +264,16 @@ def test_an_action_tells_destroyed_messages_from_consumed_ones_and_its_own(site,
 
 
 def test_a_replay_stops_when_its_user_is_deleted(site):
-    site.queue("work", **{"x-max-length": 1})
-    site.queue("q", *numbers(5), properties=FROM_WORK)
+    retries = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000, "x-max-length": 2}
+    site.queue("work", "retry", **QUORUM, **retries)
+    site.queue("q", *numbers(6), properties=FROM_WORK)
     api = user(site.api, "leaver", read=".*", write=".*")
     with site.node.amqp() as conn, ThreadPoolExecutor() as pool:
-        consume(conn, "work")
+        conn.channel(1)
+        conn.call(1, "basic.qos", prefetch_count=1)
+        conn.call(1, "basic.consume", queue="work")
+        reject(conn, 1, [conn.expect(1, "basic.deliver").delivery_tag])
         done = pool.submit(replay, api, "q", to="queue")
         conn.expect(1, "basic.deliver")
         site.api.delete("users/leaver")
-        assert done.result()["replayed"] == 1 and done.result()["denied"] >= 3
+        assert done.result()["replayed"] in (1, 2) and done.result()["denied"] >= 3

@@ -12,7 +12,7 @@ pub enum TransferError {
     TargetDeleted,
     /// The target queue is at its length limit, whatever its overflow behaviour.
     TargetFull,
-    /// The target queue has room only once its consumers acknowledge messages.
+    /// The target lacks room until messages that wait for a retry or for dead-lettering are consumed.
     TargetBusy,
     /// The target stream would discard messages of the same action.
     StreamFull,
@@ -70,7 +70,7 @@ impl TransferError {
                 format!("queue '{target}' is full; make room in it or raise its length limit")
             }
             Self::TargetBusy => format!(
-                "queue '{target}' is full, counting the messages that are unacknowledged or wait \
+                "queue '{target}' is full, counting the messages that wait \
                  for a retry; let its consumers finish them, or raise its length limit (with a \
                  TTL of 0, that of its dead-letter queue)"
             ),

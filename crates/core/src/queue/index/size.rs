@@ -7,8 +7,14 @@ use crate::queue::page::{IndexPage, IndexPageContent};
 impl QueueIndex {
     /// Bytes of the bodies of all entries that are not ready.
     pub(crate) fn unsettled_bytes(&self) -> u64 {
-        let delayed = self.delayed.as_deref();
-        self.unsettled.body_bytes() + delayed.map_or(0, |delayed| delayed.body_bytes)
+        self.unsettled.body_bytes() + self.delayed_body_bytes()
+    }
+
+    /// Bytes of the bodies of the entries that wait for a delayed retry.
+    pub(crate) fn delayed_body_bytes(&self) -> u64 {
+        self.delayed
+            .as_deref()
+            .map_or(0, |delayed| delayed.body_bytes)
     }
 
     /// Returns the approximate memory used by entries and their messages.

@@ -132,7 +132,7 @@ impl Shard {
         }
         for (id, outcome) in outcomes {
             let Err(error) = outcome else {
-                return self.check_unacknowledged(publish);
+                return self.check_retries(publish);
             };
             refusal = TargetError {
                 error,
@@ -189,8 +189,8 @@ impl Shard {
         })
     }
 
-    /// Refuses the message if a target would drop one when its consumers return theirs.
-    fn check_unacknowledged(&self, publish: &RoutedPublish) -> Result<(), TargetError> {
+    /// Refuses the message if a target would drop one when its waiting retries become ready.
+    fn check_retries(&self, publish: &RoutedPublish) -> Result<(), TargetError> {
         for queue in publish
             .targets
             .iter()
@@ -332,14 +332,16 @@ impl Shard {
     }
 }
 
-/// Adds the entries that can become ready again, if the queue would drop others for them.
+/// Adds the entries that wait for a retry, if the queue would drop others for them.
 fn with_returning(queue: &Queue, pending: (u64, u64)) -> (u64, u64) {
-    let count = (queue.index.len() - queue.index.ready_count())
-        .saturating_sub(queue.pending_dead_letter_count());
+    let count = queue.index.delayed_count();
     if count == 0 || queue.role.is_stream() || !queue.drops_head_on_overflow() {
         return pending;
     }
-    (pending.0 + count, pending.1 + queue.index.unsettled_bytes())
+    (
+        pending.0 + count,
+        pending.1 + queue.index.delayed_body_bytes(),
+    )
 }
 
 fn stream_bytes_max(queue: &Queue) -> Option<u64> {

@@ -70,7 +70,7 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
              raise its x-max-length-bytes"
         }
         TransferError::TargetBusy => {
-            "is full, counting the messages that are unacknowledged or wait for a retry; let its \
+            "is full, counting the messages that wait for a retry; let its \
              consumers finish them, or raise its limit (with a TTL of 0, that of its dead-letter queue)"
         }
         TransferError::TargetFull | TransferError::StreamFull => {
