@@ -296,7 +296,7 @@ fn an_entry_awaiting_retry_survives_a_purge_but_not_a_queue_deletion() {
     let delete = Request::QueueDelete {
         queue: name("work"),
         if_unused: false,
-        if_empty: true,
+        if_empty: false,
         nowait: false,
     };
     world.request(key(1, 1), delete);
