@@ -415,6 +415,24 @@ def test_a_source_in_a_cycle_of_links_expires_only_when_it_is_empty(broker, amqp
     until(lambda: not broker.api("GET", "queues/%2F"), "the expiry of the empty source")
 
 
+def test_an_empty_source_in_a_cycle_is_kept_when_its_link_is_paused(broker):  # noqa: F811
+    broker.api("PUT", "vhosts/down", {})
+    broker.api("PUT", "permissions/down/guest", dict.fromkeys(("configure", "write", "read"), ".*"))
+    for vhost in "down", "%2F":
+        broker.api("PUT", f"queues/{vhost}/source", {"durable": True, "auto_delete": True})
+    broker.api("POST", "bindings/%2F/e/amq.fanout/q/source", {})
+    for vhost, other in ("down", "%2F"), ("%2F", "down"):
+        broker.api("PUT", f"parameters/federation-upstream/{vhost}/up", {"value": {"uri": f"amqp:///{other}"}})
+        broker.api("PUT", f"policies/{vhost}/p", {"pattern": "^source$", "definition": {"federation-upstream": "up"}})
+    until(lambda: len(broker.api("GET", "federation-links")) == 2, "both links")
+    with rawamqp.Conn.open(broker.target("down")) as conn:
+        conn.call(conn.channel(), "basic.consume", queue="source")
+        until(lambda: broker.api("GET", "consumers/%2F"), "the link's consumer")
+        broker.api("PUT", "parameters/federation-upstream/down/up/pause")
+        until(lambda: not broker.api("GET", "consumers/%2F"), "the pause")
+        assert len(broker.api("GET", "exchanges/%2F/amq.fanout/bindings/source")) == 1
+
+
 def test_a_source_is_put_on_hold_if_its_creator_loses_the_permission_during_a_failover(amqp):  # noqa: F811
     with Cluster(3, [], binary()) as cluster:
         catalog, old = cluster.leader(None), cluster.followers(None)[0]

@@ -189,7 +189,7 @@ impl Shard {
         if consumer_tag.as_bytes() == forwarding::HOLD_TAG.as_bytes() {
             self.hold_consumed_queues(key, cx.log);
         } else if consumer_tag.as_bytes() == forwarding::IDLE_TAG.as_bytes() {
-            self.hold_unknown_sources(key, cx.log);
+            self.hold_idle_sources(key, cx.log);
         }
         let channel = self.clients.channels.get(&key);
         let consumer = channel.and_then(|c| c.consumers.get(&consumer_tag).copied());

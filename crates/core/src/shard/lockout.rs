@@ -88,17 +88,28 @@ impl Shard {
     /// Puts the queues that a link's channel consumes from on hold, unless they are kept as sources.
     #[doc(hidden)]
     pub fn hold_unknown_sources(&mut self, key: ChannelKey, log: &mut dyn Log) {
-        let unknown: Vec<_> = self
-            .clients
+        for (id, _) in self.unknown_sources(key) {
+            self.hold_queue(id, log);
+        }
+    }
+
+    /// The same for a link that only lacks demand. A source in a cycle is not put on hold, because
+    /// the unused queues of a cycle would then never expire.
+    pub(super) fn hold_idle_sources(&mut self, key: ChannelKey, log: &mut dyn Log) {
+        for (id, name) in self.unknown_sources(key) {
+            if !self.lockout.cyclic_sources.contains(&name) {
+                self.hold_queue(id, log);
+            }
+        }
+    }
+
+    fn unknown_sources(&self, key: ChannelKey) -> Vec<(QueueId, Name)> {
+        self.clients
             .consumers_of_channel(key)
             .filter_map(|consumer| self.queues.by_id.get(&consumer.queue))
             .filter(|queue| !self.lockout.link_sources.contains(&queue.definition.name))
-            .filter(|queue| !self.lockout.cyclic_sources.contains(&queue.definition.name))
-            .map(|queue| queue.definition.id)
-            .collect();
-        for id in unknown {
-            self.hold_queue(id, log);
-        }
+            .map(|queue| (queue.definition.id, queue.definition.name.clone()))
+            .collect()
     }
 
     /// Puts the session and the queues that a connection consumes from on hold.
