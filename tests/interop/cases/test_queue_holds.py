@@ -433,7 +433,11 @@ def test_an_empty_source_in_a_cycle_is_kept_when_its_link_is_paused(broker):  # 
         assert len(broker.api("GET", "exchanges/%2F/amq.fanout/bindings/source")) == 1
 
 
-def test_a_source_is_put_on_hold_if_its_creator_loses_the_permission_during_a_failover(amqp):  # noqa: F811
+@pytest.mark.parametrize("has_oauth", [False, True])
+def test_a_permission_lost_during_a_failover_begins_holds(amqp, issuer, has_oauth, tmp_path, monkeypatch):  # noqa: F811
+    config = tmp_path / "menzil.toml"
+    config.write_text(issuer.settings if has_oauth else "")
+    monkeypatch.setenv("MENZIL_CONFIG", str(config))
     with Cluster(3, [], binary()) as cluster:
         catalog, old = cluster.leader(None), cluster.followers(None)[0]
         catalog.api("PUT", "users/app", {"password": "secret", "tags": "policymaker"})
@@ -448,12 +452,16 @@ def test_a_source_is_put_on_hold_if_its_creator_loses_the_permission_during_a_fa
         until(has_moved, "the transfer")
         fill(amqp(old), "source", arguments={"x-expires": 3_600_000})
         shovel = {"src-uri": "amqp://", "src-queue": "source", "dest-uri": "amqp://", "dest-queue": "missing"}
-        permit(catalog, configure="^$")
+        permit(catalog, configure="^mqtt")
         old.api().as_user("app", "secret").put("parameters/shovel/%2F/s", {"value": shovel})
         until(lambda: on_hold(old) == {"source"}, "the link")
+        client = rawmqtt.Client.connect(*old.address("mqtt"), "device", clean=False, **LOGIN)
+        client.subscribe(("a", 1))
+        client.disconnect()
         fill(amqp(old), "committed")
         old.pause()
         permit(catalog, read="^$", configure="^$")
         new = cluster.leader()
         old.resume()
         until(lambda: "a queue is on hold" in new.log_tail(100), "the hold")
+        until(lambda: new.api("GET", "mqtt/sessions")[0].get("on_hold"), "the hold of the session")

@@ -106,7 +106,7 @@ fn may_read(node: &Node, shard: &ShardDriver, queue: &Name, user: &Name) -> bool
 
 /// Begins the holds that a crash or a change of leader has prevented.
 fn review_queue_users(node: &Node, shard: &ShardDriver) {
-    if !has_only_internal_rights(node) {
+    if !has_any_internal_rights(node) {
         return;
     }
     let catalog = node.catalog.read();
@@ -194,6 +194,17 @@ pub(super) fn review_session(
     batch.review_rules(client.session, rights.clone(), touched);
     if has_internal_rights(node, client) {
         apply_permissions(node, (vhost, client), rights.as_deref(), batch, touched);
+    } else if has_any_internal_rights(node)
+        && node
+            .catalog
+            .read()
+            .users
+            .get([client.owner.name()])
+            .is_some()
+        && !may_resume(node, vhost, client, batch.shard())
+    {
+        // An external backend may have a user of the same name, so nothing is suspended.
+        batch.hold_queue_by_id(client.session, touched);
     }
 }
 
@@ -215,7 +226,16 @@ fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
 
 fn has_only_internal_rights(node: &Node) -> bool {
     let mut steps = node.settings.auth_backends.iter();
-    steps.all(|step| step.rsplit('+').next() == Some("internal"))
+    steps.all(|step| authorizes_internally(step))
+}
+
+fn has_any_internal_rights(node: &Node) -> bool {
+    let mut steps = node.settings.auth_backends.iter();
+    steps.any(|step| authorizes_internally(step))
+}
+
+fn authorizes_internally(step: &str) -> bool {
+    step.rsplit('+').next() == Some("internal")
 }
 
 fn identity_of(node: &Node, client: &SessionClient) -> Identity {
@@ -231,6 +251,29 @@ fn identity_of(node: &Node, client: &SessionClient) -> Identity {
     }
 }
 
+/// `None` if the client may do everything.
+fn permissions_of(node: &Node, vhost: &Name, client: &SessionClient) -> Option<Permissions> {
+    let guard = PermissionCache::of(
+        &node.users,
+        &identity_of(node, client),
+        vhost,
+        Some(client.client_id.clone()),
+        node.clock.now_ms(),
+    )?;
+    Some(Permissions::new(
+        guard,
+        client.exchange.clone(),
+        node.settings.topic_translation(),
+        &client.client_id,
+    ))
+}
+
+fn may_resume(node: &Node, vhost: &Name, client: &SessionClient, shard: &Shard) -> bool {
+    identity_of(node, client).may_now(PermissionCheck::virtual_host(vhost.as_bytes()))
+        && permissions_of(node, vhost, client)
+            .is_none_or(|mut all| !all.forbids_resuming(shard, &client.client_id))
+}
+
 fn apply_permissions(
     node: &Node,
     (vhost, client): (&Name, &SessionClient),
@@ -238,26 +281,12 @@ fn apply_permissions(
     batch: &mut Batch<'_>,
     touched: &mut FlushList,
 ) {
-    let client_id = &client.client_id;
-    let identity = identity_of(node, client);
-    let translation = node.settings.topic_translation();
-    let mut permissions = PermissionCache::of(
-        &node.users,
-        &identity,
-        vhost,
-        Some(client_id.clone()),
-        node.clock.now_ms(),
-    )
-    .map(|guard| Permissions::new(guard, client.exchange.clone(), translation, client_id));
-    if !identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes()))
-        || permissions
-            .as_mut()
-            .is_some_and(|all| all.forbids_resuming(batch.shard(), client_id))
-    {
+    if !may_resume(node, vhost, client, batch.shard()) {
         batch.hold_queue_by_id(client.session, touched);
     } else if let Some(connection) = client.connection {
         batch.end_session_hold(connection, touched);
     }
+    let mut permissions = permissions_of(node, vhost, client);
     batch.review_permissions(
         client.session,
         &mut |right, text| {
