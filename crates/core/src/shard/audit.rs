@@ -104,11 +104,13 @@ impl Shard {
         }
     }
 
-    /// Records that a channel begins to import into a queue.
+    /// Records that a connection begins to import into a queue.
     pub(super) fn audit_import(&mut self, cx: &mut Context<'_>, key: ChannelKey, queue: &[u8]) {
         if let Some(id) = self.topology.queue(queue)
             && let Some(channel) = self.clients.channel(key)
             && channel.import_queue.replace(id) != Some(id)
+            && let Some(connection) = self.clients.connections.get_mut(&key.connection)
+            && connection.import_queue.replace(id) != Some(id)
         {
             let record =
                 cx.effects

@@ -74,6 +74,9 @@ pub(super) struct Connection {
     pub(super) owned: BTreeSet<QueueId>,
     /// The MQTT session that the connection is attached to.
     pub(super) session: Option<(QueueId, SlotIndex)>,
+    /// The queue of the last import in the audit trail. An import that waits for room opens a
+    /// channel for each attempt.
+    pub(super) import_queue: Option<QueueId>,
 }
 
 impl Connection {

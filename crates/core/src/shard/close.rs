@@ -210,6 +210,7 @@ impl Clients {
             channels: BTreeSet::new(),
             owned: BTreeSet::new(),
             session: None,
+            import_queue: None,
         };
         self.connections.insert(connection, state);
     }
