@@ -25,6 +25,8 @@ pub struct Importer {
     /// How long a request is repeated while the server is unavailable.
     timeout: Duration,
     is_checked: bool,
+    /// The server's count for the earlier batches, which it forgets in a restart.
+    earlier_bytes: u64,
     /// Why the server has stopped the import. Later lines would overtake the one that it refused.
     stopped: Option<String>,
 }
@@ -47,6 +49,7 @@ impl Importer {
             route: format!("{path}?import_id={id}"),
             timeout,
             is_checked: false,
+            earlier_bytes: 0,
             stopped: None,
         }
     }
@@ -70,6 +73,9 @@ impl Importer {
         let mut stopped_line = 0;
         if self.stopped.is_none() {
             let response = self.request_while_advancing(batch)?;
+            if let Some(bytes) = field(&response, "bytes").as_u64() {
+                self.earlier_bytes = bytes;
+            }
             failures.extend(items(field(&response, "failures")).iter().map(|one| {
                 (
                     field(one, "line").as_u64().unwrap_or_default(),
@@ -138,7 +144,10 @@ impl Importer {
 
     fn request(&self, batch: &ImportBatch) -> Result<Value, Error> {
         let first_line = batch.numbers.first().unwrap_or(&1);
-        let target = format!("{}&first_line={first_line}", self.route);
+        let target = format!(
+            "{}&first_line={first_line}&earlier_bytes={}",
+            self.route, self.earlier_bytes
+        );
         self.client
             .send(self.client.request("POST", &target), &batch.text)
     }

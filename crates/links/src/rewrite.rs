@@ -189,6 +189,7 @@ impl Mark {
 
 fn import_of(message: Publish, delivered: Delivered, target: &ImportTarget) -> Publish {
     let import = Import {
+        earlier_bytes: 0,
         exchange: message.exchange.as_bytes(),
         routing_key: message.routing_key.as_bytes(),
         properties: &message.properties,

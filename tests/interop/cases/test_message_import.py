@@ -229,6 +229,40 @@ def test_an_import_continues_after_a_crash(site, until):
     assert (command.returncode, Site(site.node).bodies("q")) == (0, numbers(1100))
 
 
+@ways
+@pytest.mark.parametrize("count, code", [(4, 0), (7, 1)])
+def test_a_restore_into_a_full_stream_keeps_its_lines_after_a_restart(site, until, tmp_path, way, count, code):
+    # The stream has room for five lines, and two lines fill a request.
+    size = 600_000
+    site.queue("log", *["old".ljust(size)] * 6, **STREAM, **{"x-max-length-bytes": 5 * size + 10_000})
+    lines = [line(one.ljust(size)) + b"\n" for one in numbers(count)]
+    amqp = [binary(), *PUBLISH, "log", "--url", f"amqp://guest:guest@{site.node.host}:{site.node.port}"]
+    command = {
+        "import": site.command("messages", "import", "log", "-"),
+        "publish": site.command(*PUBLISH, "log"),
+        "amqp": amqp,
+        "outbox": [*amqp, "--outbox", tmp_path / "outbox"],
+    }[way]
+
+    def restored():
+        return [body.strip() for body in site.bodies("log") if not body.startswith("old")]
+
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as run:
+        run.stdin.write(b"".join(lines[:3]))
+        run.stdin.flush()
+        until(lambda: len(restored()) >= 2)
+        site.node.stop()
+        site.node.start()
+        _, said = run.communicate(b"".join(lines[3:]), timeout=120)
+    assert (run.returncode, restored()) == (code, numbers(min(count, 5))), said
+
+
+def test_a_restore_that_waits_for_room_writes_one_audit_record(site, restore, until):
+    site.queue("waiting", **{"x-max-length": 1})
+    restore("amqp", "waiting", [line("a"), line("b")], code=1)
+    assert len(until(lambda: site.api.get("audit", action="messages.imported", object="waiting"))) == 1
+
+
 def test_a_repeated_request_stores_nothing_twice_on_the_next_leader(until):
     with Cluster() as cluster:
         leader = cluster.leader()

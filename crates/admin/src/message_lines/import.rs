@@ -66,6 +66,7 @@ impl ParsedLine {
             .encode(&mut properties)
             .map_err(EncodeError::Properties)?;
         Ok(encode(Import {
+            earlier_bytes: 0,
             exchange,
             routing_key,
             properties: &properties,

@@ -1,10 +1,12 @@
 //! An open message, encoded once for all of its attempts.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::time::Instant;
 
 use bytes::Bytes;
 use menzil_amqp_codec::methods::{BasicPublish, Method};
+use menzil_model::Value;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
@@ -36,6 +38,8 @@ pub(super) struct Entry {
     pub(super) may_be_stored: bool,
     /// Whether it is mandatory and has a BCC header.
     pub(super) has_bcc: bool,
+    /// Whether it is a line of an export that `menzil publish` restores.
+    pub(super) is_import: bool,
     pub(super) deadline: Instant,
     /// Its share of the window.
     pub(super) permits: u32,
@@ -67,6 +71,7 @@ impl Entry {
                 has_bcc: message.mandatory
                     && (message.properties.headers.as_ref())
                         .is_some_and(|all| all.get("BCC").is_some()),
+                is_import: message.exchange == "amq.menzil.import",
                 deadline,
                 permits: 0,
                 head,
@@ -97,9 +102,34 @@ impl Entry {
         self.method().map(|method| method.exchange)
     }
 
-    /// Whether it is a line of an export that `menzil publish` restores.
-    pub(super) fn is_import(&self) -> bool {
-        self.exchange() == Some(b"amq.menzil.import".as_slice())
+    /// The most bytes that the broker stores for an import.
+    pub(super) fn import_bytes(&self) -> u64 {
+        (self.import_header().len() + self.body.len()) as u64
+    }
+
+    /// Overwrites the first field of the import header.
+    pub(super) fn set_earlier_import_bytes(&mut self, bytes: u64) {
+        let header = self.import_header();
+        if let Some(field) = self
+            .head
+            .get_mut(header)
+            .and_then(<[u8]>::first_chunk_mut::<8>)
+        {
+            *field = bytes.to_be_bytes();
+        }
+    }
+
+    /// Where the value of the import header is in `head`. The range is empty if there is none.
+    fn import_header(&self) -> Range<usize> {
+        let properties = menzil_model::Properties::parse(self.parts().1).unwrap_or_default();
+        let header = properties
+            .header_fields()
+            .find(|(name, _)| *name == b"x-menzil-import");
+        let Some((_, Value::Binary(value))) = header else {
+            return Range::default();
+        };
+        let start = value.as_ptr().addr() - self.head.as_ptr().addr();
+        start..start + value.len()
     }
 
     pub(super) fn message_id(&self) -> Option<ShortString> {

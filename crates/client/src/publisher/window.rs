@@ -55,6 +55,10 @@ pub(super) struct Window {
     has_expired_pending: bool,
     /// Whether a pending entry may have a BCC header.
     has_bcc_pending: bool,
+    /// The size of the confirmed and pending imports. Each import carries it, because the broker
+    /// counts for each connection how much of a stream they fill.
+    import_bytes_sent: u64,
+    import_bytes_confirmed: u64,
     /// No entry expires before it.
     next_deadline: Option<Instant>,
     retries: u32,
@@ -78,6 +82,8 @@ impl Window {
             pending_max: usize::MAX,
             has_expired_pending: false,
             has_bcc_pending: false,
+            import_bytes_sent: 0,
+            import_bytes_confirmed: 0,
             next_deadline: None,
             retries: options.retries,
             retry_delay: options.retry_delay,
@@ -135,6 +141,10 @@ impl Window {
                 });
             }
             entry.attempts += 1;
+            if entry.is_import {
+                entry.set_earlier_import_bytes(self.import_bytes_sent);
+                self.import_bytes_sent += entry.import_bytes();
+            }
             self.has_bcc_pending =
                 entry.has_bcc || self.has_bcc_pending && !self.pending.is_empty();
             (entry.state, entry.sequence) = (MessageState::Pending, self.last_sequence);
@@ -172,6 +182,9 @@ impl Window {
         self.accept(&mut entry);
         if is_ack {
             self.counts.confirmed += 1;
+            if entry.is_import {
+                self.import_bytes_confirmed += entry.import_bytes();
+            }
             self.freed += entry.permits as usize;
             return entry.confirm();
         }
@@ -277,11 +290,12 @@ impl Window {
         }
         (self.last_sequence, self.last_returned) = (0, 0);
         self.has_expired_pending = false;
+        self.import_bytes_sent = self.import_bytes_confirmed;
         unknown
     }
 
     pub(super) fn has_pending_import(&self) -> bool {
-        self.pending.iter().any(Entry::is_import)
+        self.pending.iter().any(|one| one.is_import)
     }
 
     /// The channel was closed because an import found no room. All entries keep their order, and the
@@ -293,7 +307,7 @@ impl Window {
         for entry in &mut self.queued {
             entry.refusals = 0;
             // The broker stores imports in order, and confirms one that it already has.
-            if is_first_refused && entry.is_import() {
+            if is_first_refused && entry.is_import {
                 entry.state = MessageState::Waiting;
                 entry.may_be_stored = false;
             }

@@ -4,8 +4,8 @@
 //! rest of the message is in the header [`HEADER`], and all other properties are ignored:
 //!
 //! ```text
-//! header := flags:u8  [import:u64  line:u64]  exchange:short  routing key:short  notes:long
-//!           stored properties
+//! header := earlier bytes:u64  flags:u8  [import:u64  line:u64]  exchange:short
+//!           routing key:short  notes:long  stored properties
 //! ```
 
 use bytes::Bytes;
@@ -34,6 +34,9 @@ const ALLOWS_TRANSIENT: u8 = 4;
 /// A message without its body. Nothing in it is trusted.
 #[derive(Clone, Copy, Debug)]
 pub struct Import<'a> {
+    /// The most bytes that the run has stored before this message. The publisher of `menzil-client`
+    /// overwrites it in the encoded header each time that it sends the message.
+    pub earlier_bytes: u64,
     /// The exchange that the message was published to; at most 255 bytes.
     pub exchange: &'a [u8],
     /// Its routing key; at most 255 bytes.
@@ -89,7 +92,9 @@ impl<'a> Import<'a> {
         } else {
             0
         };
-        let mut out = vec![durable | has_id | transient];
+        let mut out = Vec::new();
+        out.put_u64(self.earlier_bytes);
+        out.push(durable | has_id | transient);
         if let Some(id) = self.id {
             out.put_u64(id.import);
             out.put_u64(id.line);
@@ -119,6 +124,7 @@ impl<'a> Import<'a> {
 
     fn decode(encoded: &'a [u8]) -> Result<Self, Truncated> {
         let mut reader = Reader::new(encoded);
+        let earlier_bytes = reader.u64()?;
         let flags = reader.u8()?;
         let id = if flags & HAS_ID == 0 {
             None
@@ -129,6 +135,7 @@ impl<'a> Import<'a> {
             })
         };
         Ok(Self {
+            earlier_bytes,
             exchange: reader.short_string()?,
             routing_key: reader.short_string()?,
             notes: reader.long_string()?,

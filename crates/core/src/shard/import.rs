@@ -19,8 +19,8 @@ use crate::routing::Route;
 /// How an import arrives.
 #[derive(Clone, Copy)]
 enum Sender {
-    /// In a request with this random number, which stops at a full queue.
-    Request(u64),
+    /// In a request, which stops at a full queue.
+    Request(ActionStep),
     /// From a link, which has announced this identifier and waits at a full queue.
     Link(ForwardedMessageId),
     /// From a publisher, which keeps its lines in order after a refusal.
@@ -29,19 +29,19 @@ enum Sender {
 
 impl Shard {
     /// Executes an import that [`Shard::permit`] has allowed. A refusal leaves the channel open.
-    /// `action` identifies the import if its lines do not.
+    /// `step` identifies the import if its lines do not.
     #[doc(hidden)]
     pub fn execute_import(
         &mut self,
         now: u64,
         key: ChannelKey,
         publish: &PublishRef<'_>,
-        action: u64,
+        step: ActionStep,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Result<(), Refusal> {
         let mut cx = Context { now, log, effects };
-        let stored = self.store_import(&mut cx, key, publish, Sender::Request(action));
+        let stored = self.store_import(&mut cx, key, publish, Sender::Request(step));
         self.process_pending_work(&mut cx);
         stored.map(drop)
     }
@@ -142,20 +142,23 @@ impl Shard {
         if let Some(index) = original {
             return Ok(index);
         }
-        let action = match sender {
-            Sender::Request(action) => Some(id.map_or(action, |id| id.link)),
+        let step = match sender {
+            Sender::Request(step) => Some(ActionStep {
+                action: id.map_or(step.action, |id| id.link),
+                ..step
+            }),
             Sender::Link(_) => None,
             // An outbox keeps the identifiers of its lines from one run to the next.
-            Sender::Channel => Some(key.connection.0),
+            Sender::Channel => Some(ActionStep {
+                action: key.connection.0,
+                earlier_bytes: import.earlier_bytes,
+            }),
         };
         let source = Source::Import(id);
         let target = TransferTarget {
             queue,
             allows_transient: import.allows_transient,
-            step: action.map(|action| ActionStep {
-                action,
-                earlier_bytes: 0,
-            }),
+            step,
         };
         self.transfer_to_queue(cx, source, &Arc::new(message), import.is_durable, target)
             .map_err(|error| Refusal::Destination { queue: name, error })

@@ -1,6 +1,6 @@
 //! Imports messages one at a time, so that each has its own outcome.
 
-use menzil_core::{Publish, Refusal, Request, TransferError};
+use menzil_core::{ActionStep, Publish, Refusal, Request, TransferError};
 use menzil_model::text_of;
 
 use super::{Client, Failure, RETRY_AFTER, STOPPING};
@@ -25,17 +25,17 @@ impl From<Failure> for ImportError {
 
 impl Client {
     /// Executes a publish of [`menzil_core::import`]. The caller must sync the log before it reports
-    /// the result. `action` is a random number that all messages of the request share. `waits` counts
+    /// the result. All messages of the request share the random `step.action`. `waits` counts
     /// how often they have waited for consumers.
     #[doc(hidden)]
     pub async fn import(
         &mut self,
         publish: Publish,
-        action: u64,
+        step: ActionStep,
         waits: &mut u32,
     ) -> Result<(), ImportError> {
         loop {
-            match self.try_import(&publish, action).await {
+            match self.try_import(&publish, step).await {
                 Err(ImportError::Destination(error))
                     if self.wait_for_consumers(error, waits).await => {}
                 outcome => return outcome,
@@ -43,12 +43,12 @@ impl Client {
         }
     }
 
-    async fn try_import(&mut self, publish: &Publish, action: u64) -> Result<(), ImportError> {
+    async fn try_import(&mut self, publish: &Publish, step: ActionStep) -> Result<(), ImportError> {
         self.wait_for_room().await?;
         let key = self.key;
         let request = Request::Publish(publish.clone());
         let imported = self.if_permitted(request, |_, batch, touched| {
-            batch.execute_import(key, &publish.borrowed(), action, touched)
+            batch.execute_import(key, &publish.borrowed(), step, touched)
         });
         match imported.await? {
             Ok(()) => Ok(()),

@@ -5,7 +5,7 @@ mod upload;
 
 use menzil_base::entropy::entropy;
 use menzil_core::import::{LINES_REMEMBERED, LineId};
-use menzil_core::{Publish, Right, Subject};
+use menzil_core::{ActionStep, Publish, Right, Subject};
 use menzil_model::Name;
 use menzil_node::client::{Client, ImportError};
 
@@ -43,6 +43,7 @@ type Line = (u64, Result<Publish, ImportError>);
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/import", tag = "messages", params(
     ("import_id" = Option<u64>, Query, description = "A random number. Repeating the latest request with this number stores nothing twice. The body can then have 8,192 lines"),
     ("first_line" = Option<u64>, Query, description = "The number of the body's first line in the whole import; 1 by default"),
+    ("earlier_bytes" = Option<u64>, Query, description = "The `bytes` of the response to the preceding lines. It keeps a stream from discarding them after a restart or a change of leader"),
 ), request_body(content = String, content_type = "application/x-ndjson"),
     responses((status = 200, body = MessagesImported))))]
 pub(crate) async fn import_messages(
@@ -64,7 +65,7 @@ pub(crate) async fn import_messages(
         )));
     }
     let mut upload = Upload::new(&change, request.into_body());
-    let mut result = MessagesImported::default();
+    let mut result = MessagesImported::new(query.number("earlier_bytes")?.unwrap_or(0));
     let action = (entropy() >> u64::BITS) as u64;
     let mut number = parser.first_line;
     loop {
@@ -112,12 +113,17 @@ async fn store(
                 result.skip();
                 continue;
             }
+            let step = ActionStep {
+                action,
+                earlier_bytes: result.bytes,
+            };
+            let bytes = publish.as_ref().map_or(0, stored_bytes_max);
             let outcome = match publish {
-                Ok(publish) => client.import(publish, action, &mut waits).await,
+                Ok(publish) => client.import(publish, step, &mut waits).await,
                 Err(error) => Err(error),
             };
             match outcome {
-                Ok(()) => result.affected += 1,
+                Ok(()) => result.add_stored(bytes),
                 Err(error) => result.fail(number, error, &queue),
             }
         }
@@ -167,6 +173,12 @@ impl Parser {
         };
         Err(ImportError::Refused(problem.to_owned()))
     }
+}
+
+/// The import header is larger than the envelope and the metadata that are stored from it.
+fn stored_bytes_max(publish: &Publish) -> u64 {
+    let parts = publish.body.iter().chain([&publish.properties]);
+    parts.map(|part| part.len() as u64).sum()
 }
 
 fn unread(error: &ApiError) -> ImportError {

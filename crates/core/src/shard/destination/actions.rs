@@ -16,7 +16,7 @@ const TARGETS_MAX: usize = 8192;
 pub struct ActionStep {
     /// Identifies the action across its requests.
     pub action: u64,
-    /// The most bytes that it stored before a restart or a change of leader.
+    /// The most bytes that it stored before a restart, a reconnection or a change of leader.
     pub earlier_bytes: u64,
 }
 

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use menzil_core::{
-    ChannelKey, DryRunTotals, PublishRef, ReceiveLimits, Refusal, TransferError, TransferTarget,
+    ActionStep, ChannelKey, DryRunTotals, PublishRef, ReceiveLimits, Refusal, TransferError,
+    TransferTarget,
 };
 use menzil_model::{ConnectionId, Message, QueueId, Sequence};
 
@@ -58,12 +59,12 @@ impl Batch<'_> {
         &mut self,
         key: ChannelKey,
         publish: &PublishRef<'_>,
-        action: u64,
+        step: ActionStep,
         touched: &mut FlushList,
     ) -> Result<(), Refusal> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
-        shard.execute_import(outlet.now_ms, key, publish, action, log, &mut outlet)
+        shard.execute_import(outlet.now_ms, key, publish, step, log, &mut outlet)
     }
 
     /// See [`menzil_core::Shard::delete_messages`].

@@ -14,7 +14,9 @@ const FAILURES_MAX: usize = 1000;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct MessagesImported {
     /// Messages that were stored, also by an earlier request with the same `import_id`.
-    pub(super) affected: u64,
+    affected: u64,
+    /// An upper bound of the bytes stored, including `earlier_bytes`.
+    pub(super) bytes: u64,
     /// Lines that were not imported, including those from `stopped_line` on.
     failed: u64,
     /// The first 1,000 lines that failed alone.
@@ -45,6 +47,18 @@ enum ImportStop {
 }
 
 impl MessagesImported {
+    pub(super) fn new(earlier_bytes: u64) -> Self {
+        Self {
+            bytes: earlier_bytes,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn add_stored(&mut self, bytes: u64) {
+        self.affected += 1;
+        self.bytes = self.bytes.saturating_add(bytes);
+    }
+
     pub(super) fn has_stopped(&self) -> bool {
         self.stopped.is_some()
     }
