@@ -32,6 +32,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     }
     let rules = TopicRules::load(&settings)?.map(Arc::new);
     let tls = node.tls.prepare(&settings)?;
+    let previous_users = node.users.table();
     // This is the last step that can fail, and the first that changes anything.
     node.users.reload(&settings)?;
     node.tls.replace(tls);
@@ -45,6 +46,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     for link in node.connections.lock().values() {
         link.request_permission_check();
     }
+    review::hold_sessions_of_removed(node, &previous_users);
     review::after_reload(node, rules.as_deref());
     let running = fixed(&node.settings);
     for (key, value) in fixed(&settings) {

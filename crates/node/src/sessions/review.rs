@@ -16,6 +16,7 @@ use crate::access::{self, Identity, PermissionCache, PermissionCheck, Subject};
 use crate::catalog::Catalog;
 use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, FlushList};
+use crate::users::UserTable;
 
 /// Makes queues forget the affected users who have only declared them and may not read them, because
 /// those have no right to lose. Call it while the previous permissions still apply.
@@ -129,6 +130,25 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
         review_offline(node, &shard, rules);
         review_queue_users(node, &shard);
         crate::owners::review(node, &shard);
+    }
+}
+
+/// Puts the sessions of the users that a reload has removed on hold. With an external backend, no
+/// later review could tell them from that backend's users.
+#[doc(hidden)]
+pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
+    let current = node.users.table();
+    let is_removed = |stored: &Name| {
+        let owner = SessionOwner::decode(stored);
+        let name = owner.name().as_bytes();
+        previous.decides(name) && !current.decides(name)
+    };
+    for shard in node.shards.all() {
+        shard.change_sessions(node, is_removed, |client, batch, touched| {
+            if !has_internal_rights(node, client) {
+                batch.hold_queue_by_id(client.session, touched);
+            }
+        });
     }
 }
 
