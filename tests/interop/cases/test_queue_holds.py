@@ -6,6 +6,7 @@ import pytest
 from conftest import declare, put
 from doctor_repairs import clears, follow
 from mqtt_node import node as start_node  # noqa: F401
+from mqtt_node import user_entry
 from stomp_fixtures import raw
 from test_full_disk import SETTINGS, Publisher, small_disk  # noqa: F401
 from test_lockout import EXPIRING, LOGIN, broker, consume, device, outlast_expiry, permit, queues  # noqa: F401
@@ -411,6 +412,7 @@ def test_a_source_in_a_cycle_of_links_expires_only_when_it_is_empty(broker, amqp
     broker.api("PUT", "operator-policies/%2F/expiry", {"pattern": "^source$", "definition": {"expires": 500}})
     outlast_expiry()
     assert [one["messages"] for one in broker.api("GET", "queues/%2F")] == [1]
+    until(lambda: any(one["kind"] == "on_hold" for one in broker.api("GET", "doctor")["findings"]), "the finding")
     broker.api("DELETE", "queues/%2F/source/contents")
     until(lambda: not broker.api("GET", "queues/%2F"), "the expiry of the empty source")
 
@@ -465,3 +467,11 @@ def test_a_permission_lost_during_a_failover_begins_holds(amqp, issuer, has_oaut
         old.resume()
         until(lambda: "a queue is on hold" in new.log_tail(100), "the hold")
         until(lambda: new.api("GET", "mqtt/sessions")[0].get("on_hold"), "the hold of the session")
+
+
+def test_a_reload_holds_the_sessions_of_a_removed_user_beside_an_external_backend(start_node, issuer):  # noqa: F811
+    server = start_node(issuer.settings + user_entry("app", password="secret"))
+    server.mqtt("device", clean=False, **LOGIN).disconnect()
+    assert not server.api().get("mqtt/sessions")[0].get("on_hold")
+    server.reload(issuer.settings)
+    assert server.api().get("mqtt/sessions")[0]["on_hold"]

@@ -93,11 +93,16 @@ impl Shard {
         }
     }
 
-    /// The same for a link that only lacks demand. A source in a cycle is not put on hold, because
-    /// the unused queues of a cycle would then never expire.
+    /// The same for a link that only lacks demand. The unused queues of a cycle must still expire,
+    /// so such a source is put on hold only if the link's cancellation would delete it.
     pub(super) fn hold_idle_sources(&mut self, key: ChannelKey, log: &mut dyn Log) {
         for (id, name) in self.unknown_sources(key) {
-            if !self.lockout.cyclic_sources.contains(&name) {
+            let is_auto_delete = self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(|queue| queue.definition.auto_delete);
+            if is_auto_delete || !self.lockout.cyclic_sources.contains(&name) {
                 self.hold_queue(id, log);
             }
         }
@@ -199,14 +204,26 @@ impl Shard {
         self.finish(cx.log);
     }
 
-    /// The queues and sessions that are on hold, except for the sources of defined links.
+    /// The queues and sessions that are on hold, except for the sources of links outside cycles.
     #[doc(hidden)]
     pub fn holds(&self) -> Vec<QueueId> {
         let names = self.lockout.link_sources.iter();
         let sources: BTreeSet<_> = names
             .filter_map(|name| self.queue_id(name.as_bytes()))
             .collect();
-        let holds = self.lockout.holds.keys().copied();
+        let cyclic = self
+            .lockout
+            .cyclic_sources
+            .iter()
+            .filter_map(|name| self.queue_id(name.as_bytes()))
+            .filter(|id| !self.lockout.is_on_hold(*id))
+            .filter(|id| {
+                self.queues
+                    .by_id
+                    .get(id)
+                    .is_some_and(|queue| self.lockout.keeps(queue))
+            });
+        let holds = self.lockout.holds.keys().copied().chain(cyclic);
         holds.filter(|id| !sources.contains(id)).collect()
     }
 
