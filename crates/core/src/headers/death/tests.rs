@@ -90,7 +90,8 @@ fn dead_letter_headers_match_rabbitmq_in_content_and_order() {
         .field("b", Value::LongString(b"3"))
         .build();
     let message = message_with_headers(Some(&table), Some(b"0100"));
-    let (queue, exchange) = (Name::from("work"), Name::from("dlx"));
+    let queue = Name::from("work");
+    let exchange = Name::from("dlx");
     let letter = build_dead_letter(
         &message,
         &dead_letter_event(&queue, DeadLetterReason::Rejected, &exchange),
@@ -123,7 +124,9 @@ fn dead_letter_headers_match_rabbitmq_in_content_and_order() {
 
 #[test]
 fn deaths_of_one_queue_and_reason_are_counted_and_come_first() {
-    let (work, retry, exchange) = (Name::from("work"), Name::from("retry"), Name::from("dlx"));
+    let work = Name::from("work");
+    let retry = Name::from("retry");
+    let exchange = Name::from("dlx");
     let mut dead = message_with_headers(None, None);
     for (queue, reason, now) in [
         (&work, DeadLetterReason::Rejected, 1_000),
@@ -159,7 +162,9 @@ fn deaths_of_one_queue_and_reason_are_counted_and_come_first() {
 
 #[test]
 fn a_loop_without_a_rejection_is_a_cycle() {
-    let (one, two, exchange) = (Name::from("one"), Name::from("two"), Name::from("dlx"));
+    let one = Name::from("one");
+    let two = Name::from("two");
+    let exchange = Name::from("dlx");
     let mut message = message_with_headers(None, None);
     for (queue, reason) in [
         (&one, DeadLetterReason::Rejected),
@@ -174,7 +179,8 @@ fn a_loop_without_a_rejection_is_a_cycle() {
 
 #[test]
 fn client_x_death_headers_count_only_if_enabled() {
-    let (queue, exchange) = (Name::from("work"), Name::from("dlx"));
+    let queue = Name::from("work");
+    let exchange = Name::from("dlx");
     let once = build_dead_letter(
         &message_with_headers(None, None),
         &dead_letter_event(&queue, DeadLetterReason::Rejected, &exchange),
@@ -196,7 +202,9 @@ fn client_x_death_headers_count_only_if_enabled() {
 
 #[test]
 fn a_dead_letter_routing_key_replaces_all_keys() {
-    let (queue, exchange, key) = (Name::from("q"), Name::from("dlx"), Name::from("new"));
+    let queue = Name::from("q");
+    let exchange = Name::from("dlx");
+    let key = Name::from("new");
     let mut notes = Vec::new();
     notes.put_long_string(b"hidden");
     let message =
@@ -227,7 +235,8 @@ fn a_dead_letter_routing_key_replaces_all_keys() {
 
 #[test]
 fn history_is_omitted_if_the_headers_are_too_large() {
-    let (queue, exchange) = (Name::from("q"), Name::from("dlx"));
+    let queue = Name::from("q");
+    let exchange = Name::from("dlx");
     let huge = vec![b'v'; PROPERTIES_BYTES_MAX - 40];
     let table = TableBuilder::new()
         .field("k", Value::LongString(&huge))
