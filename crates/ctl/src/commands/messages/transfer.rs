@@ -300,7 +300,7 @@ impl Totals {
         }
         if self.skipped == 0 && self.passed_over > 0 {
             warning(&format!(
-                "Passed over: {} that consumers took, or that expired or left the queue meanwhile",
+                "Ignored: {} that consumers took, or that expired or left the queue meanwhile",
                 messages(self.passed_over)
             ));
         }
