@@ -4,6 +4,7 @@
 //! therefore try the CAs that a chain names one at a time, beginning with the valid ones.
 
 use std::cmp::Reverse;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, Error, RootCertStore};
@@ -28,6 +29,8 @@ pub(crate) struct Authority {
     /// It holds only this certificate, or nothing if that may not issue others.
     pub(crate) roots: RootCertStore,
     pub(crate) is_listed: bool,
+    /// It may not issue others, but has signed a certificate of a refused peer.
+    has_refused_peer: AtomicBool,
 }
 
 /// A CA to which a peer's chain may lead.
@@ -121,9 +124,38 @@ impl Authorities {
             Error::InvalidCertificate(CertificateError::UnknownIssuer)
         ) && chain.any(has_unusable_issuer)
         {
+            self.note_refused(der);
+            for one in intermediates.iter().take(INTERMEDIATES_MAX) {
+                self.note_refused(one);
+            }
             return explained(WHY).into();
         }
         error
+    }
+
+    /// The signature is checked, because any peer can name a listed certificate as its issuer.
+    fn note_refused(&self, der: &[u8]) {
+        let Some((whole, issued)) = Certificate::from_der(der).ok().zip(Outline::read(der)) else {
+            return;
+        };
+        for one in self.iter().filter(|one| one.roots.is_empty()) {
+            if one.outline.subject == issued.issuer
+                && *one.der != *der
+                && one
+                    .parse()
+                    .is_some_and(|own| check_issuer(&own, &whole, der).is_ok())
+            {
+                one.has_refused_peer.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
+    pub(crate) fn refused_issuers(&self) -> Vec<String> {
+        self.iter()
+            .filter(|one| one.has_refused_peer.load(Ordering::Relaxed))
+            .filter_map(Authority::parse)
+            .map(|one| one.subject().to_string())
+            .collect()
     }
 
     fn candidate<'a>(
@@ -167,6 +199,7 @@ impl Authority {
             der,
             roots: RootCertStore::empty(),
             is_listed,
+            has_refused_peer: AtomicBool::new(false),
         };
         if !is_listed || authority.parse().as_ref().is_none_or(may_issue) {
             authority.roots.add(authority.der.clone())?;

@@ -145,6 +145,12 @@ impl ClientVerifier {
         })
     }
 
+    /// The subjects of the listed certificates that may not issue others, but have signed the
+    /// certificate of a refused client.
+    pub fn refused_issuers(&self) -> Vec<String> {
+        self.policy.authorities.refused_issuers()
+    }
+
     fn check_chain(
         &self,
         der: &CertificateDer<'_>,

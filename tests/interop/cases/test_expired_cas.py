@@ -41,7 +41,11 @@ def files(tmp_path_factory):
     issue("expired", "fleet", CA, -1, key="valid")
     issue("expiring", "fleet", CA, 20, key="valid")
     issue("unusable", "fleet", f"{CA}\nkeyUsage=digitalSignature", key="valid")
+    issue("signing", "fleet", "keyUsage=digitalSignature", key="valid")
+    issue("extended", "fleet", "extendedKeyUsage=clientAuth", key="valid")
+    issue("leaf", "fleet", "basicConstraints=CA:FALSE", key="valid")
     issue("namesake", "fleet", CA)
+    issue("stranger", "device", LEAF, issuer="namesake")
     issue("middle", "middle", CA, issuer="valid")
     issue("server", "server", LEAF, issuer="valid")
     issue("v1", "device", "", issuer="valid")
@@ -188,3 +192,16 @@ def test_a_ca_that_may_not_issue_is_reported_until_it_is_issued_again(node, file
     listed.write_text((files / "valid.pem").read_text())
     server.reload()
     until(lambda: is_admitted(server, files, "server") and not is_reported(), 60)
+
+
+@pytest.mark.parametrize(("ca", "client"), [("signing", "server"), ("extended", "v1"), ("leaf", "server")])
+def test_a_certificate_that_is_no_ca_is_reported_once_its_client_is_refused(node, files, ca, client):
+    server = tls_node(node, files, tls_client_ca=files / f"{ca}.pem")
+
+    def kinds():
+        return [one["kind"] for one in server.api().get("doctor")["findings"]]
+
+    assert not is_admitted(server, files, "stranger")
+    assert "unusable_ca" not in kinds()
+    assert not is_admitted(server, files, client)
+    until(lambda: "unusable_ca" in kinds())

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_tls::{ClientPolicy, ClientVerifier, is_unusable_ca};
+use menzil_tls::{ClientPolicy, ClientVerifier, is_unusable_ca, may_issue};
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -26,6 +26,7 @@ struct Profile {
     options: TlsOptions,
     files: Files,
     config: Arc<ServerConfig>,
+    verifier: Option<Arc<ClientVerifier>>,
     /// The server's chain, followed by the clients' CAs.
     certificates: Vec<Certificate>,
     chain_length: usize,
@@ -105,6 +106,9 @@ impl Material {
             .values()
             .flat_map(|profile| profile.unusable_cas.clone())
             .collect();
+        for verifier in self.0.values().filter_map(|one| one.verifier.as_ref()) {
+            all.extend(verifier.refused_issuers());
+        }
         all.sort();
         all.dedup();
         all
@@ -134,7 +138,8 @@ impl Material {
 impl Profile {
     fn load(options: TlsOptions) -> Result<Self, String> {
         let files = Files::read(&options)?;
-        let config = Arc::new(files.config(&options)?);
+        let verifier = files.verifier(&options)?;
+        let config = Arc::new(files.config(&options, verifier.clone())?);
         let mut certificates = Vec::new();
         for file in std::iter::once(&files.chain).chain(&files.authorities) {
             for der in file.certificates()? {
@@ -163,6 +168,7 @@ impl Profile {
             options,
             files,
             config,
+            verifier,
             certificates,
         })
     }
@@ -202,6 +208,7 @@ impl Files {
         unusable.retain(|one| {
             others
                 .iter()
+                .filter(|other| may_issue(other))
                 .all(|other| other.subject_public_key_info() != one.subject_public_key_info())
         });
         Ok(unusable
@@ -214,7 +221,15 @@ impl Files {
         self.authorities.is_some() || self.clients.is_some()
     }
 
-    fn config(&self, options: &TlsOptions) -> Result<ServerConfig, String> {
+    fn config(
+        &self,
+        options: &TlsOptions,
+        verifier: Option<Arc<ClientVerifier>>,
+    ) -> Result<ServerConfig, String> {
+        let verifier: Arc<dyn ClientCertVerifier> = match verifier {
+            Some(verifier) => verifier,
+            None => WebPkiClientVerifier::no_client_auth(),
+        };
         let setting = options.setting("ciphers");
         let provider = Arc::new(ciphers::provider_with(&setting, &options.ciphers)?);
         let wanted = &options.versions;
@@ -235,7 +250,7 @@ impl Files {
                     options.setting("versions")
                 )
             })?
-            .with_client_cert_verifier(self.verifier(options)?)
+            .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
         if self.verifies_clients() {
             // A resumed session presents no certificate, so it could outlive a revoked one.
@@ -245,9 +260,9 @@ impl Files {
         Ok(config)
     }
 
-    fn verifier(&self, options: &TlsOptions) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    fn verifier(&self, options: &TlsOptions) -> Result<Option<Arc<ClientVerifier>>, String> {
         if !self.verifies_clients() {
-            return Ok(WebPkiClientVerifier::no_client_auth());
+            return Ok(None);
         }
         let ca_file = self.authorities.as_ref();
         let crl_file = self.revocations.as_ref();
@@ -262,6 +277,8 @@ impl Files {
             allows_expired_ca: options.allows_expired_ca,
         });
         let suspect = crl_file.or(ca_file).unwrap_or(&self.chain);
-        Ok(Arc::new(verifier.map_err(|error| suspect.wrong(error))?))
+        Ok(Some(Arc::new(
+            verifier.map_err(|error| suspect.wrong(error))?,
+        )))
     }
 }
