@@ -6,6 +6,7 @@
 //!                new leader: Offer without progress, on a new substream
 //! entry stops    entry: Closing, then the input that has arrived
 //!                entry: Interrupt, and closes its end     leader: confirms, and closes its end
+//! leader closes  leader: Flush          entry: the input that has arrived, then Flushed
 //! crash          new leader: Offer with progress, on a new substream
 //!                entry: Resume          new leader: Refused | Ticket, Progress…
 //! ```
@@ -54,6 +55,11 @@ pub enum TunnelMessage {
     Interrupt,
     /// The entry node has begun to close the client, so rate limits end. It needs feature level 3.
     Closing,
+    /// The leader has begun to close the client, and asks for the input that has reached the entry
+    /// node. It needs feature level 3.
+    Flush,
+    /// That input precedes this message.
+    Flushed,
 }
 
 impl TunnelMessage {
@@ -85,6 +91,8 @@ impl TunnelMessage {
             Self::Moved => out.put_u8(8),
             Self::Interrupt => out.put_u8(11),
             Self::Closing => out.put_u8(12),
+            Self::Flush => out.put_u8(13),
+            Self::Flushed => out.put_u8(14),
             Self::Offer {
                 client,
                 term,
@@ -146,6 +154,8 @@ impl TunnelMessage {
             },
             11 => Self::Interrupt,
             12 => Self::Closing,
+            13 => Self::Flush,
+            14 => Self::Flushed,
             _ => return None,
         })
     }

@@ -1,10 +1,12 @@
 """Before the broker closes a connection, it executes the input that has arrived and confirms what it has stored."""
 
 import contextlib
+import fcntl
 import itertools
 import signal
 import socket
 import subprocess
+import termios
 import time
 
 import pytest
@@ -260,6 +262,33 @@ def test_a_stop_executes_the_input_that_waits_for_an_mqtt_rate_limit(is_follower
         entry.start()
         nodes.wait_until_replicated()
         assert {one["name"]: one["messages"] for one in entry.api("GET", "queues/%2F")} == {"data": 80, "will": 0}
+
+
+def send_until_blocked(sock, packet):
+    """Returns how many whole packets the peer's TCP stack has acknowledged."""
+    for count in range(2000):
+        sock.sendall(packet)
+        deadline = time.monotonic() + 0.5
+        while any(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4))):
+            if time.monotonic() > deadline:
+                return count
+            time.sleep(0.002)
+    pytest.fail("the rate limit did not block the client")
+
+
+@pytest.mark.parametrize(("cause", "keeps"), [("close", "true"), ("close", "false"), ("drain", "false")])
+def test_a_close_by_the_leader_executes_the_input_that_waits_on_the_entry_node(cause, keeps):
+    with Cluster(3, ["mqtt_publishes_per_second=1", "stop_seconds=20", f"cluster_keep_connections={keeps}"]) as nodes:
+        nodes.wait_until_replicated()
+        leader, entry = nodes.leader(), nodes.followers()[0]
+        leader.api("PUT", "queues/%2F/data", {"durable": True, "arguments": {"x-queue-type": "quorum"}})
+        leader.api("POST", "bindings/%2F/e/amq.topic/q/data", {"routing_key": "data"})
+        with rawmqtt.Client.connect(*entry.address("mqtt"), "device").sock as sock:
+            count = send_until_blocked(sock, rawmqtt.packet(0x30, b"\0\4data" + bytes(8000)))
+            leader.ctl(*(["drain"] if cause == "drain" else ["close_all_connections", "test"]))
+            until(lambda: not entry.api("GET", "connections"), "the close")
+        assert nodes.leader().api("GET", "queues/%2F/data")["messages"] >= count
+        assert "did not finish its input" not in leader.log
 
 
 def test_a_stop_does_not_wait_for_an_incomplete_request_head():

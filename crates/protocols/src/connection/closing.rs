@@ -28,6 +28,8 @@ pub(super) const CHECK_INTERVAL_MS: u64 = 20;
 pub(super) struct Closing {
     cause: Cause,
     input: ArrivedInput,
+    /// The entry node of a tunnel may still have input, so the end of `input` is not known yet.
+    awaits_entry: bool,
 }
 
 enum Cause {
@@ -51,12 +53,36 @@ impl Closing {
         state.interrupt();
         // The rest of a stop's time is for the commit and the closing handshake.
         let input = ArrivedInput::new(state, stop_ms(state) / 2);
-        Some(Box::new(Self { cause, input }))
+        Some(Box::new(Self {
+            cause,
+            input,
+            awaits_entry: request_flush(state),
+        }))
+    }
+
+    /// Extends the arrived input once the entry node has sent its part, or can send no more.
+    fn check_entry<R>(&mut self, state: &ConnectionState<R>) {
+        let link = &state.link;
+        let mut is_flushed = link.substream().is_none_or(|one| one.ending().is_some());
+        while !is_flushed && let Some(message) = take_entry_message(state) {
+            if message == TunnelMessage::Interrupt {
+                // `is_closed_by_entry` no longer finds the message.
+                link.close_for_transfer();
+            }
+            is_flushed = message == TunnelMessage::Flushed;
+        }
+        if is_flushed {
+            self.awaits_entry = false;
+            self.input.end_bytes = arrived_bytes(state);
+        }
     }
 
     /// Whether the arrived input is executed, or cannot be.
-    pub(super) fn is_due(&self, handler: &mut impl Handler) -> bool {
+    pub(super) fn is_due(&mut self, handler: &mut impl Handler) -> bool {
         let state = handler.state();
+        if self.awaits_entry {
+            self.check_entry(state);
+        }
         let link = &state.link;
         let cannot_execute = link.shard().is_none_or(|shard| shard.is_deleted())
             || link.has_move_request()
@@ -78,7 +104,7 @@ impl Closing {
     }
 
     fn is_executed(&self, handler: &mut impl Handler) -> bool {
-        !handler.has_waiting_input() && self.input.is_read(handler.state())
+        !self.awaits_entry && !handler.has_waiting_input() && self.input.is_read(handler.state())
     }
 }
 
@@ -92,7 +118,7 @@ pub(super) struct ArrivedInput {
 impl ArrivedInput {
     fn new<R>(state: &ConnectionState<R>, patience_ms: u64) -> Self {
         Self {
-            end_bytes: state.link.bytes_in.load(Ordering::Relaxed) + state.link.unread_bytes(),
+            end_bytes: arrived_bytes(state),
             deadline_ms: state.now_ms() + patience_ms,
         }
     }
@@ -104,6 +130,14 @@ impl ArrivedInput {
         is_supported.then(|| Self::new(state, stop_ms(state) * 3 / 4))
     }
 
+    /// For an entry node that answers [`TunnelMessage::Flush`]. The leader limits the time.
+    pub(super) fn for_flush<R>(state: &ConnectionState<R>) -> Self {
+        Self {
+            end_bytes: arrived_bytes(state),
+            deadline_ms: u64::MAX,
+        }
+    }
+
     pub(super) fn is_read<R>(&self, state: &ConnectionState<R>) -> bool {
         let link = &state.link;
         link.bytes_in.load(Ordering::Relaxed) >= self.end_bytes || link.unread_bytes() == 0
@@ -112,6 +146,22 @@ impl ArrivedInput {
     pub(super) fn is_overdue<R>(&self, state: &ConnectionState<R>) -> bool {
         state.now_ms() >= self.deadline_ms
     }
+}
+
+fn arrived_bytes<R>(state: &ConnectionState<R>) -> u64 {
+    state.link.bytes_in.load(Ordering::Relaxed) + state.link.unread_bytes()
+}
+
+/// On the leader: asks the entry node of a tunnel for its input. Returns whether it did.
+fn request_flush<R>(state: &ConnectionState<R>) -> bool {
+    if let Some(substream) = state.link.substream()
+        && state.link.shard().is_some()
+        && state.node.has_feature_level(3)
+    {
+        substream.send_control(&TunnelMessage::Flush.encode());
+        return true;
+    }
+    false
 }
 
 /// The cause, if this node's stop or drain closes the connection now.
@@ -143,7 +193,7 @@ pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
             return true;
         }
     }
-    // A move or a rate-limited connection may have taken the message.
+    // A move, a close or a rate-limited connection may have taken the message.
     state.link.closes_for_transfer() && state.link.writer().is_closed_by_peer()
 }
 

@@ -310,6 +310,7 @@ impl ResumableTunnel {
         let has_left = self.downstream.why_left().is_some();
         let unsent_before = self.upstream.unsent_bytes();
         self.upstream.poll_send(cx, has_left);
+        self.upstream.answer_flush(state);
         if has_left {
             // The leader learns of the close only after the rest of the input.
             let unsent = self.upstream.unsent_bytes();
@@ -350,8 +351,7 @@ impl ResumableTunnel {
             self.wait.as_ref().map(Wait::due_ms),
             self.stall_check_ms,
             self.memory.due_ms(now_ms),
-            self.closing
-                .is_some()
+            (self.closing.is_some() || self.upstream.is_flushing())
                 .then_some(now_ms + closing::CHECK_INTERVAL_MS),
             self.downstream.due_ms(now_ms),
         ];

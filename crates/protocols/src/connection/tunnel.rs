@@ -45,6 +45,8 @@ pub(crate) struct Tunnel {
     stall: Option<Pin<Box<Sleep>>>,
     /// While this node closes the client: the input that the leader still gets.
     last_input: Option<ArrivedInput>,
+    /// While the leader closes the client: the input that it has asked for.
+    requested_input: Option<ArrivedInput>,
 }
 
 impl Tunnel {
@@ -61,6 +63,7 @@ impl Tunnel {
             has_leader_closed: false,
             stall: None,
             last_input: None,
+            requested_input: None,
         })
     }
 
@@ -139,8 +142,11 @@ impl Tunnel {
         handler: &mut impl Handler,
         link: &ConnectionHandle,
     ) -> Poll<()> {
+        self.poll_control(cx, handler.state());
         loop {
             let sent = self.poll_client(cx, handler);
+            // Part of a TLS record is read without a result.
+            self.answer_flush(handler.state());
             match self.poll_leader(cx, handler, link, false) {
                 Poll::Ready(false) => return Poll::Ready(()),
                 Poll::Pending if sent.is_pending() => return self.poll_stall(cx, handler.state()),
@@ -149,9 +155,32 @@ impl Tunnel {
         }
     }
 
+    fn poll_control<R>(&mut self, cx: &mut Context<'_>, state: &ConnectionState<R>) {
+        while let Some(substream) = self.writer.substream()
+            && let Poll::Ready(Some(message)) = substream.poll_control(cx)
+        {
+            if TunnelMessage::decode(&message) == Some(TunnelMessage::Flush) {
+                self.requested_input = Some(ArrivedInput::for_flush(state));
+            }
+        }
+    }
+
+    /// Answers [`TunnelMessage::Flush`] once the arrived input is sent.
+    fn answer_flush<R>(&mut self, state: &ConnectionState<R>) {
+        if let Some(input) = &self.requested_input
+            && self.to_leader.is_empty()
+            && input.is_read(state)
+            && let Some(substream) = self.writer.substream()
+        {
+            substream.send_control(&TunnelMessage::Flushed.encode());
+            self.requested_input = None;
+        }
+    }
+
     /// Passes on one read from the client, or its close.
     fn poll_client(&mut self, cx: &mut Context<'_>, handler: &mut impl Handler) -> Poll<()> {
         ready!(self.to_leader.poll_flush(cx, &self.writer));
+        self.answer_flush(handler.state());
         self.stall = None;
         if self.has_client_left {
             return Poll::Pending;

@@ -20,6 +20,8 @@ use menzil_node::tunnel_message::TunnelMessage;
 use super::End;
 use super::queue::Queue;
 use super::wait::Prospect;
+use crate::connection::ConnectionState;
+use crate::connection::closing::ArrivedInput;
 
 /// During a wait, unsent input may exceed what the relay keeps by this much, for acknowledgements.
 const UNKEPT_BYTES_MAX: usize = 256 << 10;
@@ -46,6 +48,13 @@ enum Ticket {
     Denied,
 }
 
+/// The leader's unanswered [`TunnelMessage::Flush`].
+#[derive(Default)]
+struct Flush {
+    /// `None` until it is measured.
+    input: Option<ArrivedInput>,
+}
+
 pub(super) struct Upstream {
     relay: Box<dyn Relay>,
     /// `to_leader` is empty between calls of the relay.
@@ -64,6 +73,7 @@ pub(super) struct Upstream {
     is_relay_waiting: bool,
     has_resumed: bool,
     has_new_ticket: bool,
+    flush: Option<Box<Flush>>,
 }
 
 impl Upstream {
@@ -93,6 +103,7 @@ impl Upstream {
             is_relay_waiting: false,
             has_resumed: false,
             has_new_ticket: true,
+            flush: None,
         }
     }
 
@@ -231,6 +242,24 @@ impl Upstream {
         }
     }
 
+    pub(super) fn is_flushing(&self) -> bool {
+        self.flush.is_some()
+    }
+
+    /// Answers [`TunnelMessage::Flush`] once the arrived input is sent, or cannot be.
+    pub(super) fn answer_flush<R>(&mut self, state: &ConnectionState<R>) {
+        let Some(flush) = &mut self.flush else {
+            return;
+        };
+        let input = flush
+            .input
+            .get_or_insert_with(|| ArrivedInput::for_flush(state));
+        if input.is_read(state) && self.unsent_bytes() == 0 || !self.takes_input() {
+            self.flush = None;
+            self.send(&TunnelMessage::Flushed);
+        }
+    }
+
     pub(super) fn is_interrupted(&self) -> bool {
         self.last_message.is_some()
     }
@@ -285,6 +314,7 @@ impl Upstream {
                     (self.stage, self.has_resumed) = (Stage::Serving, true);
                 }
             }
+            TunnelMessage::Flush => self.flush = Some(Box::default()),
             TunnelMessage::Pause => {
                 self.stage = Stage::Paused;
                 self.send(&TunnelMessage::Paused);
@@ -305,6 +335,7 @@ impl Upstream {
             | TunnelMessage::Paused
             | TunnelMessage::Interrupt
             | TunnelMessage::Closing
+            | TunnelMessage::Flushed
             | TunnelMessage::Offer { .. }
             | TunnelMessage::Resume { .. } => return Err(End::Lost),
         }
@@ -363,6 +394,7 @@ impl Upstream {
     fn switch(&mut self, offer: Offer, stage: Stage) {
         (self.leader, self.term, self.stage) = (offer.leader, offer.term, stage);
         self.substream = Some(offer.substream);
+        self.flush = None;
     }
 
     /// The ticket, or why the connection ends with its leader.
