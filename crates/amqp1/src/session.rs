@@ -1,7 +1,7 @@
 //! A session: its links by their handles, and the frames that concern them.
 
 use menzil_amqp1_codec::{Items, Value, code};
-use menzil_core::{LinkRequest, Request};
+use menzil_core::{LinkRequest, Request, forwarding};
 use menzil_model::{ChannelId, Name};
 
 use crate::context::Context;
@@ -149,6 +149,13 @@ impl Session {
         let (handle, is_closed) = (fields.number()?, fields.flag()?);
         if let Some(Slot::Outgoing(outgoing)) = self.slots.get(handle as usize) {
             cx.ask(outgoing.link.id, Request::Link(LinkRequest::Release));
+            if outgoing.has_ids && !is_closed {
+                let hold = Request::Cancel {
+                    consumer_tag: forwarding::HOLD_TAG.into(),
+                    nowait: true,
+                };
+                cx.ask(outgoing.link.id, hold);
+            }
         }
         if self.remove(cx, handle, Slot::Free) {
             cx.then_send(

@@ -298,10 +298,12 @@ impl End {
 
     /// Asks a Menzil broker at the other end of a connection to put the source on hold.
     pub(crate) fn hold_remote_source(&mut self) -> Result<(), Fault> {
-        if self.has_ids()
-            && let Self::Amqp091(end) = self
-        {
-            end.send(&hold_request(menzil_core::forwarding::HOLD_TAG))?;
+        if self.has_ids() {
+            match self {
+                Self::Amqp091(end) => end.send(&hold_request(menzil_core::forwarding::HOLD_TAG))?,
+                Self::Amqp10(end) => end.hold_source(),
+                Self::Local(_) | Self::Tunnel(_) => {}
+            }
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ pub const CAPABILITY: &str = "menzil.message_ids";
 pub const ARGUMENT: &str = "x-menzil-message-ids";
 
 /// A link that will return cancels this consumer tag before its own, which puts its source on hold.
-/// Earlier releases ignore it, like any unknown tag.
+/// Earlier releases ignore it, like any unknown tag. In AMQP 1.0, it detaches without closing.
 pub const HOLD_TAG: &str = "amq.menzil.hold";
 /// Like [`HOLD_TAG`], from a link of this cluster. A known source of a link needs no hold.
 #[doc(hidden)]

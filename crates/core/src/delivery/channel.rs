@@ -38,9 +38,9 @@ pub(crate) struct Channel {
     pub(crate) link: Option<Box<Amqp1LinkState>>,
     /// `Some` once the client has sent [`Request::Identify`].
     pub(crate) publish_ids: Option<Box<AnnouncedMessageIds>>,
-    /// The channel has had a shovel or federation consumer, so closing it does not count as a
-    /// failed delivery.
-    pub(crate) forwards: bool,
+    /// The queue that a shovel or federation link has last consumed from. The close of such a
+    /// channel fails no delivery.
+    pub(crate) link_source: Option<QueueId>,
     /// The channel has had a stream consumer.
     pub(crate) reads_streams: bool,
     /// The last declared queue, to which an empty queue name refers.

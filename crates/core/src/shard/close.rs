@@ -31,9 +31,10 @@ impl Shard {
     }
 
     /// Before a change of leader: records which entries were not delivered, so that the next leader
-    /// does not flag them as redelivered.
+    /// does not flag them as redelivered. Links cannot follow, so their sources are put on hold.
     #[doc(hidden)]
     pub fn record_undelivered(&mut self, log: &mut dyn Log) {
+        self.hold_link_sources(log);
         for queue in self.queues.durable_queues() {
             if log.has_room(0) {
                 self.journal_delivery_watermarks(queue, log);
@@ -124,6 +125,9 @@ impl Shard {
             return;
         };
         let consumers: Vec<_> = channel.consumers.values().copied().collect();
+        if self.clients.is_closed_by_broker(key.connection) {
+            self.hold_link_source(key, cx.log);
+        }
         for consumer in consumers {
             self.remove_consumer(cx, consumer);
         }
@@ -157,7 +161,7 @@ impl Shard {
             self.replays.detach_closed_channel(parked);
         }
         let releases = self.lockout.channels.remove(&key)
-            || channel.forwards
+            || channel.link_source.is_some()
             || channel.link.as_ref().is_some_and(|link| link.releases)
             || self.clients.is_closed_by_broker(key.connection);
         let verdict = if releases {

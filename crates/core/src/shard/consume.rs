@@ -155,7 +155,9 @@ impl Shard {
         }
         if let Some(channel) = self.clients.channels.get_mut(&key) {
             channel.consumers.insert(tag.clone(), consumer_id);
-            channel.forwards |= has_ids;
+            if has_ids {
+                channel.link_source = Some(id);
+            }
             channel.reads_streams |= reading.is_some();
         }
         self.record_queue_consumer(cx.log, id);
@@ -188,6 +190,7 @@ impl Shard {
     ) {
         if consumer_tag.as_bytes() == forwarding::HOLD_TAG.as_bytes() {
             self.hold_consumed_queues(key, cx.log);
+            self.hold_link_source(key, cx.log);
         } else if consumer_tag.as_bytes() == forwarding::IDLE_TAG.as_bytes() {
             self.hold_idle_sources(key, cx.log);
         }
@@ -233,6 +236,9 @@ impl Shard {
         }
         if queue.consumers.has_no_consumers() {
             queue.unused_since = cx.now;
+            if is_interrupted {
+                self.lockout.interrupted_queues.insert(consumer.queue);
+            }
             let is_kept =
                 is_interrupted && queue.is_durable() || self.lockout.is_on_hold(consumer.queue);
             if queue.definition.auto_delete && !is_kept {

@@ -32,6 +32,8 @@ pub(super) struct Lockout {
     /// The sessions that the broker disconnected while it served other clients. Their disconnect
     /// time is not stored, so the next start or leader begins their timers again, as after a crash.
     pub(super) interrupted_sessions: BTreeSet<QueueId>,
+    /// The queues whose last consumer the broker has disconnected.
+    pub(super) interrupted_queues: BTreeSet<QueueId>,
     pub(super) users: users::QueueUsers,
     /// See [`Shard::set_link_sources`].
     link_sources: Arc<BTreeSet<Name>>,
@@ -106,6 +108,39 @@ impl Shard {
                 self.hold_queue(id, log);
             }
         }
+    }
+
+    /// Puts the queue that a link has consumed from on this channel on hold, unless it is kept as a
+    /// source. The link's URI may name only a node that stops, so it may not return soon.
+    pub(super) fn hold_link_source(&mut self, key: ChannelKey, log: &mut dyn Log) {
+        if let Some(id) = self
+            .clients
+            .channels
+            .get(&key)
+            .and_then(|one| one.link_source)
+            && let Some(queue) = self.queues.by_id.get(&id)
+            && !self.lockout.link_sources.contains(&queue.definition.name)
+            && !self.lockout.cyclic_sources.contains(&queue.definition.name)
+        {
+            self.hold_queue(id, log);
+        }
+    }
+
+    pub(super) fn hold_link_sources(&mut self, log: &mut dyn Log) {
+        let mut keys: Vec<_> = self.clients.channels.keys().copied().collect();
+        keys.sort_unstable();
+        for key in keys {
+            self.hold_link_source(key, log);
+        }
+    }
+
+    /// Whether the broker refuses clients, or has disconnected the queue's last consumer.
+    #[doc(hidden)]
+    pub fn are_consumers_locked_out(&self, queue: &[u8]) -> bool {
+        self.lockout.is_active
+            || self
+                .queue_id(queue)
+                .is_some_and(|id| self.lockout.interrupted_queues.contains(&id))
     }
 
     fn unknown_sources(&self, key: ChannelKey) -> Vec<(QueueId, Name)> {
@@ -249,6 +284,7 @@ impl Shard {
         self.lockout.kept_sources.remove(&id);
         self.lockout.sessions.remove(&id);
         self.lockout.interrupted_sessions.remove(&id);
+        self.lockout.interrupted_queues.remove(&id);
         if let Some(is_journaled) = self.lockout.holds.get(&id).copied() {
             self.journal_without_fsync(log, hold_fact(id, false), is_journaled);
         }
@@ -339,6 +375,7 @@ impl Lockout {
         self.holds.remove(&id);
         self.sessions.remove(&id);
         self.interrupted_sessions.remove(&id);
+        self.interrupted_queues.remove(&id);
         self.kept_sources.remove(&id);
         self.users.forget_queue(id);
     }

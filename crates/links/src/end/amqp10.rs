@@ -61,6 +61,8 @@ enum Role {
 
 #[derive(Default)]
 struct Receiver {
+    /// The link will return, so it detaches without closing.
+    holds_source: bool,
     prefetch: u32,
     first_count: u32,
     first_id: u32,
@@ -228,6 +230,12 @@ impl Remote {
             }
             // The end of the link releases what is unsettled.
             _ => {}
+        }
+    }
+
+    pub(super) fn hold_source(&mut self) {
+        if let Role::Receiver(receiver) = &mut self.role {
+            receiver.holds_source = true;
         }
     }
 
@@ -438,7 +446,8 @@ impl Remote {
     pub(super) async fn close(mut self) -> Result<(), Fault> {
         // Unlike the end of its session, a detach does not count against a delivery limit.
         if self.is_consuming {
-            let fields = [Value::U32(0), Value::Bool(true)];
+            let holds_source = matches!(&self.role, Role::Receiver(one) if one.holds_source);
+            let fields = [Value::U32(0), Value::Bool(!holds_source)];
             Performative::of(code::DETACH, &fields).write(self.transport.output());
         }
         for code in [code::END, code::CLOSE] {

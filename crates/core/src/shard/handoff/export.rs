@@ -110,7 +110,7 @@ const UNFINISHED: &str = "a request is in progress";
 fn obstacle_of(channel: &Channel) -> Option<&'static str> {
     if channel.link.is_some() {
         Some(OTHER_PROTOCOL)
-    } else if channel.forwards || channel.publish_ids.is_some() {
+    } else if channel.link_source.is_some() || channel.publish_ids.is_some() {
         // Their duplicate detection depends on identifiers that change with the leader.
         Some("it belongs to a shovel or a federation link")
     } else {

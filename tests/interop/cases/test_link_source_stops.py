@@ -1,0 +1,96 @@
+"""A stop, a drain or a transfer destroys no source of a link."""
+
+import pytest
+from test_cluster_moves import move
+from test_lockout import outlast_expiry
+from test_planned_stops import amqp, binary, until  # noqa: F401
+from test_queue_holds import expire_all
+
+from cluster import Cluster
+
+RISKS = {"auto": {"auto_delete": True}, "expiring": {"arguments": {"x-expires": 3_600_000}}}
+
+
+@pytest.fixture
+def nodes():
+    """The first node leads the sources in `/`, and the second leads the links in `down`."""
+    with Cluster(3, [], binary()) as cluster:
+        cluster[0].api("PUT", "vhosts/down", {})
+        cluster[0].api("PUT", "permissions/down/guest", dict.fromkeys(("configure", "write", "read"), ".*"))
+        cluster.wait_until_replicated()
+        for vhost, leader in ("/", cluster[0]), ("down", cluster[1]):
+            if cluster.leader(vhost) is not leader:
+                move(vhost, leader)
+        yield cluster
+
+
+def add_source(node, name, risk):
+    node.api("PUT", f"queues/%2F/{name}", {"durable": True, **RISKS[risk]})
+    node.api("POST", f"bindings/%2F/e/amq.fanout/q/{name}", {})
+    node.api("PUT", f"queues/down/{name}", {"durable": True})
+
+
+def bound(node):
+    """A link declares a deleted source again, but without its binding."""
+    return {one["destination"] for one in node.api("GET", "exchanges/%2F/amq.fanout/bindings/source")}
+
+
+def federate(node, vhost, uri):
+    node.api("PUT", f"parameters/federation-upstream/{vhost}/up", {"value": {"uri": uri}})
+    node.api("PUT", f"policies/{vhost}/p", {"pattern": "^federated", "definition": {"federation-upstream": "up"}})
+
+
+def wait_for_links(node, count):
+    until(lambda: len(node.api("GET", "consumers/%2F")) == count, f"{count} consuming links")
+
+
+@pytest.mark.parametrize("cause", ["stop", "drain"])
+@pytest.mark.parametrize("role", ["source", "link", "entry"])
+def test_a_source_with_a_host_in_its_uri_outlasts_a_node(nodes, amqp, role, cause):  # noqa: F811
+    node = nodes[["source", "link", "entry"].index(role)]
+    host, port = (nodes[0] if role == "link" else node).address("amqp")
+    uri = f"amqp://guest:guest@{host}:{port}"
+    consumer = amqp(node, vhost="down")
+    for risk in RISKS:
+        for protocol in "amqp091", "amqp10":
+            name = f"{protocol}-{risk}"
+            add_source(node, name, risk)
+            source = {"src-address": f"/queues/{name}"} if protocol == "amqp10" else {"src-queue": name}
+            shovel = {"src-protocol": protocol, "src-uri": uri, "dest-uri": "amqp:///down", "dest-queue": name}
+            node.api("PUT", f"parameters/shovel/down/{name}", {"value": shovel | source})
+    for name, risk in ("federated-auto", "auto"), ("federated-expiring", "expiring"), ("federated-idle", "expiring"):
+        add_source(node, name, risk)
+        consumer.call(1, "basic.consume", queue=name, consumer_tag=name)
+    federate(node, "down", f"{uri}/%2F")
+    wait_for_links(node, 7)
+    consumer.call(1, "basic.cancel", consumer_tag="federated-idle")
+    wait_for_links(node, 6)
+    sources = bound(node)
+    if cause == "stop":
+        node.stop()
+    else:
+        node.api("PUT", "maintenance")
+    until(lambda: node not in (nodes.leader(), nodes.leader("down")), "the next leaders")
+    expire_all(nodes.leader(), 500)
+    outlast_expiry()
+    assert bound(nodes.leader()) == sources
+
+
+@pytest.mark.parametrize("cause", ["transfer", "drain"])
+def test_an_auto_delete_source_in_a_cycle_outlasts_a_move_of_its_link(nodes, amqp, cause):  # noqa: F811
+    up, down, other = nodes
+    add_source(up, "federated", "auto")
+    federate(up, "down", "amqp:///%2F")
+    federate(up, "%2F", "amqp:///down")
+    consumer = amqp(up, vhost="down")
+    consumer.call(1, "basic.consume", queue="federated")
+    wait_for_links(up, 1)
+    outlast_expiry()  # The leaders report their links to each other every second.
+    if cause == "transfer":
+        move("down", other)
+    else:
+        down.ctl("drain")
+    outlast_expiry()
+    assert bound(up) == {"federated"}
+    amqp(up).publish(1, "amq.fanout", "")
+    consumer.expect(1, "basic.deliver", timeout=60)
