@@ -25,7 +25,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Starts a trace, or sets the end of the running one with the same kind and name.
 ///
-/// Only an administrator takes over or shortens the trace of another user.
+/// Only an administrator takes over, extends or shortens the trace of another user.
 pub fn start(
     draft: &mut CatalogDraft<'_>,
     vhost: &str,
@@ -45,10 +45,14 @@ pub fn start(
         .into());
     }
     traces.push(match running {
-        Some(running) if running.user != trace.user && !is_administrator => MessageTrace {
-            ends_at: running.ends_at.max(trace.ends_at),
-            ..running
-        },
+        Some(running) if running.user != trace.user && !is_administrator => {
+            if trace.ends_at > running.ends_at {
+                let reason = "another user is running this trace, and you can already read its \
+                              stories: ask that user or an administrator to extend it";
+                return Err(ChangeError::Invalid(reason.to_owned()));
+            }
+            running
+        }
         Some(running) => MessageTrace {
             started_at: running.started_at,
             ..trace

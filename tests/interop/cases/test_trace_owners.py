@@ -100,12 +100,13 @@ def test_a_backends_user_cannot_read_its_trace_after_a_revocation(node, pki, tmp
         assert running(api) == ["payroll"]
 
 
-def test_a_monitoring_user_neither_takes_over_nor_shortens_the_trace_of_another(node):
+def test_a_monitoring_user_does_not_change_the_trace_of_another(node):
     api = node().api()
     trace_queue(api, "q")
     before = api.get(TRACES)["vhosts"][0]["traces"]
     ada = monitor(api)
     ada.post(TRACES, {"kind": "queue", "name": "q", "seconds": 1})
+    assert "another user" in ada.request("POST", TRACES, {"kind": "queue", "name": "q", "seconds": 9000}).json["reason"]
     assert ada.request("DELETE", TRACES, kind="queue", name="q").status == 401
     api.delete("users/ada")
     assert api.get(TRACES)["vhosts"][0]["traces"] == before
