@@ -147,10 +147,11 @@ fn check_quorum_queue(
     }
     match limit {
         Some(limit) if limit.is_too_low() && !allows_discard => Err(Outcome::NotStarted(format!(
-            "its delivery limit of {} could discard the messages that a lost connection returns; \
+            "its delivery limit of {} could discard the messages that a lost connection returns \
+             (attempts that a message may have used: {}); \
              on the source, give the queue a dead-letter exchange that routes to another queue, \
              or add --allow-discard",
-            limit.count
+            limit.count, limit.used_max
         ))),
         Some(_) | None => Ok(limit),
     }
