@@ -112,8 +112,8 @@ pub use shard::{OldestView, QueueUser};
 pub use shard::{batch_split_fact, is_resume_fact};
 pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};
 pub use stream::{
-    PublisherView, ReaderKind, ReaderView, StreamMessages, StreamRun, StreamSummary, StreamView,
-    table_of,
+    BatchFilter, PublisherView, ReaderKind, ReaderView, StreamMessages, StreamRun, StreamSummary,
+    StreamView, table_of,
 };
 pub use topology::federation;
 pub use topology::{

@@ -5,10 +5,9 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use menzil_core::{
-    EntryState, FetchRequest, Holder, PeekedEntry, QueueHead, StartOffset, StreamMessages,
-    StreamRun, Targets,
+    BatchFilter, EntryState, FetchRequest, Holder, PeekedEntry, QueueHead, StartOffset,
+    StreamMessages, StreamRun, Targets,
 };
 use menzil_model::fact::{read_chunk, read_without_chunks};
 use menzil_model::{Map, Message, Name, QueueId, Sequence};
@@ -143,8 +142,8 @@ pub struct StreamMessage {
     pub message: Option<Arc<Message>>,
     /// Whether a read that starts behind this message would decompress its batch again.
     pub is_within_batch: bool,
-    /// The filter value that every message of its stream protocol batch has.
-    pub filter_value: Option<Bytes>,
+    /// The filter values of its stream protocol batch.
+    pub filter: Option<BatchFilter>,
 }
 
 /// The offset at which reading a stream starts, and its messages from there. Runs are sized for `count` messages.
@@ -170,9 +169,7 @@ pub fn stream_messages<'a>(
     });
     let messages = entries.flat_map(move |(from, (end, entry), time_ms)| {
         let mut lost = entry.is_none().then(|| (end.0 - 1, None));
-        let filter_value = entry
-            .as_deref()
-            .and_then(StreamMessages::common_filter_value);
+        let filter = entry.as_deref().and_then(BatchFilter::of);
         let mut messages = entry.map(|entry| StreamMessages::new(&name, &entry, from, end.0));
         std::iter::from_fn(move || {
             let (offset, message) = lost.take().or_else(|| messages.as_mut()?.next())?;
@@ -180,7 +177,7 @@ pub fn stream_messages<'a>(
                 offset,
                 time_ms,
                 message,
-                filter_value: filter_value.clone(),
+                filter: filter.clone(),
                 is_within_batch: messages
                     .as_ref()
                     .is_some_and(StreamMessages::is_within_compressed_batch),

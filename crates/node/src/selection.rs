@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use menzil_core::{PeekedEntry, StartOffset, StreamMessages};
+use menzil_core::{PeekedEntry, StartOffset};
 use menzil_model::fact::Range;
 use menzil_model::{Message, Name, Sequence};
 
@@ -245,8 +245,8 @@ impl Selection {
                 Some(message) if self.began.recognizes_time(node, shard, one.time_ms) => {
                     self.skip_if_removed(expected..one.offset, &mut run);
                     run.scanned += 1;
-                    let message = match &one.filter_value {
-                        Some(value) => Arc::new(StreamMessages::with_filter_value(&message, value)),
+                    let message = match &one.filter {
+                        Some(filter) => Arc::new(filter.add_to(&message)),
                         None => message,
                     };
                     bytes += message.total_bytes();

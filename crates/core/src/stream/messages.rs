@@ -57,28 +57,6 @@ impl StreamMessages {
         }
     }
 
-    /// The filter value of a stream protocol batch, if all of its messages have the same one.
-    #[doc(hidden)]
-    pub fn common_filter_value(entry: &Message) -> Option<Bytes> {
-        let batch = BatchMetadata::from_message(entry)?;
-        let mut values = batch.filter_values();
-        let value = values.next()?;
-        (!batch.has_unfiltered && values.next().is_none()).then(|| Bytes::copy_from_slice(value))
-    }
-
-    /// Returns a message of a batch with the header by which a stream filters single messages.
-    #[doc(hidden)]
-    pub fn with_filter_value(message: &Message, value: &[u8]) -> Message {
-        let properties =
-            properties_with_header(message, b"x-stream-filter-value", Value::LongString(value));
-        Message::copied(
-            message.exchange(),
-            message.routing_key(),
-            &properties,
-            &contiguous_body(message),
-        )
-    }
-
     /// Whether the next message is in the same compressed batch as the previous one.
     #[doc(hidden)]
     pub fn is_within_compressed_batch(&self) -> bool {
@@ -170,6 +148,50 @@ impl Iterator for StreamMessages {
             }
             self.steps += SKIP_STEPS;
         }
+    }
+}
+
+/// The header of a copied message whose filter value is unknown. Such a message passes every filter.
+pub(super) const UNKNOWN_FILTER_HEADER: &[u8] = b"x-stream-filter-unknown";
+
+/// What a stream protocol batch records about the filter values of its messages.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub enum BatchFilter {
+    /// All messages have this value.
+    Common(Bytes),
+    /// They differ, and the batch does not record which message has which.
+    Mixed,
+}
+
+impl BatchFilter {
+    /// Returns `None` if the entry is not a batch, or has no filter value.
+    pub fn of(entry: &Message) -> Option<Self> {
+        let batch = BatchMetadata::from_message(entry)?;
+        let mut values = batch.filter_values();
+        let value = values.next()?;
+        if batch.has_unfiltered || values.next().is_some() {
+            return Some(Self::Mixed);
+        }
+        Some(Self::Common(Bytes::copy_from_slice(value)))
+    }
+
+    /// Returns a message of the batch with the header by which a stream filters single messages.
+    pub fn add_to(&self, message: &Message) -> Message {
+        let properties = match self {
+            Self::Common(value) => {
+                properties_with_header(message, b"x-stream-filter-value", Value::LongString(value))
+            }
+            Self::Mixed => {
+                properties_with_header(message, UNKNOWN_FILTER_HEADER, Value::Bool(true))
+            }
+        };
+        Message::copied(
+            message.exchange(),
+            message.routing_key(),
+            &properties,
+            &contiguous_body(message),
+        )
     }
 }
 

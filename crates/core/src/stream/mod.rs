@@ -27,8 +27,8 @@ pub use arguments::table_of;
 pub(crate) use arguments::{StreamConsumerArguments, to_queue_arguments};
 pub(crate) use client::{StreamClient, StreamPublisher};
 pub(crate) use cursor::{Cursor, EntryAtCursor};
-pub use messages::StreamMessages;
 pub(crate) use messages::properties_with_offset;
+pub use messages::{BatchFilter, StreamMessages};
 pub(crate) use reader::{
     ActiveConsumerState, ConsumerOffsetTracker, Reader, ReaderProtocol, ReaderRoundRobin,
     StreamFilter, Streams, Subscription,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table, Value};
 
 use super::decompressed::DecompressionCache;
+use super::messages::UNKNOWN_FILTER_HEADER;
 use super::{
     BEFORE_FIRST, BatchMetadata, Cursor, DefragmentationBuffers, SharedEntries, StartOffset,
     StreamClient, StreamMessages,
@@ -307,10 +308,15 @@ impl StreamFilter {
             return batch.has_unfiltered && self.matches_unfiltered
                 || batch.filter_values().any(is_wanted);
         }
-        let mut headers = Properties::of_stored(entry.properties()).header_fields();
-        match headers.find(|(name, _)| *name == b"x-stream-filter-value") {
-            Some((_, Value::LongString(value))) => is_wanted(value),
-            _ => self.matches_unfiltered,
+        let mut is_unknown = false;
+        for (name, value) in Properties::of_stored(entry.properties()).header_fields() {
+            if name == b"x-stream-filter-value"
+                && let Value::LongString(value) = value
+            {
+                return is_wanted(value);
+            }
+            is_unknown |= name == UNKNOWN_FILTER_HEADER;
         }
+        is_unknown || self.matches_unfiltered
     }
 }
