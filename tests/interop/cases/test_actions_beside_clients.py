@@ -277,3 +277,33 @@ def test_a_replay_stops_when_its_user_is_deleted(site):
         conn.expect(1, "basic.deliver")
         site.api.delete("users/leaver")
         assert done.result()["replayed"] in (1, 2) and done.result()["denied"] >= 3
+
+
+def test_a_move_into_a_stream_continues_after_a_restart_although_a_consumer_took_a_message(site):
+    site.queue("to", *["o" * 900] * 4, **STREAM, **{"x-max-length-bytes": 4000})
+    site.queue("q", *["x" * 900] * 4)
+    first = site.api.post("queues/%2F/q/move", {"to": "to", "count": 1})
+    site.api.post("queues/%2F/q/get", {"count": 1, "ackmode": "ack_requeue_false"})
+    site.node.crash()
+    assert act(site.api, "move", "q", to="to", after=first["next"])["affected"] == 2
+
+
+def test_a_move_into_a_stream_counts_the_work_of_a_lost_response_after_a_restart(site):
+    site.queue("to", **STREAM, **{"x-max-length-bytes": 2000})
+    site.queue("q", *["x" * 900] * 3)
+    first = site.api.post("queues/%2F/q/move", {"to": "to", "count": 1})
+    site.api.post("queues/%2F/q/move", {"to": "to", "count": 1, "after": first["next"]})
+    site.put("q", "new")
+    site.node.crash()
+    done = act(site.api, "move", "q", to="to", after=first["next"])
+    assert (done["affected"], done["stopped"]) == (0, "destination_full")
+
+
+def test_a_dry_run_counts_the_waiting_retries_of_a_queue_with_a_consumer(site):
+    retries = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 600_000, "x-max-length": 1}
+    site.queue("q", "a", **QUORUM, **retries)
+    site.queue("from", "b")
+    with site.node.amqp() as conn:
+        reject(conn, hold(conn, 1), [1])
+        conn.call(conn.channel(), "basic.consume", queue="q")
+        assert act(site.api, "move", "from", to="q", dry_run=True)["stopped"] == "destination_full"

@@ -280,3 +280,27 @@ def test_a_dry_run_does_not_add_up_messages_that_expire_at_once(site):
     site.queue("to", **dead_letters_to("dead"), **{"x-message-ttl": 0, "x-max-length": 2})
     for is_dry_run in True, False:
         assert site.api.post("queues/%2F/from/move", {"to": "to", "dry_run": is_dry_run})["affected"] == 5
+
+
+@pytest.mark.parametrize("topic_filter", ["key", "$share/group/key"])
+def test_a_replay_does_not_count_on_a_client_whose_limits_a_restart_forgot(node, topic_filter):
+    site = Site(node())
+    subscriber(site, "device", topic_filter, 1, packet_bytes_max=100).disconnect()
+    capture(site, ["small", "x" * 95])
+    site.node.crash()
+    said = site.menzil("ctl", "replay_queue", "captured", code=65)
+    assert "unknown after a restart" in said and "--allow-transient" in said
+    assert replay(site.api, "captured", count=1, allow_transient=True)["replayed"] == 1
+    rawmqtt.Client.connect(site.node.host, site.node.mqtt_port, "device", clean=False).abort()
+    assert replay(site.api, "captured")["replayed"] == 1
+
+
+def test_a_replay_counts_what_each_full_target_missed(site):
+    bind(site, "plain")
+    for length in 1, 2:
+        bind(site, f"short{length}", **{"x-max-length": length})
+    capture(site, "abcd")
+    done = replay(site.api, "captured", count=3, allow_full=True)
+    assert done["incomplete"] == 2
+    assert done["left_out"] == [{"target": "queue 'short1'", "missed": 2}, {"target": "queue 'short2'", "missed": 1}]
+    assert "queue 'short2' was full and missed 1" in site.menzil("ctl", "replay_queue", "captured", "--allow-full")

@@ -1,9 +1,12 @@
 """A migration, import or move that meets an obstacle loses nothing, and says what is left."""
 
+import base64
 import contextlib
+import http.client
 import json
 import os
 import signal
+import struct
 import subprocess
 
 import pytest
@@ -309,3 +312,51 @@ def test_a_copy_and_an_export_keep_the_filter_value_of_a_batch(site):
 def test_many_control_bytes_are_exported_as_base64(site):
     site.queue("q", bytes(100_000), bytes(10))
     assert [json.loads(one)["payload_encoding"] for one in site.export("q")] == ["base64", "string"]
+
+
+def test_a_filter_misses_no_copy_of_a_batch_with_several_filter_values(site):
+    for name in "q", "to":
+        site.queue(name, **STREAM)
+    with contextlib.closing(rawstream.Client.open(site.node.place("stream"))) as client:
+        client.declare_publisher("q")
+        entries = [struct.pack(">Q", number) + rawstream.string(value) + rawstream.entry(value.encode())
+                   for number, value in enumerate("ab", 1)]
+        client.send(rawstream.PUBLISH, struct.pack(">BI", 0, 2) + b"".join(entries), 2)
+        client.outcomes()
+    act(site.api, "copy", "q", to="to")
+    site.api.post("queues/%2F/to/import", site.export("q")[0])
+    site.put("to", "end", properties={"headers": {"x-stream-filter-value": "a"}})
+    with site.node.amqp() as conn:
+        channel = conn.channel()
+        conn.call(channel, "basic.qos", prefetch_count=4)
+        conn.call(channel, "basic.consume", queue="to", arguments={"x-stream-offset": "first", "x-stream-filter": "a"})
+        assert list(iter(lambda: conn.expect(channel, "basic.deliver").body, b"end")) == [b"a", b"b", b"a"]
+
+
+def test_a_queue_whose_messages_may_be_near_the_delivery_limit_is_not_started(brokers, until):
+    source, target, words = brokers
+    source.queue("q", "a", **QUORUM, **{"x-delivery-limit": 4})
+    for _ in range(2):
+        with source.node.amqp() as conn:
+            conn.call(conn.channel(), "basic.get", queue="q")
+        until(lambda: source.bodies("q"))
+    until(lambda: source.api.get("queues/%2F/q").get("message_stats", {}).get("redeliver"))
+    migrate(*words, "--apply")
+    assert "may have used: 2" in migrate(*words, "--messages", code=1).stderr
+    migrate(*words, "--messages", "--allow-discard")
+    assert target.bodies("q") == ["a"]
+
+
+def test_a_streamed_import_reports_its_progress_at_a_stop(node, until):
+    site = Site(node())
+    site.queue("q")
+    lines = (line("a") + b"\n") * 512
+    headers = {"Authorization": "Basic " + base64.b64encode(b"guest:guest").decode(),
+               "Content-Type": "application/x-ndjson", "Content-Length": str(2 * len(lines))}
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", site.node.ports["http"])) as upload:
+        upload.request("POST", "/api/queues/%2F/q/import", lines, headers)
+        until(lambda: site.api.get("queues/%2F/q")["messages"] == 512)
+        site.node.stop()
+        site.node.start()
+        result = json.load(upload.getresponse())
+    assert (result["affected"], result["stopped_line"]) == (512, 513) and "shutting down" in result["reason"]

@@ -26,6 +26,8 @@ pub enum TransferError {
     WouldExpire,
     /// The message exceeds an MQTT client's Maximum Packet Size, or its topic is hidden from it.
     Undeliverable,
+    /// An MQTT client has not connected since a restart or a change of leader, so its limits are unknown.
+    UnknownLimits,
 }
 
 /// Why a replay left a message in its queue.
@@ -40,7 +42,7 @@ pub struct ReplayRefusal {
 }
 
 /// A target of a replay, as an operator knows it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TargetName {
     /// A classic or quorum queue.
     Queue(Name),
@@ -85,6 +87,7 @@ impl TransferError {
             Self::Undeliverable => {
                 format!("the client of queue '{target}' cannot receive the message")
             }
+            Self::UnknownLimits => format!("the client of queue '{target}' must connect first"),
             Self::DiskFull => {
                 "the disk is full; free space, or consume or delete messages".to_owned()
             }

@@ -122,6 +122,8 @@ pub(crate) struct Session {
     pub(crate) due_at: Option<u64>,
     /// QoS 0 messages that were dropped while the client was offline.
     pub(crate) dropped_offline: u64,
+    /// How often a client has connected since the last restart or change of leader.
+    pub(crate) connects: u64,
 }
 
 impl Session {
@@ -148,6 +150,7 @@ impl Session {
             route: None,
             due_at: None,
             dropped_offline: 0,
+            connects: 0,
         }
     }
 
@@ -174,6 +177,7 @@ impl Session {
             ordered_until: _,
             due_at: _,
             dropped_offline: _,
+            connects: _,
             // An empty queue does not need these.
             retained_ids: _,
             left_in_flight: _,
@@ -198,6 +202,7 @@ impl Session {
         visit(&mut self.last_group.0);
         visit(&mut self.ordered_until.0);
         visit(&mut self.dropped_offline);
+        visit(&mut self.connects);
     }
 
     /// Whether the QoS 1 or 2 entry with this sequence can be sent now.

@@ -508,6 +508,24 @@ impl QueueIndex {
             .skip_while(move |item| item.sequence <= after)
     }
 
+    /// The total size of [`Self::ready_items_after`]. It decodes at most one page.
+    pub(crate) fn ready_total_bytes_after(&self, after: Sequence) -> u64 {
+        let first = self.pages.partition_point(|page| page.last <= after);
+        let whole = self.pages.partition_point(|page| page.first <= after);
+        let page_bytes: u64 = self.pages.range(whole..).map(|page| page.total_bytes).sum();
+        let item_bytes: u64 = self
+            .pages
+            .range(first..whole)
+            .flat_map(|page| page.items(self.durable))
+            .chain(self.head.iter().map(|loaded| loaded.item))
+            .chain(self.decoded_tail_items())
+            .chain(self.tail.iter().map(|loaded| loaded.item))
+            .filter(|item| item.sequence > after)
+            .map(|item| item.extent.total_bytes)
+            .sum();
+        page_bytes + item_bytes
+    }
+
     /// Iterates over the ready entries in delivery order.
     pub(crate) fn ready_items(&self) -> impl Iterator<Item = QueueItem> {
         let pages = self.pages.iter();

@@ -76,7 +76,8 @@ pub struct ReplayedMessage<'a> {
 pub struct ReplayOptions {
     /// Whether full targets are left out, and a stream may discard earlier messages of the replay.
     pub allows_full: bool,
-    /// Whether a message that is on disk may be replayed although no target keeps it there.
+    /// Whether a message that is on disk may be replayed although no target keeps it there, and
+    /// any message although the limits of its MQTT clients are unknown.
     pub allows_transient: bool,
 }
 
@@ -152,10 +153,10 @@ impl Shard {
             full: &FullTargets::default(),
         };
         self.replay_ready_entry(now, entry, target, replayed, log, effects)
-            .map(|moved| moved.map_err(MoveError::from))
+            .map(|moved| moved.map(drop).map_err(MoveError::from))
     }
 
-    /// As [`Shard::replay_dead_letter`], with options.
+    /// As [`Shard::replay_dead_letter`], with options. Returns the full targets that it left out.
     #[doc(hidden)]
     pub fn replay_ready_entry(
         &mut self,
@@ -165,7 +166,7 @@ impl Shard {
         replayed: ReplayedMessage<'_>,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Option<Result<(), ReplayError>> {
+    ) -> Option<Result<Vec<TargetName>, ReplayError>> {
         let mut cx = Context { now, log, effects };
         let queue = self
             .queues
@@ -211,6 +212,7 @@ impl Shard {
         let held =
             self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
         self.replay_entry(cx, delivery.queue, &item, held, replayed)
+            .map(drop)
     }
 
     /// Settles an entry and puts its message into all of the targets, in one record.
@@ -221,7 +223,7 @@ impl Shard {
         item: &QueueItem,
         held: RoutedPublish,
         replayed: ReplayedMessage<'_>,
-    ) -> Result<(), ReplayError> {
+    ) -> Result<Vec<TargetName>, ReplayError> {
         let ReplayedMessage { options, step, .. } = replayed;
         if held.has_no_recipients() || held.targets.contains(&source) {
             return Err(ReplayError::Unroutable);
@@ -229,6 +231,7 @@ impl Shard {
         let requirements = Requirements {
             needs_disk: item.durable && !options.allows_transient,
             allows_full: options.allows_full,
+            allows_unknown_limits: options.allows_transient,
             step,
             ..Requirements::default()
         };
@@ -241,7 +244,11 @@ impl Shard {
             self.transfer_to_targets(cx, Source::Entry(source, item), held, requirements)
         });
         match stored {
-            Ok(_) => Ok(()),
+            Ok(_) => Ok(left_out
+                .iter()
+                .filter_map(|id| self.queues.by_id.get(id))
+                .map(name_of_target)
+                .collect()),
             Err(refused) if refused.error == TransferError::TargetDeleted => {
                 Err(ReplayError::Unroutable)
             }

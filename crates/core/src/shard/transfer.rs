@@ -57,6 +57,26 @@ impl Shard {
         Ok(())
     }
 
+    /// The offset of a stream's next message. Returns 0 for any other queue.
+    #[doc(hidden)]
+    pub fn next_stream_offset(&self, id: QueueId) -> u64 {
+        match self.queues.by_id.get(&id) {
+            Some(queue) if queue.role.is_stream() => queue.stream_end_offset(),
+            Some(_) | None => 0,
+        }
+    }
+
+    /// The size of a stream's messages from an offset on. Returns 0 for any other queue.
+    #[doc(hidden)]
+    pub fn stream_bytes_from(&self, id: QueueId, offset: u64) -> u64 {
+        match self.queues.by_id.get(&id) {
+            Some(queue) if queue.role.is_stream() => {
+                queue.index.ready_total_bytes_after(Sequence(offset))
+            }
+            Some(_) | None => 0,
+        }
+    }
+
     /// Deletes those of the entries that are ready, and returns their number. They are counted as
     /// purged and are not dead-lettered. `sequences` must be ascending and close together.
     #[doc(hidden)]

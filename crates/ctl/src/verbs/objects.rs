@@ -64,7 +64,8 @@ pub(crate) enum Verb {
         /// Replay dead letters to their original queue only, or through their original exchange
         #[arg(long, value_parser = ["queue", "exchange"])]
         to: Option<String>,
-        /// Replay messages that are on disk even if no target is durable
+        /// Replay messages that are on disk even if no target is durable, and count on offline
+        /// MQTT clients whose limits are unknown
         #[arg(long = "allow-transient")]
         allow_transient: bool,
         /// Leave out full targets, if another one keeps the message
@@ -241,6 +242,7 @@ fn replay(
     context
         .output
         .result(&done, &[format!("{replayed} replayed, {remaining} remain")]);
+    warn_of_full_targets(&done);
     let reasons = [
         (
             "unroutable",
@@ -277,6 +279,21 @@ fn replay(
         return Ok(());
     }
     Err(Exit::Data.because(problems.join(". ")))
+}
+
+fn warn_of_full_targets(response: &Value) {
+    if let Some(count) = field(response, "incomplete").as_u64() {
+        warning(&format!(
+            "{count} of the replayed messages did not reach every target"
+        ));
+    }
+    for one in items(field(response, "left_out")) {
+        let target = escaped(&text(field(one, "target")));
+        warning(&format!(
+            "{target} was full and missed {}",
+            field(one, "missed")
+        ));
+    }
 }
 
 /// The server's reasons for the refused messages of a replay, each after a line break.

@@ -2,13 +2,14 @@
 //!
 //! The queue is read as a [`Selection`], so messages that are not moved stay untouched.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_base::log;
 use menzil_core::{
     FullTargets, LastDeath, Publish, ReplayError, ReplayOptions, ReplayRefusal, ReplayTarget,
-    ReplayedMessage, Request, properties_with_bcc,
+    ReplayedMessage, Request, TargetName, properties_with_bcc,
 };
 use menzil_model::{Message, Name, Sequence};
 
@@ -22,6 +23,9 @@ const STAYING_MAX: u64 = 100_000;
 
 /// The most reasons that one replay reports.
 const REFUSALS_MAX: usize = 10;
+
+/// The most full targets that one replay names.
+const LEFT_OUT_MAX: usize = 100;
 
 /// How long a replay uses permissions that it has checked.
 const RUN_TIME_MAX: Duration = Duration::from_millis(500);
@@ -55,6 +59,10 @@ pub enum ReplayKind {
 #[non_exhaustive]
 pub struct Replayed {
     pub replayed: u64,
+    /// The part of `replayed` that a full target missed.
+    pub incomplete: u64,
+    /// The first such targets, and how many messages each missed.
+    pub left_out: BTreeMap<TargetName, u64>,
     pub unroutable: u64,
     pub refused: u64,
     /// The first different reasons for `refused`.
@@ -70,6 +78,8 @@ pub struct Replayed {
     pub full: FullTargets,
     /// Whether it stopped because the user lost the login or the read permission.
     pub is_revoked: bool,
+    /// Why it could not continue after it had replayed messages.
+    pub interruption: Option<&'static str>,
     /// Where to continue; `None` at the end of the selection.
     pub next: Option<Sequence>,
     /// Ready messages left in the queue.
@@ -86,9 +96,17 @@ impl Replayed {
     }
 
     /// Counts one attempt. A failure is a missing permission.
-    fn count(&mut self, outcome: &Result<Result<(), ReplayError>, Failure>) {
+    fn count(&mut self, outcome: &Result<Result<Vec<TargetName>, ReplayError>, Failure>) {
         match outcome {
-            Ok(Ok(())) => self.replayed += 1,
+            Ok(Ok(left_out)) => {
+                self.replayed += 1;
+                self.incomplete += u64::from(!left_out.is_empty());
+                for target in left_out {
+                    if self.left_out.len() < LEFT_OUT_MAX || self.left_out.contains_key(target) {
+                        *self.left_out.entry(target.clone()).or_default() += 1;
+                    }
+                }
+            }
             Ok(Err(ReplayError::Unroutable)) => self.unroutable += 1,
             Ok(Err(ReplayError::Refused(refusal))) => {
                 self.refused += 1;
@@ -119,6 +137,10 @@ impl Client {
             let run = match self.read_for_replay(work.selection.clone()).await {
                 Err(Failure::Refused(_)) if done.scanned() > 0 => {
                     done.is_revoked = true;
+                    break;
+                }
+                Err(Failure::Unavailable(why)) if done.replayed > 0 => {
+                    done.interruption = Some(why);
                     break;
                 }
                 run => run?,
@@ -224,7 +246,7 @@ impl Client {
                 break moved;
             }
         };
-        if matches!(outcome, Ok(Some(Ok(())))) {
+        if matches!(outcome, Ok(Some(Ok(_)))) {
             done.bytes += message.total_bytes();
         }
         match outcome.transpose() {

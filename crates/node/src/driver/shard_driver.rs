@@ -418,7 +418,7 @@ impl Batch<'_> {
         target: (menzil_core::ReplayTarget, &Name),
         message: menzil_core::ReplayedMessage<'_>,
         touched: &mut FlushList,
-    ) -> Option<Result<(), ReplayError>> {
+    ) -> Option<Result<Vec<menzil_core::TargetName>, ReplayError>> {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.replay_ready_entry(outlet.now_ms, entry, target, message, log, &mut outlet)
     }

@@ -85,8 +85,23 @@ pub(crate) async fn import_messages(
         number += texts.len() as u64;
         let parser = parser.clone();
         let lines = blocking(move || Ok(parser.parse_all(first, texts))).await?;
-        result = store(&change, name.name(), action, lines, result).await?;
+        let stored = result.affected;
+        result = store(&change, name.name(), action, lines, result)
+            .await
+            .map_err(|error| with_progress(error, stored, first))?;
     }
+}
+
+/// The batch that begins at `line` has an unknown outcome, which a result cannot express.
+fn with_progress(error: ApiError, stored: u64, line: u64) -> ApiError {
+    if stored == 0 || error.status() != StatusCode::SERVICE_UNAVAILABLE {
+        return error;
+    }
+    let reason = format!(
+        "{}; {stored} of the lines before line {line} were imported, and later ones may have been",
+        error.reason()
+    );
+    ApiError::unavailable(reason).after_acting()
 }
 
 async fn check_destination(change: &Change, name: &Short) -> Result<(), ApiError> {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! source-destination-after-end-moment{4}-examined-unexamined-checked{2}-skipped-destroyed
-//!     -disk-count-target{count}-(distance-length)*
+//!     -offset-disk-count-target{count}-(distance-length)*
 //! ```
 //! The pairs are the ranges of the entries that were ready at the start. The client keeps all of the
 //! state, so the work continues after a restart and on the next leader.
@@ -36,6 +36,8 @@ pub(super) struct Position {
     pub(super) skipped: u64,
     /// The source's [`destroyed_count`] at the start, plus what this action has deleted.
     pub(super) destroyed: u64,
+    /// The next offset of a destination stream when the last request ended.
+    pub(super) offset: u64,
     pub(super) full: FullTargets,
     pub(super) ready: Arc<[Range]>,
 }
@@ -57,6 +59,7 @@ impl Position {
             unexamined: source.ready,
             skipped: 0,
             destroyed: destroyed_count(source),
+            offset: 0,
             full: FullTargets::default(),
             checked: DryRunTotals::default(),
             ready: selection.ready.clone().unwrap_or_default(),
@@ -155,7 +158,7 @@ impl Position {
         let (&[source, destination, after, end], rest) = numbers.split_first_chunk::<4>()?;
         let (began, rest) = rest.split_first_chunk()?;
         let (&[examined, unexamined, count, bytes], rest) = rest.split_first_chunk::<4>()?;
-        let (&[skipped, destroyed, disk, targets], rest) = rest.split_first_chunk::<4>()?;
+        let (&[skipped, destroyed, offset, disk, targets], rest) = rest.split_first_chunk::<5>()?;
         let (targets, rest) = rest.split_at_checked(usize::try_from(targets).ok()?)?;
         // The client can send any number, and sums of these must not overflow.
         i64::try_from(examined | unexamined | count | bytes | skipped | destroyed).ok()?;
@@ -179,6 +182,7 @@ impl Position {
             checked: DryRunTotals { count, bytes },
             skipped,
             destroyed,
+            offset,
             full: FullTargets {
                 queues: targets.iter().copied().map(QueueId).collect(),
                 has_disk: disk != 0,
@@ -194,7 +198,7 @@ impl fmt::Display for Position {
         write!(f, "-{}-{}-{}", self.after.0, self.end, self.began)?;
         let DryRunTotals { count, bytes } = self.checked;
         write!(f, "-{}-{}-{count}-{bytes}", self.examined, self.unexamined)?;
-        write!(f, "-{}-{}", self.skipped, self.destroyed)?;
+        write!(f, "-{}-{}-{}", self.skipped, self.destroyed, self.offset)?;
         write!(
             f,
             "-{}-{}",

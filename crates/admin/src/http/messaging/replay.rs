@@ -4,11 +4,11 @@ mod refusal;
 
 use menzil_core::{ReplayOptions, ReplayTarget, Right, Subject};
 use menzil_model::QueueId;
-use menzil_node::client::{Client, ReplayKind, ReplayWork};
+use menzil_node::client::{Client, ReplayKind, ReplayWork, Replayed};
 use menzil_node::selection::Selection;
 use serde::Serialize;
 
-use self::refusal::RefusedReplay;
+use self::refusal::{RefusedReplay, describe};
 use super::cause::DeadLetterCause;
 use super::message_filter::Filter;
 use super::position::Position;
@@ -36,7 +36,8 @@ pub(crate) struct Replay {
     ids: Option<Vec<Count>>,
     /// Continues a replay of dead letters: the `next` of the previous response.
     after: Option<String>,
-    /// Replay messages that are on disk even if no target is durable.
+    /// Replay messages that are on disk even if no target is durable, and count on offline MQTT
+    /// clients whose limits are unknown.
     allow_transient: Option<bool>,
     /// Leave out full targets, if another keeps the message, and let a stream discard messages of this replay.
     allow_full: Option<bool>,
@@ -89,6 +90,12 @@ enum ReplayTo {
 struct ReplayResult {
     /// Messages that were moved.
     replayed: u64,
+    /// With `allow_full`: the part of `replayed` that a full target missed. Absent if it is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    incomplete: Option<u64>,
+    /// Up to 100 of those targets. Absent if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_out: Option<Vec<LeftOutTarget>>,
     /// Messages that have no route or target queue, or would return to this queue.
     unroutable: u64,
     /// Messages that met a full queue or disk, or that every target would discard at once or take off the disk.
@@ -109,6 +116,16 @@ struct ReplayResult {
     /// For dead letters: the `after` that continues the replay. Absent at the end of the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
+}
+
+/// A full target that a replay left out.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct LeftOutTarget {
+    /// Its kind and name. Client identifiers need the `monitoring` tag.
+    target: String,
+    /// The replayed messages that it did not get.
+    missed: u64,
 }
 
 /// Replays messages that an alternate exchange captured or, with `to`, dead letters.
@@ -158,6 +175,8 @@ pub(crate) async fn replay(
     };
     let work = move |mut client: Client| async move { client.replay(work).await };
     let mut done = change.carry_out(work).await?;
+    check_not_interrupted(&done)?;
+    let left_out = left_out_targets(&done, shows_clients);
     if done.is_revoked {
         done.denied += selected
             .saturating_sub(done.scanned())
@@ -194,6 +213,8 @@ pub(crate) async fn replay(
     refusals.dedup();
     ok(&ReplayResult {
         replayed: done.replayed,
+        incomplete: (done.incomplete > 0).then_some(done.incomplete),
+        left_out: (done.incomplete > 0).then_some(left_out),
         unroutable: done.unroutable,
         refused: done.refused,
         refusals: (done.refused > 0).then_some(refusals),
@@ -203,6 +224,32 @@ pub(crate) async fn replay(
         missing: (missing > 0).then_some(missing),
         next: next.as_ref().map(Position::to_string),
     })
+}
+
+/// An interrupted replay is an error, because released clients take a result for a complete replay.
+fn check_not_interrupted(done: &Replayed) -> Result<(), ApiError> {
+    let Some(why) = done.interruption else {
+        return Ok(());
+    };
+    let missed = match done.incomplete {
+        0 => String::new(),
+        count => format!(" (full targets missed {count})"),
+    };
+    let reason = format!(
+        "{why}; {} replayed{missed}, {} remain",
+        done.replayed, done.remaining
+    );
+    Err(ApiError::unavailable(reason).after_acting())
+}
+
+fn left_out_targets(done: &Replayed, shows_clients: bool) -> Vec<LeftOutTarget> {
+    done.left_out
+        .iter()
+        .map(|(target, &missed)| LeftOutTarget {
+            target: describe(target, shows_clients),
+            missed,
+        })
+        .collect()
 }
 
 async fn check_capture_queue(change: &Change, name: &Short) -> Result<(), ApiError> {

@@ -96,7 +96,9 @@ impl From<TransferError> for StopCause {
             | TransferError::TooLarge => Self::DestinationFull,
             TransferError::DiskFull => Self::DiskFull,
             TransferError::WouldBeTransient => Self::DestinationTransient,
-            TransferError::WouldExpire | TransferError::Undeliverable => Self::DestinationDiscards,
+            TransferError::WouldExpire
+            | TransferError::Undeliverable
+            | TransferError::UnknownLimits => Self::DestinationDiscards,
         }
     }
 }
@@ -223,6 +225,7 @@ async fn transfer(
         examined: position.examined + examined,
         unexamined,
         checked: done.checked,
+        offset: shard.inspect(|shard| shard.next_stream_offset(position.destination)),
         skipped: position.skipped + done.skipped,
         ..position
     };
@@ -256,7 +259,7 @@ async fn prepare(
     name: &Short,
     asked: &TransferRequest,
     kind: Kind,
-    resumed: Option<Position>,
+    mut resumed: Option<Position>,
 ) -> Result<Result<Prepared, TransferStop>, ApiError> {
     let conditions = asked.filter.as_ref();
     let filter =
@@ -289,11 +292,15 @@ async fn prepare(
     let (mut selection, queue) = selection::open(change, name, filter, requeued).await?;
     check_source(&queue, asked, kind)?;
     let began = resumed.as_ref().map_or(selection.began, |at| at.began);
-    let sent_bytes = match &resumed {
+    let sent_bytes = match &mut resumed {
         _ if asked.dry_run == Some(true) => 0,
-        // A request whose response was lost may have moved the difference.
-        Some(at) if kind == Kind::Move && queue.ready < at.unexamined => u64::MAX,
-        Some(at) => at.checked.bytes,
+        Some(at) => {
+            // A request whose response was lost may have stored what the stream has gained.
+            at.checked.bytes += change
+                .shard
+                .inspect(|shard| shard.stream_bytes_from(at.destination, at.offset));
+            at.checked.bytes
+        }
         None => 0,
     };
     let action = action_of(

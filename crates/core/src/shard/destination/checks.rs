@@ -20,6 +20,8 @@ pub(in crate::shard) struct Requirements {
     pub(in crate::shard) needs_disk: bool,
     /// See [`crate::ReplayOptions::allows_full`].
     pub(in crate::shard) allows_full: bool,
+    /// An MQTT session counts as keeping the message although its client's limits are unknown.
+    pub(in crate::shard) allows_unknown_limits: bool,
     pub(in crate::shard) pending: DryRunTotals,
     pub(in crate::shard) step: Option<ActionStep>,
 }
@@ -78,12 +80,8 @@ impl Shard {
         let properties = republished_properties(message.properties(), is_durable);
         let mut publish = republish_to_queues(vec![target.queue], Arc::clone(message), &properties);
         publish.ttl = ttl_of(message);
-        if let Err(refused) =
-            self.check_targets(&Context { now, log, effects }, &mut publish, requirements)
-            && refused.error != TransferError::TargetBusy
-        {
-            return Err(refused.error);
-        }
+        self.check_targets(&Context { now, log, effects }, &mut publish, requirements)
+            .map_err(|refused| refused.error)?;
         if stays {
             totals.count += 1;
             totals.bytes += bytes;
@@ -126,7 +124,7 @@ impl Shard {
             publish.sessions.retain(|one| !full.contains(&one.session));
             publish.groups.retain(|(id, _)| !full.contains(id));
         }
-        let mut outcomes = self.check_subscribers_keep(publish, requirements.needs_disk);
+        let mut outcomes = self.check_subscribers_keep(publish, requirements);
         for &id in &publish.targets {
             outcomes.push((id, self.check_queue_keeps(cx, id, publish, requirements)));
         }
@@ -268,6 +266,7 @@ impl Shard {
             allows_full,
             pending,
             step,
+            ..
         } = requirements;
         let queue = self
             .queues

@@ -29,6 +29,7 @@ impl MovedSession {
             released,
             ordered_until,
             dropped_offline,
+            connects: _,
             // The journal has these.
             client_id: _,
             user: _,

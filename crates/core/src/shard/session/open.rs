@@ -93,6 +93,7 @@ impl Shard {
         let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
         if let Some(session) = self.queues.session_mut(at) {
             session.left_in_flight = Vec::new();
+            session.connects += 1;
             session.connection = Some(SessionConnection {
                 connection,
                 slot,

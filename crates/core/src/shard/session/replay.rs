@@ -13,7 +13,7 @@ use crate::mqtt::{SharedSubscriptionGroup, TopicNotes};
 use crate::publish_rules as rules;
 use crate::queue::Queue;
 use crate::shard::Shard;
-use crate::shard::destination::expires_at_once;
+use crate::shard::destination::{Requirements, expires_at_once};
 
 /// The largest Remaining Length of a packet (MQTT 5.0 §2.1.4).
 const PACKET_BYTES_MAX: u32 = (1 << 28) - 1;
@@ -67,13 +67,13 @@ impl Shard {
     pub(in crate::shard) fn check_subscribers_keep(
         &self,
         publish: &RoutedPublish,
-        needs_disk: bool,
+        requirements: Requirements,
     ) -> Vec<(QueueId, Result<(), TransferError>)> {
         self.recipients_of_replay(publish)
             .map(|one| {
                 (
                     one.queue.definition.id,
-                    self.check_recipient_keeps(&one, publish, needs_disk),
+                    self.check_recipient_keeps(&one, publish, requirements),
                 )
             })
             .collect()
@@ -83,27 +83,27 @@ impl Shard {
         &self,
         recipient: &Recipient<'_>,
         publish: &RoutedPublish,
-        needs_disk: bool,
+        requirements: Requirements,
     ) -> Result<(), TransferError> {
         let Recipient { queue, qos, group } = *recipient;
         if self.drops_offline(recipient) || expires_at_once(queue, publish.ttl) {
             return Err(TransferError::WouldExpire);
         }
         // Any member of a shared subscription may be given the message.
-        let is_deliverable = match group {
+        let all_sessions = |check: &dyn Fn(QueueId) -> bool| match group {
             Some(group) => group
                 .members()
-                .all(|id| group.is_suspended(id) || self.can_receive(id, publish)),
-            None => self.can_receive(queue.definition.id, publish),
+                .all(|id| group.is_suspended(id) || check(id)),
+            None => check(queue.definition.id),
         };
-        if !is_deliverable {
+        if !all_sessions(&|id| self.can_receive(id, publish)) {
             return Err(TransferError::Undeliverable);
         }
         let is_durable = group.map_or_else(
             || queue.is_durable(),
             |group| group.keeps_until_acknowledged(qos),
         );
-        if needs_disk && !rules::is_session_entry_durable(true, qos, is_durable) {
+        if requirements.needs_disk && !rules::is_session_entry_durable(true, qos, is_durable) {
             return Err(TransferError::WouldBeTransient);
         }
         let is_qos0 =
@@ -116,7 +116,18 @@ impl Shard {
         {
             return Err(TransferError::TargetFull);
         }
+        if !requirements.allows_unknown_limits && !all_sessions(&|id| self.knows_limits(id)) {
+            return Err(TransferError::UnknownLimits);
+        }
         Ok(())
+    }
+
+    fn knows_limits(&self, id: QueueId) -> bool {
+        self.queues
+            .by_id
+            .get(&id)
+            .and_then(|queue| queue.role.session())
+            .is_some_and(|session| session.connects > 0)
     }
 
     fn drops_offline(&self, recipient: &Recipient<'_>) -> bool {

@@ -14,7 +14,7 @@ const FAILURES_MAX: usize = 1000;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct MessagesImported {
     /// Messages that were stored, also by an earlier request with the same `import_id`.
-    affected: u64,
+    pub(super) affected: u64,
     /// An upper bound of the bytes stored, including `earlier_bytes`.
     pub(super) bytes: u64,
     /// Lines that were not imported, including those from `stopped_line` on.
@@ -100,6 +100,7 @@ fn stop_of(error: TransferError) -> Option<ImportStop> {
         | TransferError::TooLarge
         | TransferError::WouldBeTransient
         | TransferError::WouldExpire
+        | TransferError::UnknownLimits
         | TransferError::Undeliverable => None,
     }
 }

@@ -108,7 +108,14 @@ impl<'a> Upload<'a> {
     /// Waits until there is something to read. Returns false at the end of the body.
     async fn fill(&mut self, batch: &Batch) -> Result<bool, ApiError> {
         while self.rest.is_empty() && !self.has_ended {
-            let frame = timeout_at(batch.deadline(), self.body.frame()).await;
+            let mut stopping = self.change.node.stopping.subscribe();
+            let frame = tokio::select! {
+                biased;
+                _ = stopping.wait_for(|stopping| *stopping) => {
+                    return Err(ApiError::unavailable("the server is shutting down"));
+                }
+                frame = timeout_at(batch.deadline(), self.body.frame()) => frame,
+            };
             match frame.map_err(|_| too_slow())? {
                 Some(frame) => {
                     self.rest = frame

@@ -39,13 +39,17 @@ impl RefusedReplay {
         let option = if lacks_room && can_relax && !options.allows_full {
             Some("allow_full".to_owned())
         } else {
-            (refusal.error == TransferError::WouldBeTransient).then(|| "allow_transient".to_owned())
+            matches!(
+                refusal.error,
+                TransferError::WouldBeTransient | TransferError::UnknownLimits
+            )
+            .then(|| "allow_transient".to_owned())
         };
         Self { reason, option }
     }
 }
 
-fn describe(target: &TargetName, shows_clients: bool) -> String {
+pub(super) fn describe(target: &TargetName, shows_clients: bool) -> String {
     let (kind, name) = match target {
         TargetName::Session(_) if !shows_clients => return "an MQTT session".to_owned(),
         TargetName::Session(client_id) => ("MQTT session", &client_id[..]),
@@ -95,6 +99,11 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
         TransferError::Undeliverable => {
             "would discard the messages, because of a client's Maximum Packet Size, mount point or \
              topic permissions; reconnect the client without that limit, or bind a queue"
+        }
+        TransferError::UnknownLimits => {
+            "could discard the messages, because the Maximum Packet Size and mount point of an \
+             offline client are unknown after a restart or a change of leader; let the client \
+             connect, or bind a queue"
         }
         TransferError::NotReady | TransferError::TargetDeleted | TransferError::DiskFull => {
             "cannot take the messages now; try again"
