@@ -94,6 +94,8 @@ impl Chunks {
         header.length = to_u32(length);
         write_field(chunk, start, &header.length.to_le_bytes());
         let padding = start + to_usize(header.size()) - chunk.len();
+        // A large payload fills the chunk exactly, and its padding would double the capacity.
+        chunk.reserve_exact(padding);
         chunk.extend_from_slice(PADDING.get(..padding).unwrap_or_default());
         self.tail = chunk.len();
         place.offset = start;
@@ -160,3 +162,23 @@ const PADDING: [u8; 8] = [0; 8];
 const CHUNK_BYTES: usize = 256 << 10;
 /// Copying this much takes about a microsecond. Fewer bytes would waste most of a chunk.
 const COPIED_BYTES_MAX: usize = 16 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_record_reserves_only_its_own_size() {
+        let payload = vec![7; (1 << 20) + 1];
+        let spec = RecordProperties {
+            shard: ShardId(1),
+            class: Class::Message,
+            references: 1,
+            payload_max: u64::MAX,
+        };
+        let mut chunks = Chunks::default();
+        let (_, bytes) = chunks.push(1, spec, |chunk| chunk.extend_from_slice(&payload));
+        let capacity: usize = chunks.all.iter().map(Vec::capacity).sum();
+        assert_eq!(capacity as u64, bytes);
+    }
+}
