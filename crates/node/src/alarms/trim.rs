@@ -10,6 +10,8 @@ use menzil_base::host::resources;
 pub(crate) struct Trimmer {
     /// No trim before this time.
     due: Instant,
+    /// The same for a trim that may prevent an alarm.
+    urgently_due: Instant,
     /// When the current period of CPU measurement began, and the CPU ticks until then.
     period: (Instant, u64),
 }
@@ -19,21 +21,30 @@ impl Trimmer {
         let now = Instant::now();
         Self {
             due: now,
+            urgently_due: now,
             period: (now, 0),
         }
     }
 
-    /// Resident memory, after a trim if one is due. Above `near_bytes` the watermark is near.
-    pub(crate) fn resident_bytes(&mut self, near_bytes: u64) -> u64 {
+    /// Resident memory, after a trim if one is due. Above `near_bytes` the watermark is near,
+    /// and above `alarm_bytes` an alarm would begin.
+    pub(crate) fn resident_bytes(&mut self, near_bytes: u64, alarm_bytes: Option<u64>) -> u64 {
         let resident = || resources::resident_bytes().unwrap_or_default();
         let (used, began) = (resident(), Instant::now());
         let is_wanted = used > near_bytes || used > IDLE_BYTES_MIN && self.was_idle(began);
-        if !is_wanted || began < self.due {
+        let due = if alarm_bytes.is_some_and(|limit| used > limit) {
+            self.urgently_due
+        } else {
+            self.due
+        };
+        if !is_wanted || began < due {
             return used;
         }
         menzil_heap::trim();
         // Trimming blocks other threads' allocations, so it may take at most 2 % of the time.
         self.due = began + TRIM_EVERY.max(began.elapsed() * 50);
+        // An alarm blocks all publishers, so preventing one may take 20 %.
+        self.urgently_due = began + began.elapsed() * 5;
         resident()
     }
 

@@ -30,9 +30,10 @@ fn check(marks: &mut Watermarks, node: &Node) {
     let disk_tight = disk_free_limit
         .saturating_add(node.settings.segment_bytes.0)
         .saturating_mul(2);
+    let alarm_bytes = (!alarms.is_raised(Alarm::Memory)).then_some(memory_limit);
     let memory_used = marks
         .trimmer
-        .resident_bytes(memory_tight - margin(memory_tight, true));
+        .resident_bytes(memory_tight - margin(memory_tight, true), alarm_bytes);
     let free = node.journal.free_bytes();
     let disk_free = free.unwrap_or_default();
     *alarms.reading.lock() = Reading {
