@@ -7,6 +7,7 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use memmap2::MmapMut;
 use menzil_model::{Map, ShardId};
 use parking_lot::Mutex;
 
@@ -95,6 +96,24 @@ impl AsRef<[u8]> for Owner {
         &self.0.bytes
     }
 }
+
+/// Moves a chunk into pages of its own, which return to the system as soon as it is dropped.
+///
+/// glibc keeps freed chunks in the arena of the thread that read them. Threads that take turns with
+/// one budget would therefore each keep as much memory as the whole budget.
+pub(super) fn move_out_of_heap(chunk: Bytes) -> Bytes {
+    if chunk.len() < MAPPED_BYTES_MIN {
+        return chunk;
+    }
+    let Ok(mut pages) = MmapMut::map_anon(chunk.len()) else {
+        return chunk;
+    };
+    pages.copy_from_slice(&chunk);
+    Bytes::from_owner(pages)
+}
+
+/// Smaller chunks stay in the heap, because a process may have only about 65,000 mappings.
+const MAPPED_BYTES_MIN: usize = 256 << 10;
 
 #[cfg(test)]
 mod tests {

@@ -20,7 +20,7 @@ use menzil_model::{FactIndex, Map, Message, Position, QueueId, Sequence, ShardId
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Node;
-use super::chunks::SharedChunks;
+use super::chunks::{SharedChunks, move_out_of_heap};
 use super::shard_driver::{FlushList, ShardDriver};
 use crate::commit_log::FactReader;
 use crate::pager::{ReadRecord, shared_bytes};
@@ -56,6 +56,8 @@ struct Fetch {
     spare: Vec<Arc<Message>>,
     /// This read's share of [`Backlog::reserved_bytes`].
     reserved_bytes: u64,
+    /// Whether the queue will deliver the messages. Such reads reuse the heap, which is faster.
+    is_for_delivery: bool,
 }
 
 impl FetchQueue {
@@ -76,6 +78,7 @@ impl FetchQueue {
             wanted,
             spare,
             reserved_bytes: 0,
+            is_for_delivery: true,
         };
         self.enqueue(fetch);
     }
@@ -246,6 +249,7 @@ pub(crate) fn read_now(
         wanted,
         spare: Vec::new(),
         reserved_bytes: 0,
+        is_for_delivery: false,
     };
     let ((mut messages, _), postponed) = read_batch(node, shard, &fetch, Vec::new());
     if !postponed.is_empty() {
@@ -442,7 +446,13 @@ fn load_chunk(
     let key = ((shard, fetch.serial), index);
     node.fetches.chunks.get_or_read(key, || {
         let record = facts.read(FactIndex(index));
-        read_chunk(&record.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+        let chunk = read_chunk(&record.map_err(|error| error.to_string())?)
+            .map_err(|error| error.to_string())?;
+        Ok(if fetch.is_for_delivery {
+            chunk
+        } else {
+            move_out_of_heap(chunk)
+        })
     })
 }
 
