@@ -475,3 +475,17 @@ def test_a_reload_holds_the_sessions_of_a_removed_user_beside_an_external_backen
     assert not server.api().get("mqtt/sessions")[0].get("on_hold")
     server.reload(issuer.settings)
     assert server.api().get("mqtt/sessions")[0]["on_hold"]
+
+
+@pytest.mark.parametrize("had_backend", [False, True])
+def test_a_restart_holds_the_sessions_of_a_removed_user_beside_a_backend(start_node, issuer, had_backend):  # noqa: F811
+    entry = user_entry("app", password="secret")
+    server = start_node(issuer.settings + entry if had_backend else entry)
+    server.mqtt("device", clean=False, **LOGIN).disconnect()
+    if had_backend:
+        server.mqtt("external", clean=False, user="any", password=issuer.token()).disconnect()
+    server.configure(issuer.settings)
+    server.crash()
+    assert [one["client_id"] for one in server.api().get("mqtt/sessions") if one["on_hold"]] == ["device"]
+    server.reload(issuer.settings + entry)
+    server.mqtt("device", clean=False, present=True, **LOGIN).disconnect()

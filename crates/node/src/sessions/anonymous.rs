@@ -42,11 +42,21 @@ pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
         SessionOwner::Anonymous(name)
     } else if identity.is_certificate_only {
         SessionOwner::Certificate(name)
-    } else if is_anonymous_name(node, &name) {
+    } else if is_anonymous_name(node, &name) || marks_file_user(node, &name, &identity.scope) {
         SessionOwner::User(name)
     } else {
         SessionOwner::Unmarked(name)
     }
+}
+
+/// Whether sessions record that a file defines this user. Once it is removed, only that mark tells
+/// it from an external backend's user. Earlier releases cannot continue a marked connection.
+pub(super) fn marks_file_user(node: &Node, name: &Name, scope: &Name) -> bool {
+    /// The marks of the user and the listener, and the length of the listener's name.
+    const MARK_BYTES: usize = 3;
+    node.users.table().defines(name.as_bytes())
+        && name.as_bytes().len() + scope.as_bytes().len() + MARK_BYTES <= Name::BYTES_MAX
+        && node.has_feature_level(3)
 }
 
 /// That owner as a session stores it. `None` if the record has no room for the name and the scope.

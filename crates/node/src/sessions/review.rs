@@ -133,15 +133,15 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
     }
 }
 
-/// Puts the sessions of the users that a reload has removed on hold. With an external backend, no
-/// later review could tell them from that backend's users.
+/// Puts the sessions of the users that a reload has removed on hold. This includes the sessions
+/// without the mark of a file's user, which a later review would take for an external backend's.
 #[doc(hidden)]
 pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
     let current = node.users.table();
     let is_removed = |stored: &Name| {
         let owner = SessionOwner::decode(stored);
         let name = owner.name().as_bytes();
-        previous.decides(name) && !current.decides(name)
+        previous.defines(name) && !current.defines(name)
     };
     for shard in node.shards.all() {
         shard.change_sessions(node, is_removed, |client, batch, touched| {
@@ -214,18 +214,30 @@ pub(super) fn review_session(
     batch.review_rules(client.session, rights.clone(), touched);
     if has_internal_rights(node, client) {
         apply_permissions(node, (vhost, client), rights.as_deref(), batch, touched);
-    } else if has_any_internal_rights(node)
-        && node
-            .catalog
-            .read()
-            .users
-            .get([client.owner.name()])
-            .is_some()
-        && !may_resume(node, vhost, client, batch.shard())
-    {
+    } else if is_internal_user_locked_out(node, vhost, client, batch.shard()) {
         // An external backend may have a user of the same name, so nothing is suspended.
         batch.hold_queue_by_id(client.session, touched);
+    } else if let SessionOwner::Unmarked(name) = &client.owner
+        && !anonymous::is_anonymous_name(node, name)
+        && anonymous::marks_file_user(node, name, &client.listener)
+        && let Some(marked) = SessionOwner::User(name.clone()).encode_on(client.listener.as_bytes())
+    {
+        batch.set_session_user(client.session, marked, touched);
     }
+}
+
+/// Whether the owner was removed from a file, or is an internal user who may not resume the session.
+fn is_internal_user_locked_out(
+    node: &Node,
+    vhost: &Name,
+    client: &SessionClient,
+    shard: &Shard,
+) -> bool {
+    let name = client.owner.name().as_bytes();
+    if node.users.look(|all| all.account(name).is_none()) {
+        return matches!(client.owner, SessionOwner::User(_));
+    }
+    has_any_internal_rights(node) && !may_resume(node, vhost, client, shard)
 }
 
 /// Whether a dynamic security file forbids a subscription. Unlike other topic rules, it may allow

@@ -88,9 +88,14 @@ impl UserTable {
         })
     }
 
+    /// Whether the settings or their files define this user.
+    pub(crate) fn defines(&self, user: &[u8]) -> bool {
+        self.entries.contains_key(user)
+    }
+
     /// Whether the settings define this user, or rule out that it exists.
     pub(crate) fn decides(&self, user: &[u8]) -> bool {
-        self.entries.contains_key(user) || !self.has_guest && user == GUEST.as_bytes()
+        self.defines(user) || !self.has_guest && user == GUEST.as_bytes()
     }
 
     pub(super) fn account(&self, user: &[u8]) -> Option<Account<'_>> {

@@ -18,7 +18,7 @@ pub enum SessionOwner {
         /// The user name that the client sent in CONNECT.
         given: Name,
     },
-    /// An authenticated user whose name is also used for anonymous clients.
+    /// An authenticated user whom a file defines, or whose name is also used for anonymous clients.
     User(Name),
     /// A client identified by this name in its TLS certificate, without a user account.
     Certificate(Name),
@@ -88,6 +88,20 @@ impl SessionOwner {
     /// The listener that [`SessionOwner::encode_on`] recorded, or the empty name.
     pub(crate) fn listener_of(stored: &Name) -> Name {
         Name::cut(split_listener(stored.as_bytes()).0)
+    }
+
+    /// Whether two encoded owners are the same. A user is marked only while a file defines it.
+    pub(crate) fn is_same(one: &Name, other: &Name) -> bool {
+        let [one, other] = [one, other].map(|stored| {
+            let (listener, owner) = split_listener(stored.as_bytes());
+            match owner {
+                [USER, name @ ..] if name.first().is_some_and(|byte| *byte < LISTENER) => {
+                    (listener, name)
+                }
+                _ => (listener, owner),
+            }
+        });
+        one == other
     }
 
     /// The name that operators see.

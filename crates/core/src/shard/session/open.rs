@@ -48,7 +48,8 @@ impl Shard {
         if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
             // Another user must not get messages that were queued under the owner's permissions.
             let session = self.queues.session_by_id(id);
-            let is_foreign = session.is_some_and(|session| session.user != open.user);
+            let is_foreign =
+                session.is_some_and(|session| !SessionOwner::is_same(&session.user, &open.user));
             if is_foreign {
                 self.watch
                     .record_backlog_discard(&self.queues, id, DiscardReason::SessionReplaced);

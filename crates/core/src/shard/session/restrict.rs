@@ -193,7 +193,7 @@ impl Shard {
             && self
                 .queues
                 .session_by_id(id)
-                .is_some_and(|one| one.user == *user)
+                .is_some_and(|one| SessionOwner::is_same(&one.user, user))
         {
             let mut may = |right, text: &[u8]| {
                 (right == Right::Read && split_shared_filter(text).is_some())

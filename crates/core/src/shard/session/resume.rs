@@ -14,7 +14,9 @@ use super::progress::ResentInput;
 use crate::api::resume::{ChannelProgress, ChannelState, ClientId, ClientState};
 use crate::api::{Context, Effects, Log};
 use crate::memory::SlotIndex;
-use crate::mqtt::{ClientInFlight, DeliveryFlags, HeldDelivery, InFlightMessage, TopicRights};
+use crate::mqtt::{
+    ClientInFlight, DeliveryFlags, HeldDelivery, InFlightMessage, SessionOwner, TopicRights,
+};
 
 /// No real counter gets this high, and adding to it cannot overflow.
 const COUNT_MAX: u64 = 1 << 62;
@@ -52,9 +54,9 @@ impl Shard {
         let at = id.and_then(|id| Some((id, self.queues.by_id.slot_of(&id)?)));
         let at = at.ok_or("the session has ended, or another connection has taken it over")?;
         let session = self.queues.session(at);
-        if !session
-            .is_some_and(|one| one.client_id == resumed.client_id && one.user == resumed.user)
-        {
+        if !session.is_some_and(|one| {
+            one.client_id == resumed.client_id && SessionOwner::is_same(&one.user, &resumed.user)
+        }) {
             return Err("the session belongs to another user");
         }
         let in_flight = resumed.in_flight;
