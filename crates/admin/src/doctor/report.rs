@@ -17,7 +17,7 @@ pub(super) const PER_KIND_MAX: usize = 10;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct Diagnosis {
     /// The most severe first; at most 10 of each kind.
-    findings: Vec<Finding>,
+    pub(crate) findings: Vec<Finding>,
     /// The number of findings that are not listed. Absent if all are listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     omitted: Option<u64>,

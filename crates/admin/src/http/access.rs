@@ -8,5 +8,6 @@ pub(crate) mod oauth2;
 pub(crate) mod permissions;
 pub(crate) mod rights;
 pub(crate) mod sessions;
+pub(crate) mod topics;
 pub(crate) mod users;
 pub(crate) mod verify;

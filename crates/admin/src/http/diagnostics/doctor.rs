@@ -1,15 +1,19 @@
 //! `/api/doctor`: the problems that the node has found (a Menzil extension).
 
+use menzil_core::Right;
+use menzil_node::access::Owner;
 use menzil_node::users::Tag;
 
 #[cfg(test)]
 use crate::doctor::Diagnosis;
+use crate::finding::Finding;
+use crate::http::access::topics::may_use_key;
 use crate::http::prelude::*;
 
 /// Lists current problems, each with its fix.
 ///
 /// The node examines itself every 5 seconds. Findings about the node need the `monitoring` tag,
-/// except that every user learns of an alarm.
+/// except that every user learns of an alarm. Without the tag, topic permissions apply to routing keys.
 #[cfg_attr(test, utoipa::path(get, path = "/api/doctor", tag = "health",
     params(("vhost" = Option<String>, Query, description = "Omit the findings of other virtual hosts")),
     responses((status = 200, body = Diagnosis)),
@@ -20,7 +24,28 @@ pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: 
         caller.check_sees(&admin.node, name)?;
     }
     let report = admin.doctor.report();
-    ok(&report.diagnosis(caller.has(Tag::Monitoring), |vhost| {
+    let mut diagnosis = report.diagnosis(caller.has(Tag::Monitoring), |vhost| {
         only.is_none_or(|name| name.as_bytes() == vhost.as_bytes()) && caller.sees(vhost)
-    }))
+    });
+    if caller.has(Tag::Monitoring) {
+        return ok(&diagnosis);
+    }
+    blocking(move || {
+        let user = Owner::present(&admin.node.users, &caller.identity);
+        diagnosis
+            .findings
+            .retain(|finding| may_read_key(&admin.node, &user, finding));
+        ok(&diagnosis)
+    })
+    .await
+}
+
+fn may_read_key(node: &Node, user: &Owner, finding: &Finding) -> bool {
+    let (Some(vhost), Some(key)) = (&finding.vhost, &finding.routing_key) else {
+        return true;
+    };
+    let exchange = finding.object.as_bytes();
+    node.shards.get(vhost.as_bytes()).is_some_and(|shard| {
+        may_use_key(user, &shard, exchange, key.as_bytes(), Right::Read).unwrap_or(false)
+    })
 }

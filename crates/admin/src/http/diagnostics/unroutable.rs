@@ -3,12 +3,17 @@
 mod keys;
 mod samples;
 
-use menzil_core::{CAPTURE_PREFIX, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange};
+use menzil_core::{
+    CAPTURE_PREFIX, Right, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange,
+};
 use menzil_model::{Name, Set};
+use menzil_node::access::Owner;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::users::Tag;
 use menzil_node::views;
 use serde::Serialize;
 
+use crate::http::access::topics::may_use_key;
 use crate::http::messaging::capture::{Capture, capture_name};
 use crate::http::objects::exchanges;
 use crate::http::prelude::*;
@@ -62,7 +67,7 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
         .answer(|request, rates| {
             let shards = request.shards.iter();
             let mut all: Vec<_> = shards
-                .flat_map(|shard| summaries(shard, rates.now_ms(shard)))
+                .flat_map(|shard| summaries(request, shard, rates.now_ms(shard)))
                 .collect();
             all.sort_by(|a, b| {
                 (b.dropped_rate.total_cmp(&a.dropped_rate)).then_with(|| {
@@ -95,7 +100,8 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
         .answer(move |request, rates| {
             let (shard, name) = (request.shard()?, &exchange.name);
             let now_ms = rates.now_ms(shard);
-            let seen = shard.inspect(|shard| shard.unroutable_of(now_ms, name.as_bytes()));
+            let mut seen = shard.inspect(|shard| shard.unroutable_of(now_ms, name.as_bytes()));
+            withhold_keys(request, shard, seen.as_mut_slice());
             ok(&UnroutableDetails {
                 summary: summary(shard, name, seen.as_ref()),
                 keys: seen
@@ -107,8 +113,23 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
         .await
 }
 
-fn summaries(shard: &ShardDriver, now_ms: u64) -> Vec<UnroutableSummary> {
-    let seen = shard.inspect(|shard| shard.unroutable(now_ms));
+/// Removes the keys that the caller's topic permissions exclude, unless it has the `monitoring` tag.
+fn withhold_keys(request: &ReadRequest, shard: &ShardDriver, seen: &mut [UnroutableExchange]) {
+    if request.caller.has(Tag::Monitoring) {
+        return;
+    }
+    let user = Owner::present(&request.node.users, &request.caller.identity);
+    for UnroutableExchange { exchange, keys, .. } in seen {
+        let exchange = exchange.as_bytes();
+        keys.retain(|one| {
+            may_use_key(&user, shard, exchange, one.key.as_bytes(), Right::Read).unwrap_or(false)
+        });
+    }
+}
+
+fn summaries(request: &ReadRequest, shard: &ShardDriver, now_ms: u64) -> Vec<UnroutableSummary> {
+    let mut seen = shard.inspect(|shard| shard.unroutable(now_ms));
+    withhold_keys(request, shard, &mut seen);
     let mut all: Vec<_> = seen
         .iter()
         .map(|one| summary(shard, &one.exchange, Some(one)))

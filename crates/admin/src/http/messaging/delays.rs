@@ -6,11 +6,13 @@
 use menzil_base::log::{self, timestamp};
 use menzil_core::{Delay, DelaySummary, Right, Subject};
 use menzil_model::fact::read_routing_key;
-use menzil_model::{Name, Sequence};
+use menzil_model::{Name, Sequence, Set};
+use menzil_node::access::Owner;
 use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
 use menzil_node::users::Tag;
 use serde::Serialize;
 
+use crate::http::access::topics::may_use_key;
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, existing_shard, missing};
 use crate::http::request::read_request::{ReadRequest, text};
@@ -115,7 +117,8 @@ pub(crate) async fn list_exchanges_in(request: ReadRequest) -> Reply {
 
 /// Lists delayed messages in the order they are due.
 ///
-/// Users without the `administrator` tag see only the exchanges on which they have read permission.
+/// Users without the `administrator` tag see only the exchanges on which they have read permission,
+/// and the routing keys that their topic permissions let them read. The totals count all messages.
 #[cfg_attr(test, utoipa::path(get, path = "/api/delays/{vhost}", tag = "messages", params(
     ("exchange" = Option<String>, Query, description = "List only this exchange"),
     ("limit" = Option<u64>, Query, description = "Page size; 1000 by default and at most"),
@@ -139,13 +142,24 @@ pub(crate) async fn list(
             readable.push(one);
         }
     }
-    let Change { node, shard, .. } = change;
-    blocking(move || ok(&page_of(&node, &shard, &readable, after, limit))).await
+    blocking(move || {
+        let user = restricted_user(&change);
+        ok(&page_of(
+            &change.node,
+            &change.shard,
+            user.as_ref(),
+            &readable,
+            after,
+            limit,
+        )?)
+    })
+    .await
 }
 
 /// Cancels delayed messages, and responds once that is on disk.
 ///
-/// Needs the `administrator` tag, or write or configure permission on the exchange.
+/// Needs the `administrator` tag, or write or configure permission on the exchange and the topic
+/// permission to write each routing key.
 #[cfg_attr(test, utoipa::path(post, path = "/api/delays/{vhost}/{exchange}/cancel", tag = "messages", request_body = Cancellation,
     responses((status = 200, body = CancelResult))))]
 pub(crate) async fn cancel(
@@ -159,7 +173,47 @@ pub(crate) async fn cancel(
     let number = |id: &Value| id.as_u64().or_else(|| id.as_str()?.parse().ok());
     let ids: Option<Vec<u64>> = body.ids.iter().map(number).collect();
     let ids = ids.ok_or_else(|| ApiError::bad_request("ids: expected non-negative integers"))?;
-    blocking(move || ok(&cancel_all(&change.node, &vhost, &exchange, &ids)?)).await
+    check_count(&ids)?;
+    blocking(move || {
+        // An ID that was not checked is not cancelled, because a new message could get it.
+        let checked = check_keys(&change, &exchange, &ids)?;
+        let (present, absent): (Vec<u64>, Vec<u64>) =
+            ids.iter().partition(|id| checked.contains(*id));
+        let mut result = cancel_all(&change.node, &vhost, &exchange, &present)?;
+        result.absent.extend(absent.iter().map(u64::to_string));
+        ok(&result)
+    })
+    .await
+}
+
+/// The caller, unless it is an administrator.
+fn restricted_user(change: &Change) -> Option<Owner> {
+    let is_restricted = !change.caller.has(Tag::Administrator);
+    is_restricted.then(|| Owner::present(&change.node.users, &change.caller.identity))
+}
+
+/// Returns the IDs that may be cancelled. Fails if the caller may not write one of their keys.
+fn check_keys(change: &Change, exchange: &str, ids: &[u64]) -> Result<Set<u64>, ApiError> {
+    let Some(user) = restricted_user(change) else {
+        return Ok(ids.iter().copied().collect());
+    };
+    let shard = &change.shard;
+    let name = Name::cut(exchange.as_bytes());
+    let mut listed: Vec<_> = ids
+        .iter()
+        .filter_map(|id| Listed::find(shard, &name, *id))
+        .collect();
+    read_keys(&change.node, shard, &mut listed);
+    for one in &listed {
+        if !one.is_permitted(&user, shard, Right::Write)? {
+            return Err(ApiError::not_authorised(format_args!(
+                "nothing was cancelled: message {} needs the topic permission to write its \
+                 routing key to exchange {exchange:?}",
+                one.delay.id.0
+            )));
+        }
+    }
+    Ok(listed.iter().map(|one| one.delay.id.0).collect())
 }
 
 /// As the extractor of [`Change`], but an unknown virtual host is named in the error.
@@ -199,6 +253,35 @@ struct Listed {
     routing_key: Option<Name>,
 }
 
+impl Listed {
+    fn find(shard: &ShardDriver, exchange: &Name, id: u64) -> Option<Self> {
+        let after = Sequence(id.checked_sub(1)?);
+        let delay = shard.list_delays(exchange.as_bytes(), after, 1)?.pop()?;
+        (delay.id.0 == id).then(|| Self {
+            exchange: exchange.clone(),
+            delay,
+            routing_key: None,
+        })
+    }
+
+    /// A message whose key is unknown needs the permission for `#`.
+    fn is_permitted(
+        &self,
+        user: &Owner,
+        shard: &ShardDriver,
+        right: Right,
+    ) -> Result<bool, ApiError> {
+        let key = self.routing_key.as_ref().map_or(&b"#"[..], Name::as_bytes);
+        Ok(may_use_key(
+            user,
+            shard,
+            self.exchange.as_bytes(),
+            key,
+            right,
+        )?)
+    }
+}
+
 pub(crate) fn page(
     node: &Node,
     vhost: &str,
@@ -208,7 +291,7 @@ pub(crate) fn page(
 ) -> Result<DelayPage, ApiError> {
     let shard = &existing_shard(node, vhost)?;
     let exchanges = exchanges_of(shard, exchange)?;
-    Ok(page_of(node, shard, &exchanges, after, limit))
+    page_of(node, shard, None, &exchanges, after, limit)
 }
 
 /// All exchanges that delay, or the one with that name.
@@ -226,10 +309,11 @@ fn exchanges_of(shard: &ShardDriver, name: Option<&str>) -> Result<Vec<DelaySumm
 fn page_of(
     node: &Node,
     shard: &ShardDriver,
+    user: Option<&Owner>,
     exchanges: &[DelaySummary],
     after: u64,
     limit: Option<u64>,
-) -> DelayPage {
+) -> Result<DelayPage, ApiError> {
     let limit = limit.and_then(|limit| usize::try_from(limit).ok());
     let limit = limit.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
     let after = Sequence(after);
@@ -253,16 +337,19 @@ fn page_of(
     read_keys(node, shard, &mut listed);
     let now = shard.now_ms(node);
     let next = listed.last().filter(|_| has_more);
-    DelayPage {
-        delays: listed
-            .iter()
-            .map(|one| of_listed(node, shard, one, now))
-            .collect(),
+    let mut delays = Vec::new();
+    for one in &listed {
+        if user.map_or(Ok(true), |user| one.is_permitted(user, shard, Right::Read))? {
+            delays.push(of_listed(node, shard, one, now));
+        }
+    }
+    Ok(DelayPage {
+        delays,
         next: next.map(|one| one.delay.id.0.to_string()),
         refused: exchanges.iter().map(|one| one.refused).sum(),
         waiting: exchanges.iter().map(|one| one.count).sum(),
         waiting_bytes: exchanges.iter().map(|one| one.body_bytes).sum(),
-    }
+    })
 }
 
 /// How many of them make so many or some more: pages end where a number does.
@@ -320,11 +407,7 @@ pub(crate) fn cancel_all(
     ids: &[u64],
 ) -> Result<CancelResult, ApiError> {
     let shard = &existing_shard(node, vhost)?;
-    if ids.len() > CANCELLED_MAX {
-        return Err(ApiError::bad_request(format_args!(
-            "ids: at most {CANCELLED_MAX} can be cancelled at once"
-        )));
-    }
+    check_count(ids)?;
     let exchange = name.as_bytes();
     if shard.list_delays(exchange, Sequence(0), 0).is_none() {
         return Err(no_exchange(name, vhost));
@@ -353,6 +436,15 @@ pub(crate) fn cancel_all(
         );
     }
     Ok(CancelResult { absent, cancelled })
+}
+
+fn check_count(ids: &[u64]) -> Result<(), ApiError> {
+    if ids.len() > CANCELLED_MAX {
+        return Err(ApiError::bad_request(format_args!(
+            "ids: at most {CANCELLED_MAX} can be cancelled at once"
+        )));
+    }
+    Ok(())
 }
 
 fn no_exchange(name: &str, vhost: &str) -> ApiError {
