@@ -6,7 +6,7 @@
 //! | Content Type | `content_type`, where it is ASCII and short |
 //! | Correlation Data | `correlation_id` where it is a short text, else the header `x-correlation-id` |
 //! | Response Topic | the header `x-reply-to-topic`, as a routing key |
-//! | Message Expiry Interval, in seconds | `expiration`, in milliseconds |
+//! | Message Expiry Interval, in seconds | `expiration`, in milliseconds; at most 10 years |
 //! | User Property | a header; several of one name are an array, in their order |
 //!
 //! If enabled, `x-mqtt-client-id`, `x-mqtt-user`, `x-mqtt-topic` and `x-mqtt-qos` identify the
@@ -24,6 +24,8 @@ use menzil_model::wire::{Reader, Writer};
 use menzil_model::{Name, Properties, Value};
 
 use menzil_model::mqtt::Translation;
+
+use crate::arguments::TTL_MAX;
 
 /// Identifiers of properties (MQTT 5.0 §2.2.2.2).
 const PAYLOAD_FORMAT: u8 = 0x01;
@@ -154,7 +156,7 @@ pub(crate) fn to_amqp(
     {
         put_header(RESPONSE_HEADER, Value::LongString(&key), &mut headers);
     }
-    let expiration = expiry.map(|seconds| (u64::from(seconds) * 1000).to_string());
+    let expiration = expiry.map(|seconds| (u64::from(seconds) * 1000).min(TTL_MAX).to_string());
     let mut out = Vec::new();
     let all = Properties {
         content_type: content_type.filter(|value| is_short(value)),

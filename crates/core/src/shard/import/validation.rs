@@ -6,10 +6,10 @@ use menzil_model::{Message, Properties};
 use crate::api::import::{EXCHANGE, Import};
 use crate::api::mqtt::TopicNotes;
 use crate::api::{Body, PublishRef, Refusal};
+use crate::arguments::parse_expiration;
 use crate::headers::DeadLetterMetadata;
 use crate::headers::death::fits_in_frame;
 use crate::mqtt::are_valid_properties;
-use crate::routing::EntryProperties;
 use crate::topology::{RoutingKeys, strip_bcc};
 
 /// Builds the message that is stored.
@@ -20,7 +20,11 @@ pub(super) fn checked_message(
     is_unverified: bool,
 ) -> Result<Message, Refusal> {
     check_envelope(import)?;
-    EntryProperties::of(&Properties::of_stored(import.properties))?;
+    if let Some(expiration) = Properties::of_stored(import.properties).expiration
+        && !is_mqtt_expiry(expiration)
+    {
+        parse_expiration(expiration)?;
+    }
     let stripped = strip_bcc(import.properties);
     let publish = PublishRef {
         exchange: import.exchange,
@@ -37,6 +41,14 @@ pub(super) fn checked_message(
         )
     })?;
     Ok(message.with_notes(&checked_notes(import, is_unverified)?))
+}
+
+/// Release 0.3.0 stores any Message Expiry Interval, even one above the limit of `expiration`.
+fn is_mqtt_expiry(expiration: &[u8]) -> bool {
+    str::from_utf8(expiration)
+        .ok()
+        .and_then(|text| text.strip_suffix("000"))
+        .is_some_and(|seconds| seconds.parse::<u32>().is_ok())
 }
 
 fn check_envelope(import: &Import<'_>) -> Result<(), Refusal> {
