@@ -79,7 +79,7 @@ def subscriber(site, name, topic_filter, qos, packet_bytes_max=1000):
     return client
 
 
-def test_the_retention_of_a_stream_stops_a_replay_only_if_nothing_else_keeps_the_message(site):
+def test_the_retention_of_a_stream_stops_a_replay_unless_full_targets_are_allowed(site):
     bind(site, "log", **STREAM, **{"x-max-length-bytes": 2000})
     bodies = [one.ljust(900) for one in numbers(5)]
     capture(site, bodies)
@@ -303,4 +303,4 @@ def test_a_replay_counts_what_each_full_target_missed(site):
     done = replay(site.api, "captured", count=3, allow_full=True)
     assert done["incomplete"] == 2
     assert done["left_out"] == [{"target": "queue 'short1'", "missed": 2}, {"target": "queue 'short2'", "missed": 1}]
-    assert "queue 'short2' was full and missed 1" in site.menzil("ctl", "replay_queue", "captured", "--allow-full")
+    assert "queue 'short2' missed up to 1" in site.menzil("ctl", "replay_queue", "captured", "--allow-full")

@@ -8,6 +8,7 @@
   const OPTIONS = {
     allow_transient: 'Replay, although a restart may lose them',
     allow_full: 'Replay, although full targets miss or discard messages',
+    allow_discard: 'Replay, although these or other messages may be lost',
   };
 
   const progress = $derived(replay.progress);

@@ -14,6 +14,12 @@ pub enum TransferError {
     TargetFull,
     /// The target lacks room until messages that wait for a retry or for dead-lettering are consumed.
     TargetBusy,
+    /// The message would have a TTL of 0, and the target's consumers cannot take it now.
+    ConsumersBusy,
+    /// The target would pass the message on to a full queue, as a dead letter or after a delay.
+    OnwardFull,
+    /// The broker cannot tell whether the message would be kept and no other discarded.
+    Unpredictable,
     /// The target stream would discard messages of the same action.
     StreamFull,
     /// The message alone exceeds the target's limit in bytes.
@@ -54,12 +60,24 @@ pub enum TargetName {
     SharedSubscription(Name),
     /// The ingest backlog of a collection.
     Collection(Name),
+    /// An exchange that would delay the message.
+    DelayedExchange(Name),
 }
 
 impl TransferError {
     /// Whether consumers can make room for the message.
     pub fn is_temporary(self) -> bool {
-        matches!(self, Self::TargetFull | Self::TargetBusy | Self::DiskFull)
+        self.is_busy() || matches!(self, Self::TargetFull | Self::OnwardFull | Self::DiskFull)
+    }
+
+    /// Whether an action waits for the target's consumers before it gives up.
+    pub fn is_busy(self) -> bool {
+        matches!(self, Self::TargetBusy | Self::ConsumersBusy)
+    }
+
+    /// Whether a replay that allows full targets leaves the target out.
+    pub fn is_full(self) -> bool {
+        matches!(self, Self::TargetFull | Self::OnwardFull | Self::TooLarge)
     }
 
     /// The error as a sentence about the target queue, with what to do about it.
@@ -75,6 +93,19 @@ impl TransferError {
                 "queue '{target}' is full, counting the messages that wait \
                  for a retry; let its consumers finish them, or raise its length limit (with a \
                  TTL of 0, that of its dead-letter queue)"
+            ),
+            Self::ConsumersBusy => format!(
+                "queue '{target}' would discard the message, because its TTL would be 0 and the \
+                 consumers are busy; let them finish, or raise their prefetch"
+            ),
+            Self::OnwardFull => format!(
+                "queue '{target}' would expire the message at once, and a dead-letter queue is \
+                 full; make room there or raise its limit"
+            ),
+            Self::Unpredictable => format!(
+                "queue '{target}' would expire the message at once, and its dead-letter route may \
+                 discard messages (random or delayed exchange, TTL of 0, or limited stream); \
+                 choose another queue"
             ),
             Self::StreamFull => format!(
                 "stream '{target}' is full of this run's messages, and another run would discard \
@@ -97,8 +128,8 @@ impl TransferError {
             ),
             Self::WouldExpire => format!(
                 "queue '{target}' would discard the message at once, because its x-message-ttl or \
-                 the message's expiration is 0 and no dead-letter queue is certain to have room; \
-                 start a consumer (without message groups), or choose another queue"
+                 the message's expiration is 0 and no dead-letter queue is certain to keep it; \
+                 start a consumer (without groups or AMQP 1.0), or choose another queue"
             ),
         }
     }

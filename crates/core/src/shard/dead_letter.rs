@@ -223,22 +223,6 @@ impl Shard {
         }
     }
 
-    /// Returns the queues that a message would reach if it expired in queue `id` now.
-    pub(super) fn targets_on_expiry(
-        &mut self,
-        cx: &Context<'_>,
-        id: QueueId,
-        message: &Message,
-    ) -> Vec<QueueId> {
-        let route = self.with_router(|router, targets| {
-            router.route_dead_letter(cx, id, DeadLetterReason::Expired, (message, true), targets)
-        });
-        let DeadLetterRoute::Queues { held, .. } = route else {
-            return Vec::new();
-        };
-        held.targets
-    }
-
     /// Makes room in the target queues of a dead letter or delayed message: delivers entries that
     /// were enqueued or requeued in this call, and removes those that have expired or exceed the
     /// limit.
@@ -345,6 +329,27 @@ impl Shard {
 }
 
 impl Router<'_> {
+    /// The dead letter that a message would become if it expired in queue `id` now, if it has a route.
+    pub(super) fn route_on_expiry(
+        &self,
+        cx: &Context<'_>,
+        id: QueueId,
+        message: &Message,
+        is_durable: bool,
+        targets: &mut Targets,
+    ) -> Option<RoutedPublish> {
+        match self.route_dead_letter(
+            cx,
+            id,
+            DeadLetterReason::Expired,
+            (message, is_durable),
+            targets,
+        ) {
+            DeadLetterRoute::Queues { held, .. } => Some(held),
+            DeadLetterRoute::Unroutable { .. } | DeadLetterRoute::Cycle => None,
+        }
+    }
+
     /// Builds a dead letter of queue `id` and routes it.
     fn route_dead_letter(
         &self,

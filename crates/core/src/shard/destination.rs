@@ -1,12 +1,14 @@
 //! Stores a message that an operator moves, copies, replays or imports (ADR 0044).
 //!
-//! Invariant: the message is unchanged, and is never dropped as a duplicate. It is refused if its
-//! destination would discard it at once, or would discard another message to make room. A stream
-//! may discard any message but those of the same action.
+//! Invariant: the message is unchanged, and is never dropped as a duplicate. Unless the operator
+//! allows otherwise, it is stored only if a target is known to keep it and none discards another
+//! message for it. A stream may discard any message but those of the same action.
 
 mod actions;
 mod checks;
 mod order;
+mod room;
+mod verdict;
 
 use std::sync::Arc;
 
@@ -17,17 +19,18 @@ use menzil_model::{Fact, Message, Name, Properties, QueueId};
 use super::Shard;
 use super::publish::PendingEntries;
 use super::requeue::with_annotations;
-use super::reroute::{republish_to_queues, republished_properties};
+use super::reroute::{ReplayOptions, republish_to_queues, republished_properties};
 use crate::api::{Context, TransferError};
 use crate::arguments::parse_expiration;
 use crate::delivery::{ForwardedMessageId, RoutedPublish, sequences_to_ranges};
 use crate::headers::restart_cycle_detection;
-use crate::queue::QueueItem;
+use crate::queue::{QueueItem, QueueRole};
 
 pub use actions::ActionStep;
 pub(super) use actions::Actions;
-pub(super) use checks::{Requirements, TargetError, expires_at_once};
+pub(super) use checks::{Checked, Requirements, TargetError};
 pub use order::FullTargets;
+pub(super) use verdict::{Verdict, expires_at_once};
 
 /// The queue that messages are moved, copied or imported to.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +39,8 @@ pub struct TransferTarget {
     pub queue: QueueId,
     /// Whether a message that is on disk may be moved to a queue that is not durable.
     pub allows_transient: bool,
+    /// See [`ReplayOptions::allows_discard`].
+    pub allows_discard: bool,
     /// The action that sends the message. `None` for a link, which only a stream's retention limits.
     pub step: Option<ActionStep>,
 }
@@ -70,27 +75,55 @@ impl Shard {
         is_durable: bool,
         target: TransferTarget,
     ) -> Result<u64, TransferError> {
+        let checked = self.check_destination(
+            cx,
+            source,
+            (message, is_durable),
+            target,
+            DryRunTotals::default(),
+        )?;
+        self.store_checked(cx, source, &checked)
+            .map_err(|refused| refused.error)
+    }
+
+    /// Checks a message for the target queue alone. `original` also says whether it is on disk.
+    pub(super) fn check_destination(
+        &mut self,
+        cx: &Context<'_>,
+        source: Source<'_>,
+        original: (&Arc<Message>, bool),
+        target: TransferTarget,
+        pending: DryRunTotals,
+    ) -> Result<Checked, TransferError> {
         if !self.queues.by_id.contains_key(&target.queue) {
             return Err(TransferError::TargetDeleted);
         }
-        let requirements = Requirements::of_transfer(is_durable, target);
+        let (message, is_durable) = original;
+        let requirements = Requirements {
+            is_durable,
+            options: ReplayOptions {
+                allows_full: false,
+                allows_transient: target.allows_transient,
+                allows_discard: target.allows_discard,
+            },
+            pending,
+            step: target.step,
+        };
         let properties = republished_properties(message.properties(), is_durable);
         let publish = republish_to_queues(vec![target.queue], Arc::clone(message), &properties);
-        self.transfer_to_targets(cx, source, publish, requirements)
+        self.check_targets(cx, source, publish, requirements)
             .map_err(|refused| refused.error)
     }
 
     /// Stores the message in its targets with one record, or in none of them.
-    pub(super) fn transfer_to_targets(
+    pub(super) fn store_checked(
         &mut self,
         cx: &mut Context<'_>,
         source: Source<'_>,
-        mut publish: RoutedPublish,
-        requirements: Requirements,
+        checked: &Checked,
     ) -> Result<u64, TargetError> {
-        publish.message = self.transferred_message(source, publish.message);
-        publish.ttl = ttl_of(&publish.message);
-        self.check_targets(cx, &mut publish, requirements)?;
+        let publish = checked.publish();
+        let requirements = checked.requirements;
         let mut pending = PendingEntries::default();
         if let Source::Entry(_, item) = source
             && item.is_on_disk()
@@ -99,29 +132,55 @@ impl Shard {
         }
         let mut admission =
             self.admission_checker()
-                .check_admission(cx, &publish, true, &mut pending);
+                .check_admission(cx, publish, true, &mut pending);
         if admission.is_refused() {
-            return Err(TransferError::DiskFull.into());
+            // The check has found room in every target, unless the operator has overridden it.
+            if admission.is_disk_full || !requirements.options.allows_discard {
+                return Err(TransferError::DiskFull.into());
+            }
+            return Err(TargetError {
+                error: TransferError::TargetFull,
+                target: admission.refused_by.first().copied(),
+            });
         }
-        if !admission.reaches_a_queue() {
+        if admission.entries.is_empty() && !requirements.options.allows_discard {
             return Err(TransferError::TargetDeleted.into());
         }
         if let Source::Import(_) = source {
-            admission.keys = self.queues.deduplication_keys_of_import(cx.now, &publish);
+            admission.keys = self.queues.deduplication_keys_of_import(cx.now, publish);
         }
         if let Some(step) = requirements.step {
-            self.count_stream_bytes(step, &publish);
+            self.count_stream_bytes(step, publish);
         }
+        self.renew_queues(cx.now, checked);
         let is_written = admission.needs_journal_record();
         if is_written && let Source::Import(Some(id)) = source {
             admission.companions.push(id.to_journal_record());
         }
-        let index =
-            self.enqueue_message(cx, publish.message, admission, &pending, source.removal());
+        let index = self.enqueue_message(
+            cx,
+            Arc::clone(&publish.message),
+            admission,
+            &pending,
+            source.removal(),
+        );
         if let Source::Import(Some(id)) = source {
             self.forwarded.remember_id(id, is_written, index);
         }
         Ok(index)
+    }
+
+    /// Restarts the `x-expires` period of the queues that get the message.
+    fn renew_queues(&mut self, now: u64, checked: &Checked) {
+        for id in checked.reached.difference(&checked.missed) {
+            if let Some(queue) = self.queues.by_id.get_mut(id)
+                && matches!(queue.role, QueueRole::Classic)
+                && queue.settings.expires.is_some()
+            {
+                queue.unused_since = queue.unused_since.max(now);
+                self.queues.reset_queue_timer(*id);
+            }
+        }
     }
 
     fn count_stream_bytes(&mut self, step: ActionStep, publish: &RoutedPublish) {

@@ -4,7 +4,6 @@
 //! to, and a dead letter has its origin in `x-death`. Each move is one record (ADR 0011), so after
 //! a crash the message is either where it was or where it went.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use menzil_model::{DeliveryTag, ExchangeId, Message, Name, Properties, QueueId, Sequence};
@@ -17,7 +16,7 @@ use crate::api::{
     ChannelKey, Context, Effects, Log, Refusal, ReplayRefusal, TargetName, TransferError,
 };
 use crate::delivery::{Delivery, RoutedPublish};
-use crate::headers::DeadLetterMetadata;
+use crate::headers::{DeadLetterMetadata, message_delay_ms};
 use crate::queue::{Queue, QueueItem};
 use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_ingest_queues};
 
@@ -79,6 +78,8 @@ pub struct ReplayOptions {
     /// Whether a message that is on disk may be replayed although no target keeps it there, and
     /// any message although the limits of its MQTT clients are unknown.
     pub allows_transient: bool,
+    /// Whether a message is stored although a target may discard it or another message.
+    pub allows_discard: bool,
 }
 
 impl Shard {
@@ -156,7 +157,7 @@ impl Shard {
             .map(|moved| moved.map(drop).map_err(MoveError::from))
     }
 
-    /// As [`Shard::replay_dead_letter`], with options. Returns the full targets that it left out.
+    /// As [`Shard::replay_dead_letter`], with options. Returns the targets that may miss it.
     #[doc(hidden)]
     pub fn replay_ready_entry(
         &mut self,
@@ -229,22 +230,21 @@ impl Shard {
             return Err(ReplayError::Unroutable);
         }
         let requirements = Requirements {
-            needs_disk: item.durable && !options.allows_transient,
-            allows_full: options.allows_full,
-            allows_unknown_limits: options.allows_transient,
+            is_durable: item.durable,
+            options,
             step,
             ..Requirements::default()
         };
-        let left_out = if options.allows_full {
-            self.targets_without_room(cx, &held, requirements.pending)
-        } else {
-            BTreeSet::new()
-        };
-        let stored = replayed.full.check(&held, &left_out).and_then(|()| {
-            self.transfer_to_targets(cx, Source::Entry(source, item), held, requirements)
-        });
+        let entry = Source::Entry(source, item);
+        let stored = self
+            .check_targets(cx, entry, held, requirements)
+            .and_then(|checked| {
+                replayed.full.check(checked.publish())?;
+                self.store_checked(cx, entry, &checked)?;
+                Ok(checked.missed)
+            });
         match stored {
-            Ok(_) => Ok(left_out
+            Ok(missed) => Ok(missed
                 .iter()
                 .filter_map(|id| self.queues.by_id.get(id))
                 .map(name_of_target)
@@ -273,6 +273,8 @@ fn name_of_target(queue: &Queue) -> TargetName {
         TargetName::Stream(name)
     } else if queue.role.is_database_ingest_queue() {
         TargetName::Collection(name)
+    } else if queue.holds_delayed_messages() {
+        TargetName::DelayedExchange(name)
     } else {
         TargetName::Queue(name)
     }
@@ -288,8 +290,9 @@ impl Router<'_> {
         let exchange = self.topology.exchange(message.exchange());
         let exchange = exchange.ok_or(ReplayError::Unroutable)?.id;
         let properties = republished_properties(message.properties(), item.durable);
-
-        Ok(self.route_republished_message(exchange, (message, &properties), 0, targets))
+        // The header of a message that has already been delayed is negative.
+        let delay = message_delay_ms(&properties).unwrap_or_default();
+        Ok(self.route_republished_message(exchange, (message, &properties), delay, targets))
     }
 
     /// Routes a message that the broker itself republishes, such as a dead letter. The internal

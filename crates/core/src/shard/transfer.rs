@@ -9,7 +9,7 @@ use menzil_model::fact::Why;
 use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::Shard;
-use super::destination::{Source, TransferTarget};
+use super::destination::{DryRunTotals, Source, TransferTarget, expires_at_once};
 use super::peek::PeekedEntry;
 use crate::api::{Context, Effects, Log, TransferError};
 use crate::delivery::sequences_to_ranges;
@@ -17,6 +17,7 @@ use crate::queue::time_of_sequence;
 
 impl Shard {
     /// Replaces a ready entry, whose message is `message`, by an entry in the target queue.
+    /// Returns the stored size.
     #[doc(hidden)]
     pub fn move_message(
         &mut self,
@@ -25,7 +26,7 @@ impl Shard {
         (message, target): (&Arc<Message>, TransferTarget),
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<(), TransferError> {
+    ) -> Result<u64, TransferError> {
         let mut cx = Context { now, log, effects };
         let queue = self.queues.by_id.get(&source);
         let item = queue
@@ -34,14 +35,14 @@ impl Shard {
             .filter(|item| !item.has_expired(now))
             .ok_or(TransferError::NotReady)?;
         let entry = Source::Entry(source, &item);
-        let moved = self.transfer_to_queue(&mut cx, entry, message, item.durable, target);
+        let moved = self.store_and_measure(&mut cx, entry, message, item.durable, target);
         self.queues.schedule_queue(source);
         self.process_pending_work(&mut cx);
-        moved.map(drop)
+        moved
     }
 
     /// Adds a copy of a message to the target queue. `is_durable` says whether the original is on
-    /// disk.
+    /// disk. Returns the stored size.
     #[doc(hidden)]
     pub fn copy_message(
         &mut self,
@@ -50,10 +51,57 @@ impl Shard {
         target: TransferTarget,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<(), TransferError> {
+    ) -> Result<u64, TransferError> {
         let mut cx = Context { now, log, effects };
-        self.transfer_to_queue(&mut cx, Source::Copy, message, is_durable, target)?;
+        let bytes = self.store_and_measure(&mut cx, Source::Copy, message, is_durable, target)?;
         self.process_pending_work(&mut cx);
+        Ok(bytes)
+    }
+
+    fn store_and_measure(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: Source<'_>,
+        message: &Arc<Message>,
+        is_durable: bool,
+        target: TransferTarget,
+    ) -> Result<u64, TransferError> {
+        let pending = DryRunTotals::default();
+        let checked = self.check_destination(cx, source, (message, is_durable), target, pending)?;
+        self.store_checked(cx, source, &checked)
+            .map_err(|refused| refused.error)?;
+        Ok(checked.publish().message.total_bytes())
+    }
+
+    /// Checks a move or copy for a dry run, and adds the message to its totals.
+    #[doc(hidden)]
+    pub fn check_transfer(
+        &mut self,
+        now: u64,
+        original: (&Arc<Message>, bool),
+        target: TransferTarget,
+        totals: &mut DryRunTotals,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<(), TransferError> {
+        // The consumers of a queue may make room for each message.
+        let pending = match self.queues.by_id.get(&target.queue) {
+            Some(queue) if queue.role.is_stream() || queue.consumers.has_no_consumers() => *totals,
+            Some(_) | None => DryRunTotals::default(),
+        };
+        let cx = Context { now, log, effects };
+        let checked = self.check_destination(&cx, Source::Copy, original, target, pending)?;
+        let publish = checked.publish();
+        if let Some(queue) = self.queues.by_id.get(&target.queue)
+            && !expires_at_once(queue, publish.ttl)
+        {
+            totals.count += 1;
+            totals.bytes += if queue.role.is_stream() {
+                publish.message.total_bytes()
+            } else {
+                queue.message_size_for_limit(&publish.message)
+            };
+        }
         Ok(())
     }
 

@@ -40,8 +40,6 @@ pub struct ReplayWork {
     pub count: u64,
     /// The `full` of the previous call.
     pub full: FullTargets,
-    /// The `bytes` of all earlier calls.
-    pub earlier_bytes: u64,
     /// Returns the user for as long as the login is valid.
     pub login: Box<dyn Fn() -> Option<Identity> + Send + Sync>,
 }
@@ -59,7 +57,7 @@ pub enum ReplayKind {
 #[non_exhaustive]
 pub struct Replayed {
     pub replayed: u64,
-    /// The part of `replayed` that a full target missed.
+    /// The part of `replayed` that a target may have missed.
     pub incomplete: u64,
     /// The first such targets, and how many messages each missed.
     pub left_out: BTreeMap<TargetName, u64>,
@@ -73,8 +71,6 @@ pub struct Replayed {
     pub skipped: u64,
     /// The part of `skipped` that is not wanted or not a dead letter.
     pub unwanted: u64,
-    /// The size of the replayed messages.
-    pub bytes: u64,
     pub full: FullTargets,
     /// Whether it stopped because the user lost the login or the read permission.
     pub is_revoked: bool,
@@ -230,7 +226,8 @@ impl Client {
             let replayed = ReplayedMessage {
                 message: &message,
                 options: work.options,
-                step: Some(work.selection.began.step(&self.shard, work.earlier_bytes)),
+                // After a restart, any message of a stream may be from this replay.
+                step: Some(work.selection.began.step(&self.shard, u64::MAX)),
                 full: &done.full,
             };
             let moved = self
@@ -241,14 +238,14 @@ impl Client {
             let Ok(Some(Err(ReplayError::Refused(refusal)))) = &moved else {
                 break moved;
             };
-            if !self.wait_for_consumers(refusal.error, &mut waits).await {
+            let has_refused = refusal
+                .queue
+                .is_some_and(|id| done.full.queues.contains_key(&id));
+            if has_refused || !self.wait_for_consumers(refusal.error, &mut waits).await {
                 done.full.record(refusal);
                 break moved;
             }
         };
-        if matches!(outcome, Ok(Some(Ok(_)))) {
-            done.bytes += message.total_bytes();
-        }
         match outcome.transpose() {
             Some(outcome) => done.count(&outcome),
             None => done.skipped += 1,

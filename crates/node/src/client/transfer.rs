@@ -201,7 +201,7 @@ impl Client {
 
     /// Gives the consumers of a busy destination time to acknowledge. Returns whether to try again.
     pub(super) async fn wait_for_consumers(&self, error: TransferError, waits: &mut u32) -> bool {
-        if error != TransferError::TargetBusy || *waits >= WAITS_MAX {
+        if !error.is_busy() || *waits >= WAITS_MAX {
             return false;
         }
         *waits += 1;
@@ -301,7 +301,6 @@ impl Transfer {
                 Ok(()) if self.is_dry_run => done.affected += 1,
                 Ok(()) => {
                     done.affected += 1;
-                    done.checked.bytes += one.message.total_bytes();
                     done.uncommitted_bytes += one.message.total_bytes() + RECORD_OVERHEAD_BYTES;
                 }
                 Err(TransferStop::Refused(TransferError::NotReady)) => done.skipped += 1,
@@ -324,13 +323,17 @@ impl Transfer {
         checked: &mut DryRunTotals,
     ) -> Result<(), TransferStop> {
         let source = self.selection.cursor.queue;
-        let sent = if self.is_dry_run {
-            batch.check_transfer((&one.message, one.is_durable), to.target, checked, touched)
-        } else if matches!(self.action, Action::Move(_)) {
+        if self.is_dry_run {
+            return batch
+                .check_transfer((&one.message, one.is_durable), to.target, checked, touched)
+                .map_err(TransferStop::Refused);
+        }
+        let sent = if matches!(self.action, Action::Move(_)) {
             batch.move_message((source, one.position), (&one.message, to.target), touched)
         } else {
             batch.copy_message((&one.message, one.is_durable), to.target, touched)
         };
-        sent.map_err(TransferStop::Refused)
+        checked.bytes += sent.map_err(TransferStop::Refused)?;
+        Ok(())
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! source-destination-after-end-moment{4}-examined-unexamined-checked{2}-skipped-destroyed
-//!     -offset-disk-count-target{count}-(distance-length)*
+//!     -offset-disk-count-(target-error){count}-(distance-length)*
 //! ```
 //! The pairs are the ranges of the entries that were ready at the start. The client keeps all of the
 //! state, so the work continues after a restart and on the next leader.
@@ -159,7 +159,12 @@ impl Position {
         let (began, rest) = rest.split_first_chunk()?;
         let (&[examined, unexamined, count, bytes], rest) = rest.split_first_chunk::<4>()?;
         let (&[skipped, destroyed, offset, disk, targets], rest) = rest.split_first_chunk::<5>()?;
-        let (targets, rest) = rest.split_at_checked(usize::try_from(targets).ok()?)?;
+        let (targets, rest) =
+            rest.split_at_checked(usize::try_from(targets).ok()?.checked_mul(2)?)?;
+        let targets = targets.as_chunks::<2>().0.iter().map(|&[id, error]| {
+            let error = FullTargets::ERRORS.get(usize::try_from(error).ok()?)?;
+            Some((QueueId(id), *error))
+        });
         // The client can send any number, and sums of these must not overflow.
         i64::try_from(examined | unexamined | count | bytes | skipped | destroyed).ok()?;
         let (pairs, []) = rest.as_chunks::<2>() else {
@@ -184,7 +189,7 @@ impl Position {
             destroyed,
             offset,
             full: FullTargets {
-                queues: targets.iter().copied().map(QueueId).collect(),
+                queues: targets.collect::<Option<_>>()?,
                 has_disk: disk != 0,
             },
             ready: ranges.collect::<Option<_>>()?,
@@ -205,8 +210,9 @@ impl fmt::Display for Position {
             u8::from(self.full.has_disk),
             self.full.queues.len()
         )?;
-        for target in &self.full.queues {
-            write!(f, "-{}", target.0)?;
+        for (target, error) in &self.full.queues {
+            let index = FullTargets::ERRORS.iter().position(|one| one == error);
+            write!(f, "-{}-{}", target.0, index.unwrap_or_default())?;
         }
         let mut previous = 0;
         for Range { first, last } in self.ready.iter() {

@@ -2,7 +2,7 @@
 
 mod refusal;
 
-use menzil_core::{ReplayOptions, ReplayTarget, Right, Subject};
+use menzil_core::{QueueView, ReplayOptions, ReplayTarget, Right, Subject};
 use menzil_model::QueueId;
 use menzil_node::client::{Client, ReplayKind, ReplayWork, Replayed};
 use menzil_node::selection::Selection;
@@ -41,6 +41,8 @@ pub(crate) struct Replay {
     allow_transient: Option<bool>,
     /// Leave out full targets, if another keeps the message, and let a stream discard messages of this replay.
     allow_full: Option<bool>,
+    /// Store messages even if a target may discard them or others. It implies `allow_transient`.
+    allow_discard: Option<bool>,
 }
 
 impl Replay {
@@ -72,6 +74,7 @@ impl Replay {
         ReplayOptions {
             allows_full: self.allow_full == Some(true),
             allows_transient: self.allow_transient == Some(true),
+            allows_discard: self.allow_discard == Some(true),
         }
     }
 }
@@ -90,7 +93,7 @@ enum ReplayTo {
 struct ReplayResult {
     /// Messages that were moved.
     replayed: u64,
-    /// With `allow_full`: the part of `replayed` that a full target missed. Absent if it is 0.
+    /// The part of `replayed` for which a target was left out, or which one may have dropped. Absent if it is 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     incomplete: Option<u64>,
     /// Up to 100 of those targets. Absent if there are none.
@@ -98,7 +101,7 @@ struct ReplayResult {
     left_out: Option<Vec<LeftOutTarget>>,
     /// Messages that have no route or target queue, or would return to this queue.
     unroutable: u64,
-    /// Messages that met a full queue or disk, or that every target would discard at once or take off the disk.
+    /// Messages that met a full queue or disk, or that could have been lost or displaced others.
     refused: u64,
     /// Up to 10 different reasons for `refused`. Absent if it is 0.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -118,13 +121,13 @@ struct ReplayResult {
     next: Option<String>,
 }
 
-/// A full target that a replay left out.
+/// A target that a replay left out, or that may have dropped messages.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct LeftOutTarget {
     /// Its kind and name. Client identifiers need the `monitoring` tag.
     target: String,
-    /// The replayed messages that it did not get.
+    /// The replayed messages that it may have missed.
     missed: u64,
 }
 
@@ -167,7 +170,6 @@ pub(crate) async fn replay(
         options,
         count,
         full: std::mem::take(&mut position.full),
-        earlier_bytes: position.checked.bytes,
         login: Box::new(move || {
             caller.confirm(&node).ok()?;
             caller.identity.renewed(&node.users, &node.clock)
@@ -183,8 +185,6 @@ pub(crate) async fn replay(
             .min(count - done.tried());
         done.next = None;
     }
-    position.checked.bytes += done.bytes;
-
     let unexamined = position.unexamined.saturating_sub(done.scanned());
     let skipped = if is_whole_queue {
         done.unwanted
@@ -233,7 +233,7 @@ fn check_not_interrupted(done: &Replayed) -> Result<(), ApiError> {
     };
     let missed = match done.incomplete {
         0 => String::new(),
-        count => format!(" (full targets missed {count})"),
+        count => format!(" (some targets missed up to {count})"),
     };
     let reason = format!(
         "{why}; {} replayed{missed}, {} remain",
@@ -258,7 +258,10 @@ async fn check_capture_queue(change: &Change, name: &Short) -> Result<(), ApiErr
         may_read.await?,
         "a replay needs read permission on the queue",
     )?;
-    let queue = queues::find(&change.shard, name)?;
+    check_not_exclusive(&queues::find(&change.shard, name)?)
+}
+
+fn check_not_exclusive(queue: &QueueView) -> Result<(), ApiError> {
     if queue.owner.is_some() && queue.ready > 0 {
         return Err(ApiError::bad_request(
             "the queue is exclusive, so only its connection can remove messages: copy or export them",
@@ -282,6 +285,7 @@ async fn open(
     };
     let everything = Filter::of(&Query::default())?;
     let (mut selection, queue) = selection::open(change, name, everything, requeued).await?;
+    check_not_exclusive(&queue)?;
     let position = resumed.map_or_else(|| Position::start(&selection, QueueId(0), &queue), Ok)?;
     if !position.began.is_of(&change.shard, queue.definition.id) {
         return Err(ApiError::bad_request(

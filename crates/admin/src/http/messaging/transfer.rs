@@ -27,6 +27,8 @@ pub(crate) struct TransferRequest {
     to_vhost: Option<String>,
     /// Move messages that are on disk even if the destination is not durable.
     allow_transient: Option<bool>,
+    /// Store messages even if a target may discard them or others. It implies `allow_transient`.
+    allow_discard: Option<bool>,
     filter: Option<MessageConditions>,
     /// Only the messages with these IDs; up to 10,000.
     #[cfg_attr(test, schema(value_type = Option<Vec<String>>))]
@@ -97,6 +99,9 @@ impl From<TransferError> for StopCause {
             TransferError::DiskFull => Self::DiskFull,
             TransferError::WouldBeTransient => Self::DestinationTransient,
             TransferError::WouldExpire
+            | TransferError::ConsumersBusy
+            | TransferError::OnwardFull
+            | TransferError::Unpredictable
             | TransferError::Undeliverable
             | TransferError::UnknownLimits => Self::DestinationDiscards,
         }
@@ -407,6 +412,7 @@ async fn action_of(
             step: Some(step),
             // The original of a copy stays on disk.
             allows_transient: kind == Kind::Copy || asked.allow_transient == Some(true),
+            allows_discard: asked.allow_discard == Some(true),
         },
     };
     Ok(if kind == Kind::Move {

@@ -132,6 +132,9 @@ pub(super) const REPLAY: &[Field] = &[
     body("ids", Value),
     body("count", Unrecorded),
     body("after", Unrecorded),
+    body("allow_full", Value),
+    body("allow_transient", Value),
+    body("allow_discard", Value),
     response("replayed"),
 ];
 pub(super) const TRANSFER: &[Field] = &[
@@ -141,6 +144,8 @@ pub(super) const TRANSFER: &[Field] = &[
     body("ids", Value),
     body("count", Unrecorded),
     body("after", Unrecorded),
+    body("allow_transient", Value),
+    body("allow_discard", Value),
     response("affected"),
     response("stopped"),
 ];

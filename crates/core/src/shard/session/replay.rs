@@ -2,8 +2,6 @@
 //!
 //! Invariant: each rule by which admission or delivery drops a message has a check here.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use menzil_model::{ConnectionId, QueueId};
 
@@ -13,7 +11,7 @@ use crate::mqtt::{SharedSubscriptionGroup, TopicNotes};
 use crate::publish_rules as rules;
 use crate::queue::Queue;
 use crate::shard::Shard;
-use crate::shard::destination::{Requirements, expires_at_once};
+use crate::shard::destination::{Requirements, Verdict, expires_at_once};
 
 /// The largest Remaining Length of a packet (MQTT 5.0 §2.1.4).
 const PACKET_BYTES_MAX: u32 = (1 << 28) - 1;
@@ -32,13 +30,6 @@ pub struct ReceiveLimits {
     pub mount_point: Bytes,
 }
 
-/// A session or shared subscription that a message is routed to.
-struct Recipient<'a> {
-    queue: &'a Queue,
-    qos: u8,
-    group: Option<&'a SharedSubscriptionGroup>,
-}
-
 impl Shard {
     /// Records the limits of a session's client. They stay in memory until it connects again.
     #[doc(hidden)]
@@ -53,41 +44,29 @@ impl Shard {
         }
     }
 
-    /// The sessions and shared subscriptions that have no room for the message.
-    pub(in crate::shard) fn full_subscribers(&self, publish: &RoutedPublish) -> BTreeSet<QueueId> {
-        let bytes = publish.message.total_bytes();
-        self.recipients_of_replay(publish)
-            .filter(|one| !self.drops_offline(one))
-            .filter(|one| rules::exceeds_limit(one.queue, (0, 0), bytes))
-            .map(|one| one.queue.definition.id)
-            .collect()
-    }
-
-    /// Says for each session and shared subscription whether it would keep the message.
-    pub(in crate::shard) fn check_subscribers_keep(
+    /// What a session or shared subscription does with the message. `room` is the result of
+    /// checking its limits.
+    pub(in crate::shard) fn subscriber_verdict(
         &self,
+        queue: &Queue,
+        qos_max: u8,
         publish: &RoutedPublish,
+        room: Result<(), TransferError>,
         requirements: Requirements,
-    ) -> Vec<(QueueId, Result<(), TransferError>)> {
-        self.recipients_of_replay(publish)
-            .map(|one| {
-                (
-                    one.queue.definition.id,
-                    self.check_recipient_keeps(&one, publish, requirements),
-                )
-            })
-            .collect()
-    }
-
-    fn check_recipient_keeps(
-        &self,
-        recipient: &Recipient<'_>,
-        publish: &RoutedPublish,
-        requirements: Requirements,
-    ) -> Result<(), TransferError> {
-        let Recipient { queue, qos, group } = *recipient;
-        if self.drops_offline(recipient) || expires_at_once(queue, publish.ttl) {
-            return Err(TransferError::WouldExpire);
+    ) -> Result<Verdict, TransferError> {
+        let notes = TopicNotes::read(publish.message.notes()).unwrap_or_default();
+        let qos = notes.qos.min(qos_max);
+        let group = self
+            .sessions
+            .shared_subscription_of(&self.queues, queue.definition.id);
+        let is_connected = queue.has_consumer_or_mqtt_client()
+            || group.is_some_and(SharedSubscriptionGroup::has_connected_member);
+        if rules::drops_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
+            return Ok(Verdict::MayDrop(TransferError::WouldExpire));
+        }
+        room?;
+        if expires_at_once(queue, publish.ttl) {
+            return Ok(Verdict::MayDrop(TransferError::WouldExpire));
         }
         // Any member of a shared subscription may be given the message.
         let all_sessions = |check: &dyn Fn(QueueId) -> bool| match group {
@@ -97,14 +76,7 @@ impl Shard {
             None => check(queue.definition.id),
         };
         if !all_sessions(&|id| self.can_receive(id, publish)) {
-            return Err(TransferError::Undeliverable);
-        }
-        let is_durable = group.map_or_else(
-            || queue.is_durable(),
-            |group| group.keeps_until_acknowledged(qos),
-        );
-        if requirements.needs_disk && !rules::is_session_entry_durable(true, qos, is_durable) {
-            return Err(TransferError::WouldBeTransient);
+            return Ok(Verdict::MayDrop(TransferError::Undeliverable));
         }
         let is_qos0 =
             qos == 0 || group.is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
@@ -114,12 +86,19 @@ impl Shard {
                 .qos0
                 .has_room_for(publish.message.total_bytes())
         {
-            return Err(TransferError::TargetFull);
+            return Ok(Verdict::MayDrop(TransferError::TargetFull));
         }
-        if !requirements.allows_unknown_limits && !all_sessions(&|id| self.knows_limits(id)) {
-            return Err(TransferError::UnknownLimits);
+        let is_durable = group.map_or_else(
+            || queue.is_durable(),
+            |group| group.keeps_until_acknowledged(qos),
+        );
+        if requirements.needs_disk() && !rules::is_session_entry_durable(true, qos, is_durable) {
+            return Ok(Verdict::Takes(TransferError::WouldBeTransient));
         }
-        Ok(())
+        if !requirements.options.allows_transient && !all_sessions(&|id| self.knows_limits(id)) {
+            return Ok(Verdict::Takes(TransferError::UnknownLimits));
+        }
+        Ok(Verdict::Keeps)
     }
 
     fn knows_limits(&self, id: QueueId) -> bool {
@@ -128,18 +107,6 @@ impl Shard {
             .get(&id)
             .and_then(|queue| queue.role.session())
             .is_some_and(|session| session.connects > 0)
-    }
-
-    fn drops_offline(&self, recipient: &Recipient<'_>) -> bool {
-        let is_connected = recipient.queue.has_consumer_or_mqtt_client()
-            || recipient
-                .group
-                .is_some_and(SharedSubscriptionGroup::has_connected_member);
-        rules::drops_offline(
-            recipient.qos,
-            is_connected,
-            self.settings.sessions.queue_qos0,
-        )
     }
 
     /// Whether the session's current or last connection would send the message to its client.
@@ -170,29 +137,5 @@ impl Shard {
                 .rights
                 .as_ref()
                 .is_none_or(|rights| rights.may_read(notes.topic))
-    }
-
-    fn recipients_of_replay<'a>(
-        &'a self,
-        publish: &'a RoutedPublish,
-    ) -> impl Iterator<Item = Recipient<'a>> {
-        let qos = TopicNotes::read(publish.message.notes())
-            .unwrap_or_default()
-            .qos;
-        let sessions = publish.sessions.iter().filter_map(move |target| {
-            Some(Recipient {
-                queue: self.queues.by_id.get_by_slot(target.slot, target.session)?,
-                qos: qos.min(target.options.qos()),
-                group: None,
-            })
-        });
-        let groups = publish.groups.iter().filter_map(move |(id, _)| {
-            Some(Recipient {
-                queue: self.queues.by_id.get(id)?,
-                qos,
-                group: Some(self.sessions.shared_subscription_of(&self.queues, *id)?),
-            })
-        });
-        sessions.chain(groups)
     }
 }

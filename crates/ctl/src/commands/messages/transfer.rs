@@ -46,6 +46,10 @@ pub(super) struct Destination {
     /// Lets the server explain that this needs a shovel.
     #[arg(long, value_name = "NAME", hide = true)]
     to_vhost: Option<String>,
+    /// Continue even if the destination may
+    /// discard these messages or others
+    #[arg(long, verbatim_doc_comment)]
+    allow_discard: bool,
 }
 
 /// One action on a selection.
@@ -101,7 +105,9 @@ impl<'a> Job<'a> {
     }
 
     pub(super) fn move_to(mut self, to: &Destination, allows_transient: bool) -> Result<(), Error> {
-        (self.fields).insert("allow_transient".into(), allows_transient.into());
+        if allows_transient {
+            self.fields.insert("allow_transient".into(), true.into());
+        }
         self.send_to(to, ("move", "moved"))
     }
 
@@ -144,6 +150,9 @@ impl<'a> Job<'a> {
         self.route = route;
         self.fields.insert("to".into(), json!(destination.to));
         (self.fields).insert("to_vhost".into(), json!(destination.to_vhost));
+        if destination.allow_discard {
+            self.fields.insert("allow_discard".into(), true.into());
+        }
         let done = format!("{done} to queue '{}'", escaped(&destination.to));
         let start = self.start()?;
         if self.selection.dry_run && start.get("missing").is_none() {
@@ -337,10 +346,12 @@ impl Totals {
             (!counted.is_null() || !field(response, "next").is_null()).then(|| counted.clone());
         let reason = Some(field(response, "reason")).filter(|reason| !reason.is_null());
         self.stopped = reason.map(|reason| escaped(&text(reason)));
-        if let Some(why) = &mut self.stopped
-            && field(response, "stopped") == "destination_transient"
-        {
-            why.push_str(" with --allow-transient");
+        if let Some(why) = &mut self.stopped {
+            why.push_str(match field(response, "stopped").as_str() {
+                Some("destination_transient") => " with --allow-transient",
+                Some("destination_discards") => ", or pass --allow-discard",
+                Some(_) | None => "",
+            });
         }
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 pub(super) struct RefusedReplay {
     /// Names the target, and says what to do. Client identifiers need the `monitoring` tag.
     reason: String,
-    /// The field of the request that relaxes this check: `allow_full` or `allow_transient`.
+    /// The field of the request that relaxes this check: `allow_full`, `allow_transient` or `allow_discard`.
     option: Option<String>,
 }
 
@@ -32,20 +32,30 @@ impl RefusedReplay {
         // The only target of a message cannot be left out.
         let can_relax =
             to == ReplayTarget::Exchange || matches!(refusal.target, Some(TargetName::Stream(_)));
-        let lacks_room = matches!(
-            refusal.error,
-            TransferError::TargetFull | TransferError::StreamFull | TransferError::TooLarge
-        );
-        let option = if lacks_room && can_relax && !options.allows_full {
-            Some("allow_full".to_owned())
-        } else {
-            matches!(
-                refusal.error,
-                TransferError::WouldBeTransient | TransferError::UnknownLimits
-            )
-            .then(|| "allow_transient".to_owned())
+        let lacks_room = refusal.error.is_full() || refusal.error == TransferError::StreamFull;
+        let option = match refusal.error {
+            _ if lacks_room && can_relax && !options.allows_full => Some("allow_full"),
+            TransferError::WouldBeTransient | TransferError::UnknownLimits => {
+                Some("allow_transient")
+            }
+            TransferError::TargetBusy
+            | TransferError::ConsumersBusy
+            | TransferError::OnwardFull
+            | TransferError::StreamFull
+            | TransferError::Unpredictable
+            | TransferError::WouldExpire
+            | TransferError::Undeliverable => Some("allow_discard"),
+            // A full queue may refuse every publisher.
+            TransferError::TargetFull
+            | TransferError::TooLarge
+            | TransferError::NotReady
+            | TransferError::TargetDeleted
+            | TransferError::DiskFull => None,
         };
-        Self { reason, option }
+        Self {
+            reason,
+            option: option.map(str::to_owned),
+        }
     }
 }
 
@@ -56,6 +66,7 @@ pub(super) fn describe(target: &TargetName, shows_clients: bool) -> String {
         TargetName::Queue(name) => ("queue", name.as_bytes()),
         TargetName::Stream(name) => ("stream", name.as_bytes()),
         TargetName::SharedSubscription(name) => ("shared subscription", name.as_bytes()),
+        TargetName::DelayedExchange(name) => ("delayed exchange", name.as_bytes()),
         TargetName::Collection(name) => ("the backlog of collection", name.as_bytes()),
     };
     format!("{kind} '{}'", Escaped(name))
@@ -80,6 +91,24 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
         TransferError::TargetFull | TransferError::StreamFull => {
             "is full; make room in it or raise its limit"
         }
+        TransferError::ConsumersBusy => {
+            "would discard the messages, because their TTL would be 0 and its consumers are busy; \
+             let them finish, or raise their prefetch"
+        }
+        TransferError::OnwardFull => {
+            "would pass the messages on to a full queue; make room there or raise its limit"
+        }
+        TransferError::Unpredictable if matches!(target, TargetName::Collection(_)) => {
+            "would have the only copy, which the collection may truncate or delete; bind a queue"
+        }
+        TransferError::Unpredictable => {
+            "would pass the messages on, and that route may discard messages (random or delayed \
+             exchange, TTL of 0, deduplication, or a limit of a queue or stream); \
+             move them to another queue"
+        }
+        TransferError::WouldExpire if matches!(target, TargetName::DelayedExchange(_)) => {
+            "has no queue that would keep the messages when they are due; bind a durable queue"
+        }
         TransferError::TooLarge => "has a limit in bytes that one message exceeds; raise it",
         TransferError::WouldBeTransient if is_mqtt => {
             "would take the messages off the disk, because of QoS 0 or a session that is not \
@@ -94,7 +123,8 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
         }
         TransferError::WouldExpire => {
             "would discard the messages, because their TTL would be 0 and no dead-letter queue is \
-             certain to have room; start a consumer, or move them to another queue"
+             certain to keep them; start a consumer (without message groups or AMQP 1.0), \
+             or move them to another queue"
         }
         TransferError::Undeliverable => {
             "would discard the messages, because of a client's Maximum Packet Size, mount point or \

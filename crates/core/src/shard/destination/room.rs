@@ -1,0 +1,75 @@
+//! Checks that a queue has room for a moved message and for those that are on their way to it.
+
+use menzil_model::Message;
+
+use crate::api::TransferError;
+use crate::publish_rules as rules;
+use crate::queue::Queue;
+
+/// Messages that may enter a queue before the one that is checked.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Earlier {
+    pub(super) count: u64,
+    pub(super) body_bytes: u64,
+    pub(super) total_bytes: u64,
+}
+
+impl Earlier {
+    /// The entries that a queue has yet to pass on, each of which grows by `growth_bytes`.
+    pub(super) fn waiting_in(queue: &Queue, growth_bytes: u64) -> Self {
+        let index = &queue.index;
+        let mut waiting = Self {
+            count: index.ready_count() + index.delayed_count(),
+            body_bytes: index.ready_bytes() + index.delayed_body_bytes(),
+            total_bytes: index.ready_total_bytes() + index.delayed_body_bytes(),
+        };
+        let dead_letters = queue
+            .pending_dead_letters
+            .iter()
+            .flat_map(|pending| {
+                pending
+                    .journaled_entries()
+                    .chain(pending.unjournaled_entries())
+            })
+            .filter_map(|(sequence, _)| index.unacked_item(sequence));
+        for item in dead_letters {
+            waiting.count += 1;
+            waiting.body_bytes += item.extent.body_bytes;
+            waiting.total_bytes += item.extent.total_bytes;
+        }
+        waiting.total_bytes += waiting.count * growth_bytes;
+        waiting
+    }
+}
+
+/// `is_delivered` says whether a consumer is certain to take the message at once.
+pub(super) fn check_room(
+    queue: &Queue,
+    message: &Message,
+    earlier: Earlier,
+    is_delivered: bool,
+) -> Result<(), TransferError> {
+    let settings = &queue.settings;
+    let size = queue.message_size_for_limit(message);
+    // A queue with a limit of 0 is meant to keep nothing that a consumer returns.
+    let drops_on_return = queue.drops_head_on_overflow() && !settings.exceeds_length_limit(1, 1);
+    if settings.bytes_max.is_some_and(|limit| size > limit) && (drops_on_return || !is_delivered) {
+        return Err(TransferError::TooLarge);
+    }
+    if !is_delivered && rules::exceeds_limit(queue, (0, 0), size) {
+        return Err(TransferError::TargetFull);
+    }
+    let mut count = earlier.count;
+    let mut bytes = queue.size_for_byte_limit(earlier.body_bytes, earlier.total_bytes);
+    if drops_on_return {
+        count += queue.index.delayed_count();
+        bytes += queue.index.delayed_body_bytes();
+    }
+    if count == 0 || !rules::exceeds_limit(queue, (count, bytes), size) {
+        Ok(())
+    } else if queue.has_consumer_or_mqtt_client() {
+        Err(TransferError::TargetBusy)
+    } else {
+        Err(TransferError::TargetFull)
+    }
+}

@@ -1,0 +1,168 @@
+"""A move, copy or replay stores a message only if the broker can tell that nothing is discarded for it."""
+
+import pytest
+from amqp1_fixtures import session_on
+from message_fixtures import PERSISTENT
+from mqtt_node import node  # noqa: F401
+from test_message_actions import STREAM, Site, act, numbers, shared, site  # noqa: F401
+from test_message_destinations import dead_letters_to
+from test_message_import import line, post
+from test_replay_safeguards import bind, capture, history, replay, subscriber
+
+import rawamqp1
+
+DELAYED = {"type": "x-delayed-message", "durable": True, "arguments": {"x-delayed-type": "fanout"}}
+
+
+def expires_to(exchange):
+    return {"x-message-ttl": 0, "x-dead-letter-exchange": exchange}
+
+
+def consume(conn, queue, prefetch):
+    channel = conn.channel()
+    conn.call(channel, "basic.qos", prefetch_count=prefetch)
+    conn.call(channel, "basic.consume", queue=queue)
+
+
+@pytest.mark.parametrize(("exchange", "second"), [
+    ({"type": "x-random"}, {}),
+    (DELAYED, {}),
+    ({"type": "fanout"}, dead_letters_to("kept", ttl=0)),
+    ({"type": "fanout"}, STREAM | {"x-max-length-bytes": 1000})])
+def test_an_unpredictable_dead_letter_route_needs_the_option(node, exchange, second):
+    site = Site(node())
+    site.api.put("exchanges/%2F/onward", exchange)
+    for name, arguments in ("kept", {}), ("second", second):
+        site.queue(name, **arguments)
+        site.api.post(f"bindings/%2F/e/onward/q/{name}")
+    site.queue("to", **expires_to("onward"))
+    site.queue("from", "a", properties=PERSISTENT | {"headers": {"x-delay": 1}})
+    for action in "copy", "move":
+        assert "--allow-discard" in site.menzil("messages", action, "from", "--to", "to", code=1)
+        assert "1 message" in site.menzil("messages", action, "from", "--to", "to", "--allow-discard")
+
+
+@pytest.mark.parametrize(("overflow", "left"), [("drop-head", "new"), ("reject-publish", "old")])
+def test_the_option_leaves_a_full_queue_to_its_overflow_setting(site, overflow, left):
+    site.queue("from", "new")
+    site.queue("to", "old", **{"x-max-length": 1, "x-overflow": overflow})
+    for is_dry_run in True, False:
+        done = act(site.api, "move", "from", to="to", allow_discard=True, dry_run=is_dry_run)
+        assert done["affected"] == (left == "new")
+    assert site.bodies("to") == [left]
+
+
+def test_a_collection_never_has_the_only_copy(node):
+    site = Site(node())
+    site.api.put("ingest-rules/%2F/rule", {"collection": "all", "topic": "#"})
+    capture(site, "a")
+    site.queue("to", **expires_to("amq.topic"))
+    assert act(site.api, "move", "captured", to="to")["stopped"] == "destination_discards"
+    assert "only copy" in site.menzil("ctl", "replay_queue", "captured", code=65)
+    bind(site, "plain")
+    assert replay(site.api, "captured")["replayed"] == 1
+
+
+def test_a_replay_does_not_reach_a_limited_queue_twice(site, until):
+    bind(site, "work", "old", **{"x-max-length": 2})
+    bind(site, "expiring", **dead_letters_to("work", ttl=0))
+    capture(site, "a")
+    assert "--allow-discard" in site.menzil("ctl", "replay_queue", "captured", code=65)
+    assert site.bodies("work") == ["old"]
+    site.menzil("ctl", "replay_queue", "captured", "--allow-discard")
+    until(lambda: "allow_discard" in str(site.api.get("audit", object="captured")))
+
+
+@pytest.mark.parametrize("limit", ["x-message-ttl", "x-max-length"])
+def test_a_move_does_not_count_on_a_receiver_with_a_size_limit(site, until, limit):
+    site.queue("from", "x" * 500)
+    site.queue("to", **{limit: 0})
+    receiver = session_on(site.node).receiver("/queues/to", credit=2, max_message_size=rawamqp1.ULong(300))
+    until(lambda: site.put("to", "small") or site.api.get("queues/%2F/to")["messages_unacknowledged"])
+    assert act(site.api, "move", "from", to="to")["affected"] == 0
+    receiver.receive()
+
+
+def test_a_moved_message_may_expire_into_a_persistent_session(node):
+    site = Site(node())
+    client = subscriber(site, "device", "#", 1)
+    site.queue("from", "a")
+    site.queue("to", **expires_to("amq.topic"))
+    site.menzil("messages", "move", "from", "--to", "to")
+    assert client.message().payload == b"a"
+
+
+def test_unacknowledged_messages_take_no_room_in_the_dead_letter_queue(site):
+    site.queue("from", *"abc")
+    site.queue("dead", **{"x-max-length": 1})
+    site.queue("to", **dead_letters_to("dead", ttl=0))
+    with site.node.amqp() as conn:
+        consume(conn, "to", 2)
+        site.menzil("messages", "move", "from", "--to", "to")
+        assert site.bodies("dead") == ["c"]
+
+
+def test_busy_consumers_of_a_queue_with_a_ttl_of_0_stop_replays_and_imports(site):
+    bind(site, "archive")
+    bind(site, "work", **{"x-message-ttl": 0})
+    site.queue("dead", *"abc", properties=history(("work", "amq.topic")))
+    with site.node.amqp() as conn:
+        consume(conn, "work", 1)
+        first = replay(site.api, "dead", to="exchange", count=2)
+        assert post(site.api, "work", [line("d"), line("e")])["stopped_line"] == 1
+    assert "busy" in first["refusals"][0]["reason"]
+    assert replay(site.api, "dead", to="exchange", after=first["next"])["refusals"] == first["refusals"]
+    assert replay(site.api, "dead", to="exchange")["left_out"] == [{"target": "queue 'work'", "missed": 2}]
+
+
+def test_a_dry_run_ends_a_dead_letter_cycle_as_the_move_does(site, until):
+    site.queue("failed")
+    site.queue("jobs", "a", properties={"expiration": "0"}, **dead_letters_to("failed"))
+    site.queue("retry", **dead_letters_to("jobs", ttl=0))
+    until(lambda: site.bodies("failed"))
+    for is_dry_run in True, False:
+        assert act(site.api, "move", "failed", to="retry", dry_run=is_dry_run)["affected"] == 1
+
+
+@pytest.mark.parametrize(("action", "to"), [("move", "work"), ("replay", "queue")])
+def test_a_stream_keeps_every_dead_letter_across_a_restart(site, action, to):
+    site.queue("dead", *numbers(400), properties=PERSISTENT | history(("work", "")))
+    site.queue("work", **STREAM, **{"x-max-length-bytes": 30_000})
+    first = site.api.post(f"queues/%2F/dead/{action}", {"to": to, "count": 150})
+    site.node.crash()
+    site.api.post(f"queues/%2F/dead/{action}", {"to": to, "after": first["next"]})
+    assert len(site.export("work")) + len(site.export("dead")) == 400
+
+
+def test_a_replay_leaves_the_dead_letters_of_an_exclusive_queue(site):
+    site.queue("work")
+    with site.node.amqp() as conn:
+        conn.call(conn.channel(), "queue.declare", queue="mine", exclusive=True)
+        site.put("mine", "a", properties=history(("work", "")))
+        with pytest.raises(Exception, match="is exclusive"):
+            replay(site.api, "mine", to="queue")
+
+
+def test_a_replayed_message_waits_in_a_delayed_exchange(node):
+    site = Site(node())
+    site.api.put("exchanges/%2F/later", DELAYED)
+    site.api.post("bindings/%2F/e/amq.fanout/e/later")
+    site.queue("captured")
+    post(site.api, "captured", [line("a", exchange="amq.fanout", properties={"headers": {"x-delay": 600_000}})])
+    assert "delayed exchange 'later'" in site.menzil("ctl", "replay_queue", "captured", code=65)
+    site.queue("work")
+    site.api.post("bindings/%2F/e/later/q/work")
+    site.menzil("ctl", "replay_queue", "captured")
+    assert (site.bodies("work"), len(site.api.get("delays/%2F")["delays"])) == ([], 1)
+
+
+def test_a_copy_counts_as_a_use_of_its_destination(site, until):
+    def has_outlived_the_unused_queue():
+        names = [one["name"] for one in site.api.get("queues")]
+        assert act(site.api, "copy", "from", to="to")["affected"] == 1
+        return "unused" not in names
+
+    site.queue("from", "a")
+    for name in "to", "unused":
+        site.queue(name, **{"x-expires": 3000})
+    until(has_outlived_the_unused_queue)
