@@ -183,12 +183,21 @@ impl Authorities {
     }
 
     fn issuer_of(&self, issued: &Authority, now: UnixTime) -> Option<&Authority> {
-        if issued.outline.is_self_issued() {
-            return None;
-        }
-        self.iter()
-            .filter(|one| one.may_have_issued(&issued.outline) && !one.has_wrong_key_for(issued))
+        self.issuers_of(issued)
+            .filter(|one| !one.roots.is_empty())
             .max_by_key(|one| rank(&one.outline, now))
+    }
+
+    /// The trusted certificates directly above one, whether or not they may issue others.
+    pub(crate) fn issuers_of<'a>(
+        &'a self,
+        issued: &Authority,
+    ) -> impl Iterator<Item = &'a Authority> {
+        self.iter().filter(move |one| {
+            !issued.outline.is_self_issued()
+                && one.outline.subject == issued.outline.issuer
+                && !one.has_wrong_key_for(issued)
+        })
     }
 }
 
@@ -235,10 +244,10 @@ impl Authority {
 }
 
 /// Returns the first candidate that passes `check`, or else the most telling error.
-pub(crate) fn select<'a>(
-    candidates: Vec<Candidate<'a>>,
-    check: impl Fn(&Candidate<'a>) -> Result<(), Error>,
-) -> Result<Candidate<'a>, Error> {
+pub(crate) fn select<T>(
+    candidates: Vec<T>,
+    check: impl Fn(&T) -> Result<(), Error>,
+) -> Result<T, Error> {
     use CertificateError::{BadSignature, UnknownIssuer};
     let mut failure = Error::from(UnknownIssuer);
     for candidate in candidates {

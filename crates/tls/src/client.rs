@@ -25,6 +25,7 @@ use crate::authorities::{Authorities, Candidate, INTERMEDIATES_MAX, select};
 use crate::certificate::{check_purpose, check_validity, explained, version_1};
 use crate::expiry::check_ca_validity;
 use crate::outline::Outline;
+use crate::restrictions::{CLIENT, Peer};
 use crate::revocation::RevocationLists;
 use crate::signature::{ALGORITHMS, check_issuer, check_tls12_signature, check_tls13_signature};
 
@@ -121,7 +122,25 @@ impl ClientPolicy {
             .check_version_1(whole.tbs_certificate(), &issuer)?)
     }
 
-    fn check_dates(&self, ca: &Candidate<'_>, now: UnixTime) -> Result<(), Error> {
+    /// Finds a trusted CA and a path to it that pass `verify`, and checks the CA's dates.
+    fn check_paths(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+        verify: impl Fn(&Candidate<'_>, &[CertificateDer<'_>]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let peer = Peer {
+            der,
+            intermediates,
+            purpose: CLIENT,
+            authorities: &self.authorities,
+            now,
+        };
+        let candidates = self.authorities.candidates(der, intermediates, now);
+        let ca = select(candidates, |ca| {
+            peer.check(ca.authority, |path| verify(ca, path))
+        })?;
         if self.allows_expired_ca {
             return Ok(());
         }
@@ -161,44 +180,25 @@ impl ClientVerifier {
         let intermediates = intermediates
             .get(..INTERMEDIATES_MAX)
             .unwrap_or(intermediates);
-        self.standard.verify_client_cert(der, intermediates, now)?;
-        let candidates = policy.authorities.candidates(der, intermediates, now);
-        let is_acceptable = |ca: &Candidate<'_>| {
-            ca.depth + intermediates.len() <= policy.depth_max
-                && policy.check_dates(ca, now).is_ok()
-        };
-        // Usually it does not matter which CA rustls has used. A certificate that cannot be read
-        // here could hide that CA from the candidates.
-        let is_readable = |one: &CertificateDer<'_>| Outline::read(one).is_some();
-        if candidates.iter().all(is_acceptable)
-            && is_readable(der)
-            && intermediates.iter().all(is_readable)
-        {
-            return Ok(());
+        let verified = policy.check_paths(der, intermediates, now, |ca, path| {
+            self.check_path(ca, der, path, now)
+        });
+        if verified.is_err() {
+            // With all CAs, rustls knows best which of its own errors to report.
+            self.standard.verify_client_cert(der, intermediates, now)?;
         }
-        let ca = candidates
-            .iter()
-            .find(|ca| self.leads_to(ca, der, intermediates, now));
-        policy.check_dates(ca.ok_or_else(too_deep)?, now)
+        verified
     }
 
-    /// Whether the chain leads to this CA within `depth_max`. As in RFC 5280, self-issued
+    /// Checks that the path leads to this CA within `depth_max`. As in RFC 5280, self-issued
     /// certificates do not count.
-    fn leads_to(
+    fn check_path(
         &self,
         ca: &Candidate<'_>,
         der: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
+        path: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> bool {
-        let Some(depth_left) = self.policy.depth_max.checked_sub(ca.depth) else {
-            return false;
-        };
-        let (mut allowed, counted): (Vec<_>, Vec<_>) = intermediates
-            .iter()
-            .cloned()
-            .partition(|one| Outline::read(one).is_some_and(|one| one.is_self_issued()));
-        allowed.extend(counted.into_iter().take(depth_left));
+    ) -> Result<(), Error> {
         let build = || {
             self.policy
                 .standard_verifier(ca.authority.roots.clone())
@@ -207,7 +207,16 @@ impl ClientVerifier {
         self.by_authority
             .get(ca.index)
             .and_then(|verifier| verifier.get_or_init(build).as_ref())
-            .is_some_and(|verifier| verifier.verify_client_cert(der, &allowed, now).is_ok())
+            .ok_or(CertificateError::UnknownIssuer)?
+            .verify_client_cert(der, path, now)?;
+        let counted = path
+            .iter()
+            .filter_map(|one| Outline::read(one))
+            .filter(|one| !one.is_self_issued());
+        if ca.depth + counted.count() > self.policy.depth_max {
+            return Err(too_deep());
+        }
+        Ok(())
     }
 }
 
@@ -233,10 +242,11 @@ impl ClientCertVerifier for ClientVerifier {
             check_purpose(whole.tbs_certificate(), ID_KP_CLIENT_AUTH)?;
         } else if let Some(whole) = version_1(der) {
             check_validity(whole.tbs_certificate(), now)?;
-            let candidates = policy.authorities.candidates(der, &[], now);
-            let ca = select(candidates, |ca| policy.check_version_1(ca, &whole, der))
+            policy
+                .check_paths(der, &[], now, |ca, _| {
+                    policy.check_version_1(ca, &whole, der)
+                })
                 .map_err(explain)?;
-            policy.check_dates(&ca, now)?;
         } else {
             self.check_chain(der, intermediates, now).map_err(explain)?;
         }

@@ -12,8 +12,10 @@ mod expiry;
 #[cfg(feature = "ureq")]
 mod https;
 mod name;
+mod name_constraints;
 mod outline;
 mod path;
+mod restrictions;
 mod revocation;
 mod server;
 mod signature;

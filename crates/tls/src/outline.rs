@@ -1,12 +1,15 @@
-//! The names and dates of a certificate.
+//! The names, dates and extensions of a certificate.
 //!
 //! Only these fields are decoded, because bundles have old CAs that a strict parser rejects.
 
 use rustls::pki_types::UnixTime;
 use x509_cert::der::asn1::AnyRef;
-use x509_cert::der::{Decode as _, Encode as _, Tag, Tagged as _};
+use x509_cert::der::{Decode as _, Encode as _, Reader as _, SliceReader, Tag, Tagged as _};
 use x509_cert::name::Name;
+use x509_cert::spki::ObjectIdentifier;
 use x509_cert::time::Time;
+
+const EXTENSIONS_TAG: u8 = 0xa3;
 
 /// The names are in DER, and the dates in seconds since 1970.
 #[derive(Debug)]
@@ -15,6 +18,21 @@ pub(crate) struct Outline {
     pub(crate) subject: Vec<u8>,
     pub(crate) not_before: u64,
     pub(crate) not_after: u64,
+    pub(crate) extensions: Vec<Extension>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Extension {
+    pub(crate) id: Vec<u8>,
+    pub(crate) is_critical: bool,
+    der: Vec<u8>,
+}
+
+/// A DER value of any type.
+#[derive(Clone, Copy)]
+pub(crate) struct Element<'a> {
+    pub(crate) tag: u8,
+    pub(crate) content: &'a [u8],
 }
 
 impl Outline {
@@ -30,7 +48,13 @@ impl Outline {
             subject: fields.next()?.to_der().ok()?,
             not_before: seconds(*validity.first()?),
             not_after: seconds(*validity.get(1)?),
+            extensions: extensions(whole.first()?.value())?,
         })
+    }
+
+    pub(crate) fn extension(&self, id: ObjectIdentifier) -> Option<&[u8]> {
+        let found = self.extensions.iter().find(|one| one.id == id.as_bytes())?;
+        Some(&found.der)
     }
 
     pub(crate) fn is_self_issued(&self) -> bool {
@@ -50,4 +74,42 @@ impl Outline {
 fn seconds(time: AnyRef<'_>) -> u64 {
     let der = time.to_der().unwrap_or_default();
     Time::from_der(&der).map_or(0, |time| time.to_unix_duration().as_secs())
+}
+
+fn extensions(signed: &[u8]) -> Option<Vec<Extension>> {
+    let Some(list) = elements(signed)?
+        .pop()
+        .filter(|one| one.tag == EXTENSIONS_TAG)
+    else {
+        return Some(Vec::new());
+    };
+    let mut all = Vec::new();
+    for extension in sequence(list.content)? {
+        let fields = elements(extension.content)?;
+        all.push(Extension {
+            id: fields.first()?.content.to_vec(),
+            is_critical: matches!(fields.as_slice(), [_, flag, _] if flag.content != [0]),
+            der: fields.last()?.content.to_vec(),
+        });
+    }
+    Some(all)
+}
+
+/// The elements of an encoded sequence.
+pub(crate) fn sequence(der: &[u8]) -> Option<Vec<Element<'_>>> {
+    elements(elements(der)?.first()?.content)
+}
+
+/// Splits consecutive DER values.
+pub(crate) fn elements(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
+    let mut reader = SliceReader::new(bytes).ok()?;
+    let mut all = Vec::new();
+    while !reader.is_finished() {
+        let der = reader.tlv_bytes().ok()?;
+        all.push(Element {
+            tag: *der.first()?,
+            content: AnyRef::from_der(der).ok()?.value(),
+        });
+    }
+    Some(all)
 }

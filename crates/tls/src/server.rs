@@ -14,6 +14,7 @@ use rustls::{
 
 use crate::authorities::{Authorities, Authority, select};
 use crate::expiry::{check_ca_validity, is_expired_ca_allowed};
+use crate::restrictions::{Peer, SERVER};
 use crate::signature::{ALGORITHMS, check_tls12_signature, check_tls13_signature};
 use crate::watch::Watch;
 use chain::Chain;
@@ -115,7 +116,25 @@ impl ServerVerifier {
             return chain.check_purpose_and_name();
         }
         let candidates = authorities.candidates(chain.der, chain.intermediates, chain.now);
-        let ca = select(candidates, |candidate| chain.check(candidate.authority))?;
+        let peer = Peer {
+            der: chain.der,
+            intermediates: chain.intermediates,
+            purpose: SERVER,
+            authorities,
+            now: chain.now,
+        };
+        let ca = select(candidates, |ca| {
+            peer.check(ca.authority, |intermediates| {
+                Chain {
+                    der: chain.der,
+                    intermediates,
+                    host: chain.host,
+                    profile: chain.profile,
+                    now: chain.now,
+                }
+                .check(ca.authority)
+            })
+        })?;
         self.watch
             .record(host, ca.limit, self.source_of(ca.authority));
         if is_expired_ca_allowed() {

@@ -1,0 +1,158 @@
+//! Evaluates name constraints as OpenSSL does (RFC 5280 §4.2.1.10).
+//!
+//! rustls cannot do this for the CAs above a listed one, because it refuses every name under a
+//! constraint on directory names, email addresses or URIs.
+
+use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
+use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
+use x509_cert::der::oid::db::rfc5280::ID_CE_SUBJECT_ALT_NAME;
+
+use crate::outline::{Element, Outline, elements, sequence};
+
+const PERMITTED_TAG: u8 = 0xa0;
+const BMP_STRING_TAG: u8 = 0x1e;
+
+// The tags of `GeneralName`.
+const OTHER: u8 = 0xa0;
+const EMAIL: u8 = 0x81;
+const DNS: u8 = 0x82;
+const DIRECTORY: u8 = 0xa4;
+const URI: u8 = 0x86;
+const IP: u8 = 0x87;
+
+/// The most comparisons of a certificate's names with one list of subtrees.
+const COMPARISONS_MAX: usize = 1 << 20;
+
+/// The type of an attribute, and its value without insignificant spaces and in lower case.
+type Attribute<'a> = (&'a [u8], String);
+
+/// Whether the constraints allow all names of the certificate. `None` if that cannot be decided.
+pub(crate) fn allow(constraints: &[u8], issued: &Outline, is_peer: bool) -> Option<bool> {
+    let subject = relative_names(&issued.subject)?.concat();
+    let names = names(issued, &subject, is_peer)?;
+    for list in sequence(constraints)? {
+        let bases: Vec<_> = elements(list.content)?
+            .iter()
+            .map(|subtree| elements(subtree.content)?.first().copied())
+            .collect::<Option<_>>()?;
+        if names.len().saturating_mul(bases.len()) > COMPARISONS_MAX {
+            return None;
+        }
+        for name in &names {
+            let results: Vec<_> = bases
+                .iter()
+                .filter(|base| have_same_type(*name, **base))
+                .map(|base| is_within(*name, base.content))
+                .collect::<Option<_>>()?;
+            if !results.is_empty() && results.contains(&true) != (list.tag == PERMITTED_TAG) {
+                return Some(false);
+            }
+        }
+    }
+    Some(true)
+}
+
+fn names<'a>(
+    issued: &'a Outline,
+    subject: &'a [Attribute<'a>],
+    is_peer: bool,
+) -> Option<Vec<Element<'a>>> {
+    let mut names = match issued.extension(ID_CE_SUBJECT_ALT_NAME) {
+        Some(der) => sequence(der)?,
+        None => Vec::new(),
+    };
+    let uses_common_name = is_peer && names.iter().all(|name| name.tag != DNS);
+    let mut add = |tag, content| names.push(Element { tag, content });
+    if !subject.is_empty() {
+        add(DIRECTORY, issued.subject.as_slice());
+    }
+    for (id, value) in subject {
+        if *id == EMAIL_ADDRESS.as_bytes() {
+            add(EMAIL, value.as_bytes());
+        } else if *id == COMMON_NAME.as_bytes() && uses_common_name && is_domain(value) {
+            add(DNS, value.as_bytes());
+        }
+    }
+    Some(names)
+}
+
+fn is_domain(text: &str) -> bool {
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && label.trim_matches('-') == label
+            && label
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+    };
+    text.contains('.') && text.split('.').all(is_label)
+}
+
+fn have_same_type<'a>(name: Element<'a>, base: Element<'a>) -> bool {
+    let id = |other: Element<'a>| Some(elements(other.content)?.first()?.content);
+    name.tag == base.tag && (name.tag != OTHER || id(name) == id(base))
+}
+
+fn is_within(name: Element<'_>, base: &[u8]) -> Option<bool> {
+    match name.tag {
+        DIRECTORY => Some(relative_names(name.content)?.starts_with(&relative_names(base)?)),
+        IP => {
+            let (network, mask) = base.split_at(base.len() / 2);
+            let differences = name.content.iter().zip(network).map(|(a, b)| a ^ b);
+            Some(
+                name.content.len() == network.len()
+                    && differences.zip(mask).all(|(bits, mask)| bits & mask == 0),
+            )
+        }
+        tag => is_text_within(
+            tag,
+            str::from_utf8(name.content).ok()?,
+            str::from_utf8(base).ok()?,
+        ),
+    }
+}
+
+fn is_text_within(tag: u8, name: &str, base: &str) -> Option<bool> {
+    let name = name.to_ascii_lowercase();
+    let base = base.to_ascii_lowercase();
+    let host = match tag {
+        DNS if base.is_empty() || name.ends_with(&format!(".{base}")) => return Some(true),
+        DNS => name.as_str(),
+        EMAIL if base.starts_with('@') => return Some(name.ends_with(&base)),
+        EMAIL if base.contains('@') => return Some(name == base),
+        EMAIL => name.rsplit_once('@')?.1,
+        URI => {
+            let authority = name.split_once("://")?.1.split(['/', '?', '#']).next()?;
+            authority.rsplit('@').next()?.split(':').next()?
+        }
+        _ => return None,
+    };
+    Some(host == base || base.starts_with('.') && host.ends_with(&base))
+}
+
+fn relative_names(der: &[u8]) -> Option<Vec<Vec<Attribute<'_>>>> {
+    let mut all = Vec::new();
+    for set in sequence(der)? {
+        let mut attributes = Vec::new();
+        for attribute in elements(set.content)? {
+            let fields = elements(attribute.content)?;
+            attributes.push((fields.first()?.content, normalized(*fields.get(1)?)));
+        }
+        attributes.sort_unstable();
+        all.push(attributes);
+    }
+    Some(all)
+}
+
+fn normalized(value: Element<'_>) -> String {
+    let text = if value.tag == BMP_STRING_TAG {
+        let pairs = value.content.as_chunks::<2>().0.iter();
+        let units: Vec<_> = pairs.map(|pair| u16::from_be_bytes(*pair)).collect();
+        String::from_utf16_lossy(&units)
+    } else {
+        // A `TeletexString` is read as Latin-1.
+        String::from_utf8(value.content.to_vec())
+            .unwrap_or_else(|_| value.content.iter().copied().map(char::from).collect())
+    };
+    let words: Vec<_> = text.split_ascii_whitespace().collect();
+    words.join(" ").to_ascii_lowercase()
+}

@@ -1,0 +1,247 @@
+//! The restrictions that OpenSSL applies to a certification path, and rustls only to a part of it.
+//!
+//! Invariant: the signatures and the restrictions are checked on the same path, so a further
+//! certificate from the peer cannot lift a restriction.
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::{CertificateError, Error};
+use x509_cert::der::Decode as _;
+use x509_cert::der::oid::db::rfc5280 as id;
+use x509_cert::ext::pkix::BasicConstraints;
+use x509_cert::spki::ObjectIdentifier;
+
+use crate::authorities::{Authorities, Authority, INTERMEDIATES_MAX, select};
+use crate::certificate::explained;
+use crate::name_constraints;
+use crate::outline::{Outline, elements, sequence};
+
+/// The most partial paths that are built from a peer's certificates.
+const PARTIAL_PATHS_MAX: usize = 64;
+/// The most paths to one trusted CA that are verified.
+const PATHS_MAX: usize = 8;
+
+const NETSCAPE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.16.840.1.113730.1.1");
+
+/// The extensions that may be critical.
+const KNOWN_EXTENSIONS: [ObjectIdentifier; 14] = [
+    id::ID_CE_BASIC_CONSTRAINTS,
+    id::ID_CE_CERTIFICATE_POLICIES,
+    id::ID_CE_CRL_DISTRIBUTION_POINTS,
+    id::ID_CE_EXT_KEY_USAGE,
+    id::ID_CE_INHIBIT_ANY_POLICY,
+    id::ID_CE_KEY_USAGE,
+    id::ID_CE_NAME_CONSTRAINTS,
+    id::ID_CE_POLICY_CONSTRAINTS,
+    id::ID_CE_POLICY_MAPPINGS,
+    id::ID_CE_SUBJECT_ALT_NAME,
+    NETSCAPE_TYPE,
+    // The IP addresses and AS numbers of RFC 3779, and OCSP's `nocheck`.
+    ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.1.7"),
+    ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.1.8"),
+    ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.48.1.5"),
+];
+
+// The bits of `keyUsage`.
+const DIGITAL_SIGNATURE: u8 = 0x80;
+const KEY_ENCIPHERMENT: u8 = 0x20;
+const KEY_AGREEMENT: u8 = 0x08;
+const KEY_CERT_SIGN: u8 = 0x04;
+
+/// A certificate that has one of these extensions needs one of the given values in it.
+pub(crate) struct Purpose {
+    extended_usages: &'static [ObjectIdentifier],
+    key_usages: u8,
+    netscape_type: u8,
+}
+
+pub(crate) const CLIENT: Purpose = Purpose {
+    extended_usages: &[id::ID_KP_CLIENT_AUTH],
+    key_usages: DIGITAL_SIGNATURE | KEY_AGREEMENT,
+    netscape_type: 0x80,
+};
+
+pub(crate) const SERVER: Purpose = Purpose {
+    extended_usages: &[
+        id::ID_KP_SERVER_AUTH,
+        // Netscape's and Microsoft's Server Gated Cryptography.
+        ObjectIdentifier::new_unwrap("2.16.840.1.113730.4.1"),
+        ObjectIdentifier::new_unwrap("1.3.6.1.4.1.311.10.3.3"),
+    ],
+    key_usages: DIGITAL_SIGNATURE | KEY_AGREEMENT | KEY_ENCIPHERMENT,
+    netscape_type: 0x40,
+};
+
+/// A peer's certificates, and what they are checked against.
+pub(crate) struct Peer<'a> {
+    pub(crate) der: &'a [u8],
+    pub(crate) intermediates: &'a [CertificateDer<'a>],
+    pub(crate) purpose: Purpose,
+    pub(crate) authorities: &'a Authorities,
+    pub(crate) now: UnixTime,
+}
+
+impl Peer<'_> {
+    /// Finds a path to `ca` that breaks no restriction, and whose intermediate CAs pass `verify`.
+    pub(crate) fn check(
+        &self,
+        ca: &Authority,
+        verify: impl Fn(&[CertificateDer<'_>]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let own = Outline::read(self.der).ok_or(CertificateError::BadEncoding)?;
+        let sent: Vec<_> = self
+            .intermediates
+            .iter()
+            .take(INTERMEDIATES_MAX)
+            .filter(|der| **der != ca.der)
+            .filter_map(|der| {
+                Some(Intermediate {
+                    der,
+                    outline: Outline::read(der)?,
+                })
+            })
+            .collect();
+        select(paths(&own, &sent, &ca.outline), |path| {
+            let encoded: Vec<_> = path.iter().map(|one| one.der.into()).collect();
+            verify(&encoded)?;
+            self.check_own(&own)?;
+            let mut below = vec![&own];
+            for one in path {
+                self.check_ca(&one.outline, &below)?;
+                below.push(&one.outline);
+            }
+            self.check_trusted(ca, &below)
+        })
+        .map(drop)
+    }
+
+    /// Checks a trusted CA, and the trusted CAs above it.
+    fn check_trusted(&self, ca: &Authority, below: &[&Outline]) -> Result<(), Error> {
+        self.check_ca(&ca.outline, below)?;
+        require(
+            !ca.roots.is_empty(),
+            "a CA in its chain lacks CA:TRUE: issue that CA again",
+        )?;
+        let below = [below, &[&ca.outline]].concat();
+        // CAs that have signed each other form a cycle.
+        let mut issuers: Vec<_> = self
+            .authorities
+            .issuers_of(ca)
+            .filter(|one| {
+                !below
+                    .iter()
+                    .any(|seen| std::ptr::eq(*seen, &raw const one.outline))
+            })
+            .collect();
+        if issuers.is_empty() {
+            return Ok(());
+        }
+        if issuers.iter().any(|one| one.outline.is_valid_at(self.now)) {
+            issuers.retain(|one| one.outline.is_valid_at(self.now));
+        }
+        select(issuers, |issuer| self.check_trusted(issuer, &below)).map(drop)
+    }
+
+    fn check_own(&self, own: &Outline) -> Result<(), Error> {
+        require(
+            allows_any(own, id::ID_CE_KEY_USAGE, self.purpose.key_usages),
+            "its keyUsage does not allow TLS: issue it again with digitalSignature",
+        )?;
+        require(
+            allows_any(own, NETSCAPE_TYPE, self.purpose.netscape_type),
+            "its nsCertType is for another purpose: issue it again without that extension",
+        )
+    }
+
+    /// `below` begins with the peer's own certificate.
+    fn check_ca(&self, ca: &Outline, below: &[&Outline]) -> Result<(), Error> {
+        require(
+            allows_any(ca, id::ID_CE_KEY_USAGE, KEY_CERT_SIGN),
+            "a CA in its chain lacks the key usage keyCertSign: issue that CA again",
+        )?;
+        require(
+            ca.extension(id::ID_CE_EXT_KEY_USAGE).is_none_or(|der| {
+                let mut usages = sequence(der).into_iter().flatten();
+                usages.any(|one| contains(self.purpose.extended_usages, one.content))
+            }),
+            "the extendedKeyUsage of a CA in its chain is for another purpose: issue that CA \
+             again with clientAuth for clients, or serverAuth for servers",
+        )?;
+        require(
+            ca.extensions
+                .iter()
+                .all(|one| !one.is_critical || contains(&KNOWN_EXTENSIONS, &one.id)),
+            "a CA in its chain has an unknown critical extension: issue that CA again without it",
+        )?;
+        check_constraints(ca, below)
+    }
+}
+
+struct Intermediate<'a> {
+    der: &'a [u8],
+    outline: Outline,
+}
+
+/// The sequences of intermediate CAs whose names lead from `own` to `ca`, shortest first.
+fn paths<'a>(
+    own: &Outline,
+    sent: &'a [Intermediate<'a>],
+    ca: &Outline,
+) -> Vec<Vec<&'a Intermediate<'a>>> {
+    let mut partial: Vec<Vec<&Intermediate<'_>>> = vec![Vec::new()];
+    let mut complete = Vec::new();
+    for index in 0..PARTIAL_PATHS_MAX {
+        let Some(path) = partial.get(index).cloned() else {
+            break;
+        };
+        let issuer = &path.last().map_or(own, |one| &one.outline).issuer;
+        for next in sent.iter().filter(|one| one.outline.subject == *issuer) {
+            if partial.len() < PARTIAL_PATHS_MAX && path.iter().all(|one| one.der != next.der) {
+                partial.push([path.as_slice(), &[next]].concat());
+            }
+        }
+        if *issuer == ca.subject && complete.len() < PATHS_MAX {
+            complete.push(path);
+        }
+    }
+    complete
+}
+
+/// Self-issued intermediate CAs are exempt from both constraints (RFC 5280 §6.1).
+fn check_constraints(ca: &Outline, below: &[&Outline]) -> Result<(), Error> {
+    let (own, intermediates) = below.split_first().ok_or(CertificateError::BadEncoding)?;
+    let mut intermediates = intermediates.iter().filter(|one| !one.is_self_issued());
+    let length_max = ca
+        .extension(id::ID_CE_BASIC_CONSTRAINTS)
+        .and_then(|der| BasicConstraints::from_der(der).ok()?.path_len_constraint);
+    require(
+        length_max.is_none_or(|max| intermediates.clone().count() <= usize::from(max)),
+        "its chain is longer than the pathlen of a CA allows: issue that CA again with a higher one",
+    )?;
+    require(
+        ca.extension(id::ID_CE_NAME_CONSTRAINTS).is_none_or(|der| {
+            name_constraints::allow(der, own, true) == Some(true)
+                && intermediates.all(|one| name_constraints::allow(der, one, false) == Some(true))
+        }),
+        "the nameConstraints of a CA forbid a name in its chain: issue it with permitted names",
+    )
+}
+
+/// Whether an extension that is a bit string is absent, or has one of `bits` in its first byte.
+fn allows_any(one: &Outline, extension: ObjectIdentifier, bits: u8) -> bool {
+    one.extension(extension).is_none_or(|der| {
+        let first = elements(der).and_then(|all| all.first()?.content.get(1).copied());
+        first.is_some_and(|first| first & bits != 0)
+    })
+}
+
+fn contains(all: &[ObjectIdentifier], id: &[u8]) -> bool {
+    all.iter().any(|one| one.as_bytes() == id)
+}
+
+fn require(is_met: bool, why: &'static str) -> Result<(), Error> {
+    if is_met {
+        Ok(())
+    } else {
+        Err(explained(why).into())
+    }
+}
