@@ -149,12 +149,12 @@ impl Session {
         let (handle, is_closed) = (fields.number()?, fields.flag()?);
         if let Some(Slot::Outgoing(outgoing)) = self.slots.get(handle as usize) {
             cx.ask(outgoing.link.id, Request::Link(LinkRequest::Release));
-            if outgoing.has_ids && !is_closed {
-                let hold = Request::Cancel {
-                    consumer_tag: forwarding::HOLD_TAG.into(),
+            if outgoing.has_ids && is_closed {
+                let release = Request::Cancel {
+                    consumer_tag: forwarding::RELEASE_TAG.into(),
                     nowait: true,
                 };
-                cx.ask(outgoing.link.id, hold);
+                cx.ask(outgoing.link.id, release);
             }
         }
         if self.remove(cx, handle, Slot::Free) {

@@ -9,7 +9,7 @@ mod tunnel;
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_core::forwarding::{CAPABILITY, MessageId};
+use menzil_core::forwarding::{CAPABILITY, MessageId, RELEASE_TAG};
 use menzil_core::{Publish, Request};
 use menzil_model::Name;
 use menzil_node::driver::Node;
@@ -278,32 +278,16 @@ impl End {
         }
     }
 
-    /// Keeps a local source queue from being auto-deleted or expired until the link returns. Returns
-    /// whether the consumer may be cancelled: another node holds the queue only when the end closes.
-    pub(crate) fn hold_source(&self) -> bool {
-        if let Self::Local(end) = self {
-            end.client.hold_queues();
-        }
-        !matches!(self, Self::Tunnel(_))
-    }
-
-    /// Call it before a federation link stops consuming for lack of demand. Another node may not
-    /// know the link yet, and would take its source for unused.
-    pub(crate) fn hold_idle_source(&mut self) -> Result<(), Fault> {
-        if let Self::Tunnel(end) = self {
-            end.send(hold_request(menzil_core::forwarding::IDLE_TAG))?;
-        }
-        Ok(())
-    }
-
-    /// Asks a Menzil broker at the other end of a connection to put the source on hold.
-    pub(crate) fn hold_remote_source(&mut self) -> Result<(), Fault> {
-        if self.has_ids() {
-            match self {
-                Self::Amqp091(end) => end.send(&hold_request(menzil_core::forwarding::HOLD_TAG))?,
-                Self::Amqp10(end) => end.hold_source(),
-                Self::Local(_) | Self::Tunnel(_) => {}
-            }
+    /// Tells a Menzil broker that the link will not return to its source.
+    pub(crate) async fn release_source(&mut self) -> Result<(), Fault> {
+        if let Self::Amqp10(end) = self {
+            end.release_source();
+        } else if self.has_ids() {
+            let release = Request::Cancel {
+                consumer_tag: RELEASE_TAG.into(),
+                nowait: false,
+            };
+            self.send(release).await?;
         }
         Ok(())
     }
@@ -320,12 +304,5 @@ impl End {
         });
         let closed = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
         closed.unwrap_or_else(|_| Err("the broker did not answer the close".into()))
-    }
-}
-
-fn hold_request(tag: &'static str) -> Request {
-    Request::Cancel {
-        consumer_tag: tag.into(),
-        nowait: false,
     }
 }

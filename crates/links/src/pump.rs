@@ -307,10 +307,6 @@ impl Pump {
         self.is_consuming = is_wanted;
         let (consumer_tag, nowait) = (consumer.tag.clone(), false);
         if !is_wanted {
-            self.source.hold_idle_source()?;
-            if self.are_consumers_locked_out() {
-                self.source.hold_remote_source()?;
-            }
             return self
                 .source
                 .send(Request::Cancel {
@@ -339,21 +335,6 @@ impl Pump {
             reply_entropy: 0,
         };
         self.source.send(Request::Consume(consume)).await
-    }
-
-    /// Whether a federated queue lacks demand because of the broker, as in a stop or drain.
-    fn are_consumers_locked_out(&self) -> bool {
-        let shard = &self.cx.shard;
-        self.cx
-            .spec
-            .consumer
-            .on_demand_of
-            .as_ref()
-            .is_some_and(|queue| {
-                shard.inspect(|shard| shard.are_consumers_locked_out(queue.as_bytes()))
-                    || shard.is_deleted()
-                    || shard.marks.is_over()
-            })
     }
 
     fn on_source_event(&mut self, event: Event) {
@@ -640,12 +621,10 @@ impl Pump {
     async fn close(mut self, ending: &Ending) -> Result<(), Fault> {
         let is_final = matches!(ending, Ending::Finished)
             || matches!(*self.cx.order.borrow(), Order::Retire | Order::Remove);
-        let may_cancel = is_final || self.source.hold_source();
-        // An upstream's `expires` exists to delete the link's own queue on another broker.
-        if !is_final && matches!(self.cx.spec.source, Source::Queue(_)) {
-            self.source.hold_remote_source()?;
+        if is_final {
+            self.source.release_source().await?;
         }
-        if self.is_consuming && may_cancel {
+        if self.is_consuming {
             let consumer_tag = self.cx.spec.consumer.tag.clone();
             self.source
                 .send(Request::Cancel {
@@ -671,9 +650,7 @@ impl Pump {
             requeue: true,
             method: Rejection::Nack,
         };
-        if may_cancel {
-            self.source.send(requeue).await?;
-        }
+        self.source.send(requeue).await?;
         let destination = async {
             if let Destination::Up(end) = self.destination {
                 let _ = end.close().await;

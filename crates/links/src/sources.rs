@@ -103,15 +103,9 @@ impl Sources {
     fn publish(&mut self, node: &Node) {
         let mut new = LinkSources::default();
         let mut refused = BTreeSet::new();
-        let federated = report::claims(&self.reports);
         let mut owners = BTreeMap::new();
         let shovels = self.shovels.values().flatten().chain(&self.configured);
-        let claims = shovels.map(|claim| (claim, false)).chain(
-            federated
-                .iter()
-                .map(|(claim, is_cyclic)| (claim, *is_cyclic)),
-        );
-        for (claim @ ((vhost, queue), creator), is_cyclic) in claims {
+        for claim @ ((vhost, queue), creator) in shovels.chain(self.reports.values().flatten()) {
             let owner = owners
                 .entry(creator)
                 .or_insert_with(|| Owner::stored(&node.users, creator.as_deref()));
@@ -119,12 +113,7 @@ impl Sources {
             let may_read = owner.check(vhost.as_bytes(), read).is_ok();
             if may_read || owner.is_administrator() {
                 let sources = new.entry(vhost.clone()).or_default();
-                let names = if is_cyclic {
-                    &mut sources.cyclic
-                } else {
-                    &mut sources.names
-                };
-                Arc::make_mut(names).insert(queue.clone());
+                Arc::make_mut(&mut sources.names).insert(queue.clone());
                 if may_read && let Some(creator) = creator {
                     Arc::make_mut(&mut sources.creators)
                         .insert(queue.clone(), Name::cut(creator.as_bytes()));
@@ -134,10 +123,8 @@ impl Sources {
             }
         }
         for ((vhost, queue), _) in refused.difference(&self.refused) {
-            let is_in = |all: &LinkSources| {
-                all.get(vhost)
-                    .is_some_and(|one| one.names.contains(queue) || one.cyclic.contains(queue))
-            };
+            let is_in =
+                |all: &LinkSources| all.get(vhost).is_some_and(|one| one.names.contains(queue));
             let was_kept = is_in(&node.link_sources.lock());
             if was_kept
                 && !is_in(&new)

@@ -69,10 +69,8 @@ pub type LinkSources = HashMap<menzil_model::Name, SourceQueues>;
 /// The queues of one virtual host that links read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourceQueues {
-    /// The sources of links that are not part of a cycle.
+    /// Their names.
     pub names: Arc<std::collections::BTreeSet<menzil_model::Name>>,
-    /// The sources of federation links that form a cycle.
-    pub cyclic: Arc<std::collections::BTreeSet<menzil_model::Name>>,
     /// For each source, the creator of one of its links.
     pub creators: Arc<std::collections::BTreeMap<menzil_model::Name, menzil_model::Name>>,
 }

@@ -1,12 +1,14 @@
-"""A stop, a drain or a transfer destroys no source of a link."""
+"""The source of a link stays until the link is deleted, however its consumer ends."""
+
+import contextlib
 
 import pytest
 from test_cluster_moves import move
-from test_lockout import outlast_expiry
+from test_lockout import LOGIN, broker, outlast_expiry  # noqa: F401
 from test_planned_stops import amqp, binary, until  # noqa: F401
-from test_queue_holds import expire_all
+from test_queue_holds import expire_all, on_hold
 
-from cluster import Cluster
+from cluster import Cluster, Node
 
 RISKS = {"auto": {"auto_delete": True}, "expiring": {"arguments": {"x-expires": 3_600_000}}}
 
@@ -15,13 +17,28 @@ RISKS = {"auto": {"auto_delete": True}, "expiring": {"arguments": {"x-expires": 
 def nodes():
     """The first node leads the sources in `/`, and the second leads the links in `down`."""
     with Cluster(3, [], binary()) as cluster:
-        cluster[0].api("PUT", "vhosts/down", {})
-        cluster[0].api("PUT", "permissions/down/guest", dict.fromkeys(("configure", "write", "read"), ".*"))
+        add_downstream(cluster[0], "guest")
         cluster.wait_until_replicated()
         for vhost, leader in ("/", cluster[0]), ("down", cluster[1]):
             if cluster.leader(vhost) is not leader:
                 move(vhost, leader)
         yield cluster
+
+
+def add_downstream(node, *users):
+    node.api("PUT", "vhosts/down", {})
+    for user in users:
+        node.api("PUT", f"permissions/down/{user}", dict.fromkeys(("configure", "write", "read"), ".*"))
+
+
+def add_shovel(node, name, protocol, uri):
+    source = {"src-address": f"/queues/{name}"} if protocol == "amqp10" else {"src-queue": name}
+    shovel = {"src-protocol": protocol, "src-uri": uri, "dest-uri": "amqp:///down", "dest-queue": name}
+    node.api("PUT", f"parameters/shovel/down/{name}", {"value": shovel | source})
+
+
+def uri_of(node):
+    return "amqp://guest:guest@{}:{}".format(*node.address("amqp"))
 
 
 def add_source(node, name, risk):
@@ -48,16 +65,13 @@ def wait_for_links(node, count):
 @pytest.mark.parametrize("role", ["source", "link", "entry"])
 def test_a_source_with_a_host_in_its_uri_outlasts_a_node(nodes, amqp, role, cause):  # noqa: F811
     node = nodes[["source", "link", "entry"].index(role)]
-    host, port = (nodes[0] if role == "link" else node).address("amqp")
-    uri = f"amqp://guest:guest@{host}:{port}"
+    uri = uri_of(nodes[0] if role == "link" else node)
     consumer = amqp(node, vhost="down")
     for risk in RISKS:
         for protocol in "amqp091", "amqp10":
             name = f"{protocol}-{risk}"
             add_source(node, name, risk)
-            source = {"src-address": f"/queues/{name}"} if protocol == "amqp10" else {"src-queue": name}
-            shovel = {"src-protocol": protocol, "src-uri": uri, "dest-uri": "amqp:///down", "dest-queue": name}
-            node.api("PUT", f"parameters/shovel/down/{name}", {"value": shovel | source})
+            add_shovel(node, name, protocol, uri)
     for name, risk in ("federated-auto", "auto"), ("federated-expiring", "expiring"), ("federated-idle", "expiring"):
         add_source(node, name, risk)
         consumer.call(1, "basic.consume", queue=name, consumer_tag=name)
@@ -94,3 +108,62 @@ def test_an_auto_delete_source_in_a_cycle_outlasts_a_move_of_its_link(nodes, amq
     assert bound(up) == {"federated"}
     amqp(up).publish(1, "amq.fanout", "")
     consumer.expect(1, "basic.deliver", timeout=60)
+
+
+def expire_sources(node):
+    node.api("PUT", "operator-policies/%2F/expiry", {"pattern": "expiring", "definition": {"expires": 500}})
+    outlast_expiry()
+
+
+@pytest.mark.parametrize("cause", ["permission", "cancel"])
+@pytest.mark.parametrize("has_host", [False, True])
+def test_a_source_in_a_cycle_stays_until_its_idle_link_is_deleted(broker, amqp, has_host, cause):  # noqa: F811
+    add_downstream(broker, "guest", "app")
+    consumer = amqp(broker, vhost="down", **LOGIN)
+    names = {f"federated-{risk}": risk for risk in RISKS}
+    for name, risk in names.items():
+        add_source(broker, name, risk)
+        consumer.call(1, "basic.consume", queue=name, consumer_tag=name)
+    uri = uri_of(broker) if has_host else "amqp://"
+    federate(broker, "%2F", f"{uri}/down")
+    federate(broker, "down", f"{uri}/%2F")
+    wait_for_links(broker, 2)
+    if cause == "permission":
+        broker.api("DELETE", "permissions/down/app")
+    else:
+        for name in names:
+            consumer.call(1, "basic.cancel", consumer_tag=name)
+    wait_for_links(broker, 0)
+    upstream = amqp(broker)
+    upstream.call(1, "basic.consume", queue="federated-auto", consumer_tag="brief")
+    upstream.call(1, "basic.cancel", consumer_tag="brief")
+    expire_sources(broker)
+    assert bound(broker) == set(names)
+    until(lambda: any(one["kind"] == "on_hold" for one in broker.api("GET", "doctor")["findings"]), "the finding")
+    broker.api("DELETE", "policies/down/p")
+    until(lambda: not bound(broker), "the deletion of the sources")
+
+
+@pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
+def test_a_source_on_another_broker_outlasts_crashes_until_its_shovel_is_deleted(broker, protocol):  # noqa: F811
+    with contextlib.closing(Node(binary(), [])) as other:
+        other.start()
+        for node in broker, other:
+            add_downstream(node, "guest")
+        for risk in RISKS:
+            add_source(broker, risk, risk)
+            add_shovel(other, risk, protocol, uri_of(broker))
+        wait_for_links(broker, 2)
+        other.kill()
+        wait_for_links(broker, 0)
+        expire_sources(broker)
+        broker.kill()
+        broker.start()
+        assert bound(broker) == on_hold(broker) == set(RISKS)
+        other.start()
+        for risk in RISKS:
+            add_shovel(other, risk, protocol, uri_of(broker))
+        wait_for_links(broker, 2)
+        for risk in RISKS:
+            other.api("DELETE", f"parameters/shovel/down/{risk}")
+        until(lambda: not bound(broker), "the deletion of the sources")

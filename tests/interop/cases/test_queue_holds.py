@@ -399,7 +399,7 @@ def test_a_source_on_another_node_expires_only_after_its_suspended_link_is_gone(
         until(lambda: not up.api("GET", "queues/%2F"), "the expiry of the source")
 
 
-def test_a_source_in_a_cycle_of_links_expires_only_when_it_is_empty(broker, amqp):  # noqa: F811
+def test_a_source_in_a_cycle_of_links_expires_only_after_its_link_is_gone(broker, amqp):  # noqa: F811
     fill(amqp(broker), "source")
     broker.api("PUT", "vhosts/down", {})
     broker.api("PUT", "permissions/down/guest", dict.fromkeys(("configure", "write", "read"), ".*"))
@@ -414,6 +414,9 @@ def test_a_source_in_a_cycle_of_links_expires_only_when_it_is_empty(broker, amqp
     assert [one["messages"] for one in broker.api("GET", "queues/%2F")] == [1]
     until(lambda: any(one["kind"] == "on_hold" for one in broker.api("GET", "doctor")["findings"]), "the finding")
     broker.api("DELETE", "queues/%2F/source/contents")
+    outlast_expiry()
+    assert [one["messages"] for one in broker.api("GET", "queues/%2F")] == [0]
+    broker.api("DELETE", "policies/down/p")
     until(lambda: not broker.api("GET", "queues/%2F"), "the expiry of the empty source")
 
 

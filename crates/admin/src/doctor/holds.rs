@@ -24,7 +24,8 @@ fn of_queue(host: &Host<'_>, id: QueueId) -> Option<Finding> {
     let name = &queue.definition.name;
     let text = format!(
         "Queue {} is on hold with {}, because a client lost a permission or reached a limit, the \
-         disk was full or a link stopped. It is neither expired nor auto-deleted, so it can grow.",
+         disk was full or a link may return to it. It is neither expired nor auto-deleted, so it \
+         can grow.",
         quoted(name),
         count(queue.ready + queue.unsettled, "message"),
     );

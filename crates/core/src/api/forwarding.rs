@@ -15,12 +15,10 @@ pub const CAPABILITY: &str = "menzil.message_ids";
 /// `attach`, and of `flow` for [`Identify`].
 pub const ARGUMENT: &str = "x-menzil-message-ids";
 
-/// A link that will return cancels this consumer tag before its own, which puts its source on hold.
-/// Earlier releases ignore it, like any unknown tag. In AMQP 1.0, it detaches without closing.
-pub const HOLD_TAG: &str = "amq.menzil.hold";
-/// Like [`HOLD_TAG`], from a link of this cluster. A known source of a link needs no hold.
+/// A deleted link cancels this consumer tag before its own, to say that it will not return to its
+/// source. Earlier releases ignore it, like any unknown tag. In AMQP 1.0, a closing detach says so.
 #[doc(hidden)]
-pub const IDLE_TAG: &str = "amq.menzil.idle";
+pub const RELEASE_TAG: &str = "amq.menzil.release";
 /// The most message identifiers in one [`Identify`], so that it fits in the smallest frame.
 pub const IDS_MAX: usize = 500;
 /// Set in the identifier of a message that may have been sent before.

@@ -40,7 +40,7 @@ pub(crate) struct Channel {
     pub(crate) publish_ids: Option<Box<AnnouncedMessageIds>>,
     /// The queue that a shovel or federation link has last consumed from. The close of such a
     /// channel fails no delivery.
-    pub(crate) link_source: Option<QueueId>,
+    pub(crate) link_source: Option<LinkSource>,
     /// The channel has had a stream consumer.
     pub(crate) reads_streams: bool,
     /// The last declared queue, to which an empty queue name refers.
@@ -195,6 +195,14 @@ pub(crate) struct BlockedRequests {
     pub(crate) queued: VecDeque<Request>,
     /// The total size of the publishes in `queued`.
     pub(crate) queued_bytes: u64,
+}
+
+/// The queue that a shovel or federation link reads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LinkSource {
+    pub(crate) queue: QueueId,
+    /// The link is deleted, so it will not return.
+    pub(crate) is_released: bool,
 }
 
 impl Channel {

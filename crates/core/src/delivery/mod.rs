@@ -11,7 +11,7 @@ pub(crate) use crate::queue::{ConsumerId, ConsumerRef, SettleBatch, sequences_to
 pub(crate) use ack_timeout::AckTimeout;
 pub(crate) use channel::{
     Amqp1LinkState, BlockedRequests, Channel, ChannelBlockReason, ChannelMode, DirectReplyConsumer,
-    RoutedPublish, Settlement, Transaction, UncommittedSettlement,
+    LinkSource, RoutedPublish, Settlement, Transaction, UncommittedSettlement,
 };
 pub(crate) use consumer::Consumer;
 pub(crate) use deliveries::Delivery;

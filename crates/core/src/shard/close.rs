@@ -125,9 +125,7 @@ impl Shard {
             return;
         };
         let consumers: Vec<_> = channel.consumers.values().copied().collect();
-        if self.clients.is_closed_by_broker(key.connection) {
-            self.hold_link_source(key, cx.log);
-        }
+        self.hold_link_source(key, cx.log);
         for consumer in consumers {
             self.remove_consumer(cx, consumer);
         }
@@ -172,6 +170,9 @@ impl Shard {
         for delivery in channel.deliveries.iter() {
             self.delivery_settler()
                 .apply_settlement(cx, delivery, verdict);
+        }
+        if let Some(source) = channel.link_source.filter(|source| source.is_released) {
+            self.end_link_hold(cx, source.queue);
         }
         if let Some(link) = &channel.link
             && let Some((id, _)) = link.queue

@@ -10,7 +10,7 @@ use crate::api::{
     generated_name,
 };
 use crate::arguments::ArgumentTarget;
-use crate::delivery::{AckTimeout, Consumer, ConsumerId, ConsumerRef};
+use crate::delivery::{AckTimeout, Consumer, ConsumerId, ConsumerRef, LinkSource};
 use crate::queue::ConsumeArguments;
 
 impl Shard {
@@ -156,12 +156,15 @@ impl Shard {
         if let Some(channel) = self.clients.channels.get_mut(&key) {
             channel.consumers.insert(tag.clone(), consumer_id);
             if has_ids {
-                channel.link_source = Some(id);
+                channel.link_source = Some(LinkSource {
+                    queue: id,
+                    is_released: false,
+                });
             }
             channel.reads_streams |= reading.is_some();
         }
         self.record_queue_consumer(cx.log, id);
-        self.end_hold(id, cx.log);
+        self.update_hold_for_consumer(key, id, cx.log);
         self.note_user(key, id, true, cx.log);
         if let Some(arguments) = reading {
             self.streams.add_stream_consumer(
@@ -188,11 +191,11 @@ impl Shard {
         consumer_tag: Name,
         nowait: bool,
     ) {
-        if consumer_tag.as_bytes() == forwarding::HOLD_TAG.as_bytes() {
-            self.hold_consumed_queues(key, cx.log);
-            self.hold_link_source(key, cx.log);
-        } else if consumer_tag.as_bytes() == forwarding::IDLE_TAG.as_bytes() {
-            self.hold_idle_sources(key, cx.log);
+        if consumer_tag.as_bytes() == forwarding::RELEASE_TAG.as_bytes()
+            && let Some(channel) = self.clients.channels.get_mut(&key)
+            && let Some(source) = &mut channel.link_source
+        {
+            source.is_released = true;
         }
         let channel = self.clients.channels.get(&key);
         let consumer = channel.and_then(|c| c.consumers.get(&consumer_tag).copied());
@@ -221,6 +224,7 @@ impl Shard {
             // Other users may have replaced this one since the consumer began.
             self.note_user(consumer.channel, consumer.queue, true, cx.log);
         }
+        self.hold_link_source(consumer.channel, cx.log);
         let is_interrupted = self
             .clients
             .is_closed_by_broker(consumer.channel.connection);
@@ -236,9 +240,6 @@ impl Shard {
         }
         if queue.consumers.has_no_consumers() {
             queue.unused_since = cx.now;
-            if is_interrupted {
-                self.lockout.interrupted_queues.insert(consumer.queue);
-            }
             let is_kept =
                 is_interrupted && queue.is_durable() || self.lockout.is_on_hold(consumer.queue);
             if queue.definition.auto_delete && !is_kept {

@@ -4,6 +4,7 @@
 //! queues *on hold* until they have a consumer again. Invariant: nothing expires during a lockout,
 //! and a queue on hold or the source of a link is neither expired nor auto-deleted.
 
+mod sources;
 pub(super) mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,7 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::Shard;
 use super::expire::EXPIRED_PER_CALL;
-use crate::api::{ChannelKey, Context, Effects, Log, Warning};
+use crate::api::{ChannelKey, Context, Log, Warning};
 use crate::queue::Queue;
 
 const SECTION: &str = "queue-on-hold";
@@ -32,12 +33,11 @@ pub(super) struct Lockout {
     /// The sessions that the broker disconnected while it served other clients. Their disconnect
     /// time is not stored, so the next start or leader begins their timers again, as after a crash.
     pub(super) interrupted_sessions: BTreeSet<QueueId>,
-    /// The queues whose last consumer the broker has disconnected.
-    pub(super) interrupted_queues: BTreeSet<QueueId>,
     pub(super) users: users::QueueUsers,
     /// See [`Shard::set_link_sources`].
     link_sources: Arc<BTreeSet<Name>>,
-    cyclic_sources: Arc<BTreeSet<Name>>,
+    /// The queues that are known to be on hold only for a link.
+    link_holds: BTreeSet<QueueId>,
     /// See [`Shard::set_link_creators`].
     link_creators: Arc<BTreeMap<Name, Name>>,
     /// The auto-delete queues that outlive their last consumer only because a link is defined.
@@ -87,71 +87,6 @@ impl Shard {
             .list_objects_to_refresh(&self.topology, &self.queues);
     }
 
-    /// Puts the queues that a link's channel consumes from on hold, unless they are kept as sources.
-    #[doc(hidden)]
-    pub fn hold_unknown_sources(&mut self, key: ChannelKey, log: &mut dyn Log) {
-        for (id, _) in self.unknown_sources(key) {
-            self.hold_queue(id, log);
-        }
-    }
-
-    /// The same for a link that only lacks demand. The unused queues of a cycle must still expire,
-    /// so such a source is put on hold only if the link's cancellation would delete it.
-    pub(super) fn hold_idle_sources(&mut self, key: ChannelKey, log: &mut dyn Log) {
-        for (id, name) in self.unknown_sources(key) {
-            let is_auto_delete = self
-                .queues
-                .by_id
-                .get(&id)
-                .is_some_and(|queue| queue.definition.auto_delete);
-            if is_auto_delete || !self.lockout.cyclic_sources.contains(&name) {
-                self.hold_queue(id, log);
-            }
-        }
-    }
-
-    /// Puts the queue that a link has consumed from on this channel on hold, unless it is kept as a
-    /// source. The link's URI may name only a node that stops, so it may not return soon.
-    pub(super) fn hold_link_source(&mut self, key: ChannelKey, log: &mut dyn Log) {
-        if let Some(id) = self
-            .clients
-            .channels
-            .get(&key)
-            .and_then(|one| one.link_source)
-            && let Some(queue) = self.queues.by_id.get(&id)
-            && !self.lockout.link_sources.contains(&queue.definition.name)
-            && !self.lockout.cyclic_sources.contains(&queue.definition.name)
-        {
-            self.hold_queue(id, log);
-        }
-    }
-
-    pub(super) fn hold_link_sources(&mut self, log: &mut dyn Log) {
-        let mut keys: Vec<_> = self.clients.channels.keys().copied().collect();
-        keys.sort_unstable();
-        for key in keys {
-            self.hold_link_source(key, log);
-        }
-    }
-
-    /// Whether the broker refuses clients, or has disconnected the queue's last consumer.
-    #[doc(hidden)]
-    pub fn are_consumers_locked_out(&self, queue: &[u8]) -> bool {
-        self.lockout.is_active
-            || self
-                .queue_id(queue)
-                .is_some_and(|id| self.lockout.interrupted_queues.contains(&id))
-    }
-
-    fn unknown_sources(&self, key: ChannelKey) -> Vec<(QueueId, Name)> {
-        self.clients
-            .consumers_of_channel(key)
-            .filter_map(|consumer| self.queues.by_id.get(&consumer.queue))
-            .filter(|queue| !self.lockout.link_sources.contains(&queue.definition.name))
-            .map(|queue| (queue.definition.id, queue.definition.name.clone()))
-            .collect()
-    }
-
     /// Puts the session and the queues that a connection consumes from on hold.
     #[doc(hidden)]
     pub fn hold_queues_of(&mut self, connection: ConnectionId, log: &mut dyn Log) {
@@ -167,10 +102,6 @@ impl Shard {
     /// deletes no durable queue and fails no delivery.
     pub(super) fn hold_queues_of_channel(&mut self, key: ChannelKey, log: &mut dyn Log) {
         self.excuse_deliveries(key);
-        self.hold_consumed_queues(key, log);
-    }
-
-    pub(super) fn hold_consumed_queues(&mut self, key: ChannelKey, log: &mut dyn Log) {
         let consumers = self.clients.consumers_of_channel(key);
         let queues: Vec<_> = consumers.map(|consumer| consumer.queue).collect();
         for id in queues {
@@ -181,6 +112,7 @@ impl Shard {
     /// Call it before a consumer of the queue is cancelled for lack of a permission.
     #[doc(hidden)]
     pub fn hold_queue(&mut self, id: QueueId, log: &mut dyn Log) {
+        self.lockout.link_holds.remove(&id);
         if !self.queues.by_id.get(&id).is_some_and(is_at_risk) || self.lockout.is_on_hold(id) {
             return;
         }
@@ -208,58 +140,16 @@ impl Shard {
         }
     }
 
-    /// Sets the names of the queues that defined links read. The durable ones are neither expired
-    /// nor auto-deleted, whatever the state of their links. The empty name stands for sources that
-    /// are not known yet, and keeps every durable queue from expiring. The sources in `cyclic` are
-    /// kept only while they have messages, because their links exist as long as they do.
-    #[doc(hidden)]
-    pub fn set_link_sources(&mut self, names: Arc<BTreeSet<Name>>, cyclic: Arc<BTreeSet<Name>>) {
-        self.lockout.cyclic_sources = cyclic;
-        self.lockout.link_sources = names;
-    }
-
-    /// Deletes the auto-delete queues that were kept for links that are no longer defined. One
-    /// that still has messages is put on hold instead.
-    #[doc(hidden)]
-    pub fn release_kept_sources(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
-        let mut cx = Context { now, log, effects };
-        for id in std::mem::take(&mut self.lockout.kept_sources) {
-            let Some(queue) = self.queues.by_id.get(&id) else {
-                continue;
-            };
-            if self.lockout.keeps(queue) {
-                self.lockout.kept_sources.insert(id);
-            } else if queue.index.len() > 0 {
-                self.hold_queue(id, cx.log);
-            } else {
-                self.delete_queue(&mut cx, id);
-            }
-        }
-        self.process_pending_work(&mut cx);
-        self.finish(cx.log);
-    }
-
-    /// The queues and sessions that are on hold, except for the sources of links outside cycles.
+    /// The queues and sessions that are on hold, or are kept as the sources of links.
     #[doc(hidden)]
     pub fn holds(&self) -> Vec<QueueId> {
         let names = self.lockout.link_sources.iter();
-        let sources: BTreeSet<_> = names
-            .filter_map(|name| self.queue_id(name.as_bytes()))
-            .collect();
-        let cyclic = self
-            .lockout
-            .cyclic_sources
-            .iter()
-            .filter_map(|name| self.queue_id(name.as_bytes()))
-            .filter(|id| !self.lockout.is_on_hold(*id))
-            .filter(|id| {
-                self.queues
-                    .by_id
-                    .get(id)
-                    .is_some_and(|queue| self.lockout.keeps(queue))
-            });
-        let holds = self.lockout.holds.keys().copied().chain(cyclic);
-        holds.filter(|id| !sources.contains(id)).collect()
+        let sources = names
+            .filter_map(|name| self.queues.by_id.get(&self.queue_id(name.as_bytes())?))
+            .filter(|queue| self.lockout.keeps(queue))
+            .map(|queue| queue.definition.id)
+            .filter(|id| !self.lockout.is_on_hold(*id));
+        self.lockout.holds.keys().copied().chain(sources).collect()
     }
 
     /// Whether a client's session is on hold.
@@ -284,7 +174,7 @@ impl Shard {
         self.lockout.kept_sources.remove(&id);
         self.lockout.sessions.remove(&id);
         self.lockout.interrupted_sessions.remove(&id);
-        self.lockout.interrupted_queues.remove(&id);
+        self.lockout.link_holds.remove(&id);
         if let Some(is_journaled) = self.lockout.holds.get(&id).copied() {
             self.journal_without_fsync(log, hold_fact(id, false), is_journaled);
         }
@@ -342,13 +232,7 @@ impl Lockout {
         self.is_on_hold(queue.definition.id)
             || is_at_risk(queue)
                 && queue.consumers.has_no_consumers()
-                && self.is_needed_by_link(queue)
-    }
-
-    fn is_needed_by_link(&self, queue: &Queue) -> bool {
-        let name = &queue.definition.name;
-        self.link_sources.contains(name)
-            || self.cyclic_sources.contains(name) && queue.index.len() > 0
+                && self.link_sources.contains(&queue.definition.name)
     }
 
     pub(super) fn has_timers_to_restart(&self) -> bool {
@@ -375,7 +259,7 @@ impl Lockout {
         self.holds.remove(&id);
         self.sessions.remove(&id);
         self.interrupted_sessions.remove(&id);
-        self.interrupted_queues.remove(&id);
+        self.link_holds.remove(&id);
         self.kept_sources.remove(&id);
         self.users.forget_queue(id);
     }

@@ -61,8 +61,8 @@ enum Role {
 
 #[derive(Default)]
 struct Receiver {
-    /// The link will return, so it detaches without closing.
-    holds_source: bool,
+    /// The link will not return. Otherwise it detaches from a Menzil broker without closing.
+    is_released: bool,
     prefetch: u32,
     first_count: u32,
     first_id: u32,
@@ -233,9 +233,9 @@ impl Remote {
         }
     }
 
-    pub(super) fn hold_source(&mut self) {
+    pub(super) fn release_source(&mut self) {
         if let Role::Receiver(receiver) = &mut self.role {
-            receiver.holds_source = true;
+            receiver.is_released = true;
         }
     }
 
@@ -446,8 +446,8 @@ impl Remote {
     pub(super) async fn close(mut self) -> Result<(), Fault> {
         // Unlike the end of its session, a detach does not count against a delivery limit.
         if self.is_consuming {
-            let holds_source = matches!(&self.role, Role::Receiver(one) if one.holds_source);
-            let fields = [Value::U32(0), Value::Bool(!holds_source)];
+            let is_released = matches!(&self.role, Role::Receiver(one) if one.is_released);
+            let fields = [Value::U32(0), Value::Bool(is_released || !self.has_ids)];
             Performative::of(code::DETACH, &fields).write(self.transport.output());
         }
         for code in [code::END, code::CLOSE] {

@@ -164,13 +164,6 @@ impl Local {
     }
 }
 
-impl Drop for Local {
-    /// A link that has not cancelled its consumer will return to its source.
-    fn drop(&mut self) {
-        self.client.hold_queues();
-    }
-}
-
 /// The empty announcement tells the shard that this is a link, which keeps returned messages.
 async fn open_client(
     node: &Arc<Node>,

@@ -7,12 +7,6 @@ use super::{Client, Failure, MAINTENANCE, STOPPING, UNCONFIRMED_MAX};
 const OUTPUTS_AT_ONCE: usize = 1024;
 
 impl Client {
-    /// See [`menzil_core::Shard::hold_unknown_sources`].
-    #[doc(hidden)]
-    pub fn hold_queues(&self) {
-        self.in_batch(|batch, touched| batch.hold_unknown_sources(self.key, touched));
-    }
-
     /// Records the client's user as a reader of the queue, which [`Client::get`] does not do.
     #[doc(hidden)]
     pub fn note_reader(&self, queue: &menzil_model::Name) {

@@ -105,7 +105,7 @@ fn promote(
         .get(name)
         .cloned()
         .unwrap_or_default();
-    shard.set_link_sources(sources.names, sources.cyclic);
+    shard.set_link_sources(sources.names);
     shard.set_clock_lead(leadership.clock_lead_ms);
     let mut log = node.log.of(leadership.shard, &marks);
     rules.apply(now_ms, &mut shard, &mut log);

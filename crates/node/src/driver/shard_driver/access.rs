@@ -50,7 +50,7 @@ impl ShardDriver {
             .unwrap_or_default();
         self.with_batch(node, |batch, touched| {
             let (shard, mut outlet, log) = batch.parts(touched);
-            shard.set_link_sources(sources.names, sources.cyclic);
+            shard.set_link_sources(sources.names);
             shard.set_link_creators(&sources.creators, log);
             shard.release_kept_sources(outlet.now_ms, log, &mut outlet);
         });
@@ -179,12 +179,6 @@ impl Batch<'_> {
     pub fn hold_queue_by_id(&mut self, id: QueueId, touched: &mut FlushList) {
         let (shard, _, log) = self.parts(touched);
         shard.hold_queue(id, log);
-    }
-
-    /// See [`Shard::hold_unknown_sources`].
-    pub(crate) fn hold_unknown_sources(&mut self, channel: ChannelKey, touched: &mut FlushList) {
-        let (shard, _, log) = self.parts(touched);
-        shard.hold_unknown_sources(channel, log);
     }
 
     /// See [`Shard::end_session_hold`].
