@@ -303,7 +303,6 @@ impl Client {
         let mut touched = FlushList::new();
         if let Some(guard) = &mut self.guard {
             guard.trim(self.node.clock.now_ms());
-            guard.forget_failures();
         }
         let done = loop {
             let refusal = {
@@ -323,7 +322,10 @@ impl Client {
                 }
             };
             match self.guard.as_mut().filter(|guard| guard.has_unknown()) {
-                Some(guard) => guard.look_up().await,
+                Some(guard) => guard
+                    .look_up()
+                    .await
+                    .map_err(|why| Failure::Unavailable(why.retry_text()))?,
                 None => return Err(self.refused(&refusal)),
             }
         };

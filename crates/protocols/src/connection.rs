@@ -35,6 +35,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use menzil_base::log;
+use menzil_base::login::LoginRefused;
 use menzil_base::websocket::WebSocket;
 use menzil_core::resume::Relay;
 use menzil_node::access::PermissionCache;
@@ -213,7 +214,8 @@ pub(crate) enum ServerClose<'a> {
     Maintenance,
     /// With the operator's reason.
     Operator(&'a str),
-    /// The connection cannot follow its virtual host to the next leader.
+    /// The client should reconnect: the connection cannot follow its virtual host to the next
+    /// leader, or its authorization backend is unavailable.
     Transfer(&'a str),
 }
 
@@ -303,10 +305,6 @@ pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
     let clock = handler.state().node.clock;
     if let Some(guard) = handler.guard() {
         guard.trim(clock.now_ms());
-        // Without new input, this resumes a request that waited for the backend.
-        if !bytes.is_empty() {
-            guard.forget_failures();
-        }
     }
     let step = DeferredStep::begin();
     handler.receive(bytes);
@@ -432,8 +430,8 @@ impl<H: Handler> Task<H> {
                 continue;
             }
             if let Some(guard) = self.0.guard().filter(|guard| guard.has_unknown()) {
-                Box::pin(guard.look_up()).await;
-                self.0.on_permissions_known();
+                let outcome = Box::pin(guard.look_up()).await;
+                self.after_lookup(outcome);
                 continue;
             }
             if self.0.resume() {
@@ -493,6 +491,18 @@ impl<H: Handler> Task<H> {
             return;
         };
         finish.await;
+    }
+
+    /// Without the backend's answers, input can be neither executed nor denied.
+    fn after_lookup(&mut self, outcome: Result<(), LoginRefused>) {
+        match outcome {
+            Ok(()) => self.0.on_permissions_known(),
+            Err(why) => {
+                self.0.state().interrupt();
+                apply_refusals(&mut self.0);
+                self.0.close(ServerClose::Transfer(why.retry_text()));
+            }
+        }
     }
 
     /// Completes a close that no longer waits for input. Returns whether it did.

@@ -18,6 +18,7 @@ from tls_fixtures import complaint, dial, logs_in, may, pki  # noqa: F401
 from web_service import web_service
 
 import rawamqp
+import rawmqtt
 import rawresp
 
 PATTERN = 'user_dn_pattern = "uid=${username},o=acme"\n'
@@ -131,7 +132,7 @@ def test_a_web_service_gets_the_session_over_one_connection_with_a_client_certif
         assert logs_in(broker), "a connection that the service closed is replaced"
 
 
-def test_a_failed_check_is_repeated_for_the_next_request(node, pki, tmp_path):
+def test_a_request_that_cannot_be_checked_closes_its_connection(node, pki, tmp_path):
     needs("http", tmp_path)
     is_down = threading.Event()
     with web_service(pki, lambda *_: (500, "") if is_down.is_set() else "allow") as url:
@@ -140,12 +141,14 @@ def test_a_failed_check_is_repeated_for_the_next_request(node, pki, tmp_path):
         with broker.amqp() as conn:
             assert may(conn, "queue.declare", queue="known", durable=True)
             is_down.set()
-            assert not may(conn, "queue.declare", queue="q", durable=True)
             assert may(conn, "queue.declare", queue="known", durable=True)
-            assert puback(client, "t") == 0x87
-            is_down.clear()
+            client.publish("t", qos=1, wait=False)
+            with pytest.raises(rawamqp.ConnectionClosed, match="320"):
+                conn.call(conn.channel(), "queue.declare", queue="q", durable=True)
+            assert client.expect(rawmqtt.DISCONNECT)[0] == 0x8B
+        is_down.clear()
+        with broker.amqp() as conn:
             assert may(conn, "queue.declare", queue="q", durable=True)
-            assert puback(client, "t") in (0, 0x10)
 
 
 @pytest.fixture

@@ -1,12 +1,16 @@
 """RabbitMQ's commands and keys for the HTTP backend, which is an optional feature."""
 
+import pytest
 from command_line import Ctl, menzil
+from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
 from test_auth_backends import needs, service_paths
 from test_foreign_config import Directory, logs_in
 from test_rabbitmq_keys import started
 from tls_fixtures import may, pki  # noqa: F401
 from web_service import web_service
+
+import rawamqp
 
 
 def test_open_connections_ask_their_backend_again(node, pki, tmp_path):
@@ -19,6 +23,38 @@ def test_open_connections_ask_their_backend_again(node, pki, tmp_path):
             denied.add("q")
             Ctl(server)("clear_auth_backend_cache")
             assert not may(conn, "queue.declare", queue="q", durable=True)
+
+
+def test_a_failed_permission_check_is_repeated(node, pki, tmp_path):
+    needs("http", tmp_path)
+    failures = [(503, "")]
+    with web_service(pki, lambda path, _: failures.pop() if failures and path == "/resource" else "allow") as url:
+        server = node(service_paths(url), auth_backends="http", auth_ca=pki.ca)
+        with server.amqp(user="ada", password="pw") as conn:
+            assert may(conn, "queue.declare", queue="q", durable=True) and not failures
+
+
+def test_an_unavailable_backend_denies_and_suspends_nothing(node, pki, tmp_path):
+    needs("http", tmp_path)
+    failing, ada = set(), {"user": "ada", "password": "pw"}
+    with web_service(pki, lambda _, form: (503, "") if form.get("name") in failing else "allow management") as url:
+        server = node(service_paths(url), auth_backends="internal,http", auth_ca=pki.ca)
+        subscriber, conn = server.mqtt("c", **ada, **durable(5)), server.amqp(**ada)
+        subscriber.subscribe(("t", 1))
+        channel = conn.channel()
+        conn.call(channel, "queue.declare", queue="q", durable=True, auto_delete=True)
+        conn.call(channel, "basic.consume", queue="q")
+        failing.update(["amq.topic", "q"])
+        Ctl(server)("clear_auth_backend_cache")
+        with pytest.raises(rawamqp.ConnectionClosed, match="320"):
+            conn.call(channel, "queue.purge", queue="q")
+        assert subscriber.closed() == 0x8B
+        assert server.knock("c", **ada, **durable(5)).reason == 0x88
+        assert server.api().as_user("ada", "pw").request("DELETE", "queues/%2F/q").status == 503
+        assert not server.api().get("queues/%2F/q")["on_hold"]
+        server.mqtt(user="guest", password="guest").publish("t", b"meanwhile", 1)
+        failing.clear()
+        assert server.mqtt("c", **ada, **durable(5)).payloads(1) == [b"meanwhile"]
 
 
 def test_the_http_api_has_its_own_backends(pki, tmp_path):

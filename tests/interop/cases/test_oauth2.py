@@ -255,10 +255,12 @@ def test_published_keys_are_discovered_rotated_and_seldom_asked_for(node, pki, i
         assert all(map(passes, ["RS256", "ES256", "ES384"])) and len(fetches) == 1
         published[0] = "ed"
         assert passes("EdDSA")
+        assert not passes("RS256"), "its key was withdrawn"
+        assert not passes("HS256"), "a published secret is not used"
         published.clear()
         with concurrent.futures.ThreadPoolExecutor(30) as pool:
-            # The one was withdrawn; a secret that is published is none.
-            assert not any(pool.map(passes, ["RS256"] + ["HS256"] * 29))
+            # While the issuer fails, an unknown key may be a new one.
+            assert not any(pool.map(passes, ["RS256"] + ["HS256"] * 29, [320] * 30))
         assert len(fetches) < 10
         assert passes("ES256"), "the last keys hold while the issuer fails"
 

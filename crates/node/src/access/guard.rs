@@ -1,13 +1,17 @@
 //! A connection's cache of permission checks. A user with full access needs none.
 //!
-//! Invariant: it is trimmed only between reads, so a request never loses an answer it waited for.
+//! Invariants: it is trimmed only between reads, so a request never loses an answer it waited for.
+//! A failure of the backend is not an answer, so the permission stays unknown.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use menzil_base::login::LoginRefused;
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
+use tokio::time::{Instant, sleep};
 
 use super::backlog::BacklogAuthority;
 use super::{Authority, Identity, PermissionCheck, Right, Subject};
@@ -29,8 +33,6 @@ pub struct PermissionCache {
     since_ms: u64,
     /// Checks that need a lookup in the backend.
     unknown: Vec<Box<[u8]>>,
-    /// Answers that are `false` only because the authority was unreachable.
-    failed: Vec<Box<[u8]>>,
     scratch: Vec<u8>,
 }
 
@@ -59,7 +61,6 @@ impl PermissionCache {
                 bytes: 0,
                 since_ms: now_ms,
                 unknown: Vec::new(),
-                failed: Vec::new(),
                 scratch: Vec::new(),
             })
         })
@@ -119,29 +120,24 @@ impl PermissionCache {
         !self.unknown.is_empty()
     }
 
-    /// Fetches the missing answers from the backend.
-    pub async fn look_up(&mut self) {
+    /// Fetches the missing answers from the backend. If that stays unavailable, the caller must
+    /// end its request or connection with a temporary error.
+    pub async fn look_up(&mut self) -> Result<(), LoginRefused> {
+        let retry_until = Instant::now() + RETRY_PERIOD;
         for key in std::mem::take(&mut self.unknown) {
-            if self.answers.contains_key(&key) {
-                continue;
+            while !self.answers.contains_key(&key) {
+                let answer = match read_subject(&key) {
+                    Some(subject) => self.authority.look_up(self.ask(subject)).await,
+                    None => Some(false),
+                };
+                match answer {
+                    Some(answer) => self.remember(key.clone(), answer),
+                    None if Instant::now() < retry_until => sleep(RETRY_INTERVAL).await,
+                    None => return Err(LoginRefused::Unreachable),
+                }
             }
-            let answer = match read_subject(&key) {
-                Some(subject) => self.authority.look_up(self.ask(subject)).await,
-                None => Some(false),
-            };
-            if answer.is_none() {
-                self.failed.push(key.clone());
-            }
-            self.remember(key, answer == Some(true));
         }
-    }
-
-    /// Lets the next request repeat the lookups that failed. Called only between reads.
-    pub fn forget_failures(&mut self) {
-        for key in std::mem::take(&mut self.failed) {
-            self.answers.remove(&key);
-            self.exchanges.clear();
-        }
+        Ok(())
     }
 
     /// Clears the cache when it is too large or too old, because backends do not announce changes.
@@ -207,3 +203,5 @@ fn read_subject(bytes: &[u8]) -> Option<Subject<'_>> {
 const BYTES_MAX: usize = 128 << 10;
 const ENTRY_BYTES: usize = 48;
 const AGE_MS_MAX: u64 = 60_000;
+const RETRY_PERIOD: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use menzil_base::login::LoginRefused;
 use menzil_core::TopicRights;
 use menzil_model::Name;
 use menzil_mqtt::Permission;
@@ -126,12 +127,13 @@ impl Authorization {
     }
 
     /// Asks the backend whatever [`Self::is_permitted`] needs for an answer.
-    pub async fn look_up(&mut self, right: Right, text: &[u8]) {
+    pub async fn look_up(&mut self, right: Right, text: &[u8]) -> Result<(), LoginRefused> {
         while self.is_permitted(right, text).is_none()
             && let Some(guard) = self.guard()
         {
-            guard.look_up().await;
+            guard.look_up().await?;
         }
+        Ok(())
     }
 
     /// Whether the client may publish to the topic.

@@ -1,5 +1,6 @@
 //! Maps MQTT topics and filters to the permissions that RabbitMQ requires of an MQTT client.
 
+use menzil_base::login::LoginRefused;
 use menzil_core::{Shard, Translation, plain_filter};
 use menzil_model::Name;
 
@@ -71,13 +72,13 @@ impl Permissions {
     }
 
     /// Whether the client may receive the messages queued in its session.
-    pub async fn may_consume(&mut self) -> bool {
-        for _ in 0..self.queues.len() {
-            if self.may_consume_now().is_none() {
-                self.guard.look_up().await;
+    pub async fn may_consume(&mut self) -> Result<bool, LoginRefused> {
+        loop {
+            match self.may_consume_now() {
+                Some(answer) => return Ok(answer),
+                None => self.guard.look_up().await?,
             }
         }
-        self.may_consume_now() == Some(true)
     }
 
     /// Whether a CONNECT that resumes the client's session is known to be refused.

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use menzil_base::config::Protocol;
 use menzil_base::log;
+use menzil_base::login::LoginRefused;
 use menzil_base::transport::Stream;
 use menzil_base::trunk::Substream;
 use menzil_core::Command;
@@ -185,7 +186,7 @@ impl Start {
             handler.rejoin().await?;
             resumption.set_ticket(ticket);
         }
-        review(handler).await;
+        review(handler).await.map_err(LoginRefused::retry_text)?;
         let (connection, bytes) = (link.id, u64::MAX);
         let state = handler.state();
         (shard.batch(node)).execute(Command::Drained { connection, bytes }, &mut state.touched);
@@ -250,13 +251,14 @@ async fn check_access(node: &Node, link: &ConnectionHandle, vhost: &Name) -> Res
 }
 
 /// Applies the current permissions, including those for which a backend must be asked.
-async fn review(handler: &mut impl Handler) {
+async fn review(handler: &mut impl Handler) -> Result<(), LoginRefused> {
     handler.state().link.request_permission_check();
     super::catch_up(handler);
     while let Some(guard) = handler.guard().filter(|guard| guard.has_unknown()) {
-        guard.look_up().await;
+        guard.look_up().await?;
         handler.on_permissions_known();
     }
+    Ok(())
 }
 
 #[cfg(test)]

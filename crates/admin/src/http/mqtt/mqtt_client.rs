@@ -77,7 +77,7 @@ impl<'a> MqttClient<'a> {
 
     pub(super) async fn check_publish(&mut self, topic: &str) -> Result<(), ApiError> {
         let name = topic.as_bytes();
-        self.access.look_up(Right::Write, name).await;
+        self.access.look_up(Right::Write, name).await?;
         let is_reserved = topic.starts_with('$') && !is_bridge_state(name);
         let why = if !self.access.may_publish(name) {
             self.access.why_not_publish(name)
@@ -94,7 +94,7 @@ impl<'a> MqttClient<'a> {
 
     pub(super) async fn check_subscribe(&mut self, filters: &[String]) -> Result<(), ApiError> {
         for filter in filters.iter().map(String::as_bytes) {
-            self.access.look_up(Right::Read, filter).await;
+            self.access.look_up(Right::Read, filter).await?;
             if matches!(self.access.may_subscribe(filter), Permission::Denied(_)) {
                 return Err(ApiError::not_authorised(format_args!(
                     "subscribing to '{}' is denied: the client needs {}",

@@ -31,6 +31,7 @@ pub(super) struct KeySet {
 struct Fetches {
     begun: u64,
     ended: u64,
+    has_last_failed: bool,
     /// The latest keys; `None` until a fetch has succeeded.
     keys: Option<Arc<[Key]>>,
 }
@@ -83,11 +84,12 @@ impl KeySet {
                 .wait_for(|now| now.ended >= next || is_known(now))
                 .await;
         }
-        fetches
-            .borrow()
-            .keys
-            .clone()
-            .ok_or(LoginRefused::Unreachable)
+        let now = fetches.borrow();
+        // The issuer may have published the key since the last successful fetch.
+        if now.has_last_failed && !is_known(&now) {
+            return Err(LoginRefused::Unreachable);
+        }
+        now.keys.clone().ok_or(LoginRefused::Unreachable)
     }
 
     async fn keep_fresh(self: Arc<Self>) {
@@ -99,6 +101,7 @@ impl KeySet {
             let fetched = self.remote.ask(self.fetch()).await.ok();
             self.fetches.send_modify(|now| {
                 now.ended += 1;
+                now.has_last_failed = fetched.is_none();
                 now.keys = fetched.or_else(|| now.keys.take());
             });
             tokio::time::sleep(PAUSE).await;

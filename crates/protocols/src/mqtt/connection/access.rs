@@ -72,13 +72,13 @@ impl Connection {
             .zip(self.inbound.busy().and_then(Inbound::will_topic))
         {
             while permissions.may(Right::Write, topic).is_none() {
-                permissions.guard.look_up().await;
+                permissions.guard.look_up().await?;
             }
         }
-        // Refuse rather than discard the session: the denial may be an error or a backend failure.
+        // Refuse rather than discard the session: the denial may be a mistake.
         if self.resumes_deliveries()
             && let Some(permissions) = &mut self.access.permissions
-            && !permissions.may_consume().await
+            && !permissions.may_consume().await?
         {
             if let Some(shard) = self.state.link.shard() {
                 let client_id: &[u8] = self.inbound.client_id();
@@ -91,7 +91,7 @@ impl Connection {
             });
         }
         if self.inbound.wants_to_resume() {
-            self.prepare_session().await;
+            self.prepare_session().await?;
         }
         Ok(())
     }
@@ -143,12 +143,12 @@ impl Connection {
     }
 
     /// Applies its permissions to the session that it resumes, before anything is delivered.
-    async fn prepare_session(&mut self) {
+    async fn prepare_session(&mut self) -> Result<(), Refused> {
         loop {
             self.review_session(true);
             match self.access.guard().filter(|guard| guard.has_unknown()) {
-                Some(guard) => guard.look_up().await,
-                None => return,
+                Some(guard) => guard.look_up().await?,
+                None => return Ok(()),
             }
         }
     }

@@ -109,7 +109,7 @@ async fn carry_out(change: &Change, action: &StreamAction<'_>) -> Reply {
             batch.stream_request((ConnectionId(0), 0, action), may, touched)
         });
         match (outcome.await?, &mut guard) {
-            (StreamOutcome::Deferred, Some(guard)) => guard.look_up().await,
+            (StreamOutcome::Deferred, Some(guard)) => guard.look_up().await?,
             (StreamOutcome::Failed(error), _) => return Err(api_error(error, vhost.as_bytes())),
             (StreamOutcome::Done | StreamOutcome::Deferred, _) => return no_content(),
         }
