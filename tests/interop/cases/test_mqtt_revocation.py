@@ -118,6 +118,56 @@ def test_unsubscribing_does_not_release_revoked_messages(node):
     assert session(menzil)["subscriptions"] == 1
 
 
+def receive_first(menzil):
+    """Resumes the session with one message in flight."""
+    client = menzil.mqtt("c", 5, clean=False, properties=durable(5)["properties"] + ONE_AT_A_TIME, **ADA)
+    return client, client.message()
+
+
+def unsubscribe(client, topic_filter):
+    client.send(0xA2, b"\0\1\0" + rawmqtt.text(topic_filter))
+    return client.expect(rawmqtt.UNSUBACK)[-1]
+
+
+@pytest.mark.parametrize("unsubscribes", [False, True])
+@pytest.mark.parametrize("right, left", [("read", ""), ("write", ""), ("configure", ""), ("read", "^mqtt-")])
+def test_a_lost_permission_stops_deliveries_and_keeps_the_backlog(node, right, left, unsubscribes):
+    menzil = node()
+    store(menzil, "secret", "open")
+    publish(menzil, "secret", b"1", b"2", b"3")
+    client, first = receive_first(menzil)
+    if unsubscribes:
+        assert unsubscribe(client, "secret") == 0
+    menzil.api().put("permissions/%2F/ada", ALL | {right: left})
+    client.send_ack(rawmqtt.PUBACK, first.packet_id)
+    client.silence()
+    if (right, left) != ("read", ""):
+        client = menzil.mqtt("c", **ADA, **durable(5))
+        client.silence()
+    assert session(menzil)["queued"] == 2
+    menzil.api().put("permissions/%2F/ada", ALL)
+    assert client.payloads(2) == [b"2", b"3"]
+
+
+@pytest.mark.parametrize("end", [None, "kill9", "stop"])
+def test_a_topic_permission_covers_the_backlog_of_an_ended_subscription(node, end):
+    menzil = node()
+    store(menzil, "secret")
+    publish(menzil, "secret", b"1", b"2")
+    client, _ = receive_first(menzil)
+    assert [unsubscribe(client, "secret") for _ in range(2)] == [0, 0x11]
+    client.disconnect()
+    restart(menzil, end)
+    assert puback(menzil.mqtt(level=5), "secret") == 0x10
+    assert (session(menzil)["subscriptions"], session(menzil)["subscription_details"]) == (0, [])
+    revoke(menzil, "topic")
+    client = menzil.mqtt("c", **ADA, **durable(5))
+    client.silence()
+    client.subscribe(("open", 1))
+    publish(menzil, "open", b"open")
+    assert client.payloads(1) == [b"open"]
+
+
 def test_a_wide_filter_collects_only_what_the_rules_allow(node):
     menzil = node()
     store(menzil, "#")

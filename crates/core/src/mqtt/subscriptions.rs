@@ -11,7 +11,8 @@ pub(crate) struct Subscriptions {
     by_filter: Vec<(Bytes, SubscriptionSettings)>,
     /// The number of subscriptions that have an identifier.
     id_count: usize,
-    shared_count: usize,
+    shared_count: u32,
+    ended_count: u32,
 }
 
 /// The options and identifier of a subscription.
@@ -26,8 +27,21 @@ pub(crate) struct SubscriptionSettings {
 pub(crate) type SubscriptionIds = SmallVec<[u32; 4]>;
 
 impl Subscriptions {
+    /// The number of subscriptions, without the ended ones.
     pub(crate) fn len(&self) -> usize {
-        self.by_filter.len()
+        self.by_filter.len() - self.ended_count()
+    }
+
+    /// See [`Options::is_ended`].
+    pub(crate) fn ended_count(&self) -> usize {
+        self.ended_count as usize
+    }
+
+    pub(crate) fn ended_filters(&self) -> impl Iterator<Item = &Bytes> {
+        self.iter()
+            .filter(|(_, one)| one.options.is_ended())
+            .map(|(filter, _)| filter)
+            .take(self.ended_count())
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &(Bytes, SubscriptionSettings)> {
@@ -45,9 +59,10 @@ impl Subscriptions {
         filters.filter(|filter| split_shared_filter(filter).is_some())
     }
 
+    /// The subscription with this filter, unless it has ended.
     pub(crate) fn get(&self, filter: &[u8]) -> Option<SubscriptionSettings> {
         let (_, subscribed) = self.by_filter.get(self.position_of_filter(filter).ok()?)?;
-        Some(*subscribed)
+        (!subscribed.options.is_ended()).then_some(*subscribed)
     }
 
     /// Adds a subscription, replacing any with the same filter.
@@ -57,7 +72,8 @@ impl Subscriptions {
             self.by_filter.reserve_exact(1);
         }
         let (Ok(at) | Err(at)) = self.position_of_filter(&filter);
-        self.shared_count += usize::from(split_shared_filter(&filter).is_some());
+        self.ended_count += u32::from(subscribed.options.is_ended());
+        self.shared_count += u32::from(split_shared_filter(&filter).is_some());
         self.by_filter.insert(at, (filter, subscribed));
         self.id_count += usize::from(subscribed.id != 0);
     }
@@ -68,22 +84,27 @@ impl Subscriptions {
             return false;
         };
         let (_, subscribed) = self.by_filter.remove(at);
-        self.shared_count -= usize::from(split_shared_filter(filter).is_some());
+        self.ended_count -= u32::from(subscribed.options.is_ended());
+        self.shared_count -= u32::from(split_shared_filter(filter).is_some());
         self.id_count -= usize::from(subscribed.id != 0);
         true
     }
 
     /// Whether any subscription is suspended because the client lost the permission for it.
     pub(crate) fn has_suspended_subscription(&self) -> bool {
-        self.iter().any(|(_, one)| one.options.is_suspended())
+        self.iter().any(|(_, one)| one.options.is_forbidden())
+    }
+
+    pub(crate) fn has_permitted_filter(&self) -> bool {
+        self.iter().any(|(_, one)| !one.options.is_forbidden())
     }
 
     /// Whether the topic matches only subscriptions for which the client has lost the permission,
     /// and at least one of them.
     pub(crate) fn matches_only_suspended(&self, topic: &[u8]) -> bool {
-        let any_matches = |is_suspended: bool| {
+        let any_matches = |is_forbidden: bool| {
             self.iter().any(|(filter, one)| {
-                one.options.is_suspended() == is_suspended && matches(plain_filter(filter), topic)
+                one.options.is_forbidden() == is_forbidden && matches(plain_filter(filter), topic)
             })
         };
         any_matches(true) && !any_matches(false)

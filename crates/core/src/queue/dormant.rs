@@ -143,7 +143,7 @@ impl Queue {
             lag: _,
         } = self;
         (role.session()).is_some_and(|session| {
-            session.is_idle() && session.subscriptions.len() <= SUBSCRIPTIONS_MAX
+            session.is_idle() && session.subscriptions.iter().count() <= SUBSCRIPTIONS_MAX
         }) && index.len() == 0
             && !index.is_reading_from_disk()
             && consumers.has_no_consumers()

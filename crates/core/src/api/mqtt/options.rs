@@ -12,9 +12,13 @@ impl Options {
     /// No Local and Retain As Published, the options that an MQTT bridge subscribes with.
     pub const BRIDGE: Self = Self(4 | 8);
 
-    /// Marks a subscription that was suspended (its permission was lost) and that the client then
-    /// ended. It never resumes.
+    /// Marks an ended subscription that may still have queued messages, which the client has lost
+    /// the permission to read. It never resumes.
     pub(crate) const WITHDRAWN: Self = Self(0xC0);
+
+    /// As [`Self::WITHDRAWN`], while the client has the permission. It has the suspended bit because
+    /// it collects nothing. Needs feature level 3.
+    pub(crate) const ENDED: Self = Self(0xC1);
 
     const SUSPENDED: u8 = 0x80;
 
@@ -26,6 +30,16 @@ impl Options {
     /// Whether the client has lost the permission for this subscription.
     pub fn is_suspended(self) -> bool {
         self.0 & Self::SUSPENDED != 0
+    }
+
+    /// Whether the client has unsubscribed, and the filter is kept only for permission checks.
+    pub(crate) fn is_ended(self) -> bool {
+        self == Self::WITHDRAWN || self == Self::ENDED
+    }
+
+    /// Whether the messages that were queued for this filter must not be delivered.
+    pub(crate) fn is_forbidden(self) -> bool {
+        self.is_suspended() && self != Self::ENDED
     }
 
     pub(crate) fn with_suspended(self, is_suspended: bool) -> Self {

@@ -278,7 +278,9 @@ impl Sessions {
             self.apply_shared_membership(queues, (id, slot), filter);
         } else if subscribed.options.is_suspended() {
             session.stop_sending_retained(filter);
-            session.revoked_below = end;
+            if subscribed.options.is_forbidden() {
+                session.revoked_below = end;
+            }
             self.tree.unsubscribe(filter, id);
         } else {
             let subscriber = Subscriber {

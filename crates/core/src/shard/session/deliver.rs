@@ -265,7 +265,13 @@ impl Queues {
             MessageLoadState::InMemory
                 if head.sequence < session.revoked_below && is_head_unauthorized(queue) =>
             {
-                Some(SessionStopReason::Revoked)
+                // A forbidden message is discarded only to let permitted ones pass. Without the
+                // permissions on its queue or exchange, a session has no permitted filter.
+                Some(if session.subscriptions.has_permitted_filter() {
+                    SessionStopReason::Revoked
+                } else {
+                    SessionStopReason::End
+                })
             }
             MessageLoadState::InMemory => {
                 let is_due = head.durable && flags.qos > 0 && !flags.sent;

@@ -11,7 +11,7 @@ use super::Sessions;
 use super::apply::item_for_retained_message;
 use super::open::session_expires_at;
 use crate::api::Context;
-use crate::mqtt::{EndReason, Options, RetainedSearchBudget, RetainedSearchResult, SessionOutput};
+use crate::mqtt::{EndReason, RetainedSearchBudget, RetainedSearchResult, SessionOutput};
 use crate::queue::Queue;
 use crate::topology::VIEW_PAGE_SLOTS;
 use crate::{Effects, Log};
@@ -127,9 +127,7 @@ impl Shard {
             .role
             .session()?;
         let all = session.subscriptions.iter();
-        let some = all
-            .filter(|(_, one)| one.options != Options::WITHDRAWN)
-            .take(count);
+        let some = all.filter(|(_, one)| !one.options.is_ended()).take(count);
         let some = some.map(|(filter, subscribed)| Subscription {
             filter: filter.clone(),
             options: subscribed.options.0,

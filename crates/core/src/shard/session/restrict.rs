@@ -2,12 +2,14 @@
 //!
 //! A subscription that its client may no longer read is suspended: it collects nothing, and what
 //! it collected before is not delivered. It resumes when the right is restored. A suspended member
-//! stays in its shared subscription, so the backlog remains for other members.
+//! stays in its shared subscription, so the backlog remains for other members. The filter of an
+//! ended subscription is kept and reviewed while the session has queued messages.
 //!
 //! Permissions apply to topic filters and may come from a back-end that cannot be asked while the
 //! client is offline, so their outcome is recorded with the subscription. Topic rules apply to
 //! each topic name. They are kept in memory, and the driver sets them again at every start.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,6 +26,9 @@ use crate::mqtt::{
     SubscriptionSettings, TopicNotes, TopicRights, split_shared_filter,
 };
 use crate::{Effects, Log, Right};
+
+/// The most permitted filters that a session keeps after their subscriptions have ended.
+const ENDED_FILTERS_MAX: usize = 256;
 
 /// The properties of a session that determine its client's permissions.
 #[derive(Clone, Debug)]
@@ -299,13 +304,12 @@ impl Shard {
         (filter, SubscriptionSettings { options, id }): (Bytes, SubscriptionSettings),
         is_permitted: bool,
     ) {
-        let change = if options == Options::WITHDRAWN {
-            let queue = self.queues.by_id.get_by_slot(at.1, at.0);
-            if !is_permitted && queue.is_some_and(|queue| queue.index.len() > 0) {
+        let change = if options.is_ended() {
+            let kept = self.options_of_ended(at, is_permitted);
+            if kept == Some(options) {
                 return;
             }
-            let filter = filter.clone();
-            SessionChange::Unsubscribed { filter }
+            end_subscription(filter.clone(), kept)
         } else if options.is_suspended() == is_permitted {
             SessionChange::Subscribed(Subscription {
                 filter: filter.clone(),
@@ -320,6 +324,59 @@ impl Shard {
         if split_shared_filter(&filter).is_some() {
             self.handle_shared_member_change(cx, at, &filter);
         }
+        if is_permitted {
+            self.queues.schedule_queue(session);
+        }
+    }
+
+    /// The facts that end these subscriptions, and drop the filters that are no longer needed.
+    pub(super) fn facts_for_unsubscribe(
+        &self,
+        at: (QueueId, SlotIndex),
+        filters: &BTreeSet<Bytes>,
+    ) -> Vec<Fact> {
+        let Some(session) = self.queues.session(at) else {
+            return Vec::new();
+        };
+        let subscriptions = &session.subscriptions;
+        let mut changes = Vec::new();
+        if !self.has_session_backlog(at) {
+            let ended = subscriptions.ended_filters();
+            changes.extend(ended.map(|filter| end_subscription(filter.clone(), None)));
+        }
+        for (count, filter) in (subscriptions.ended_count()..).zip(filters) {
+            let is_permitted = subscriptions
+                .get(filter)
+                .is_none_or(|one| !one.options.is_forbidden());
+            let is_over_limit = is_permitted && count >= ENDED_FILTERS_MAX;
+            let kept = if is_over_limit || split_shared_filter(filter).is_some() {
+                None
+            } else {
+                self.options_of_ended(at, is_permitted)
+            };
+            changes.push(end_subscription(filter.clone(), kept));
+        }
+        let session = at.0;
+        changes
+            .into_iter()
+            .map(|change| Fact::Session { session, change })
+            .collect()
+    }
+
+    /// The options with which the filter of an ended subscription is kept, if it is.
+    fn options_of_ended(&self, at: (QueueId, SlotIndex), is_permitted: bool) -> Option<Options> {
+        if !self.has_session_backlog(at) {
+            None
+        } else if is_permitted {
+            (!self.is_below_feature_level_3()).then_some(Options::ENDED)
+        } else {
+            Some(Options::WITHDRAWN)
+        }
+    }
+
+    fn has_session_backlog(&self, at: (QueueId, SlotIndex)) -> bool {
+        let queue = self.queues.by_id.get_by_slot(at.1, at.0);
+        queue.is_some_and(|queue| queue.index.len() > 0)
     }
 
     fn remove_will_unless_permitted(
@@ -371,29 +428,13 @@ impl Sessions {
     }
 }
 
-impl Queues {
-    /// Returns the session change that ends a subscription. One that lost its permission is only
-    /// marked as withdrawn while the session has queued messages, so that the client cannot get
-    /// messages that it may not read by unsubscribing.
-    pub(super) fn session_change_for_unsubscribe(
-        &self,
-        at: (QueueId, SlotIndex),
-        filter: Bytes,
-    ) -> SessionChange {
-        let queue = self.by_id.get_by_slot(at.1, at.0);
-        let has_backlog = queue.is_some_and(|queue| queue.index.len() > 0);
-        let subscribed = self
-            .session(at)
-            .and_then(|one| one.subscriptions.get(&filter));
-        let is_suspended = subscribed.is_some_and(|one| one.options.is_suspended());
-        if is_suspended && has_backlog && split_shared_filter(&filter).is_none() {
-            let (options, id) = (Options::WITHDRAWN.0, 0);
-            return SessionChange::Subscribed(Subscription {
-                filter,
-                options,
-                id,
-            });
-        }
-        SessionChange::Unsubscribed { filter }
+fn end_subscription(filter: Bytes, kept: Option<Options>) -> SessionChange {
+    match kept {
+        Some(Options(options)) => SessionChange::Subscribed(Subscription {
+            filter,
+            options,
+            id: 0,
+        }),
+        None => SessionChange::Unsubscribed { filter },
     }
 }

@@ -10,7 +10,7 @@ use super::super::Shard;
 use super::progress::QUOTA_EXCEEDED;
 use crate::api::Context;
 use crate::memory::SlotIndex;
-use crate::mqtt::{Filter, Options, SessionOutput, SharedSubscriptions, split_shared_filter};
+use crate::mqtt::{Filter, SessionOutput, SharedSubscriptions, split_shared_filter};
 
 /// The most shared subscriptions per session. Each is checked whenever the client can accept more.
 const SHARED_SUBSCRIPTIONS_MAX: usize = 256;
@@ -58,6 +58,7 @@ impl Shard {
         let Some(session) = self.queues.session(at) else {
             return;
         };
+        let may_be_stopped = session.revoked_below.0 > 0;
         let mut codes = Vec::with_capacity(filters.len());
         let mut facts = Vec::new();
         let (mut wanted, mut of_system) = (Vec::new(), Vec::new());
@@ -129,6 +130,9 @@ impl Shard {
             .handle_shared_member_connect(&mut self.queues, at.0);
         let output = SessionOutput::Subscribed { packet_id, codes };
         cx.send_to_mqtt_client(connection, after, output);
+        if may_be_stopped {
+            self.queues.schedule_queue(at.0);
+        }
         for filter in of_system {
             self.send_system_topics(cx, at, &filter);
         }
@@ -147,18 +151,11 @@ impl Shard {
             return;
         };
         let mut gone = BTreeSet::new();
-        let is_there = |filter: &Bytes| {
-            let subscribed = session.subscriptions.get(filter);
-            subscribed.is_some_and(|one| one.options != Options::WITHDRAWN)
-        };
+        let is_there = |filter: &Bytes| session.subscriptions.get(filter).is_some();
         let were_there = (filters.into_iter())
             .map(|filter| is_there(&filter) && gone.insert(filter) || is_repeated)
             .collect();
-        let fact = |filter| Fact::Session {
-            session: at.0,
-            change: self.queues.session_change_for_unsubscribe(at, filter),
-        };
-        let facts: Vec<Fact> = gone.iter().cloned().map(fact).collect();
+        let facts = self.facts_for_unsubscribe(at, &gone);
         let is_written = self.queues.is_session_durable(at);
         let after = match facts.len() {
             0 => 0,
