@@ -158,6 +158,7 @@ impl Shard {
         let target = TransferTarget {
             queue,
             allows_transient: import.allows_transient,
+            allows_discard: false,
             step,
         };
         self.transfer_to_queue(cx, source, &Arc::new(message), import.is_durable, target)

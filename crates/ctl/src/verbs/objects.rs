@@ -71,6 +71,9 @@ pub(crate) enum Verb {
         /// Leave out full targets, if another one keeps the message
         #[arg(long = "allow-full")]
         allow_full: bool,
+        /// Replay even if a target may discard these messages or others
+        #[arg(long = "allow-discard")]
+        allow_discard: bool,
     },
     /// Close a connection
     CloseConnection {
@@ -162,7 +165,15 @@ impl Verb {
                 to,
                 allow_transient,
                 allow_full,
-            } => replay(context, &queue, count, to, allow_transient, allow_full),
+                allow_discard,
+            } => {
+                let options = [
+                    ("allow_transient", allow_transient),
+                    ("allow_full", allow_full),
+                    ("allow_discard", allow_discard),
+                ];
+                replay(context, &queue, count, to, &options)
+            }
             Self::CloseConnection { name, reason } => {
                 output.banner(&format!("Closing connection {name:?}"));
                 close(context, &["connections", &name], &reason)
@@ -219,21 +230,17 @@ fn replay(
     queue: &str,
     count: Option<u64>,
     to: Option<String>,
-    allows_transient: bool,
-    allows_full: bool,
+    options: &[(&str, bool)],
 ) -> Result<(), Error> {
     let what = context.named("queue", queue);
     context.output.banner(&format!("Replaying {what}"));
     let count = count.map(|count| ("count", Value::from(count)));
     let to = to.map(|to| ("to", Value::from(to)));
-    let transient = allows_transient.then_some(("allow_transient", Value::Bool(true)));
-    let full = allows_full.then_some(("allow_full", Value::Bool(true)));
-    let body: Value = count
-        .into_iter()
-        .chain(to)
-        .chain(transient)
-        .chain(full)
-        .collect();
+    let options = options
+        .iter()
+        .filter(|(_, is_set)| *is_set)
+        .map(|(name, _)| (*name, Value::Bool(true)));
+    let body: Value = count.into_iter().chain(to).chain(options).collect();
     let route = ["queues", context.vhost(), queue, "replay"];
     let notice = "menzil: interrupted, but the replay continues on the server";
     let done = crate::interrupt::with_notice(notice, || context.client.post(&route, &body))
@@ -242,7 +249,7 @@ fn replay(
     context
         .output
         .result(&done, &[format!("{replayed} replayed, {remaining} remain")]);
-    warn_of_full_targets(&done);
+    warn_of_missed_targets(&done);
     let reasons = [
         (
             "unroutable",
@@ -281,18 +288,15 @@ fn replay(
     Err(Exit::Data.because(problems.join(". ")))
 }
 
-fn warn_of_full_targets(response: &Value) {
+fn warn_of_missed_targets(response: &Value) {
     if let Some(count) = field(response, "incomplete").as_u64() {
         warning(&format!(
-            "{count} of the replayed messages did not reach every target"
+            "{count} of the replayed messages may not have reached every target"
         ));
     }
     for one in items(field(response, "left_out")) {
         let target = escaped(&text(field(one, "target")));
-        warning(&format!(
-            "{target} was full and missed {}",
-            field(one, "missed")
-        ));
+        warning(&format!("{target} missed up to {}", field(one, "missed")));
     }
 }
 
@@ -303,6 +307,7 @@ fn refusal_lines(response: &Value) -> String {
         lines.push('\n');
         lines.push_str(&escaped(&text(field(refusal, "reason"))));
         lines.push_str(match field(refusal, "option").as_str() {
+            Some("allow_discard") => ", or pass --allow-discard",
             Some("allow_full") => ", or pass --allow-full",
             Some("allow_transient") => ", or pass --allow-transient",
             Some(_) | None => "",

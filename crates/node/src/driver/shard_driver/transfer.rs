@@ -18,7 +18,7 @@ impl Batch<'_> {
         entry: (QueueId, Sequence),
         to: (&Arc<Message>, TransferTarget),
         touched: &mut FlushList,
-    ) -> Result<(), TransferError> {
+    ) -> Result<u64, TransferError> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
         shard.move_message(outlet.now_ms, entry, to, log, &mut outlet)
@@ -30,7 +30,7 @@ impl Batch<'_> {
         original: (&Arc<Message>, bool),
         target: TransferTarget,
         touched: &mut FlushList,
-    ) -> Result<(), TransferError> {
+    ) -> Result<u64, TransferError> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
         shard.copy_message(outlet.now_ms, original, target, log, &mut outlet)

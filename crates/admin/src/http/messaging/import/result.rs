@@ -92,14 +92,17 @@ impl MessagesImported {
 fn stop_of(error: TransferError) -> Option<ImportStop> {
     match error {
         TransferError::TargetDeleted => Some(ImportStop::DestinationDeleted),
-        TransferError::TargetFull | TransferError::TargetBusy | TransferError::StreamFull => {
-            Some(ImportStop::DestinationFull)
-        }
+        TransferError::TargetFull
+        | TransferError::TargetBusy
+        | TransferError::ConsumersBusy
+        | TransferError::OnwardFull
+        | TransferError::StreamFull => Some(ImportStop::DestinationFull),
         TransferError::DiskFull => Some(ImportStop::DiskFull),
         TransferError::NotReady
         | TransferError::TooLarge
         | TransferError::WouldBeTransient
         | TransferError::WouldExpire
+        | TransferError::Unpredictable
         | TransferError::UnknownLimits
         | TransferError::Undeliverable => None,
     }
