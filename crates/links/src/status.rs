@@ -137,6 +137,8 @@ pub struct Status {
     /// It stays after the link has recovered. With its time.
     pub last_error: Option<(String, u64)>,
     pub errors: u64,
+    /// How often a connection to the source has ended, which returns the messages in transit.
+    pub source_disconnects: u64,
     /// Messages that the destination has confirmed.
     pub forwarded: u64,
     /// Of them per second.

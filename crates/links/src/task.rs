@@ -236,7 +236,9 @@ async fn work(cx: &Arc<Context>) -> bool {
         let mut ending = match connected {
             Ok(pump) => {
                 connections_left = connections_left.map(|count| count.saturating_sub(1));
-                Box::pin(pump.run(&mut remaining)).await
+                let ending = Box::pin(pump.run(&mut remaining)).await;
+                link.status.lock().source_disconnects += 1;
+                ending
             }
             Err(ending) => ending,
         };

@@ -11,6 +11,7 @@ from test_message_selections import hold
 from test_unfinished_transfers import PIPES, brokers, limit  # noqa: F401
 
 import rawmqtt
+from cluster import Cluster
 
 
 def test_messages_that_reach_a_finished_or_new_queue_are_moved(brokers, until):
@@ -91,3 +92,21 @@ def test_an_empty_queue_that_the_target_lacks_is_no_failure(brokers):
     migrate(*words, "--apply")
     source.queue("later")
     assert "Messages moved: 0." in migrate(*words, "--messages").stdout
+
+
+def test_queues_with_similar_long_names_get_separate_shovels(brokers):
+    source, target, words = brokers
+    names = ["q" * 50 + end for end in ("Aa", "BB")]
+    for name in names:
+        source.queue(name, name)
+    migrate(*words, "--apply")
+    assert "Messages moved: 2. Queues emptied: 2." in migrate(*words, "--messages").stdout
+    assert [target.bodies(name) for name in names] == [[name] for name in names]
+
+
+def test_a_migration_between_nodes_of_one_cluster_is_refused():
+    with Cluster() as cluster:
+        cluster.leader()
+        apis = [one.api() for one in cluster.followers()]
+        source, target = (f"http://guest:guest@{api.host}:{api.port}" for api in apis)
+        assert "also the target" in migrate("--from", source, "--url", target, "--messages", code=2).stderr

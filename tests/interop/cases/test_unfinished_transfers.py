@@ -333,18 +333,18 @@ def test_a_filter_misses_no_copy_of_a_batch_with_several_filter_values(site):
         assert list(iter(lambda: conn.expect(channel, "basic.deliver").body, b"end")) == [b"a", b"b", b"a"]
 
 
-def test_a_queue_whose_messages_may_be_near_the_delivery_limit_is_not_started(brokers, until):
+def test_a_lost_connection_fails_a_migration_even_if_the_counts_agree(brokers, until):
     source, target, words = brokers
-    source.queue("q", "a", **QUORUM, **{"x-delivery-limit": 4})
-    for _ in range(2):
-        with source.node.amqp() as conn:
-            conn.call(conn.channel(), "basic.get", queue="q")
-        until(lambda: source.bodies("q"))
-    until(lambda: source.api.get("queues/%2F/q").get("message_stats", {}).get("redeliver"))
+    source.queue("q", "long", **QUORUM)
     migrate(*words, "--apply")
-    assert "may have used: 2" in migrate(*words, "--messages", code=1).stderr
-    migrate(*words, "--messages", "--allow-discard")
-    assert target.bodies("q") == ["a"]
+    limit(target, {"max-length-bytes": 2})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: any(one["pending"] for one in target.api.get("shovels")))
+        source.api.delete("connections/username/guest")
+        until(lambda: any(one["src_disconnects"] for one in target.api.get("shovels")))
+        target.api.delete("policies/%2F/limit")
+        assert "may have discarded" in command.stderr.read()
+    assert (command.returncode, target.bodies("q")) == (1, ["long"])
 
 
 def test_a_streamed_import_reports_its_progress_at_a_stop(node, until):

@@ -1,7 +1,8 @@
 //! The queue limits under which an unfinished move could lose messages.
 //!
 //! A shovel that stops returns the messages that it holds, and a quorum queue of RabbitMQ counts
-//! that against its delivery limit.
+//! that against its delivery limit. The attempts that a message has left are unknown, because
+//! reading its count would use one.
 
 use serde_json::{Value, json};
 
@@ -16,9 +17,8 @@ pub(super) const DISCONNECTS_MAX: u64 = 3;
 #[derive(Clone, Copy)]
 pub(super) struct DeliveryLimit {
     pub(super) count: u64,
-    /// The most attempts that one of its messages may have used.
-    pub(super) used_max: u64,
-    has_dead_letter_route: bool,
+    /// Whether a message that exceeds it reaches no dead-letter queue.
+    pub(super) discards: bool,
 }
 
 impl DeliveryLimit {
@@ -44,32 +44,14 @@ impl DeliveryLimit {
             || !text(&source.overview, "rabbitmq_version").starts_with("3.");
         Some(Self {
             count,
-            used_max: if is_enforced {
-                failed_deliveries_max(listed).min(count)
-            } else {
-                0
-            },
-            has_dead_letter_route: has_dead_letter_route(source, listed, &queue),
+            discards: is_enforced && !has_dead_letter_route(source, listed, &queue),
         })
     }
 
-    /// Whether the lost connections of one shovel could make the source discard a message.
+    /// Whether the lost connections of one shovel could make the source discard a new message.
     pub(super) fn is_too_low(self) -> bool {
-        self.count - self.used_max < DISCONNECTS_MAX && !self.has_dead_letter_route
+        self.discards && self.count < DISCONNECTS_MAX
     }
-}
-
-/// The most failed deliveries of one message, according to the queue's statistics. Reading the
-/// count of a message would itself use one of its attempts.
-fn failed_deliveries_max(listed: &Value) -> u64 {
-    let Some(statistics) = listed.get("message_stats") else {
-        return 0;
-    };
-    let count = |key| number(statistics, key).unwrap_or(0);
-    let unacknowledged = count("deliver")
-        .saturating_add(count("get"))
-        .saturating_sub(count("ack"));
-    unacknowledged.min(count("redeliver").saturating_add(1))
 }
 
 /// Whether the definitions have a queue or a binding for the dead letters of a queue. Binding keys

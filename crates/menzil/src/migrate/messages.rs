@@ -35,6 +35,7 @@ pub(super) fn move_all(
     if ["node", "listeners"]
         .iter()
         .all(|key| own.get(key) == source.overview.get(key))
+        || (source.is_menzil && is_same_cluster(from, target))
     {
         return Err(Failure::usage(
             "the source is also the target: select the target with --url or --data-dir",
@@ -74,6 +75,15 @@ pub(super) fn move_all(
             Err(migration.attempts.abandon(failure))
         }
     }
+}
+
+/// A single node has no cluster ID.
+fn is_same_cluster(from: &Client, target: &Client) -> bool {
+    let id_of = |client: &Client| {
+        let status = client.get(&["cluster"]).ok()?;
+        status.get("cluster_id")?.as_str().map(str::to_owned)
+    };
+    id_of(from).is_some_and(|id| id_of(target) == Some(id))
 }
 
 struct Migration<'a> {

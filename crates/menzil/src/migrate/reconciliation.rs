@@ -14,6 +14,9 @@ use super::source::{Source, describe, flag, key, number, text};
 use crate::{Failure, print};
 
 const RUN_AGAIN: &str = "run the command again for the messages that are still in the source";
+const CONNECTION_LOST: &str = "its shovel was interrupted, so the source may have discarded \
+    messages in transit that had reached its delivery limit; check for missing messages, and give \
+    the queue a dead-letter exchange on the source";
 const NO_COUNT: &str = "the source does not report its length; check that it is running";
 
 /// What all passes did, by virtual host and queue.
@@ -26,6 +29,7 @@ struct Attempt {
     /// From the first pass, because a later listing may still count messages that were moved.
     expected: Option<u64>,
     moved: u64,
+    may_have_lost_messages: bool,
     /// Why its shovel still exists.
     shovel_notice: Option<String>,
 }
@@ -41,6 +45,7 @@ impl Attempts {
         attempt.outcome = outcome;
         attempt.expected.get_or_insert(moving.expected);
         attempt.moved += moving.moved;
+        attempt.may_have_lost_messages |= moving.may_have_lost_messages();
         attempt.shovel_notice = shovel_notice;
     }
 
@@ -110,6 +115,10 @@ impl Attempts {
     fn failures(&self, empty: &BTreeSet<(&str, &str)>) -> Vec<String> {
         let mut lines = Vec::new();
         for ((vhost, queue), attempt) in &self.0 {
+            // Counts cannot rule this out, because new messages and duplicates hide missing ones.
+            if attempt.may_have_lost_messages {
+                lines.push(format!("{}: {CONNECTION_LOST}", describe((vhost, queue))));
+            }
             let had_nothing = attempt.expected.unwrap_or(0) == 0
                 && attempt.moved == 0
                 && empty.contains(&(vhost.as_str(), queue.as_str()));

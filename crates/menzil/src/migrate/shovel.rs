@@ -6,6 +6,7 @@ use indicatif::ProgressBar;
 use menzil_ctl::Client;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use super::Arguments;
 use super::limits::{DISCONNECTS_MAX, DeliveryLimit, room_of};
@@ -108,7 +109,8 @@ pub(super) struct Moving<'a> {
     pub(super) vhost: &'a str,
     pub(super) queue: &'a str,
     shovel: String,
-    has_delivery_limit: bool,
+    delivery_limit: Option<DeliveryLimit>,
+    connection: Connection,
     /// The listed messages of a queue that has a delivery limit and no consumers, otherwise 0.
     pub(super) expected: u64,
     pub(super) moved: u64,
@@ -121,6 +123,38 @@ pub(super) struct Moving<'a> {
     was_empty: bool,
     /// The reason for a wait has been printed.
     is_explained: bool,
+}
+
+/// What the statuses of a shovel have shown of its connection to the source.
+#[derive(Default)]
+struct Connection {
+    /// The node that runs the shovel; empty before its first status.
+    node: String,
+    was_lost: bool,
+}
+
+impl Connection {
+    /// A restart of the target or a change of leader ends the connection, and resets the count.
+    fn observe(&mut self, status: &Value) {
+        let earlier = std::mem::replace(&mut self.node, text(status, "node").to_owned());
+        self.was_lost |= number(status, "src_disconnects") > Some(0)
+            || (!earlier.is_empty() && earlier != self.node);
+    }
+}
+
+/// A short queue name gives the same result as in earlier releases, whose shovels are taken over.
+fn shovel_name(queue: &str) -> String {
+    let start: String = queue.chars().take(50).collect();
+    let hash = if start == queue {
+        let add = |hash: u32, byte: u8| hash.wrapping_mul(31).wrapping_add(byte.into());
+        u64::from(queue.bytes().fold(0, add))
+    } else {
+        Sha256::digest(queue)
+            .first_chunk()
+            .copied()
+            .map_or(0, u64::from_be_bytes)
+    };
+    format!("migrate-{hash:08x}: {start}")
 }
 
 /// Refuses to start a shovel that could lose messages. Returns the queue's delivery limit.
@@ -147,11 +181,10 @@ fn check_quorum_queue(
     }
     match limit {
         Some(limit) if limit.is_too_low() && !allows_discard => Err(Outcome::NotStarted(format!(
-            "its delivery limit of {} could discard the messages that a lost connection returns \
-             (attempts that a message may have used: {}); \
+            "its delivery limit of {} could discard the messages that a lost connection returns; \
              on the source, give the queue a dead-letter exchange that routes to another queue, \
              or add --allow-discard",
-            limit.count, limit.used_max
+            limit.count
         ))),
         Some(_) | None => Ok(limit),
     }
@@ -167,15 +200,13 @@ impl<'a> Moving<'a> {
     ) -> Result<Self, Outcome> {
         let (vhost, queue) = key(source.listed);
         let kind = text(source.listed, "type");
-        let hash = queue.bytes().fold(0_u32, |hash, byte| {
-            hash.wrapping_mul(31).wrapping_add(byte.into())
-        });
-        let shovel = format!(
-            "migrate-{hash:08x}: {}",
-            queue.chars().take(50).collect::<String>()
-        );
-        let has_delivery_limit = kind == "quorum"
-            && check_quorum_queue(source, &shovel, target, allows_discard)?.is_some();
+        let shovel = shovel_name(queue);
+        let delivery_limit = if kind == "quorum" {
+            check_quorum_queue(source, &shovel, target, allows_discard)?
+        } else {
+            None
+        };
+        let has_delivery_limit = delivery_limit.is_some();
         // The shovel leaves transient messages transient only if it knows that they are not on disk.
         let arguments = if kind == "classic" {
             json!({"x-queue-type": "classic"})
@@ -198,6 +229,8 @@ impl<'a> Moving<'a> {
         let earlier = target
             .get(&["shovels", "vhost", vhost, &shovel])
             .unwrap_or_default();
+        let mut connection = Connection::default();
+        connection.observe(&earlier);
         let put = target.put(
             &["parameters", "shovel", vhost, &shovel],
             &json!({"value": value}),
@@ -213,7 +246,8 @@ impl<'a> Moving<'a> {
             vhost,
             queue,
             shovel,
-            has_delivery_limit,
+            delivery_limit,
+            connection,
             expected: match number(source.listed, "consumers") {
                 Some(0) | None if has_delivery_limit => {
                     number(source.listed, "messages").unwrap_or(0)
@@ -233,6 +267,7 @@ impl<'a> Moving<'a> {
     pub(super) fn poll(&mut self, target: &Client, bar: &ProgressBar) -> Option<Outcome> {
         let status = target.get(&["shovels", "vhost", self.vhost, &self.shovel]);
         let status = status.unwrap_or_else(|error| json!({"reason": error.to_string()}));
+        self.connection.observe(&status);
         let moved = number(&status, "forwarded").unwrap_or(self.moved);
         let before = std::mem::replace(&mut self.moved, moved);
         bar.inc(moved.saturating_sub(before));
@@ -285,10 +320,15 @@ impl<'a> Moving<'a> {
         })
     }
 
+    /// Whether the shovel may have returned messages to a queue that discards them at its limit.
+    pub(super) fn may_have_lost_messages(&self) -> bool {
+        self.connection.was_lost && self.delivery_limit.is_some_and(|limit| limit.discards)
+    }
+
     /// Deletes the shovel, unless the source could discard the messages that it returns.
     /// Returns what the user must know about a shovel that remains.
     pub(super) fn finish(&self, outcome: &Outcome, target: &Client) -> Option<String> {
-        let must_stay = self.has_delivery_limit
+        let must_stay = self.delivery_limit.is_some()
             && match outcome {
                 Outcome::Drained | Outcome::NotStarted(_) => false,
                 Outcome::Busy => true,

@@ -14,7 +14,7 @@ const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 const PAGE_SIZE: usize = 500;
 const PAGES_MAX: usize = 2_000;
 
-const QUEUES: &str = "queues?enable_queue_totals=true&columns=vhost,name,type,message_stats,\
+const QUEUES: &str = "queues?enable_queue_totals=true&columns=vhost,name,type,\
                       policy,effective_policy_definition,state,consumers,messages,\
                       messages_ready,messages_unacknowledged,messages_dlx,messages_delayed";
 const EXCHANGES: &str =

@@ -54,6 +54,8 @@ struct Shovel {
     blocked_status: &'static str,
     /// Messages until `src-delete-after` is reached.
     remaining: Option<u64>,
+    /// How often its connection to the source has ended since the link was loaded.
+    src_disconnects: u64,
     /// Without the login.
     src_uri: String,
     dest_uri: String,
@@ -153,6 +155,7 @@ fn describe(link: &Link) -> Value {
             "running"
         },
         remaining: status.remaining,
+        src_disconnects: status.source_disconnects,
         src_uri: status.source_uri,
         dest_uri: status.destination_uri,
         status: shared,
