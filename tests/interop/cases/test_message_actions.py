@@ -445,3 +445,10 @@ def test_a_move_through_a_follower_continues_on_the_next_leader(until):
         assert act(api, "move", "from", to="to", after=first["next"])["affected"] == len(expected) - first["affected"]
         assert Site(follower).bodies("to") == expected
         assert payloads(api, "from") == []
+
+
+def test_harmless_options_of_an_action_are_ignored(site):
+    site.queue("q", "a")
+    for value, status in (True, 400), (False, 200):
+        assert site.api.request("POST", "queues/%2F/q/replay", {"to": "queue", "dry_run": value}).status == status
+    assert site.api.post("queues/%2F/q/delete-messages?_=1", {})["affected"] == 1

@@ -41,6 +41,10 @@ pub(crate) struct Replay {
     allow_transient: Option<bool>,
     /// Leave out full targets, if another keeps the message, and let a stream discard messages of this replay.
     allow_full: Option<bool>,
+    /// The shared check of options has refused every value but false.
+    #[serde(rename = "dry_run")]
+    #[cfg_attr(test, schema(ignore))]
+    _dry_run: Option<bool>,
     /// Store messages even if a target may discard them or others. It implies `allow_transient`.
     allow_discard: Option<bool>,
 }

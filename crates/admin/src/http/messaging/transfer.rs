@@ -1,6 +1,5 @@
 //! Moves, copies and deletes the messages of a queue, in requests of limited duration.
 
-use axum::http::Uri;
 use menzil_core::{ActionStep, QueueView, Right, Subject, TransferError, TransferTarget};
 use menzil_model::{Escaped, QueueId, Sequence};
 use menzil_node::client::{
@@ -142,10 +141,9 @@ struct Prepared {
 pub(crate) async fn move_messages(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    uri: Uri,
     Body(asked): Body<TransferRequest>,
 ) -> Reply {
-    transfer(change, (&name, &uri), asked, Kind::Move).await
+    transfer(change, &name, asked, Kind::Move).await
 }
 
 /// Copies the ready messages of a queue, or those of a stream, to a queue.
@@ -156,10 +154,9 @@ pub(crate) async fn move_messages(
 pub(crate) async fn copy_messages(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    uri: Uri,
     Body(asked): Body<TransferRequest>,
 ) -> Reply {
-    transfer(change, (&name, &uri), asked, Kind::Copy).await
+    transfer(change, &name, asked, Kind::Copy).await
 }
 
 /// Deletes ready messages without dead-lettering them.
@@ -170,24 +167,12 @@ pub(crate) async fn copy_messages(
 pub(crate) async fn delete_messages(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    uri: Uri,
     Body(asked): Body<TransferRequest>,
 ) -> Reply {
-    transfer(change, (&name, &uri), asked, Kind::Delete).await
+    transfer(change, &name, asked, Kind::Delete).await
 }
 
-async fn transfer(
-    change: Change,
-    (name, uri): (&Short, &Uri),
-    asked: TransferRequest,
-    kind: Kind,
-) -> Reply {
-    // Ignoring a condition, a count or `dry_run` would act on every message.
-    if uri.query().is_some_and(|options| !options.is_empty()) {
-        return Err(ApiError::bad_request(
-            "give `filter`, `dry_run` and all other options in the body, not in the URL",
-        ));
-    }
+async fn transfer(change: Change, name: &Short, asked: TransferRequest, kind: Kind) -> Reply {
     let resumed = asked.after.as_deref().map(Position::parse).transpose()?;
     let Prepared {
         work,

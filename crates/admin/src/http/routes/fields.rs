@@ -139,6 +139,7 @@ pub(super) const REPLAY: &[Field] = &[
 ];
 pub(super) const TRANSFER: &[Field] = &[
     body("dry_run", DryRun),
+    body("to_vhost", Unrecorded),
     body("to", Value),
     body("filter", Presence),
     body("ids", Value),

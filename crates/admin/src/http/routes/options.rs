@@ -238,7 +238,7 @@ impl Kind {
             | "field" | "filter" | "filters" | "from" | "header" | "ids" | "ifmessagesatmost"
             | "key" | "limit" | "offset" | "pipeline" | "prefix" | "property" | "query"
             | "search" | "silent" | "since" | "sizemax" | "sizemin" | "skip" | "time" | "to"
-            | "topic" | "until" => Self::Condition,
+            | "topic" | "tovhost" | "until" => Self::Condition,
             "action" | "channel" | "clientid" | "connection" | "exchange" | "id" | "kind"
             | "name" | "node" | "object" | "pattern" | "queue" | "state" | "stream" | "streams"
             | "user" | "users" | "vhost" | "vhosts" => Self::Attribute,
