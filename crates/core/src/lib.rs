@@ -84,7 +84,7 @@ pub use queue::{EntryState, QueueCounters};
 pub use shard::StreamOutcome;
 #[doc(hidden)]
 pub use shard::{
-    ActionStep, DryRunTotals, FullTargets, ReceiveLimits, ReplayError, ReplayOptions,
+    ActionStep, DryRunTotals, FullTargets, ImportTarget, ReceiveLimits, ReplayError, ReplayOptions,
     ReplayedMessage, TransferTarget,
 };
 pub use shard::{BacklogView, CollectionRules, Receipt};

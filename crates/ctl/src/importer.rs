@@ -3,30 +3,39 @@
 //! Invariant: a request that is sent again has the same numbers, so it stores nothing twice.
 
 use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::client::{Client, path};
 use crate::error::{Error, Exit};
-use crate::output::{escaped, field, items, text};
+use crate::output::{escaped, field, items, text, warning};
 
 /// A response names this many failed lines.
 const BATCH_LINES_MAX: usize = 1000;
 /// A batch ends with the line that reaches this size.
 const BATCH_BYTES: usize = 1 << 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The reason for a wait is printed after this long.
+const NOTICE_DELAY: Duration = Duration::from_secs(3);
+/// The exit code after a second interrupt, which does not wait for the request.
+const EXIT_INTERRUPTED: i32 = 130;
 
 /// One import into one queue.
 #[doc(hidden)]
 pub struct Importer {
     client: Client,
     route: String,
-    /// How long a request is repeated while the server is unavailable.
+    /// How long requests are repeated without progress.
     timeout: Duration,
     is_checked: bool,
-    /// The server's count for the earlier batches, which it forgets in a restart.
-    earlier_bytes: u64,
+    is_wait_explained: bool,
+    is_interrupted: Arc<AtomicBool>,
+    /// The `import_position` of the latest response.
+    position: Option<String>,
     /// Why the server has stopped the import. Later lines would overtake the one that it refused.
     stopped: Option<String>,
 }
@@ -40,6 +49,17 @@ pub struct ImportBatch {
     text: Vec<u8>,
 }
 
+/// What became of a batch.
+#[doc(hidden)]
+#[derive(Default)]
+pub struct ImportOutcome {
+    pub stored: u64,
+    /// The lines that failed, in order, each with its reason.
+    pub failures: Vec<(u64, String)>,
+    /// Why the import must end. It names the remaining lines.
+    pub error: Option<Error>,
+}
+
 impl Importer {
     pub(crate) fn new(client: Client, vhost: &str, queue: &str, timeout: Duration) -> Self {
         let path = path(&["queues", vhost, queue, "import"]);
@@ -49,7 +69,9 @@ impl Importer {
             route: format!("{path}?import_id={id}"),
             timeout,
             is_checked: false,
-            earlier_bytes: 0,
+            is_wait_explained: false,
+            is_interrupted: Arc::default(),
+            position: None,
             stopped: None,
         }
     }
@@ -60,96 +82,112 @@ impl Importer {
         self.request(&ImportBatch::default()).map(drop)
     }
 
-    /// Returns the lines that failed, in order, each with its reason. After an error, any line of the
-    /// batch may have been stored.
-    pub fn send(&mut self, batch: &ImportBatch) -> Result<Vec<(u64, String)>, Error> {
+    /// Makes SIGINT and SIGTERM end the retries. Returns the flag that they set.
+    pub fn watch_signals(&self) -> Arc<AtomicBool> {
+        for signal in [SIGINT, SIGTERM] {
+            let _ = signal_hook::flag::register_conditional_shutdown(
+                signal,
+                EXIT_INTERRUPTED,
+                self.interrupt_flag(),
+            );
+            let _ = signal_hook::flag::register(signal, self.interrupt_flag());
+        }
+        self.interrupt_flag()
+    }
+
+    /// No request is repeated once this flag is set.
+    pub fn interrupt_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.is_interrupted)
+    }
+
+    pub fn send(&mut self, mut batch: ImportBatch) -> ImportOutcome {
         if !self.is_checked
+            && !batch.numbers.is_empty()
             && let Err(error) = self.check()
             && !error.is_temporary()
         {
             self.stopped = Some(error.to_string());
         }
-        let mut failures = Vec::new();
-        let mut stopped_line = 0;
-        if self.stopped.is_none() {
-            let response = self.request_while_advancing(batch)?;
-            if let Some(bytes) = field(&response, "bytes").as_u64() {
-                self.earlier_bytes = bytes;
-            }
-            failures.extend(items(field(&response, "failures")).iter().map(|one| {
-                (
-                    field(one, "line").as_u64().unwrap_or_default(),
-                    reason_of(one),
-                )
-            }));
-            if let Some(line) = field(&response, "stopped_line").as_u64() {
-                stopped_line = line;
-                self.stopped = Some(reason_of(&response));
-            }
+        let mut outcome = ImportOutcome::default();
+        if self.stopped.is_none() && !batch.numbers.is_empty() {
+            outcome.error = self.send_with_retries(&mut batch, &mut outcome).err();
         }
         if let Some(reason) = &self.stopped {
-            let rest = batch.numbers.iter().filter(|line| **line >= stopped_line);
-            failures.extend(rest.map(|line| (*line, reason.clone())));
+            let rest = batch.numbers.iter().map(|line| (*line, reason.clone()));
+            outcome.failures.extend(rest);
         }
-        Ok(failures)
+        outcome
     }
 
-    /// Repeats a request that stopped at a full queue, for as long as consumers make room.
-    fn request_while_advancing(&self, batch: &ImportBatch) -> Result<Value, Error> {
-        let mut reached = None;
+    /// Sends the remaining lines again while the queue is full or the server is unavailable.
+    fn send_with_retries(
+        &mut self,
+        batch: &mut ImportBatch,
+        outcome: &mut ImportOutcome,
+    ) -> Result<(), Error> {
+        let mut progress_at = Instant::now();
+        let mut may_be_stored = false;
         loop {
-            let response = self.request_until_answered(batch)?;
-            let line = field(&response, "stopped_line").as_u64();
-            if line.is_some() && line < reached {
-                // This response would name stored lines as failed.
-                return Err(Exit::Unavailable.because(reason_of(&response)));
-            }
-            // A line that failed alone could be stored after later ones.
-            if field(&response, "stopped") != "destination_full"
-                || line == reached
-                || !items(field(&response, "failures")).is_empty()
-            {
-                return Ok(response);
-            }
-            reached = line;
-            std::thread::sleep(RETRY_DELAY);
-        }
-    }
-
-    /// At the timeout, it returns the response that got furthest, unless a response was lost.
-    fn request_until_answered(&self, batch: &ImportBatch) -> Result<Value, Error> {
-        let began = Instant::now();
-        let stopped_line = |response: &Value| field(response, "stopped_line").as_u64();
-        let mut furthest = Value::Null;
-        let mut is_certain = true;
-        loop {
-            let error = match self.request(batch) {
-                Ok(response) if field(&response, "stopped") == "unavailable" => {
-                    let error = Exit::Unavailable.because(reason_of(&response));
-                    furthest = std::cmp::max_by_key(furthest, response, stopped_line);
-                    error
+            let (error, is_temporary) = match self.request(batch) {
+                Ok(response) => {
+                    if batch.settle(&response, outcome) > 0 {
+                        progress_at = Instant::now();
+                    }
+                    let stop = field(&response, "stopped").as_str().unwrap_or_default();
+                    // The server looks for room only for a line that it does not have.
+                    may_be_stored &=
+                        !matches!(stop, "destination_full" | "disk_full" | "stream_full");
+                    let error = Exit::Data.because(reason_of(&response));
+                    (error, matches!(stop, "destination_full" | "unavailable"))
                 }
-                Err(error) if error.is_temporary() => {
-                    is_certain = false;
-                    error
+                Err(error) => {
+                    may_be_stored = true;
+                    let is_temporary = error.is_temporary();
+                    (error, is_temporary)
                 }
-                answered => return answered,
             };
-            if began.elapsed() >= self.timeout {
-                return if is_certain { Ok(furthest) } else { Err(error) };
+            let Some((first, last)) = batch.numbers.first().zip(batch.numbers.last()) else {
+                return Ok(());
+            };
+            if is_temporary && self.wait_to_retry(progress_at.elapsed(), &error) {
+                continue;
             }
-            std::thread::sleep(RETRY_DELAY);
+            let lines = if may_be_stored {
+                format!("lines {first}-{last} may have been stored, and later ones were not sent")
+            } else if self.is_interrupted.load(Relaxed) {
+                format!("line {first} and later were not imported before the interrupt")
+            } else {
+                self.stopped = Some(error.to_string());
+                return Ok(());
+            };
+            return Err(error.exit.because(format!("{lines}: {error}")));
         }
     }
 
-    fn request(&self, batch: &ImportBatch) -> Result<Value, Error> {
+    /// Returns false at the timeout, or after an interrupt.
+    fn wait_to_retry(&mut self, waited: Duration, cause: &Error) -> bool {
+        if waited >= self.timeout {
+            return false;
+        }
+        if waited >= NOTICE_DELAY && !std::mem::replace(&mut self.is_wait_explained, true) {
+            warning(&format!("menzil: retrying until --timeout: {cause}"));
+        }
+        std::thread::sleep(RETRY_DELAY);
+        !self.is_interrupted.load(Relaxed)
+    }
+
+    fn request(&mut self, batch: &ImportBatch) -> Result<Value, Error> {
         let first_line = batch.numbers.first().unwrap_or(&1);
-        let target = format!(
-            "{}&first_line={first_line}&earlier_bytes={}",
-            self.route, self.earlier_bytes
-        );
-        self.client
-            .send(self.client.request("POST", &target), &batch.text)
+        let mut target = format!("{}&first_line={first_line}", self.route);
+        if let Some(position) = &self.position {
+            target = format!("{target}&import_position={position}");
+        }
+        let request = self.client.request("POST", &target);
+        let response: Value = self.client.send(request, &batch.text)?;
+        self.position = field(&response, "import_position")
+            .as_str()
+            .map(str::to_owned);
+        Ok(response)
     }
 }
 
@@ -172,6 +210,23 @@ impl ImportBatch {
 
     pub fn numbers(&self) -> &[u64] {
         &self.numbers
+    }
+
+    /// Moves the lines before the response's stop to the outcome, and returns their number.
+    fn settle(&mut self, response: &Value, outcome: &mut ImportOutcome) -> usize {
+        let end = field(response, "stopped_line").as_u64().unwrap_or(u64::MAX);
+        let count = self.numbers.partition_point(|line| *line < end);
+        let lines = self.text.split_inclusive(|byte| *byte == b'\n');
+        let bytes: usize = lines.take(count).map(<[u8]>::len).sum();
+        self.numbers.drain(..count);
+        self.text.drain(..bytes);
+        let failures = items(field(response, "failures"));
+        outcome.stored += count.saturating_sub(failures.len()) as u64;
+        for failure in failures {
+            let line = field(failure, "line").as_u64().unwrap_or_default();
+            outcome.failures.push((line, reason_of(failure)));
+        }
+        count
     }
 }
 

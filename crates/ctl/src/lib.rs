@@ -11,6 +11,7 @@ mod error;
 mod importer;
 mod interrupt;
 mod output;
+mod output_file;
 mod prompt;
 mod spreadsheet;
 mod top;
@@ -32,7 +33,7 @@ pub use commands::messages::Messages;
 pub use commands::trace::Trace;
 pub use error::{Error, Exit};
 #[doc(hidden)]
-pub use importer::{ImportBatch, Importer};
+pub use importer::{ImportBatch, ImportOutcome, Importer};
 use output::Output;
 pub use top::Top;
 pub use verbs::read_file;

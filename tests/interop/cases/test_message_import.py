@@ -40,7 +40,8 @@ def restore(site, tmp_path):
         file = tmp_path / "export.jsonl"
         file.write_bytes(b"\n".join(lines) + b"\n")
         if way in ("import", "publish"):
-            return site.menzil(*(("messages", "import") if way == "import" else PUBLISH), queue, file, code=code)
+            command = ("messages", "import") if way == "import" else PUBLISH
+            return site.menzil(*command, queue, file, "--timeout", 2 if code else 60, code=code)
         words = [*PUBLISH, queue, file, "--url", f"amqp://{login}@{site.node.host}:{site.node.port}"]
         words += ["--outbox", tmp_path / "outbox"] if way == "outbox" else []
         words += ["--timeout", "10"] if code else []
@@ -257,10 +258,11 @@ def test_a_restore_into_a_full_stream_keeps_its_lines_after_a_restart(site, unti
     assert (run.returncode, restored()) == (code, numbers(min(count, 5))), said
 
 
-def test_a_restore_that_waits_for_room_writes_one_audit_record(site, restore, until):
-    site.queue("waiting", **{"x-max-length": 1})
-    restore("amqp", "waiting", [line("a"), line("b")], code=1)
-    assert len(until(lambda: site.api.get("audit", action="messages.imported", object="waiting"))) == 1
+@pytest.mark.parametrize("way", ["import", "amqp"])
+def test_a_restore_that_waits_for_room_writes_one_audit_record(site, restore, until, way):
+    site.queue(f"waiting-{way}", **{"x-max-length": 1})
+    restore(way, f"waiting-{way}", [line("a"), line("b")], code=1)
+    assert len(until(lambda: site.api.get("audit", action="messages.imported", object=f"waiting-{way}"))) == 1
 
 
 def test_a_repeated_request_stores_nothing_twice_on_the_next_leader(until):

@@ -104,14 +104,18 @@ impl Shard {
         }
     }
 
-    /// Records that a connection begins to import into a queue.
+    /// Records that a connection has begun to import into a queue.
     pub(super) fn audit_import(&mut self, cx: &mut Context<'_>, key: ChannelKey, queue: &[u8]) {
         if let Some(id) = self.topology.queue(queue)
             && let Some(channel) = self.clients.channel(key)
             && channel.import_queue.replace(id) != Some(id)
             && let Some(connection) = self.clients.connections.get_mut(&key.connection)
-            && connection.import_queue.replace(id) != Some(id)
+            && connection
+                .import_queue
+                .as_deref()
+                .is_none_or(|(_, last)| *last != id)
         {
+            connection.import_queue = Some(Box::new((Name::cut(queue), id)));
             let record =
                 cx.effects
                     .audit_record(key.connection, "messages.imported", queue, None, &[]);

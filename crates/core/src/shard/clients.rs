@@ -76,7 +76,7 @@ pub(super) struct Connection {
     pub(super) session: Option<(QueueId, SlotIndex)>,
     /// The queue of the last import in the audit trail. An import that waits for room opens a
     /// channel for each attempt.
-    pub(super) import_queue: Option<QueueId>,
+    pub(super) import_queue: Option<Box<(Name, QueueId)>>,
 }
 
 impl Connection {

@@ -5,22 +5,33 @@ mod validation;
 
 use std::sync::Arc;
 
-use menzil_model::{Name, QueueId};
+use menzil_model::{Name, Properties, QueueId};
 
 use super::Shard;
 use super::destination::{ActionStep, Source, TransferTarget};
 use crate::api::forwarding::link_id;
 use crate::api::import::{Import, LINES_REMEMBERED, LineId};
-use crate::api::{ChannelKey, Context, Effects, Log, Object, PublishRef, Refusal};
+use crate::api::{ChannelKey, Context, Effects, Log, Object, PublishRef, Refusal, TransferError};
 use crate::delivery::{AnnouncedMessageIds, ChannelMode, ForwardedMessageId};
 use crate::memory::SlotIndex;
+use crate::publish_rules::{is_entry_durable, is_persistent};
 use crate::routing::Route;
+
+/// Where a request imports its lines.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct ImportTarget {
+    /// A queue that is declared again has another ID.
+    pub queue: QueueId,
+    /// Identifies the import if its lines do not.
+    pub step: ActionStep,
+}
 
 /// How an import arrives.
 #[derive(Clone, Copy)]
 enum Sender {
     /// In a request, which stops at a full queue.
-    Request(ActionStep),
+    Request(ImportTarget),
     /// From a link, which has announced this identifier and waits at a full queue.
     Link(ForwardedMessageId),
     /// From a publisher, which keeps its lines in order after a refusal.
@@ -29,21 +40,31 @@ enum Sender {
 
 impl Shard {
     /// Executes an import that [`Shard::permit`] has allowed. A refusal leaves the channel open.
-    /// `step` identifies the import if its lines do not.
+    /// Returns whether the message survives a restart.
     #[doc(hidden)]
     pub fn execute_import(
         &mut self,
         now: u64,
         key: ChannelKey,
         publish: &PublishRef<'_>,
-        step: ActionStep,
+        target: ImportTarget,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         let mut cx = Context { now, log, effects };
-        let stored = self.store_import(&mut cx, key, publish, Sender::Request(step));
+        let stored = self.store_import(&mut cx, key, publish, Sender::Request(target));
         self.process_pending_work(&mut cx);
-        stored.map(drop)
+        stored?;
+        let import = Import::from_properties(publish.properties)?;
+        let is_requested =
+            import.is_durable || Properties::of_stored(import.properties).is_persistent();
+        let queue = self.queues.by_id.get(&target.queue);
+        Ok(queue.is_some_and(|queue| {
+            is_entry_durable(
+                queue,
+                is_persistent(is_requested, || queue.settings.persists_all_messages()),
+            )
+        }))
     }
 
     /// Executes an import on a channel. A lack of room closes the channel, because after a nack
@@ -60,7 +81,6 @@ impl Shard {
                 "it needs feature level 3; upgrade every node of the cluster",
             ));
         }
-        self.audit_import(cx, key, publish.routing_key);
         let (sequence, announced) = self.count_import(key, publish)?;
         let stored = self.store_import(
             cx,
@@ -69,8 +89,10 @@ impl Shard {
             announced.map_or(Sender::Channel, Sender::Link),
         );
         self.queues.is_resending = false;
+        let index = stored?;
+        self.audit_import(cx, key, publish.routing_key);
         self.queues
-            .send_confirm(cx, key, Some(sequence), stored?, true);
+            .send_confirm(cx, key, Some(sequence), index, true);
         Ok(())
     }
 
@@ -124,6 +146,15 @@ impl Shard {
         let Some(queue) = self.topology.queue(publish.routing_key) else {
             return Err(Refusal::NotFound(Object::Queue(name)));
         };
+        if self
+            .earlier_queue(key, &name, sender)
+            .is_some_and(|earlier| earlier != queue)
+        {
+            return Err(Refusal::Destination {
+                queue: name,
+                error: TransferError::TargetDeleted,
+            });
+        }
         let is_unverified = self.claims_internal_exchange(&import);
         let message = validation::checked_message(
             &import,
@@ -143,7 +174,7 @@ impl Shard {
             return Ok(index);
         }
         let step = match sender {
-            Sender::Request(step) => Some(ActionStep {
+            Sender::Request(ImportTarget { step, .. }) => Some(ActionStep {
                 action: id.map_or(step.action, |id| id.link),
                 ..step
             }),
@@ -163,6 +194,19 @@ impl Shard {
         };
         self.transfer_to_queue(cx, source, &Arc::new(message), import.is_durable, target)
             .map_err(|error| Refusal::Destination { queue: name, error })
+    }
+
+    /// The queue that had this name when the sender imported its earlier lines.
+    fn earlier_queue(&self, key: ChannelKey, name: &Name, sender: Sender) -> Option<QueueId> {
+        match sender {
+            Sender::Request(target) => Some(target.queue),
+            Sender::Link(_) => None,
+            Sender::Channel => {
+                let connection = self.clients.connections.get(&key.connection)?;
+                let (last_name, queue) = connection.import_queue.as_deref()?;
+                (last_name == name).then_some(*queue)
+            }
+        }
     }
 
     /// The lines of another user, or for a queue that was declared again, are not retries.

@@ -1,8 +1,6 @@
 //! Queues, connections and definitions.
 
-use std::fs::File;
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -17,6 +15,7 @@ use crate::client::path;
 use crate::commands::definitions;
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{escaped, field, items, joined, text, warning};
+use crate::output_file::write_file;
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -336,13 +335,7 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
         context
             .output
             .banner(&format!("Exporting definitions to {}", file.display()));
-        let opened = File::options()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(file);
-        opened.and_then(|mut opened| writeln!(opened, "{whole}"))
+        write_file(file, 0o600, |mut opened| writeln!(opened, "{whole}"))
     };
     written.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
 }

@@ -1,6 +1,8 @@
 //! `menzil publish` without an AMQP login: only the lines of an export can be sent, through the
 //! control socket.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use menzil_ctl::{ImportBatch, Importer};
 
 use super::input::{Input, Line};
@@ -24,6 +26,7 @@ pub(super) async fn run(
     login_error: String,
 ) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
+    let is_interrupted = importer.watch_signals();
     let mut import = LocalImport {
         importer,
         batch: ImportBatch::default(),
@@ -40,7 +43,13 @@ pub(super) async fn run(
     report.flush();
     let noun = report.tally.noun();
     note(&format!("{} confirmed", counted(report.delivered, noun)));
-    result?;
+    result.map_err(|failure| {
+        if is_interrupted.load(Relaxed) {
+            Failure::interrupted(failure.text)
+        } else {
+            failure
+        }
+    })?;
     match (report.delivered, report.failed) {
         (0, 0) => Err(Failure::new(import.login_error)),
         (_, 0) => Ok(()),
@@ -56,7 +65,7 @@ impl LocalImport {
             }
             self.send_batch()?;
             self.report.draw();
-            // Requests block the thread, so signals are noticed only here.
+            // Requests block the thread, so `signals` is polled only here.
             tokio::task::yield_now().await;
         }
         Ok(())
@@ -82,19 +91,11 @@ impl LocalImport {
     }
 
     fn send_batch(&mut self) -> Result<(), Failure> {
-        let batch = std::mem::take(&mut self.batch);
-        let (Some(first), Some(last)) = (batch.numbers().first(), batch.numbers().last()) else {
-            return Ok(());
-        };
-        let failures = self.importer.send(&batch).map_err(|error| {
-            Failure::new(format!(
-                "lines {first}-{last} may have been stored, and later ones were not sent: {error}"
-            ))
-        })?;
-        self.report.delivered += batch.numbers().len().saturating_sub(failures.len()) as u64;
-        for (number, reason) in failures {
+        let outcome = self.importer.send(std::mem::take(&mut self.batch));
+        self.report.delivered += outcome.stored;
+        for (number, reason) in outcome.failures {
             self.report.fail(number, &reason);
         }
-        Ok(())
+        outcome.error.map(Failure::new).map_or(Ok(()), Err)
     }
 }

@@ -27,6 +27,8 @@ pub(super) const TICK: Duration = Duration::from_millis(100);
 const QUIET: Duration = Duration::from_secs(1);
 /// How long an interrupted run waits for the confirms of what it has sent.
 const GRACE: Duration = Duration::from_secs(2);
+/// How long it waits for the response to an import, which may itself wait for consumers.
+const IMPORT_GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -179,6 +181,10 @@ async fn publish(
         stop = run.watch(&mut signals) => Err(stop),
         result = window.send_all(input) => result.map_err(Stop::Failed),
     };
+    if let Ok(Err(remaining)) = tokio::time::timeout(IMPORT_GRACE, window.interrupt_import()).await
+    {
+        note(&remaining);
+    }
     run.close(&result).await;
     window.drain().await;
     run.finish(result)

@@ -1,9 +1,12 @@
 //! Publishes lines without an outbox, and records their outcomes in the order of the input.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use menzil_client::{Confirmation, Message};
-use menzil_ctl::{ImportBatch, Importer};
+use menzil_ctl::{ImportBatch, ImportOutcome, Importer};
+use tokio::task::JoinHandle;
 
 use super::input::{Input, Line};
 use super::publish::Run;
@@ -22,6 +25,12 @@ pub(super) struct Window<'a> {
     importer: Option<Importer>,
     /// Exported lines that wait for the importer.
     exports: ImportBatch,
+    import: Option<RunningImport>,
+}
+
+struct RunningImport {
+    task: JoinHandle<(ImportOutcome, Importer)>,
+    is_interrupted: Arc<AtomicBool>,
 }
 
 struct OpenLine {
@@ -38,6 +47,7 @@ impl<'a> Window<'a> {
             bytes: 0,
             importer,
             exports: ImportBatch::default(),
+            import: None,
         }
     }
 
@@ -126,15 +136,38 @@ impl<'a> Window<'a> {
                 confirmation: Err("not confirmed; may have been stored".to_owned()),
             });
         }
-        let task = tokio::task::spawn_blocking(move || (importer.send(&batch), importer));
-        let (sent, importer) = task.await.map_err(|error| error.to_string())?;
-        let failures = sent.map_err(|error| error.to_string())?;
+        self.import = Some(RunningImport {
+            is_interrupted: importer.interrupt_flag(),
+            task: tokio::task::spawn_blocking(move || (importer.send(batch), importer)),
+        });
+        self.settle_import().await
+    }
+
+    /// Ends the retries of an import that was cancelled, and records what it has stored.
+    pub(super) async fn interrupt_import(&mut self) -> Result<(), String> {
+        if let Some(import) = &self.import {
+            import.is_interrupted.store(true, Relaxed);
+        }
+        self.settle_import().await
+    }
+
+    async fn settle_import(&mut self) -> Result<(), String> {
+        let Some(RunningImport { task, .. }) = &mut self.import else {
+            return Ok(());
+        };
+        let joined = task.await;
+        self.import = None;
+        let (outcome, importer) = joined.map_err(|error| error.to_string())?;
         self.importer = Some(importer);
         self.open.clear();
         let mut report = self.run.report.borrow_mut();
-        report.delivered += count.saturating_sub(failures.len()) as u64;
-        for (number, reason) in failures {
+        report.delivered += outcome.stored;
+        for (number, reason) in outcome.failures {
             report.fail(number, &reason);
+        }
+        if let Some(error) = outcome.error {
+            report.next_line = None;
+            return Err(error.to_string());
         }
         Ok(())
     }

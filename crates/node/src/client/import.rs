@@ -1,6 +1,6 @@
 //! Imports messages one at a time, so that each has its own outcome.
 
-use menzil_core::{ActionStep, Publish, Refusal, Request, TransferError};
+use menzil_core::{ImportTarget, Publish, Refusal, Request, TransferError};
 use menzil_model::text_of;
 
 use super::{Client, Failure, RETRY_AFTER, STOPPING};
@@ -25,17 +25,17 @@ impl From<Failure> for ImportError {
 
 impl Client {
     /// Executes a publish of [`menzil_core::import`]. The caller must sync the log before it reports
-    /// the result. All messages of the request share the random `step.action`. `waits` counts
-    /// how often they have waited for consumers.
+    /// the result. All messages of the request share the random `target.step`. `waits` counts
+    /// how often they have waited for consumers. Returns whether the message survives a restart.
     #[doc(hidden)]
     pub async fn import(
         &mut self,
         publish: Publish,
-        step: ActionStep,
+        target: ImportTarget,
         waits: &mut u32,
-    ) -> Result<(), ImportError> {
+    ) -> Result<bool, ImportError> {
         loop {
-            match self.try_import(&publish, step).await {
+            match self.try_import(&publish, target).await {
                 Err(ImportError::Destination(error))
                     if self.wait_for_consumers(error, waits).await => {}
                 outcome => return outcome,
@@ -43,15 +43,19 @@ impl Client {
         }
     }
 
-    async fn try_import(&mut self, publish: &Publish, step: ActionStep) -> Result<(), ImportError> {
+    async fn try_import(
+        &mut self,
+        publish: &Publish,
+        target: ImportTarget,
+    ) -> Result<bool, ImportError> {
         self.wait_for_room().await?;
         let key = self.key;
         let request = Request::Publish(publish.clone());
         let imported = self.if_permitted(request, |_, batch, touched| {
-            batch.execute_import(key, &publish.borrowed(), step, touched)
+            batch.execute_import(key, &publish.borrowed(), target, touched)
         });
         match imported.await? {
-            Ok(()) => Ok(()),
+            Ok(is_durable) => Ok(is_durable),
             Err(Refusal::Destination { error, .. }) => Err(ImportError::Destination(error)),
             Err(Refusal::NotFound(_)) => {
                 Err(ImportError::Destination(TransferError::TargetDeleted))

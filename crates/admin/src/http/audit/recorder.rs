@@ -10,7 +10,7 @@ use menzil_base::host;
 use super::pending::PendingRecord;
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
-use crate::http::response::error::MayHaveActed;
+use crate::http::response::error::{HadNoEffect, MayHaveActed};
 use crate::http::routes::effect::{Action, Recording};
 use crate::http::routes::fields::{Field, Source, Usage};
 use crate::http::routes::options::Options;
@@ -70,7 +70,7 @@ pub(crate) async fn change(
 }
 
 async fn add_outcome(mut record: PendingRecord, action: &Action, response: Response) -> Reply {
-    if !response.status().is_success() {
+    if !response.status().is_success() || response.extensions().get::<HadNoEffect>().is_some() {
         // An appended action is one command, which is refused as a whole.
         let may_have_acted = action.recording != Recording::Appended
             && response.extensions().get::<MayHaveActed>().is_some();

@@ -1,15 +1,18 @@
 //! Imports the lines of an export into a queue.
 
+mod position;
 mod result;
 mod upload;
 
 use menzil_base::entropy::entropy;
 use menzil_core::import::{LINES_REMEMBERED, LineId};
-use menzil_core::{ActionStep, Publish, Right, Subject};
-use menzil_model::Name;
+use menzil_core::{ActionStep, ImportTarget, Publish, Right, Subject};
+use menzil_model::{Name, QueueId};
 use menzil_node::client::{Client, ImportError};
+use menzil_node::moment::Moment;
 
-use self::result::MessagesImported;
+use self::position::Position;
+use self::result::{ImportStop, MessagesImported};
 use self::upload::Upload;
 use super::messages::HEADER_FRAME_BYTES;
 use super::selection::find_destination;
@@ -17,6 +20,7 @@ use crate::http::access::caller::allowed;
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
 use crate::http::request::fields::Short;
+use crate::http::response::error::HadNoEffect;
 use crate::message_lines;
 
 /// The largest integer that every JSON parser reads exactly.
@@ -43,7 +47,7 @@ type Line = (u64, Result<Publish, ImportError>);
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/import", tag = "messages", params(
     ("import_id" = Option<u64>, Query, description = "A random number. Repeating the latest request with this number stores nothing twice. The body can then have 8,192 lines"),
     ("first_line" = Option<u64>, Query, description = "The number of the body's first line in the whole import; 1 by default"),
-    ("earlier_bytes" = Option<u64>, Query, description = "The `bytes` of the response to the preceding lines. It keeps a stream from discarding them after a restart or a change of leader"),
+    ("import_position" = Option<String>, Query, description = "From the response to the preceding lines. With it, the import stops if a deletion or a restart has removed them, or a stream would discard them"),
 ), request_body(content = String, content_type = "application/x-ndjson"),
     responses((status = 200, body = MessagesImported))))]
 pub(crate) async fn import_messages(
@@ -52,7 +56,7 @@ pub(crate) async fn import_messages(
     query: Query,
     request: axum::extract::Request,
 ) -> Reply {
-    check_destination(&change, &name).await?;
+    let queue = check_destination(&change, &name).await?;
     let parser = Parser {
         node: Arc::clone(&change.node),
         queue: name.name(),
@@ -65,19 +69,18 @@ pub(crate) async fn import_messages(
         )));
     }
     let mut upload = Upload::new(&change, request.into_body());
-    let mut result = MessagesImported::new(query.number("earlier_bytes")?.unwrap_or(0));
+    let mut result = resume(&change, &query, queue, parser.first_line)?;
     let action = (entropy() >> u64::BITS) as u64;
     let mut number = parser.first_line;
     loop {
         let mut batch = match upload.next_batch().await {
             Ok(Some(batch)) => batch,
-            Ok(None) => return ok(&result),
+            Ok(None) => return respond(&result),
             Err(error) if number == parser.first_line => return Err(error),
             // The caller and the audit trail must learn of the lines that were stored.
             Err(error) => {
-                let error = ImportError::Unavailable(error.reason().to_owned());
-                result.fail(number, error, &parser.queue);
-                return ok(&result);
+                result.abandon(number, &error);
+                return respond(&result);
             }
         };
         let texts = std::mem::take(&mut batch.lines);
@@ -86,10 +89,45 @@ pub(crate) async fn import_messages(
         let parser = parser.clone();
         let lines = blocking(move || Ok(parser.parse_all(first, texts))).await?;
         let stored = result.affected;
-        result = store(&change, name.name(), action, lines, result)
+        result = store(&change, name.name(), queue, action, lines, result)
             .await
             .map_err(|error| with_progress(error, stored, first))?;
     }
+}
+
+/// The result before the request's first line. It has stopped if earlier lines may be gone.
+fn resume(
+    change: &Change,
+    query: &Query,
+    queue: QueueId,
+    line: u64,
+) -> Result<MessagesImported, ApiError> {
+    let now = Moment::now(&change.node, &change.shard, queue);
+    let earlier = match query.text("import_position") {
+        Some(text) => Position::parse(text)?,
+        None => Position::new(now),
+    };
+    let mut result = MessagesImported::new(earlier);
+    if !earlier.moment.is_of(&change.shard, queue) {
+        let reason = "the queue was deleted during the import, with the earlier lines that it \
+                      still held; import them again";
+        result.stop(line, ImportStop::DestinationDeleted, reason.to_owned());
+    } else if earlier.has_transient && !earlier.moment.has_same_driver(&change.shard) {
+        let reason = "a restart or a change of leader may have removed the transient messages of \
+                      earlier lines; check the queue, and import the missing lines again";
+        result.stop(line, ImportStop::Restarted, reason.to_owned());
+    } else {
+        result.import_position.moment = now;
+    }
+    Ok(result)
+}
+
+fn respond(result: &MessagesImported) -> Reply {
+    let mut response = ok(result)?;
+    if result.affected == 0 {
+        response.extensions_mut().insert(HadNoEffect);
+    }
+    Ok(response)
 }
 
 /// The batch that begins at `line` has an unknown outcome, which a result cannot express.
@@ -104,19 +142,20 @@ fn with_progress(error: ApiError, stored: u64, line: u64) -> ApiError {
     ApiError::unavailable(reason).after_acting()
 }
 
-async fn check_destination(change: &Change, name: &Short) -> Result<(), ApiError> {
+async fn check_destination(change: &Change, name: &Short) -> Result<QueueId, ApiError> {
     let may_write = change.may(Subject::exchange(b"", Right::Write)).await?;
     allowed(
         may_write,
         "this needs write permission on exchange 'amq.default'",
     )?;
-    find_destination(change, name).map(drop)
+    find_destination(change, name)
 }
 
 /// Each batch has its own client, and so the permissions that the caller has now.
 async fn store(
     change: &Change,
-    queue: Name,
+    name: Name,
+    queue: QueueId,
     action: u64,
     lines: Vec<Line>,
     mut result: MessagesImported,
@@ -130,16 +169,20 @@ async fn store(
             }
             let step = ActionStep {
                 action,
-                earlier_bytes: result.bytes,
+                earlier_bytes: result.import_position.bytes,
             };
             let bytes = publish.as_ref().map_or(0, stored_bytes_max);
             let outcome = match publish {
-                Ok(publish) => client.import(publish, step, &mut waits).await,
+                Ok(publish) => {
+                    client
+                        .import(publish, ImportTarget { queue, step }, &mut waits)
+                        .await
+                }
                 Err(error) => Err(error),
             };
             match outcome {
-                Ok(()) => result.add_stored(bytes),
-                Err(error) => result.fail(number, error, &queue),
+                Ok(is_durable) => result.add_stored(bytes, is_durable),
+                Err(error) => result.fail(number, error, &name),
             }
         }
         Ok(result)

@@ -26,6 +26,10 @@ pub(crate) struct ApiError {
 #[derive(Clone, Copy)]
 pub(crate) struct MayHaveActed;
 
+/// Marks a successful response whose request changed nothing, so that it leaves no audit record.
+#[derive(Clone, Copy)]
+pub(crate) struct HadNoEffect;
+
 impl ApiError {
     pub(crate) fn new(status: StatusCode, error: &'static str, reason: impl Display) -> Self {
         Self {

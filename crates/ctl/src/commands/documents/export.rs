@@ -14,6 +14,7 @@ use super::request::{Selection, Server, failure_reason};
 use super::show::safe_json;
 use crate::error::{Error, Exit};
 use crate::output::safe;
+use crate::output_file::{DEFAULT_MODE, write_file};
 use crate::spreadsheet::{Cell, CsvWriter};
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -94,21 +95,32 @@ impl Arguments {
             lines: BufReader::with_capacity(BUFFER_BYTES, response),
             progress: &progress,
         };
-        // The file is created only now, so that a refused query leaves an earlier export intact.
-        let output: Box<dyn Write> = match &self.output {
-            Some(file) => Box::new(File::create(file).map_err(|error| {
-                Exit::Data.because(format!("cannot create {}: {error}", file.display()))
-            })?),
-            None => Box::new(io::stdout().lock()),
+        let written = match &self.output {
+            Some(name) => {
+                let mut is_created = false;
+                let written = write_file(name, DEFAULT_MODE, |file| {
+                    is_created = true;
+                    self.write(documents, file)
+                });
+                if !is_created && let Err(Failure::Output(error)) = &written {
+                    return Err(
+                        Exit::Data.because(format!("cannot create {}: {error}", name.display()))
+                    );
+                }
+                written
+            }
+            None => self.write(documents, io::stdout().lock()),
         };
-        let reason = match self.write(documents, BufWriter::with_capacity(BUFFER_BYTES, output)) {
+        let reason = match written {
             Ok(()) => {
                 progress.set_length(progress.position());
                 progress.finish();
                 return Ok(());
             }
             // The reader has enough, as in `export | head`.
-            Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+            Err(Failure::Output(error))
+                if error.kind() == io::ErrorKind::BrokenPipe && self.output.is_none() =>
+            {
                 return Ok(());
             }
             Err(Failure::Output(error)) => format!("cannot write: {error}"),
@@ -163,8 +175,9 @@ impl Arguments {
     fn write(
         &self,
         documents: Documents<'_, impl BufRead>,
-        mut output: impl Write,
+        output: impl Write,
     ) -> Result<(), Failure> {
+        let mut output = BufWriter::with_capacity(BUFFER_BYTES, output);
         let is_terminal = self.writes_to_terminal();
         match self.format() {
             Format::Ndjson if is_terminal => {

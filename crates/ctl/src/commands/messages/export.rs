@@ -1,8 +1,7 @@
 //! `menzil messages export`: writes the server's lines to a file or to standard output.
 
-use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, BufWriter, IsTerminal as _, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use indicatif::ProgressBar;
@@ -14,6 +13,7 @@ use crate::client::{Client, path};
 use crate::commands::documents::show::safe_json;
 use crate::error::{Error, Exit};
 use crate::output::warning;
+use crate::output_file::{DEFAULT_MODE, write_file};
 use crate::prompt::confirm;
 
 #[derive(Debug, Args)]
@@ -55,7 +55,10 @@ impl Arguments {
             progress_bar(total.map(|total| total.min(count)))
         };
         let written = match &self.output {
-            Some(file) => write_file(body, file, &bar),
+            Some(name) => write_file(name, DEFAULT_MODE, |file| {
+                write_lines(body, file, false, &bar)
+            })
+            .map_err(|error| io::Error::other(format!("{}: {error}", name.display()))),
             None => write_lines(body, io::stdout().lock(), is_shown, &bar),
         };
         let missing = header("menzil-expected")
@@ -106,49 +109,6 @@ fn report_unexamined(report: &Value) -> Result<(), Error> {
         warning(&note);
     }
     Ok(())
-}
-
-/// The file is synced, because its messages may be deleted from their queue next.
-fn write_file(body: impl Read, name: &Path, bar: &ProgressBar) -> io::Result<Value> {
-    let named = |error: io::Error| io::Error::other(format!("{}: {error}", name.display()));
-    if name.is_file() {
-        return replace_file(body, name, bar).map_err(named);
-    }
-    let file = File::create(name).map_err(named)?;
-    let report = write_lines(body, &file, false, bar)?;
-    if name.is_file() {
-        file.sync_all().map_err(named)?;
-        sync_directory_of(name).map_err(named)?;
-    }
-    Ok(report)
-}
-
-/// The earlier file stays until the whole response is on disk, if its directory is writable.
-fn replace_file(body: impl Read, name: &Path, bar: &ProgressBar) -> io::Result<Value> {
-    // Opening it refuses a read-only file, which a rename would replace.
-    let earlier = File::options().write(true).open(name)?;
-    let name = name.canonicalize()?;
-    let temporary = match tempfile::NamedTempFile::new_in(name.parent().unwrap_or(&name)) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            earlier.set_len(0)?;
-            let report = write_lines(body, &earlier, false, bar)?;
-            earlier.sync_all()?;
-            return Ok(report);
-        }
-        created => created?,
-    };
-    let file = temporary.as_file();
-    file.set_permissions(earlier.metadata()?.permissions())?;
-    let report = write_lines(body, file, false, bar)?;
-    file.sync_all()?;
-    temporary.persist(&name)?;
-    sync_directory_of(&name)?;
-    Ok(report)
-}
-
-fn sync_directory_of(file: &Path) -> io::Result<()> {
-    let file = file.canonicalize()?;
-    File::open(file.parent().unwrap_or(&file))?.sync_all()
 }
 
 /// Returns the server's report of missing messages, which is not written, or null.

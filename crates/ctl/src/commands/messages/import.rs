@@ -5,13 +5,11 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use clap::Args;
 use indicatif::ProgressBar;
-use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::{messages, progress_bar};
 use crate::client::Client;
@@ -20,8 +18,6 @@ use crate::importer::{ImportBatch, Importer};
 use crate::output::{escaped, line, warning};
 
 const LINE_BYTES_MAX: u64 = 1 << 30;
-/// The exit code after a second interrupt, which does not wait for the request.
-const EXIT_INTERRUPTED: i32 = 130;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -29,7 +25,7 @@ pub(super) struct Arguments {
     queue: String,
     /// Output of `menzil messages export`; - is standard input
     file: PathBuf,
-    /// How long to retry while the server is unavailable
+    /// How long to retry at a full queue or unavailable server
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u64,
 }
@@ -87,7 +83,7 @@ impl Arguments {
 
 impl Import {
     fn send_all(&mut self, mut input: impl BufRead) -> Result<(), Error> {
-        let is_interrupted = watch_signals();
+        let is_interrupted = self.importer.watch_signals();
         let mut text = Vec::new();
         for number in 1.. {
             match read_line(&mut input, &mut text, &is_interrupted) {
@@ -109,21 +105,13 @@ impl Import {
     }
 
     fn send_batch(&mut self) -> Result<(), Error> {
-        let batch = std::mem::take(&mut self.batch);
-        let Some((first, last)) = batch.numbers().first().zip(batch.numbers().last()) else {
-            return Ok(());
-        };
-        let failures = self.importer.send(&batch).map_err(|error| {
-            error.exit.because(format!(
-                "lines {first}-{last} may have been stored, and later ones were not sent: {error}"
-            ))
-        })?;
-        self.imported += batch.numbers().len().saturating_sub(failures.len()) as u64;
+        let outcome = self.importer.send(std::mem::take(&mut self.batch));
+        self.imported += outcome.stored;
         self.bar.set_position(self.imported);
-        for (number, reason) in failures {
+        for (number, reason) in outcome.failures {
             self.fail(number, reason);
         }
-        Ok(())
+        outcome.error.map_or(Ok(()), Err)
     }
 
     fn fail(&mut self, number: u64, reason: String) {
@@ -186,18 +174,4 @@ fn read_line(
         return Err(io::Error::other("a line must be shorter than 1 GiB"));
     }
     Ok(bytes)
-}
-
-/// Without the handlers, a signal ends the command before it says where to continue.
-fn watch_signals() -> Arc<AtomicBool> {
-    let flag = Arc::default();
-    for signal in [SIGINT, SIGTERM] {
-        let _ = signal_hook::flag::register_conditional_shutdown(
-            signal,
-            EXIT_INTERRUPTED,
-            Arc::clone(&flag),
-        );
-        let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
-    }
-    flag
 }

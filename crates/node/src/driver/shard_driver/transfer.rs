@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use menzil_core::{
-    ActionStep, ChannelKey, DryRunTotals, PublishRef, ReceiveLimits, Refusal, TransferError,
+    ChannelKey, DryRunTotals, ImportTarget, PublishRef, ReceiveLimits, Refusal, TransferError,
     TransferTarget,
 };
 use menzil_model::{ConnectionId, Message, QueueId, Sequence};
@@ -59,12 +59,12 @@ impl Batch<'_> {
         &mut self,
         key: ChannelKey,
         publish: &PublishRef<'_>,
-        step: ActionStep,
+        target: ImportTarget,
         touched: &mut FlushList,
-    ) -> Result<(), Refusal> {
+    ) -> Result<bool, Refusal> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
-        shard.execute_import(outlet.now_ms, key, publish, step, log, &mut outlet)
+        shard.execute_import(outlet.now_ms, key, publish, target, log, &mut outlet)
     }
 
     /// See [`menzil_core::Shard::delete_messages`].

@@ -4,19 +4,21 @@ use menzil_core::TransferError;
 use menzil_model::Name;
 use menzil_node::client::ImportError;
 
+use super::position::Position;
 use crate::http::prelude::*;
 
 /// The most failed lines that a response names.
 const FAILURES_MAX: usize = 1000;
 
 /// What became of the lines. The import is complete only if `failed` is 0.
-#[derive(Default, Serialize)]
+#[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct MessagesImported {
     /// Messages that were stored, also by an earlier request with the same `import_id`.
     pub(super) affected: u64,
-    /// An upper bound of the bytes stored, including `earlier_bytes`.
-    pub(super) bytes: u64,
+    /// Pass it with the following lines of the same import.
+    #[cfg_attr(test, schema(value_type = String))]
+    pub(super) import_position: Position,
     /// Lines that were not imported, including those from `stopped_line` on.
     failed: u64,
     /// The first 1,000 lines that failed alone.
@@ -39,24 +41,57 @@ struct FailedLine {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-enum ImportStop {
+pub(super) enum ImportStop {
+    Denied,
     DestinationDeleted,
     DestinationFull,
     DiskFull,
+    Restarted,
+    StreamFull,
     Unavailable,
 }
 
 impl MessagesImported {
-    pub(super) fn new(earlier_bytes: u64) -> Self {
+    pub(super) fn new(import_position: Position) -> Self {
         Self {
-            bytes: earlier_bytes,
-            ..Self::default()
+            affected: 0,
+            import_position,
+            failed: 0,
+            failures: Vec::new(),
+            stopped: None,
+            stopped_line: None,
+            reason: None,
         }
     }
 
-    pub(super) fn add_stored(&mut self, bytes: u64) {
+    pub(super) fn add_stored(&mut self, bytes: u64, is_durable: bool) {
         self.affected += 1;
-        self.bytes = self.bytes.saturating_add(bytes);
+        let position = &mut self.import_position;
+        position.bytes = position.bytes.saturating_add(bytes);
+        position.has_transient |= !is_durable;
+    }
+
+    /// Only the first stop is reported.
+    pub(super) fn stop(&mut self, line: u64, stop: ImportStop, reason: String) {
+        if !self.has_stopped() {
+            self.stopped = Some(stop);
+            self.stopped_line = Some(line);
+            self.reason = Some(reason);
+        }
+    }
+
+    /// Stops because the rest of the body cannot be read, or may not be.
+    pub(super) fn abandon(&mut self, line: u64, error: &ApiError) {
+        self.failed += 1;
+        if matches!(
+            error.status(),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+        ) {
+            let reason = "the user lost its login or a tag during the import; log in again";
+            self.stop(line, ImportStop::Denied, reason.to_owned());
+        } else {
+            self.stop(line, ImportStop::Unavailable, error.reason().to_owned());
+        }
     }
 
     pub(super) fn has_stopped(&self) -> bool {
@@ -79,10 +114,8 @@ impl MessagesImported {
             ImportError::Unavailable(reason) => (Some(ImportStop::Unavailable), reason),
             ImportError::Destination(error) => (stop_of(error), error.describe(queue.as_bytes())),
         };
-        if stop.is_some() {
-            self.stopped = stop;
-            self.stopped_line = Some(line);
-            self.reason = Some(reason);
+        if let Some(stop) = stop {
+            self.stop(line, stop, reason);
         } else if self.failures.len() < FAILURES_MAX {
             self.failures.push(FailedLine { line, reason });
         }
@@ -95,8 +128,8 @@ fn stop_of(error: TransferError) -> Option<ImportStop> {
         TransferError::TargetFull
         | TransferError::TargetBusy
         | TransferError::ConsumersBusy
-        | TransferError::OnwardFull
-        | TransferError::StreamFull => Some(ImportStop::DestinationFull),
+        | TransferError::OnwardFull => Some(ImportStop::DestinationFull),
+        TransferError::StreamFull => Some(ImportStop::StreamFull),
         TransferError::DiskFull => Some(ImportStop::DiskFull),
         TransferError::NotReady
         | TransferError::TooLarge

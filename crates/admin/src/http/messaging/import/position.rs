@@ -1,0 +1,46 @@
+//! What an import carries from one request to the next, because the server forgets it in a restart.
+
+use menzil_node::moment::Moment;
+
+use crate::http::prelude::*;
+
+#[derive(Clone, Copy)]
+pub(super) struct Position {
+    /// Identifies the destination, and the leader that holds its transient messages.
+    pub(super) moment: Moment,
+    /// An upper bound of the bytes stored.
+    pub(super) bytes: u64,
+    pub(super) has_transient: bool,
+}
+
+impl Position {
+    pub(super) fn new(moment: Moment) -> Self {
+        Self {
+            moment,
+            bytes: 0,
+            has_transient: false,
+        }
+    }
+
+    pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
+        let numbers: Option<Vec<u64>> = text.split('-').map(|one| one.parse().ok()).collect();
+        let Some(&[queue, driver, last_fact, time_ms, bytes, transient]) = numbers.as_deref()
+        else {
+            return Err(ApiError::bad_request(
+                "import_position: pass the value from the previous response",
+            ));
+        };
+        Ok(Self {
+            moment: Moment::from_numbers([queue, driver, last_fact, time_ms]),
+            bytes,
+            has_transient: transient != 0,
+        })
+    }
+}
+
+impl Serialize for Position {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let transient = u8::from(self.has_transient);
+        serializer.collect_str(&format_args!("{}-{}-{transient}", self.moment, self.bytes))
+    }
+}
