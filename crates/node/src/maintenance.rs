@@ -4,6 +4,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+use menzil_base::config::Redirect;
 use tokio::sync::Notify;
 
 /// The stage of a drain.
@@ -32,11 +33,29 @@ const DEFERRED: u8 = 0x80;
 pub struct Maintenance {
     state: AtomicU8,
     is_stopping: AtomicBool,
+    is_redirecting: AtomicBool,
     /// Notified when the closing of connections is deferred.
     pub(crate) deferred: Notify,
 }
 
 impl Maintenance {
+    pub(crate) fn new(redirect: Redirect) -> Self {
+        let maintenance = Self::default();
+        maintenance.set_redirect(redirect);
+        maintenance
+    }
+
+    /// Applies `mqtt_redirect`. Clients that are redirected temporarily return to their sessions.
+    pub fn set_redirect(&self, redirect: Redirect) {
+        self.is_redirecting
+            .store(redirect == Redirect::Temporary, Ordering::Release);
+    }
+
+    #[inline]
+    pub(crate) fn is_redirecting(&self) -> bool {
+        self.is_redirecting.load(Ordering::Acquire)
+    }
+
     pub(crate) fn set(&self, stage: Stage, defers: bool) {
         let flag = if defers { DEFERRED } else { 0 };
         self.state.store(stage as u8 | flag, Ordering::Release);

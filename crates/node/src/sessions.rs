@@ -4,6 +4,7 @@
 pub mod anonymous;
 pub mod authorization;
 pub mod bridges;
+pub mod cleared_passwords;
 pub mod import;
 pub mod permissions;
 pub mod review;

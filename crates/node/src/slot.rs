@@ -30,7 +30,7 @@ struct OpenChannels(BTreeSet<ChannelId>);
 impl ConnectionSlot {
     /// Admits a connection to a virtual host if permissions and limits allow it.
     /// [`OpenError::Down`] means that the authorization backend is unreachable, or that this node
-    /// no longer leads the virtual host.
+    /// no longer leads the virtual host. Any refusal renews the queues that the user has read.
     pub async fn take(
         node: &Arc<Node>,
         link: &ConnectionHandle,
@@ -41,33 +41,37 @@ impl ConnectionSlot {
             let group = (node.cluster.as_ref()).and_then(|one| one.group_of(ask.vhost));
             group.map_or(OpenError::NotFound, |_| OpenError::Down)
         })?;
+        let slot = Self::admit(node, &shard, identity, ask).await;
+        if slot.is_ok() {
+            link.set_shard(shard);
+        } else if !link.protocol.is_mqtt() {
+            shard.batch(node).renew_queues_of(identity.name.clone());
+        }
+        slot
+    }
+
+    async fn admit(
+        node: &Arc<Node>,
+        shard: &Arc<ShardDriver>,
+        identity: &Identity,
+        ask: PermissionCheck<'_>,
+    ) -> Result<Self, OpenError> {
         if !identity
             .may(&node.users, ask)
             .await
             .ok_or(OpenError::Down)?
         {
-            // An external backend reports no revocation, so this is its first sign.
-            if ask.client_id.is_some()
-                || !node
-                    .settings
-                    .auth_backends
-                    .iter()
-                    .all(|step| step == "internal")
-            {
-                shard.hold_for_refused(node, &identity.name, ask.client_id);
-            }
             return Err(OpenError::Refused);
         }
         let user = limited_user(identity);
         let of_user = user_limit(node, &user, Limits::CONNECTIONS);
-        let (slot, here) = Self::count(node, user, &shard, of_user)?;
+        let (slot, here) = Self::count(node, user, shard, of_user)?;
         if node.cluster.is_some() && node.catalog.read().user_limits.get([&slot.user]).is_some() {
             let elsewhere = Box::pin(cluster::refresh(node, &slot.user)).await;
             if let Some(limit) = of_user.filter(|limit| here + elsewhere.connections > *limit) {
                 return Err(OpenError::UserLimit(limit));
             }
         }
-        link.set_shard(shard);
         Ok(slot)
     }
 

@@ -136,7 +136,7 @@ impl Startup {
             clock,
             stop_requested: tokio::sync::Notify::new(),
             refusal_log_limiter: menzil_base::rate_limit::RateLimiter::default(),
-            maintenance: crate::maintenance::Maintenance::default(),
+            maintenance: crate::maintenance::Maintenance::new(settings.mqtt_redirect),
             catalog: Arc::clone(&users.catalog),
             topic_rules: Arc::clone(&users.topics.rules),
             logins: access::Logins::default(),

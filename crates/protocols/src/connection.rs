@@ -554,5 +554,9 @@ impl<H: Handler> Drop for Task<H> {
     /// Also runs after a panic and when the runtime shuts down.
     fn drop(&mut self) {
         self.0.leave();
+        let ConnectionState { node, link, .. } = self.0.state();
+        if !link.protocol.is_mqtt() {
+            menzil_node::sessions::cleared_passwords::after_disconnect(node, link, None);
+        }
     }
 }

@@ -37,6 +37,7 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     node.users.reload(&settings)?;
     node.tls.replace(tls);
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
+    node.maintenance.set_redirect(settings.mqtt_redirect);
     for (name, service) in services {
         let own = listeners.iter().find(|one| one.name == *name);
         let own = own.map_or(&settings, |one| &one.settings);

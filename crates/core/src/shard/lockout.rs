@@ -26,7 +26,9 @@ const RECHECK_DELAY_MS: u64 = 1000;
 pub(super) struct Lockout {
     /// Whether the node refuses clients.
     pub(super) is_active: bool,
-    /// When it last began to accept them again.
+    /// Whether it redirects MQTT clients temporarily.
+    is_redirecting: bool,
+    /// When it last began to accept clients again.
     ended_at: u64,
     /// The offline sessions whose timers start when the lockout ends.
     pub(super) sessions: BTreeSet<QueueId>,
@@ -50,10 +52,11 @@ pub(super) struct Lockout {
 }
 
 impl Shard {
-    /// Sets whether the node refuses clients.
+    /// Sets whether the node refuses all clients, and whether it redirects MQTT clients temporarily.
     #[doc(hidden)]
     #[inline]
-    pub fn set_locked_out(&mut self, now: u64, is_active: bool) {
+    pub fn set_locked_out(&mut self, now: u64, is_active: bool, is_redirecting: bool) {
+        self.lockout.is_redirecting = is_redirecting;
         if std::mem::replace(&mut self.lockout.is_active, is_active) {
             self.lockout.ended_at = now;
         }
@@ -199,7 +202,7 @@ impl Shard {
 
     /// After a lockout, starts the timers of a bounded number of sessions.
     pub(super) fn restart_session_timers(&mut self, cx: &mut Context<'_>) {
-        if self.lockout.is_active {
+        if self.lockout.pauses_sessions() {
             return;
         }
         for _ in 0..EXPIRED_PER_CALL {
@@ -217,14 +220,19 @@ impl Lockout {
     }
 
     pub(super) fn prevents_expiry(&self, id: QueueId) -> bool {
-        self.is_active || self.is_on_hold(id)
+        self.pauses_sessions() || self.is_on_hold(id)
+    }
+
+    pub(super) fn pauses_sessions(&self) -> bool {
+        self.is_active || self.is_redirecting
     }
 
     /// Since when clients could have used a queue and did not. `None` while they cannot.
     pub(super) fn unused_since(&self, queue: &Queue) -> Option<u64> {
+        let refused_at = self.users.refused_at(queue.definition.id);
         let may_be_source = queue.is_durable() && self.link_sources.contains(&Name::empty());
         (!self.is_active && !may_be_source && !self.keeps(queue))
-            .then(|| queue.unused_since.max(self.ended_at))
+            .then(|| queue.unused_since.max(self.ended_at).max(refused_at))
     }
 
     /// Whether the queue is on hold, or would be at risk if it were not the source of a link.
@@ -236,7 +244,7 @@ impl Lockout {
     }
 
     pub(super) fn has_timers_to_restart(&self) -> bool {
-        !self.sessions.is_empty() && !self.is_active
+        !self.sessions.is_empty() && !self.pauses_sessions()
     }
 
     /// Applies a metadata fact, if it concerns a hold or the users of a queue.

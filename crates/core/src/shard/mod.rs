@@ -691,6 +691,14 @@ impl Shard {
                 LinkOutput::PublishRefused(refusal),
             );
         }
+        if refusal.is_own_limit()
+            || matches!(
+                refusal,
+                Refusal::QueueLimit { .. } | Refusal::ConsumerLimit(_)
+            )
+        {
+            self.note_refusal(cx.now, key.connection);
+        }
         if refusal.is_own_limit() {
             self.hold_queues_of_channel(key, cx.log);
         }

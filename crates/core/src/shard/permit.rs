@@ -64,10 +64,10 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
+        self.note_refusal(now, key.connection);
         self.flush_blocked_channel_requests(&mut cx, key);
         if self.clients.channels.contains_key(&key) {
             self.hold_queues_of_channel(key, cx.log);
-            self.hold_refused_queue(key, request, cx.log);
             self.refuse_request(
                 &mut cx,
                 key,

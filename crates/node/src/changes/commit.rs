@@ -181,7 +181,9 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
         let has_any = if node.cluster.is_some() {
             crate::sessions::review::end_sessions_of_deleted(node, &shard, changed)
         } else {
-            shard.revoke_sessions(node, &users)
+            shard.revoke_sessions(node, |stored| {
+                crate::sessions::review::is_owned_by(node, stored, &users)
+            })
         };
         if has_any {
             // If this fails, the next leader ends them.

@@ -5,6 +5,7 @@ mod access;
 mod audit;
 mod ingest;
 mod lock;
+mod lockout;
 mod moves;
 mod mqtt;
 mod observe;
@@ -161,9 +162,11 @@ impl ShardDriver {
         let now_ms = self.now_ms(node);
         state.shard.set_arrival_time(now_ms);
         state.shard.set_trace_time(now_ms);
-        state
-            .shard
-            .set_locked_out(now_ms, node.maintenance.locks_out());
+        state.shard.set_locked_out(
+            now_ms,
+            node.maintenance.locks_out(),
+            node.maintenance.is_redirecting(),
+        );
         let mut log = node.log.of(self.id, &self.marks);
         if state.shard.is_resumable()
             && let Some(proposal) = log.proposal()

@@ -4,8 +4,8 @@
 //! limits only if `mqtt_anonymous_user` names that user.
 
 use menzil_base::config::ANONYMOUS;
-use menzil_core::SessionOwner;
-use menzil_model::Name;
+use menzil_core::{SessionClient, SessionOwner, Shard};
+use menzil_model::{Name, QueueId};
 
 use crate::access::{self, Identity};
 use crate::driver::Node;
@@ -49,6 +49,29 @@ pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
     }
 }
 
+/// Whether the session belongs to this client. Two listeners may have different users of one name.
+pub fn is_owner(node: &Node, identity: &Identity, client: &SessionClient) -> bool {
+    let owner = &client.owner;
+    let scopes = [client.listener.as_bytes(), identity.scope.as_bytes()];
+    owner.admits(&owner_of(node, identity))
+        && (owner.is_anonymous()
+            || !node
+                .users
+                .table()
+                .has_namesake(owner.name().as_bytes(), scopes))
+}
+
+/// The session with that client identifier, if it is offline and belongs to this client.
+pub fn offline_session(
+    node: &Node,
+    shard: &Shard,
+    identity: &Identity,
+    client_id: &[u8],
+) -> Option<QueueId> {
+    let client = shard.session_client(shard.session_id(client_id)?)?;
+    (client.connection.is_none() && is_owner(node, identity, &client)).then_some(client.session)
+}
+
 /// Whether sessions record that a file defines this user. Once it is removed, only that mark tells
 /// it from an external backend's user. Earlier releases cannot continue a marked connection.
 pub(super) fn marks_file_user(node: &Node, name: &Name, scope: &Name) -> bool {
@@ -61,7 +84,13 @@ pub(super) fn marks_file_user(node: &Node, name: &Name, scope: &Name) -> bool {
 
 /// That owner as a session stores it. `None` if the record has no room for the name and the scope.
 pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
-    owner_of(node, identity).encode_on(identity.scope.as_bytes())
+    let stored = owner_of(node, identity).encode_on(identity.scope.as_bytes())?;
+    let is_internal =
+        identity.stamp.is_some() || identity.authority.account().is_some() || identity.is_owner;
+    if is_internal || !node.has_feature_level(3) {
+        return Some(stored);
+    }
+    Some(SessionOwner::mark_external(stored))
 }
 
 /// Version 0.1.0 stored the sessions of anonymous clients under a plain user name. If no user has

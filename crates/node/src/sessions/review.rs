@@ -16,11 +16,12 @@ use crate::access::{self, Identity, PermissionCache, PermissionCheck, Subject};
 use crate::catalog::Catalog;
 use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, FlushList};
-use crate::users::UserTable;
+use crate::users::{Account, UserTable};
 
 /// Makes queues forget the affected users who have only declared them and may not read them, because
 /// those have no right to lose. Call it while the previous permissions still apply.
 pub(crate) fn before_change(node: &Node, changed: &Catalog) {
+    super::cleared_passwords::before_change(node, changed);
     for (vhost, users) in affected_users(node, changed) {
         let Some(shard) = node.shards.get(vhost.as_bytes()) else {
             continue;
@@ -66,7 +67,11 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         let Some(shard) = node.shards.get(vhost.as_bytes()) else {
             continue;
         };
-        let is_selected = |stored: &Name| users.contains(SessionOwner::decode(stored).name());
+        // A user of the settings gets access to a new virtual host through such a change.
+        shard.apply_configured_users(node);
+        let is_selected = |stored: &Name| {
+            users.contains(SessionOwner::decode(stored).name()) && !is_of_backend(node, stored)
+        };
         let has_any = shard.change_sessions(node, is_selected, |client, batch, touched| {
             if client.connection.is_none() || has_internal_rights(node, client) {
                 let rights = rights_of_session(rules.as_deref(), node, client);
@@ -99,27 +104,50 @@ fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, used: &[(Name, Queue
 }
 
 fn may_read(node: &Node, shard: &ShardDriver, queue: &Name, user: &Name) -> bool {
-    access::absent(&node.users, user).may_now(PermissionCheck {
-        subject: Subject::Queue(queue.as_bytes(), Right::Read),
-        ..PermissionCheck::virtual_host(shard.name.as_bytes())
-    })
+    !node.users.is_mqtt_only(user.as_bytes())
+        && access::absent(&node.users, user).may_now(PermissionCheck {
+            subject: Subject::Queue(queue.as_bytes(), Right::Read),
+            ..PermissionCheck::virtual_host(shard.name.as_bytes())
+        })
 }
 
-/// Begins the holds that a crash or a change of leader has prevented.
+/// Begins the holds after a change of the settings, and those that a crash or a change of leader
+/// has prevented.
 fn review_queue_users(node: &Node, shard: &ShardDriver) {
-    if !has_any_internal_rights(node) {
-        return;
-    }
+    shard.apply_configured_users(node);
     let catalog = node.catalog.read();
-    let is_internal = |name: &Name| {
-        catalog.users.get([name]).is_some() || catalog.deleted_users.get([name]).is_some()
-    };
-    let mut used = shard.inspect(|shard| shard.queue_users(is_internal));
+    let mut used = shard.inspect(|shard| shard.queue_users(|_| true));
+    used.retain(|(_, user)| is_internal_user(node, user));
     // A publisher that declares a queue may never have had the read permission.
     used.retain(|(_, user)| {
         user.is_reader || catalog.permissions.get([&user.name, &shard.name]).is_none()
     });
     hold_unreadable_queues(node, shard, &used);
+}
+
+/// Whether the settings and the catalog tell if this user may read a queue.
+fn is_internal_user(node: &Node, user: &QueueUser) -> bool {
+    let name = user.name.as_bytes();
+    node.users.look(|all| {
+        let account = all.account(name);
+        let is_disabled_guest = account.is_none() && all.table.decides(name);
+        let is_removed = user.is_configured && account.is_none_or(Account::is_mqtt_only);
+        let is_known = account.is_some_and(|account| !account.is_mqtt_only())
+            || all.catalog.deleted_users.get([name]).is_some();
+        is_removed || (is_known || is_disabled_guest) && has_any_internal_rights(node)
+    })
+}
+
+/// Whether a session's stored owner is one of these internal users.
+pub(crate) fn is_owned_by(node: &Node, stored: &Name, users: &BTreeSet<&Name>) -> bool {
+    let owner = SessionOwner::decode(stored);
+    !owner.is_anonymous() && users.contains(owner.name()) && !is_of_backend(node, stored)
+}
+
+/// Whether a session's stored owner is an external backend's user, whom no change to an internal
+/// user of the same name affects.
+fn is_of_backend(node: &Node, stored: &Name) -> bool {
+    SessionOwner::is_external(stored) && !has_only_internal_rights(node)
 }
 
 /// Reviews all offline sessions, ingest rules and captures, at startup and after a reload.
@@ -141,7 +169,7 @@ pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
     let is_removed = |stored: &Name| {
         let owner = SessionOwner::decode(stored);
         let name = owner.name().as_bytes();
-        previous.defines(name) && !current.defines(name)
+        previous.defines(name) && !current.defines(name) && !is_of_backend(node, stored)
     };
     for shard in node.shards.all() {
         shard.change_sessions(node, is_removed, |client, batch, touched| {
@@ -182,7 +210,8 @@ pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog:
     let Some(last) = new().map(|(_, number)| *number).max() else {
         return false;
     };
-    let has_any = shard.revoke_sessions(node, &new().map(|([user], _)| user).collect());
+    let users: BTreeSet<_> = new().map(|([user], _)| user).collect();
+    let has_any = shard.revoke_sessions(node, |stored| is_owned_by(node, stored, &users));
     shard.set_users_deleted_through(node, last);
     has_any
 }
@@ -214,8 +243,13 @@ pub(super) fn review_session(
     batch.review_rules(client.session, rights.clone(), touched);
     if has_internal_rights(node, client) {
         apply_permissions(node, (vhost, client), rights.as_deref(), batch, touched);
-    } else if is_internal_user_locked_out(node, vhost, client, batch.shard()) {
-        // An external backend may have a user of the same name, so nothing is suspended.
+        return;
+    }
+    if batch.shard().has_external_owner(client.session) {
+        return;
+    }
+    if is_internal_user_locked_out(node, vhost, client, batch.shard()) {
+        // Earlier releases did not mark an external backend's users, so nothing is suspended.
         batch.hold_queue_by_id(client.session, touched);
     } else if let SessionOwner::Unmarked(name) = &client.owner
         && !anonymous::is_anonymous_name(node, name)
@@ -235,9 +269,25 @@ fn is_internal_user_locked_out(
 ) -> bool {
     let name = client.owner.name().as_bytes();
     if node.users.look(|all| all.account(name).is_none()) {
-        return matches!(client.owner, SessionOwner::User(_));
+        return matches!(client.owner, SessionOwner::User(_)) || node.users.table().decides(name);
     }
-    has_any_internal_rights(node) && !may_resume(node, vhost, client, shard)
+    if has_any_internal_rights(node) {
+        !may_resume(node, vhost, client, shard)
+    } else {
+        is_refused_by_files(node, client)
+    }
+}
+
+fn is_refused_by_files(node: &Node, client: &SessionClient) -> bool {
+    let (SessionOwner::User(user) | SessionOwner::Unmarked(user)) = &client.owner else {
+        return false;
+    };
+    // A session does not record whether its client had a certificate, so a password is assumed.
+    let scope = client.listener.as_bytes();
+    node.users
+        .table()
+        .objection(user.as_bytes(), scope, &client.client_id)
+        .is_some()
 }
 
 /// Whether a dynamic security file forbids a subscription. Unlike other topic rules, it may allow
@@ -301,7 +351,8 @@ fn permissions_of(node: &Node, vhost: &Name, client: &SessionClient) -> Option<P
 }
 
 fn may_resume(node: &Node, vhost: &Name, client: &SessionClient, shard: &Shard) -> bool {
-    identity_of(node, client).may_now(PermissionCheck::virtual_host(vhost.as_bytes()))
+    !is_refused_by_files(node, client)
+        && identity_of(node, client).may_now(PermissionCheck::virtual_host(vhost.as_bytes()))
         && permissions_of(node, vhost, client)
             .is_none_or(|mut all| !all.forbids_resuming(shard, &client.client_id))
 }

@@ -5,7 +5,8 @@
 //!
 //! Invariant: a table is immutable; a reload replaces it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
 
 use menzil_base::config::{Settings, User};
 use menzil_base::password::{PasswordHash, ScramKeys};
@@ -21,6 +22,7 @@ pub struct UserTable {
     /// The number of each scope's set of files. That of the top-level settings is 0.
     files: BTreeMap<Vec<u8>, usize>,
     has_guest: bool,
+    configured_names: Arc<BTreeSet<Name>>,
     pub(super) loopback_only: HashSet<Vec<u8>>,
     /// The hash checked for an unknown user, so that the check takes as long as for a real one.
     pub(super) nobody: PasswordHash,
@@ -71,7 +73,9 @@ impl UserTable {
         if entries.keys().any(|name| name.len() > Name::BYTES_MAX) {
             return Err(NAME_TOO_LONG.to_owned());
         }
+        let names = settings.users.keys().map(|name| Name::cut(name.as_bytes()));
         Ok(Self {
+            configured_names: Arc::new(names.collect()),
             has_guest: settings.guest,
             entries,
             files: numbers,
@@ -86,6 +90,11 @@ impl UserTable {
                 .values()
                 .find_map(|user| user.scram_sha_256.clone()),
         })
+    }
+
+    /// The users of the settings themselves. Those of other files cannot use queues.
+    pub(crate) fn configured_names(&self) -> Arc<BTreeSet<Name>> {
+        Arc::clone(&self.configured_names)
     }
 
     /// Whether the settings or their files define this user.
@@ -121,8 +130,12 @@ impl UserTable {
         one.zip(other).is_some_and(|(one, other)| one != other)
     }
 
-    /// Why the dynamic security file refuses an authenticated client, if it does.
+    /// Why the listener's files refuse an authenticated user, at CONNECT and in a review of its
+    /// session.
     pub fn objection(&self, user: &[u8], scope: &[u8], client_id: &[u8]) -> Option<&'static str> {
+        if self.is_foreign(user, scope) {
+            return Some("the user is only in the files of other listeners");
+        }
         let login = self.login(user, scope)?;
         if login.is_disabled {
             return Some("the client is disabled in the dynamic security file");

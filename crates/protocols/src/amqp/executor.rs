@@ -110,6 +110,7 @@ impl<'a> Executor<'a> {
             }
             (Command::ChannelOpened(key), Some(slot)) => {
                 if let Err(text) = slot.open_channel(key.channel) {
+                    self.batch.note_refusal();
                     self.done.violation = Some(Violation::new(Code::NotAllowed, text));
                     return Verdict::Denied;
                 }

@@ -134,6 +134,7 @@ impl<'a> Executor<'a> {
                 }
                 (Action::Begin(session), Some(slot)) => {
                     slot.open_channel(session).map_err(|why| {
+                        self.batch.note_refusal();
                         Stop::Close(Some(Fault::new(condition::NOT_ALLOWED, why)))
                     })?;
                 }

@@ -133,6 +133,16 @@ impl<'a> LazyBatch<'a> {
         }
     }
 
+    /// Renews the user's queues after a refusal that the shard does not see.
+    #[cold]
+    pub(crate) fn note_refusal(&mut self) {
+        if let Some(identity) = self.link.identity()
+            && let Some((batch, _)) = self.lock()
+        {
+            batch.renew_queues_of(identity.name);
+        }
+    }
+
     /// Unlocks the shard. The caller then flushes `touched`.
     pub(crate) fn finish(self) {
         drop(self.locked);

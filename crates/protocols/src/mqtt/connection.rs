@@ -17,6 +17,7 @@ use menzil_mqtt::{CloseReason, CompactInbound, Inbound, Login, MqttRelay};
 use menzil_node::access::PermissionCache;
 use menzil_node::driver::link::Refused;
 use menzil_node::moves::Exported;
+use menzil_node::sessions::cleared_passwords;
 use menzil_node::slot::takes_last_places;
 use menzil_node::tunnel_message::TunnelMessage;
 
@@ -224,7 +225,11 @@ impl Handler for Connection {
             ServerClose::Operator(_) => {
                 // A revoked login has the more specific reason code.
                 self.review();
-                self.disconnect(ReasonCode::AdministrativeAction);
+                let reloadable = self.service.reloadable();
+                match reloadable.redirect {
+                    Some(reason) => self.redirect(reason, &reloadable),
+                    None => self.disconnect(ReasonCode::AdministrativeAction),
+                }
             }
         }
     }
@@ -242,6 +247,8 @@ impl Handler for Connection {
         self.state
             .leave_shard(self.inbound.expand().disconnected().map(command));
         self.review_after_leaving();
+        let client_id: &[u8] = self.inbound.client_id();
+        cleared_passwords::after_disconnect(&self.state.node, &self.state.link, Some(client_id));
     }
 
     fn before_linger(&mut self) {

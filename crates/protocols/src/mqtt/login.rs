@@ -103,10 +103,10 @@ fn check_scope(
     let takes_any_name = service.certificate_login && service.certificate_any_user;
     let objection = if anonymous::stored_owner(node, identity).is_none() {
         Some("the user name and the listener's name may have 250 bytes together: shorten one")
-    } else if is_user && !takes_any_name && table.is_foreign(user, scope) {
-        Some("the user is only in the files of other listeners")
+    } else if is_user && !(takes_any_name && table.is_foreign(user, scope)) {
+        table.objection(user, scope, client_id)
     } else {
-        table.objection(user, scope, client_id).filter(|_| is_user)
+        None
     };
     objection.map_or(Ok(()), |why| Err(LoginRefused::Unproved(why).into()))
 }

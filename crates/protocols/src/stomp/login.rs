@@ -121,6 +121,11 @@ impl Connection {
 
     fn enter_shard(&mut self, connect: &Connect, auth_mechanism: &'static str) {
         if let Some(Err(why)) = (self.state.slot.as_mut()).map(|slot| slot.open_channel(CHANNEL)) {
+            if let Some(shard) = self.state.link.shard()
+                && let Some(identity) = self.state.link.identity()
+            {
+                shard.batch(&self.state.node).renew_queues_of(identity.name);
+            }
             return self.fail(&Fault::fatal("Bad CONNECT", why), log::info);
         }
         let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));

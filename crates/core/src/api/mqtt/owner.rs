@@ -33,6 +33,8 @@ const CERTIFICATE: u8 = 0xFD;
 const UNVERIFIED: u8 = 0xFC;
 /// Followed by the length of a listener's name, the name, and the encoded owner.
 const LISTENER: u8 = 0xFB;
+/// Precedes all of the above if the login did not depend on an internal user.
+const EXTERNAL: u8 = 0xFA;
 
 impl SessionOwner {
     /// The owner of MQTT bridges' local sessions, which no topic permission restricts. No user has
@@ -85,6 +87,18 @@ impl SessionOwner {
         Name::new(&[&head, listener, owner.as_bytes()].concat())
     }
 
+    /// Adds to an encoded owner that it is an external backend's user, if the name has room for that.
+    #[doc(hidden)]
+    pub fn mark_external(stored: Name) -> Name {
+        Name::new(&[&[EXTERNAL], stored.as_bytes()].concat()).unwrap_or(stored)
+    }
+
+    /// Whether an encoded owner has that mark.
+    #[doc(hidden)]
+    pub fn is_external(stored: &Name) -> bool {
+        stored.as_bytes().starts_with(&[EXTERNAL])
+    }
+
     /// The listener that [`SessionOwner::encode_on`] recorded, or the empty name.
     pub(crate) fn listener_of(stored: &Name) -> Name {
         Name::cut(split_listener(stored.as_bytes()).0)
@@ -95,7 +109,7 @@ impl SessionOwner {
         let [one, other] = [one, other].map(|stored| {
             let (listener, owner) = split_listener(stored.as_bytes());
             match owner {
-                [USER, name @ ..] if name.first().is_some_and(|byte| *byte < LISTENER) => {
+                [USER, name @ ..] if name.first().is_some_and(|byte| *byte < EXTERNAL) => {
                     (listener, name)
                 }
                 _ => (listener, owner),
@@ -140,6 +154,7 @@ impl SessionOwner {
 
 /// Splits the `user` field of a session into the listener's name and the encoded owner.
 fn split_listener(stored: &[u8]) -> (&[u8], &[u8]) {
+    let stored = stored.strip_prefix(&[EXTERNAL]).unwrap_or(stored);
     let parts = match stored {
         [LISTENER, length, rest @ ..] => rest.split_at_checked(usize::from(*length)),
         _ => None,

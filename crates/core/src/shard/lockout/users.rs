@@ -2,19 +2,23 @@
 //!
 //! ```text
 //! key := queue user...     of a `Catalogued` fact in the section "queue-users"
-//! value := byte...         for each user, 1 if the user has read the queue and otherwise 0
+//! value := byte...         for each user, the flags `READER` and `CONFIGURED`
 //! ```
 
-use std::collections::BTreeMap;
+mod refusals;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use menzil_model::{Fact, Name, QueueId};
 
 use super::{is_at_risk, key_of_queue, queue_of_key};
-use crate::api::{ChannelKey, Log, Request};
+use crate::api::{ChannelKey, Log};
 use crate::shard::Shard;
 
 const SECTION: &str = "queue-users";
+const READER: u8 = 1;
+const CONFIGURED: u8 = 2;
 
 /// A further user replaces the earliest one, preferably one who has not read the queue.
 const USERS_MAX: usize = 8;
@@ -26,6 +30,14 @@ pub struct QueueUser {
     pub name: Name,
     /// Whether the user has consumed from the queue or sent `basic.get`.
     pub is_reader: bool,
+    /// Whether the settings defined the user. Only this tells a removed user from a backend's.
+    pub is_configured: bool,
+}
+
+impl QueueUser {
+    fn flags(&self) -> u8 {
+        u8::from(self.is_reader) * READER + u8::from(self.is_configured) * CONFIGURED
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -35,6 +47,8 @@ pub(in crate::shard) struct QueueUsers {
     unjournaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
     /// Consecutive queues with the same users share one list.
     latest: Arc<[QueueUser]>,
+    refusals: refusals::Refusals,
+    configured: Arc<BTreeSet<Name>>,
 }
 
 impl Shard {
@@ -145,27 +159,19 @@ impl Shard {
                 .any(|one| consumes(&one.name))
     }
 
-    /// An external backend reports no revocation, so a refused request is its first sign.
-    pub(in crate::shard) fn hold_refused_queue(
-        &mut self,
-        key: ChannelKey,
-        request: Option<&Request>,
-        log: &mut dyn Log,
-    ) {
-        let queue = match request {
-            Some(Request::QueueDeclare(declare)) => &declare.queue,
-            Some(Request::Consume(consume)) => &consume.queue,
-            Some(Request::Get { queue, .. }) => queue,
-            _ => return,
-        };
-        if let Some(connection) = self.clients.connections.get(&key.connection) {
-            let user = connection.user.clone();
-            self.hold_queue_for(queue, &user, log);
-        }
+    /// Sets the users that the settings define, for [`QueueUser::is_configured`].
+    #[doc(hidden)]
+    pub fn set_configured_users(&mut self, names: Arc<BTreeSet<Name>>) {
+        self.lockout.users.configured = names;
     }
 }
 
 impl QueueUsers {
+    /// When a reader of the queue was last refused, or 0.
+    pub(super) fn refused_at(&self, id: QueueId) -> u64 {
+        self.refusals.latest_of(self.of(id))
+    }
+
     fn of(&self, id: QueueId) -> &[QueueUser] {
         match self
             .unjournaled
@@ -186,10 +192,14 @@ impl QueueUsers {
 
     fn add(&mut self, id: QueueId, name: &Name, is_reader: bool) {
         let known = self.of(id);
-        if known
-            .iter()
-            .any(|user| user.name == *name && (user.is_reader || !is_reader))
-        {
+        let before = known.iter().find(|user| user.name == *name);
+        let user = QueueUser {
+            name: name.clone(),
+            is_reader: is_reader || before.is_some_and(|user| user.is_reader),
+            is_configured: before.is_some_and(|user| user.is_configured)
+                || self.configured.contains(name),
+        };
+        if before == Some(&user) {
             return;
         }
         let mut users = known.to_vec();
@@ -197,8 +207,7 @@ impl QueueUsers {
         if users.len() >= USERS_MAX {
             users.remove(users.iter().position(|user| !user.is_reader).unwrap_or(0));
         }
-        let name = name.clone();
-        users.push(QueueUser { name, is_reader });
+        users.push(user);
         let users = self.share(users);
         self.unjournaled.insert(id, users);
     }
@@ -230,7 +239,8 @@ impl QueueUsers {
             let entries = key.iter().skip(1).zip(value.unwrap_or_default());
             let users = entries.map(|(name, flag)| QueueUser {
                 name: name.clone(),
-                is_reader: *flag == 1,
+                is_reader: flag & READER != 0,
+                is_configured: flag & CONFIGURED != 0,
             });
             let shared = self.share(users.collect());
             self.journaled.insert(id, shared);
@@ -264,6 +274,6 @@ fn users_fact(id: QueueId, users: &[QueueUser]) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
         key,
-        value: Some(users.iter().map(|user| u8::from(user.is_reader)).collect()),
+        value: Some(users.iter().map(QueueUser::flags).collect()),
     }
 }

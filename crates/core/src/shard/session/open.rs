@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Fact, QueueId};
 use super::super::queues::Queues;
 use super::super::{DiscardReason, Shard};
 use super::{SessionSettings, Sessions};
-use crate::api::Context;
+use crate::api::{Context, Effects, Log};
 use crate::memory::SlotIndex;
 use crate::mqtt::{EndReason, SessionConnection, SessionOpen, SessionOutput, SessionOwner};
 
@@ -15,6 +15,9 @@ pub(super) const NEVER_EXPIRES: u32 = u32::MAX;
 
 /// A will up to this size fits in the disk space that each session reserves for checkpoints.
 const SMALL_WILL_BYTES: u64 = 512;
+
+/// Limits how often refused CONNECTs journal the state of one session.
+const RENEWAL_INTERVAL_MS: u64 = 250;
 
 impl Shard {
     /// Handles CONNECT. An existing connection with the same client identifier is closed.
@@ -241,7 +244,7 @@ impl Shard {
         if is_over {
             self.end_session(cx, at.0, false);
         } else {
-            if is_interrupted && with_will && self.lockout.is_active {
+            if is_interrupted && with_will && self.lockout.pauses_sessions() {
                 // As after a crash, its timers start when the client can return.
                 state.left_at = None;
                 self.lockout.sessions.insert(at.0);
@@ -301,7 +304,7 @@ impl Shard {
         let mut state = session.state.clone();
         if session_expires_at(&state).is_some_and(|end| end <= cx.now) {
             if state.expiry > 0 && self.lockout.prevents_expiry(id) {
-                if self.lockout.is_active {
+                if self.lockout.pauses_sessions() {
                     self.lockout.sessions.insert(id);
                 } else if let Some(will) = state.will.take() {
                     self.publish_will(cx, id, &will, false);
@@ -357,6 +360,60 @@ impl Shard {
         }
         self.handle_shared_member_disconnect(cx, id);
         self.queues.reset_queue_timer(id);
+    }
+
+    /// Restarts the expiry interval of an offline session. Its will stays due at the same time.
+    #[doc(hidden)]
+    pub fn renew_session(
+        &mut self,
+        now: u64,
+        id: QueueId,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let Some(session) = self.queues.session_by_id(id) else {
+            return;
+        };
+        let Some(left_at) = session.state.left_at else {
+            return;
+        };
+        let mut state = session.state.clone();
+        let mut elapsed_ms = now.saturating_sub(left_at);
+        if let Some(will) = &mut state.will {
+            // A will's delay is stored in whole seconds.
+            elapsed_ms -= elapsed_ms % 1000;
+            let seconds = u32::try_from(elapsed_ms / 1000).unwrap_or(u32::MAX);
+            will.delay = will.delay.min(state.expiry).saturating_sub(seconds);
+        }
+        if elapsed_ms < RENEWAL_INTERVAL_MS || matches!(state.expiry, 0 | NEVER_EXPIRES) {
+            return;
+        }
+        let left_at = Some(left_at + elapsed_ms);
+        if self.lockout.interrupted_sessions.contains(&id) {
+            // Its disconnect time must stay out of the journal.
+            let change = SessionChange::State(SessionState { left_at, ..state });
+            self.apply(
+                0,
+                Fact::Session {
+                    session: id,
+                    change,
+                },
+            );
+        } else {
+            self.set_disconnect_time(&mut Context { now, log, effects }, id, state, left_at);
+        }
+        self.queues.reset_queue_timer(id);
+    }
+
+    /// Whether an external backend accepted the last login to this session.
+    #[doc(hidden)]
+    pub fn has_external_owner(&self, id: QueueId) -> bool {
+        let session = self
+            .queues
+            .by_id
+            .get(&id)
+            .and_then(|queue| queue.role.session());
+        session.is_some_and(|session| SessionOwner::is_external(&session.user))
     }
 
     /// Sets the time from which an offline session's timers run. `None` stops them.

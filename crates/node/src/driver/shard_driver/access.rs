@@ -81,25 +81,6 @@ impl ShardDriver {
         });
     }
 
-    /// After an authenticated user is refused, puts the MQTT client's session on hold, or without
-    /// a client identifier the user's queues.
-    pub fn hold_for_refused(&self, node: &Node, user: &Name, client_id: Option<&[u8]>) {
-        let Some(client_id) = client_id else {
-            for (queue, _) in self.inspect(|shard| shard.queue_users(|name| name == user)) {
-                self.hold_queue_for(node, &queue, user);
-            }
-            return;
-        };
-        self.with_batch(node, |batch, touched| {
-            if let Some(id) = batch.shard().session_id(client_id)
-                && let Some(client) = batch.shard().session_client(id)
-                && client.owner.name() == user
-            {
-                batch.hold_queue_by_id(id, touched);
-            }
-        });
-    }
-
     /// Returns once the current policies apply to every queue and exchange. Not for tasks.
     pub fn finish_policies(&self, node: &Node) {
         let mut is_applying = true;

@@ -1,7 +1,6 @@
 //! Changes to a shard's MQTT state. Those that cover many sessions or retained messages release the
 //! shard between steps. They block, so async tasks must not call them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::commit_log::NotLeader;
@@ -22,12 +21,8 @@ use crate::meters::histogram::BYTES;
 const SESSIONS_PER_BATCH: usize = 16;
 
 impl ShardDriver {
-    /// Ends the sessions of those users. False if they have none.
-    pub(crate) fn revoke_sessions(&self, node: &Node, users: &BTreeSet<&Name>) -> bool {
-        let is_selected = |stored: &Name| {
-            let owner = SessionOwner::decode(stored);
-            !owner.is_anonymous() && users.contains(owner.name())
-        };
+    /// Ends the sessions whose encoded owner `is_selected`. False if there are none.
+    pub(crate) fn revoke_sessions(&self, node: &Node, is_selected: impl Fn(&Name) -> bool) -> bool {
         self.change_sessions(node, is_selected, |client, batch, touched| {
             let (shard, mut outlet, log) = batch.parts(touched);
             shard.revoke_session(outlet.now_ms, client.session, log, &mut outlet);

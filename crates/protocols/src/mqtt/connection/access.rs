@@ -80,10 +80,6 @@ impl Connection {
             && let Some(permissions) = &mut self.access.permissions
             && !permissions.may_consume().await?
         {
-            if let Some(shard) = self.state.link.shard() {
-                let client_id: &[u8] = self.inbound.client_id();
-                shard.hold_for_refused(&self.state.node, self.access.user(), Some(client_id));
-            }
             return Err(Refused {
                 reason: ReasonCode::NotAuthorized,
                 advice: "resuming the session needs read permission on the queue \
@@ -119,22 +115,20 @@ impl Connection {
     /// The session with its client identifier, unless another user owns it.
     fn own_session(&self, shard: &Shard) -> Option<SessionClient> {
         let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
-        let owner = anonymous::owner_of(&self.state.node, &self.access.identity);
-        let is_own = client.owner.admits(&owner)
+        let is_own = anonymous::is_owner(&self.state.node, &self.access.identity, &client)
             && (client.listener == self.service.scope || self.may_move(shard, &client));
         is_own.then_some(client)
     }
 
     /// Whether a session from another listener continues here, under this listener's rules. Its
-    /// user must be the same, and its subscriptions must lie within the mount point.
+    /// subscriptions must lie within the mount point.
     fn may_move(&self, shard: &Shard, client: &SessionClient) -> bool {
-        let scopes = [client.listener.as_bytes(), self.service.scope.as_bytes()];
-        let (users, owner) = (self.state.node.users.table(), &client.owner);
         let mount_point = &self.service.config.mount_point;
         let subscriptions = shard.view_subscriptions(&client.client_id, usize::MAX);
-        (owner.is_anonymous() || !users.has_namesake(owner.name().as_bytes(), scopes))
-            && (subscriptions.iter().flatten())
-                .all(|one| plain_filter(&one.filter).starts_with(mount_point))
+        subscriptions
+            .iter()
+            .flatten()
+            .all(|one| plain_filter(&one.filter).starts_with(mount_point))
     }
 
     /// The owner of the client's session, as it is stored. The login has checked its length.

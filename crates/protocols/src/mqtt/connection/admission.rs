@@ -9,9 +9,11 @@ use menzil_base::log;
 use menzil_model::{Escaped, Name};
 use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Admission, Login};
-use menzil_node::access::Right;
+use menzil_node::access::{Identity, Right};
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
+use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::login::Session;
+use menzil_node::sessions::anonymous::offline_session;
 use menzil_node::slot::{failover_reason, is_led_elsewhere, lost_leader_text};
 
 use super::super::login::{self, Progress, Refused};
@@ -23,7 +25,9 @@ impl Connection {
     /// Decides on a login. The session then continues with the input that it buffered.
     pub(super) async fn answer(&mut self, login: &mut Login) {
         let reloadable = self.service.reloadable();
-        if let Some(reason) = reloadable.redirect {
+        if let Some(reason) = reloadable.redirect
+            && !login.is_renewal
+        {
             self.redirect(reason, &reloadable);
             return;
         }
@@ -77,6 +81,9 @@ impl Connection {
                 inbound.authenticated(now_ms, admission, executor);
             }
         });
+        if opens && let Some(shard) = self.state.link.shard().cloned() {
+            self.renew_if_refused(&shard, &Arc::clone(&self.access.identity));
+        }
         if is_full {
             self.refuse_by_limit(login, ReasonCode::QuotaExceeded, "mqtt_sessions_max");
             return;
@@ -124,6 +131,9 @@ impl Connection {
             }
             self.stay_for(&vhost).await?;
             if let Err(refused) = self.open_virtual_host(identity.clone(), &vhost).await {
+                if let Some(shard) = self.state.node.shards.get(vhost.as_bytes()) {
+                    self.renew_if_refused(&shard, identity);
+                }
                 if !is_led_elsewhere(&self.state.node, &vhost) {
                     return Some(Err(refused));
                 }
@@ -132,6 +142,17 @@ impl Connection {
             }
         }
         Some(progress)
+    }
+
+    /// Restarts the expiry of an authenticated client's session if its CONNECT has left it offline.
+    fn renew_if_refused(&mut self, shard: &ShardDriver, identity: &Identity) {
+        let node = &self.state.node;
+        let mut batch = shard.batch(node);
+        if let Some(id) = offline_session(node, batch.shard(), identity, self.inbound.client_id()) {
+            batch.renew_session(id, &mut self.state.touched);
+        }
+        drop(batch);
+        node.flush(&mut self.state.touched);
     }
 
     /// `None` unless this node serves the client.
@@ -185,7 +206,10 @@ impl Connection {
                 ReasonCode::NotAuthorized
             })
         } else {
-            reloadable.redirect
+            if reloadable.redirect.is_some() {
+                link.close("mqtt_redirect is set");
+            }
+            None
         };
         self.authorize(identity);
         if is_reloaded {
@@ -219,7 +243,7 @@ impl Connection {
         self.redirect(reason, &reloadable);
     }
 
-    fn redirect(&mut self, reason: ReasonCode, reloadable: &Reloadable) {
+    pub(super) fn redirect(&mut self, reason: ReasonCode, reloadable: &Reloadable) {
         let now_ms = self.state.now_ms();
         let server = reloadable.server_reference.as_deref();
         self.in_batch(|inbound, executor| inbound.redirect(now_ms, reason, server, executor));

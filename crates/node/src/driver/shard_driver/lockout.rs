@@ -1,0 +1,27 @@
+//! Shard operations that keep the queues and sessions of refused clients from expiring.
+
+use menzil_model::{Name, QueueId};
+
+use super::{Batch, FlushList, ShardDriver};
+use crate::driver::Node;
+
+impl ShardDriver {
+    /// See [`menzil_core::Shard::set_configured_users`].
+    pub(crate) fn apply_configured_users(&self, node: &Node) {
+        let names = node.users.table().configured_names();
+        self.batch(node).state.shard.set_configured_users(names);
+    }
+}
+
+impl Batch<'_> {
+    /// See [`menzil_core::Shard::renew_session`].
+    pub fn renew_session(&mut self, id: QueueId, touched: &mut FlushList) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.renew_session(outlet.now_ms, id, log, &mut outlet);
+    }
+
+    /// See [`menzil_core::Shard::renew_queues_of`].
+    pub fn renew_queues_of(&mut self, user: Name) {
+        self.state.shard.renew_queues_of(self.now_ms, user);
+    }
+}
