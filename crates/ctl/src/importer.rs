@@ -141,7 +141,8 @@ impl Importer {
                     (error, matches!(stop, "destination_full" | "unavailable"))
                 }
                 Err(error) => {
-                    may_be_stored = true;
+                    // Other refusals, such as a revoked permission, can follow stored lines.
+                    may_be_stored |= error.status != Some(404);
                     let is_temporary = error.is_temporary();
                     (error, is_temporary)
                 }
