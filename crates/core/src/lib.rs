@@ -84,8 +84,8 @@ pub use queue::{EntryState, QueueCounters};
 pub use shard::StreamOutcome;
 #[doc(hidden)]
 pub use shard::{
-    ActionStep, DryRunTotals, FullTargets, ImportTarget, ReceiveLimits, ReplayError, ReplayOptions,
-    ReplayedMessage, TransferTarget,
+    ActionStep, DryRunTotals, FullTargets, ImportTarget, ImportedLine, ReceiveLimits, ReplayError,
+    ReplayOptions, ReplayedMessage, TransferTarget,
 };
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{

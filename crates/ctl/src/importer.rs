@@ -54,6 +54,8 @@ pub struct ImportBatch {
 #[derive(Default)]
 pub struct ImportOutcome {
     pub stored: u64,
+    /// The part of `stored` for which a message may have been discarded.
+    pub incomplete: u64,
     /// The lines that failed, in order, each with its reason.
     pub failures: Vec<(u64, String)>,
     /// Why the import must end. It names the remaining lines.
@@ -74,6 +76,10 @@ impl Importer {
             position: None,
             stopped: None,
         }
+    }
+
+    pub(crate) fn allow_discard(&mut self) {
+        self.route.push_str("&allow_discard=true");
     }
 
     /// Fails at once if the server, the login or the queue is wrong.
@@ -223,6 +229,7 @@ impl ImportBatch {
         self.text.drain(..bytes);
         let failures = items(field(response, "failures"));
         outcome.stored += count.saturating_sub(failures.len()) as u64;
+        outcome.incomplete += field(response, "incomplete").as_u64().unwrap_or_default();
         for failure in failures {
             let line = field(failure, "line").as_u64().unwrap_or_default();
             outcome.failures.push((line, reason_of(failure)));

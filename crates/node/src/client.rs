@@ -39,7 +39,7 @@ use crate::users::Tag;
 pub use audit::Attribution;
 #[doc(hidden)]
 pub use import::ImportError;
-pub use replay::{ReplayKind, ReplayWork, Replayed};
+pub use replay::{Missed, ReplayKind, ReplayWork, Replayed};
 pub use session::Session;
 #[doc(hidden)]
 pub use transfer::{Action, Destination, Transfer, TransferStop, Transferred};

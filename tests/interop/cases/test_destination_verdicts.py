@@ -52,15 +52,12 @@ def test_the_option_leaves_a_full_queue_to_its_overflow_setting(site, overflow, 
     assert site.bodies("to") == [left]
 
 
-def test_a_collection_never_has_the_only_copy(node):
+def test_a_collection_keeps_a_message_that_fits_into_a_document(node):
     site = Site(node())
     site.api.put("ingest-rules/%2F/rule", {"collection": "all", "topic": "#"})
-    capture(site, "a")
-    site.queue("to", **expires_to("amq.topic"))
-    assert act(site.api, "move", "captured", to="to")["stopped"] == "destination_discards"
-    assert "only copy" in site.menzil("ctl", "replay_queue", "captured", code=65)
-    bind(site, "plain")
-    assert replay(site.api, "captured")["replayed"] == 1
+    capture(site, ["a", "\x01" * (3 << 20)])
+    done = replay(site.api, "captured")
+    assert (done["replayed"], done["refused"]) == (1, 1) and "too large" in done["refusals"][0]["reason"]
 
 
 def test_a_replay_does_not_reach_a_limited_queue_twice(site, until):
@@ -166,3 +163,92 @@ def test_a_copy_counts_as_a_use_of_its_destination(site, until):
     for name in "to", "unused":
         site.queue(name, **{"x-expires": 3000})
     until(has_outlived_the_unused_queue)
+
+
+@pytest.fixture
+def delayed(node):
+    """Three captured messages, which reach amq.topic after a delay."""
+    site = Site(node())
+    site.api.put("exchanges/%2F/later", DELAYED)
+    site.api.post("bindings/%2F/e/later/e/amq.topic")
+    site.queue("captured")
+    properties = {"headers": {"x-delay": 600_000}}
+    post(site.api, "captured", [line("a", exchange="later", routing_key="key", properties=properties)] * 3)
+    return site
+
+
+@pytest.mark.parametrize("overflow", ["drop-head", "reject-publish"])
+def test_a_delayed_replay_needs_no_room_before_it_is_due(delayed, overflow):
+    bind(delayed, "work", **{"x-max-length": 1, "x-overflow": overflow})
+    assert replay(delayed.api, "captured")["replayed"] == 3
+
+
+def test_a_delayed_replay_may_have_only_a_session(delayed):
+    subscriber(delayed, "device", "#", 1).disconnect()
+    assert replay(delayed.api, "captured")["replayed"] == 3
+
+
+@pytest.mark.parametrize("arguments", [{"x-expires": 500_000}, {"x-message-ttl": 0}, {"x-max-length": 0}])
+def test_a_delayed_replay_names_a_queue_that_will_lose_it(delayed, arguments):
+    bind(delayed, "work", **arguments)
+    assert "queue 'work'" in replay(delayed.api, "captured")["refusals"][0]["reason"]
+    bind(delayed, "archive")
+    assert replay(delayed.api, "captured")["left_out"] == [{"target": "queue 'work'", "missed": 3}]
+
+
+def test_a_replay_does_not_return_after_a_delay(delayed):
+    bind(delayed, "captured")
+    assert replay(delayed.api, "captured", allow_discard=True)["unroutable"] == 3
+
+
+def test_a_replay_does_not_return_as_a_dead_letter(site):
+    site.queue("dead", "a", properties=history(("work", "")))
+    site.queue("work", **dead_letters_to("dead", ttl=0))
+    assert replay(site.api, "dead", to="queue")["unroutable"] == 1
+
+
+def test_a_move_does_not_count_on_a_consumer_for_large_headers(site):
+    site.queue("from", "a", properties={"headers": {"large": "x" * 20_000}})
+    site.queue("to", **{"x-message-ttl": 0})
+    with site.node.amqp(frame_max=8192) as conn:
+        consume(conn, "to", 1)
+        assert act(site.api, "move", "from", to="to")["stopped"] == "destination_discards"
+
+
+def test_a_replay_does_not_count_a_shared_prefetch_twice(site):
+    capture(site, "a")
+    with site.node.amqp() as conn:
+        channel = conn.channel()
+        conn.call(channel, "basic.qos", prefetch_count=1, **{"global": True})
+        for name in "first", "second":
+            bind(site, name, **{"x-message-ttl": 0})
+            conn.call(channel, "basic.consume", queue=name)
+        assert replay(site.api, "captured")["refused"] == 1
+        assert act(site.api, "move", "captured", to="first")["affected"] == 1
+
+
+@pytest.mark.parametrize("limit", ["x-message-ttl", "x-max-length"])
+def test_discards_for_a_stuck_consumer_are_counted(site, limit):
+    capture(site, "abc")
+    bind(site, "to", **{limit: 0})
+    with site.node.amqp() as conn:
+        consume(conn, "to", 1)
+        said = site.menzil("messages", "copy", "captured", "--to", "to", "--allow-discard")
+        assert "queue 'to' may discard 2 messages" in said
+        assert "3 messages" in site.menzil("messages", "move", "captured", "--to", "to", "--dry-run")
+        assert replay(site.api, "captured", allow_discard=True)["incomplete"] == 3
+
+
+def test_an_import_can_override_the_check(site, tmp_path):
+    site.queue("to", **{"x-message-ttl": 0})
+    (tmp_path / "file").write_bytes(line("a"))
+    site.menzil("messages", "import", "to", tmp_path / "file", code=1)
+    assert "may discard 1 message" in site.menzil("messages", "import", "to", tmp_path / "file", "--allow-discard")
+
+
+@pytest.mark.parametrize("ready", ["", "xyz"])
+def test_only_expiring_messages_take_room_in_the_dead_letter_queue(site, until, ready):
+    site.queue("dead", **{"x-max-length": 2})
+    site.queue("to", *ready, **dead_letters_to("dead"))
+    assert post(site.api, "to", [line(body, properties={"expiration": "0"}) for body in "abcde"])["affected"] == 2
+    until(lambda: site.bodies("dead") == ["a", "b"])

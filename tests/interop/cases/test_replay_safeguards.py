@@ -142,7 +142,7 @@ def test_a_moved_message_does_not_expire_at_once_into_a_transient_queue(site):
     site.queue("from", "a")
     site.queue("transient", is_durable=False)
     site.queue("to", **dead_letters_to("transient", ttl=0))
-    assert act(site.api, "move", "from", to="to")["stopped"] == "destination_discards"
+    assert act(site.api, "move", "from", to="to")["stopped"] == "destination_transient"
 
 
 def test_an_import_needs_the_right_to_every_exchange_in_its_history(site, work):

@@ -14,9 +14,9 @@ pub enum TransferError {
     TargetFull,
     /// The target lacks room until messages that wait for a retry or for dead-lettering are consumed.
     TargetBusy,
-    /// The message would have a TTL of 0, and the target's consumers cannot take it now.
+    /// The message would meet a TTL or length limit of 0, and the target's consumers cannot take it now.
     ConsumersBusy,
-    /// The target would pass the message on to a full queue, as a dead letter or after a delay.
+    /// The target would pass the message on to a full dead-letter queue.
     OnwardFull,
     /// The broker cannot tell whether the message would be kept and no other discarded.
     Unpredictable,
@@ -95,7 +95,7 @@ impl TransferError {
                  TTL of 0, that of its dead-letter queue)"
             ),
             Self::ConsumersBusy => format!(
-                "queue '{target}' would discard the message, because its TTL would be 0 and the \
+                "queue '{target}' cannot keep the message, because a TTL or length limit is 0 and the \
                  consumers are busy; let them finish, or raise their prefetch"
             ),
             Self::OnwardFull => format!(
@@ -104,7 +104,7 @@ impl TransferError {
             ),
             Self::Unpredictable => format!(
                 "queue '{target}' would expire the message at once, and its dead-letter route may \
-                 discard messages (random or delayed exchange, TTL of 0, or limited stream); \
+                 discard messages (random or delayed exchange, TTL of 0, or a size limit); \
                  choose another queue"
             ),
             Self::StreamFull => format!(
@@ -116,20 +116,23 @@ impl TransferError {
                  limit, or choose another queue"
             ),
             Self::Undeliverable => {
-                format!("the client of queue '{target}' cannot receive the message")
+                format!("an MQTT subscriber of queue '{target}' cannot receive the message")
             }
-            Self::UnknownLimits => format!("the client of queue '{target}' must connect first"),
+            Self::UnknownLimits => format!(
+                "queue '{target}' would pass the message on to an MQTT client whose limits are \
+                 unknown; let it connect, or allow transient messages"
+            ),
             Self::DiskFull => {
                 "the disk is full; free space, or consume or delete messages".to_owned()
             }
             Self::WouldBeTransient => format!(
-                "queue '{target}' is not durable, so a restart would lose messages that are now on \
-                 disk; choose a durable queue, or allow transient messages"
+                "queue '{target}' is not durable, or passes the messages on to a transient target, \
+                 so a restart would lose them; choose a durable queue, or allow transient messages"
             ),
             Self::WouldExpire => format!(
-                "queue '{target}' would discard the message at once, because its x-message-ttl or \
-                 the message's expiration is 0 and no dead-letter queue is certain to keep it; \
-                 start a consumer (without groups or AMQP 1.0), or choose another queue"
+                "queue '{target}' may discard the message at once: x-message-ttl, expiration or a \
+                 length limit is 0, and no consumer or dead-letter queue is certain to take it; \
+                 start a consumer that the destination check counts, or choose another queue"
             ),
         }
     }

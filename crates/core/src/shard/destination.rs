@@ -1,8 +1,8 @@
 //! Stores a message that an operator moves, copies, replays or imports (ADR 0044).
 //!
-//! Invariant: the message is unchanged, and is never dropped as a duplicate. Unless the operator
+//! Invariant: the message is stored unchanged, even if it is a duplicate. Unless the operator
 //! allows otherwise, it is stored only if a target is known to keep it and none discards another
-//! message for it. A stream may discard any message but those of the same action.
+//! message for it at once. A stream may discard any message but those of the same action.
 
 mod actions;
 mod checks;
@@ -41,6 +41,8 @@ pub struct TransferTarget {
     pub allows_transient: bool,
     /// See [`ReplayOptions::allows_discard`].
     pub allows_discard: bool,
+    /// Whether the action has waited in vain for busy consumers. No option overrides that wait.
+    pub has_waited: bool,
     /// The action that sends the message. `None` for a link, which only a stream's retention limits.
     pub step: Option<ActionStep>,
 }
@@ -66,26 +68,6 @@ pub(super) enum Source<'a> {
 }
 
 impl Shard {
-    /// Stores the message in the target queue alone. Returns the journal index to wait for.
-    pub(super) fn transfer_to_queue(
-        &mut self,
-        cx: &mut Context<'_>,
-        source: Source<'_>,
-        message: &Arc<Message>,
-        is_durable: bool,
-        target: TransferTarget,
-    ) -> Result<u64, TransferError> {
-        let checked = self.check_destination(
-            cx,
-            source,
-            (message, is_durable),
-            target,
-            DryRunTotals::default(),
-        )?;
-        self.store_checked(cx, source, &checked)
-            .map_err(|refused| refused.error)
-    }
-
     /// Checks a message for the target queue alone. `original` also says whether it is on disk.
     pub(super) fn check_destination(
         &mut self,
@@ -108,6 +90,8 @@ impl Shard {
             },
             pending,
             step: target.step,
+            has_waited: target.has_waited,
+            replayed_queue: None,
         };
         let properties = republished_properties(message.properties(), is_durable);
         let publish = republish_to_queues(vec![target.queue], Arc::clone(message), &properties);
@@ -172,7 +156,7 @@ impl Shard {
 
     /// Restarts the `x-expires` period of the queues that get the message.
     fn renew_queues(&mut self, now: u64, checked: &Checked) {
-        for id in checked.reached.difference(&checked.missed) {
+        for id in &checked.reached {
             if let Some(queue) = self.queues.by_id.get_mut(id)
                 && matches!(queue.role, QueueRole::Classic)
                 && queue.settings.expires.is_some()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use menzil_model::{Name, Properties, QueueId};
 
 use super::Shard;
-use super::destination::{ActionStep, Source, TransferTarget};
+use super::destination::{ActionStep, DryRunTotals, Source, TransferTarget};
 use crate::api::forwarding::link_id;
 use crate::api::import::{Import, LINES_REMEMBERED, LineId};
 use crate::api::{ChannelKey, Context, Effects, Log, Object, PublishRef, Refusal, TransferError};
@@ -25,6 +25,18 @@ pub struct ImportTarget {
     pub queue: QueueId,
     /// Identifies the import if its lines do not.
     pub step: ActionStep,
+    /// Whether a line is stored although the queue may discard it or another message.
+    pub allows_discard: bool,
+}
+
+/// A line that was stored.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct ImportedLine {
+    /// Whether the message survives a restart.
+    pub is_durable: bool,
+    /// Whether a target may have discarded it or another message.
+    pub is_incomplete: bool,
 }
 
 /// How an import arrives.
@@ -40,7 +52,6 @@ enum Sender {
 
 impl Shard {
     /// Executes an import that [`Shard::permit`] has allowed. A refusal leaves the channel open.
-    /// Returns whether the message survives a restart.
     #[doc(hidden)]
     pub fn execute_import(
         &mut self,
@@ -50,21 +61,25 @@ impl Shard {
         target: ImportTarget,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<ImportedLine, Refusal> {
         let mut cx = Context { now, log, effects };
         let stored = self.store_import(&mut cx, key, publish, Sender::Request(target));
         self.process_pending_work(&mut cx);
-        stored?;
+        let (_, is_incomplete) = stored?;
         let import = Import::from_properties(publish.properties)?;
         let is_requested =
             import.is_durable || Properties::of_stored(import.properties).is_persistent();
         let queue = self.queues.by_id.get(&target.queue);
-        Ok(queue.is_some_and(|queue| {
+        let is_durable = queue.is_some_and(|queue| {
             is_entry_durable(
                 queue,
                 is_persistent(is_requested, || queue.settings.persists_all_messages()),
             )
-        }))
+        });
+        Ok(ImportedLine {
+            is_durable,
+            is_incomplete,
+        })
     }
 
     /// Executes an import on a channel. A lack of room closes the channel, because after a nack
@@ -89,7 +104,7 @@ impl Shard {
             announced.map_or(Sender::Channel, Sender::Link),
         );
         self.queues.is_resending = false;
-        let index = stored?;
+        let (index, _) = stored?;
         self.audit_import(cx, key, publish.routing_key);
         self.queues
             .send_confirm(cx, key, Some(sequence), index, true);
@@ -129,14 +144,15 @@ impl Shard {
         Ok((sequence, announced))
     }
 
-    /// Returns the journal index at whose commit the message is stored.
+    /// Returns the journal index at whose commit the message is stored, and whether a target may
+    /// discard a message for it.
     fn store_import(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
         publish: &PublishRef<'_>,
         sender: Sender,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<(u64, bool), Refusal> {
         let import = Import::from_properties(publish.properties)?;
         let announced = match sender {
             Sender::Link(id) => Some(id),
@@ -171,7 +187,7 @@ impl Shard {
                 .find_original_of_resend(ForwardedMessageId { is_resent, ..id })
         });
         if let Some(index) = original {
-            return Ok(index);
+            return Ok((index, false));
         }
         let step = match sender {
             Sender::Request(ImportTarget { step, .. }) => Some(ActionStep {
@@ -189,10 +205,19 @@ impl Shard {
         let target = TransferTarget {
             queue,
             allows_transient: import.allows_transient,
-            allows_discard: false,
+            allows_discard: matches!(sender, Sender::Request(target) if target.allows_discard),
+            // The sender retries for as long as the consumers are busy.
+            has_waited: false,
             step,
         };
-        self.transfer_to_queue(cx, source, &Arc::new(message), import.is_durable, target)
+        let original = (&Arc::new(message), import.is_durable);
+        self.check_destination(cx, source, original, target, DryRunTotals::default())
+            .and_then(|checked| {
+                let index = self
+                    .store_checked(cx, source, &checked)
+                    .map_err(|refused| refused.error)?;
+                Ok((index, !checked.missed.is_empty()))
+            })
             .map_err(|error| Refusal::Destination { queue: name, error })
     }
 

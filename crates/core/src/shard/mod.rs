@@ -101,7 +101,7 @@ pub use delays::{Delay, DelaySummary, UnroutableDelayed};
 pub use destination::{ActionStep, DryRunTotals, FullTargets, TransferTarget};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use handoff::{Export, Handoff};
-pub use import::ImportTarget;
+pub use import::{ImportTarget, ImportedLine};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
 pub use lockout::users::QueueUser;
 pub use object_limits::{ObjectLimit, ObjectLimits};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use menzil_model::{DeliveryTag, ExchangeId, Message, Name, Properties, QueueId, Sequence};
 
 use super::Shard;
-use super::destination::{ActionStep, FullTargets, Requirements, Source};
+use super::destination::{ActionStep, Checked, FullTargets, Requirements, Source};
 use super::route::Router;
 use super::session::with_mqtt_metadata;
 use crate::api::{
@@ -68,6 +68,8 @@ pub struct ReplayedMessage<'a> {
     pub step: Option<ActionStep>,
     /// The targets that had no room for an earlier message.
     pub full: &'a FullTargets,
+    /// Whether the replay has waited in vain for busy consumers.
+    pub has_waited: bool,
 }
 
 /// The checks of a replay that an operator can relax.
@@ -115,6 +117,7 @@ impl Shard {
             options: ReplayOptions::default(),
             step: None,
             full: &FullTargets::default(),
+            has_waited: false,
         };
         let (key, tag) = delivery;
         let mut cx = Context { now, log, effects };
@@ -152,6 +155,7 @@ impl Shard {
             options: ReplayOptions::default(),
             step: None,
             full: &FullTargets::default(),
+            has_waited: false,
         };
         self.replay_ready_entry(now, entry, target, replayed, log, effects)
             .map(|moved| moved.map(drop).map_err(MoveError::from))
@@ -233,6 +237,8 @@ impl Shard {
             is_durable: item.durable,
             options,
             step,
+            has_waited: replayed.has_waited,
+            replayed_queue: Some(source),
             ..Requirements::default()
         };
         let entry = Source::Entry(source, item);
@@ -241,14 +247,10 @@ impl Shard {
             .and_then(|checked| {
                 replayed.full.check(checked.publish())?;
                 self.store_checked(cx, entry, &checked)?;
-                Ok(checked.missed)
+                Ok(checked)
             });
         match stored {
-            Ok(missed) => Ok(missed
-                .iter()
-                .filter_map(|id| self.queues.by_id.get(id))
-                .map(name_of_target)
-                .collect()),
+            Ok(checked) => Ok(self.missed_targets(&checked)),
             Err(refused) if refused.error == TransferError::TargetDeleted => {
                 Err(ReplayError::Unroutable)
             }
@@ -260,6 +262,15 @@ impl Shard {
                     .and_then(|id| Some(name_of_target(self.queues.by_id.get(&id)?))),
             })),
         }
+    }
+
+    pub(super) fn missed_targets(&self, checked: &Checked) -> Vec<TargetName> {
+        checked
+            .missed
+            .iter()
+            .filter_map(|id| self.queues.by_id.get(id))
+            .map(name_of_target)
+            .collect()
     }
 }
 

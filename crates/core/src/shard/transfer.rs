@@ -11,13 +11,13 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 use super::Shard;
 use super::destination::{DryRunTotals, Source, TransferTarget, expires_at_once};
 use super::peek::PeekedEntry;
-use crate::api::{Context, Effects, Log, TransferError};
+use crate::api::{Context, Effects, Log, TargetName, TransferError};
 use crate::delivery::sequences_to_ranges;
 use crate::queue::time_of_sequence;
 
 impl Shard {
     /// Replaces a ready entry, whose message is `message`, by an entry in the target queue.
-    /// Returns the stored size.
+    /// Returns the stored size, and the targets that may discard a message.
     #[doc(hidden)]
     pub fn move_message(
         &mut self,
@@ -26,7 +26,7 @@ impl Shard {
         (message, target): (&Arc<Message>, TransferTarget),
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<u64, TransferError> {
+    ) -> Result<(u64, Vec<TargetName>), TransferError> {
         let mut cx = Context { now, log, effects };
         let queue = self.queues.by_id.get(&source);
         let item = queue
@@ -42,7 +42,7 @@ impl Shard {
     }
 
     /// Adds a copy of a message to the target queue. `is_durable` says whether the original is on
-    /// disk. Returns the stored size.
+    /// disk. Returns the stored size, and the targets that may discard a message.
     #[doc(hidden)]
     pub fn copy_message(
         &mut self,
@@ -51,11 +51,11 @@ impl Shard {
         target: TransferTarget,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<u64, TransferError> {
+    ) -> Result<(u64, Vec<TargetName>), TransferError> {
         let mut cx = Context { now, log, effects };
-        let bytes = self.store_and_measure(&mut cx, Source::Copy, message, is_durable, target)?;
+        let copied = self.store_and_measure(&mut cx, Source::Copy, message, is_durable, target)?;
         self.process_pending_work(&mut cx);
-        Ok(bytes)
+        Ok(copied)
     }
 
     fn store_and_measure(
@@ -65,15 +65,19 @@ impl Shard {
         message: &Arc<Message>,
         is_durable: bool,
         target: TransferTarget,
-    ) -> Result<u64, TransferError> {
+    ) -> Result<(u64, Vec<TargetName>), TransferError> {
         let pending = DryRunTotals::default();
         let checked = self.check_destination(cx, source, (message, is_durable), target, pending)?;
         self.store_checked(cx, source, &checked)
             .map_err(|refused| refused.error)?;
-        Ok(checked.publish().message.total_bytes())
+        Ok((
+            checked.publish().message.total_bytes(),
+            self.missed_targets(&checked),
+        ))
     }
 
-    /// Checks a move or copy for a dry run, and adds the message to its totals.
+    /// Checks a move or copy for a dry run, and adds the message to its totals. Returns the
+    /// targets that may discard a message.
     #[doc(hidden)]
     pub fn check_transfer(
         &mut self,
@@ -83,14 +87,25 @@ impl Shard {
         totals: &mut DryRunTotals,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
-    ) -> Result<(), TransferError> {
+    ) -> Result<Vec<TargetName>, TransferError> {
         // The consumers of a queue may make room for each message.
         let pending = match self.queues.by_id.get(&target.queue) {
             Some(queue) if queue.role.is_stream() || queue.consumers.has_no_consumers() => *totals,
             Some(_) | None => DryRunTotals::default(),
         };
         let cx = Context { now, log, effects };
-        let checked = self.check_destination(&cx, Source::Copy, original, target, pending)?;
+        let checked = match self.check_destination(&cx, Source::Copy, original, target, pending) {
+            Err(error) if error.is_busy() => {
+                let needs_disk = original.1 && !target.allows_transient && !target.allows_discard;
+                return match self.queues.by_id.get(&target.queue) {
+                    Some(queue) if needs_disk && !queue.is_durable() => {
+                        Err(TransferError::WouldBeTransient)
+                    }
+                    Some(_) | None => Ok(Vec::new()),
+                };
+            }
+            checked => checked?,
+        };
         let publish = checked.publish();
         if let Some(queue) = self.queues.by_id.get(&target.queue)
             && !expires_at_once(queue, publish.ttl)
@@ -102,7 +117,7 @@ impl Shard {
                 queue.message_size_for_limit(&publish.message)
             };
         }
-        Ok(())
+        Ok(self.missed_targets(&checked))
     }
 
     /// The offset of a stream's next message. Returns 0 for any other queue.

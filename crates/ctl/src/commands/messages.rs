@@ -104,6 +104,13 @@ impl Messages {
     }
 }
 
+fn warn_of_discards(target: &str, count: u64) {
+    crate::output::warning(&format!(
+        "menzil: {target} may discard {}, or drop others to make room",
+        messages(count)
+    ));
+}
+
 /// A bar on standard error if that is a terminal, or a spinner if the total is unknown.
 fn progress_bar(total: Option<u64>) -> ProgressBar {
     if !io::stderr().is_terminal() {

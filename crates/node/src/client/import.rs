@@ -1,6 +1,6 @@
 //! Imports messages one at a time, so that each has its own outcome.
 
-use menzil_core::{ImportTarget, Publish, Refusal, Request, TransferError};
+use menzil_core::{ImportTarget, ImportedLine, Publish, Refusal, Request, TransferError};
 use menzil_model::text_of;
 
 use super::{Client, Failure, RETRY_AFTER, STOPPING};
@@ -26,14 +26,14 @@ impl From<Failure> for ImportError {
 impl Client {
     /// Executes a publish of [`menzil_core::import`]. The caller must sync the log before it reports
     /// the result. All messages of the request share the random `target.step`. `waits` counts
-    /// how often they have waited for consumers. Returns whether the message survives a restart.
+    /// how often they have waited for consumers.
     #[doc(hidden)]
     pub async fn import(
         &mut self,
         publish: Publish,
         target: ImportTarget,
         waits: &mut u32,
-    ) -> Result<bool, ImportError> {
+    ) -> Result<ImportedLine, ImportError> {
         loop {
             match self.try_import(&publish, target).await {
                 Err(ImportError::Destination(error))
@@ -47,7 +47,7 @@ impl Client {
         &mut self,
         publish: &Publish,
         target: ImportTarget,
-    ) -> Result<bool, ImportError> {
+    ) -> Result<ImportedLine, ImportError> {
         self.wait_for_room().await?;
         let key = self.key;
         let request = Request::Publish(publish.clone());
@@ -55,7 +55,7 @@ impl Client {
             batch.execute_import(key, &publish.borrowed(), target, touched)
         });
         match imported.await? {
-            Ok(is_durable) => Ok(is_durable),
+            Ok(line) => Ok(line),
             Err(Refusal::Destination { error, .. }) => Err(ImportError::Destination(error)),
             Err(Refusal::NotFound(_)) => {
                 Err(ImportError::Destination(TransferError::TargetDeleted))

@@ -13,6 +13,7 @@ use menzil_core::{
 };
 use menzil_model::{Message, Name, Sequence};
 
+use super::transfer::WAITS_MAX;
 use super::{Client, Failure, STOPPING};
 use crate::access::{Identity, PermissionCache};
 use crate::reader::spawn_blocking;
@@ -24,7 +25,7 @@ const STAYING_MAX: u64 = 100_000;
 /// The most reasons that one replay reports.
 const REFUSALS_MAX: usize = 10;
 
-/// The most full targets that one replay names.
+/// The most missed targets that one request names.
 const LEFT_OUT_MAX: usize = 100;
 
 /// How long a replay uses permissions that it has checked.
@@ -57,10 +58,9 @@ pub enum ReplayKind {
 #[non_exhaustive]
 pub struct Replayed {
     pub replayed: u64,
-    /// The part of `replayed` that a target may have missed.
-    pub incomplete: u64,
-    /// The first such targets, and how many messages each missed.
-    pub left_out: BTreeMap<TargetName, u64>,
+    pub missed: Missed,
+    /// Whether a wait for busy consumers has timed out, so that the options apply at once.
+    has_waited: bool,
     pub unroutable: u64,
     pub refused: u64,
     /// The first different reasons for `refused`.
@@ -82,6 +82,25 @@ pub struct Replayed {
     pub remaining: u64,
 }
 
+/// The stored messages for which a target was left out, or may have discarded a message.
+#[derive(Default)]
+pub struct Missed {
+    pub messages: u64,
+    /// The first such targets, each with its number of messages.
+    pub targets: BTreeMap<TargetName, u64>,
+}
+
+impl Missed {
+    pub(super) fn count(&mut self, targets: &[TargetName]) {
+        self.messages += u64::from(!targets.is_empty());
+        for target in targets {
+            if self.targets.len() < LEFT_OUT_MAX || self.targets.contains_key(target) {
+                *self.targets.entry(target.clone()).or_default() += 1;
+            }
+        }
+    }
+}
+
 impl Replayed {
     pub fn tried(&self) -> u64 {
         self.replayed + self.unroutable + self.refused + self.denied
@@ -96,12 +115,7 @@ impl Replayed {
         match outcome {
             Ok(Ok(left_out)) => {
                 self.replayed += 1;
-                self.incomplete += u64::from(!left_out.is_empty());
-                for target in left_out {
-                    if self.left_out.len() < LEFT_OUT_MAX || self.left_out.contains_key(target) {
-                        *self.left_out.entry(target.clone()).or_default() += 1;
-                    }
-                }
+                self.missed.count(left_out);
             }
             Ok(Err(ReplayError::Unroutable)) => self.unroutable += 1,
             Ok(Err(ReplayError::Refused(refusal))) => {
@@ -229,6 +243,7 @@ impl Client {
                 // After a restart, any message of a stream may be from this replay.
                 step: Some(work.selection.began.step(&self.shard, u64::MAX)),
                 full: &done.full,
+                has_waited: done.has_waited,
             };
             let moved = self
                 .if_permitted(publish.clone(), |_, batch, touched| {
@@ -241,10 +256,18 @@ impl Client {
             let has_refused = refusal
                 .queue
                 .is_some_and(|id| done.full.queues.contains_key(&id));
-            if has_refused || !self.wait_for_consumers(refusal.error, &mut waits).await {
-                done.full.record(refusal);
-                break moved;
+            if !has_refused && refusal.error.is_busy() {
+                if self.wait_for_consumers(refusal.error, &mut waits).await {
+                    continue;
+                }
+                let has_override = work.options.allows_discard || work.options.allows_full;
+                if has_override && waits >= WAITS_MAX && !done.has_waited {
+                    done.has_waited = true;
+                    continue;
+                }
             }
+            done.full.record(refusal);
+            break moved;
         };
         match outcome.transpose() {
             Some(outcome) => done.count(&outcome),

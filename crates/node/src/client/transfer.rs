@@ -10,7 +10,7 @@ use menzil_core::{DryRunTotals, Request, TransferError, TransferTarget};
 use menzil_model::fact::Range;
 use menzil_model::{Message, Name, Sequence};
 
-use super::replay::as_publish;
+use super::replay::{Missed, as_publish};
 use super::{Client, Failure, RETRY_AFTER, STOPPING};
 use crate::driver::shard_driver::{Batch, FlushList};
 use crate::reader::{Reader, spawn_blocking};
@@ -29,7 +29,7 @@ const UNCOMMITTED_BYTES_MAX: u64 = 256 << 10;
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 
 /// How often an action waits for [`RETRY_AFTER`] before a busy destination counts as full.
-const WAITS_MAX: u32 = 1000;
+pub(super) const WAITS_MAX: u32 = 1000;
 
 /// What to do with the selected messages.
 pub enum Action {
@@ -61,6 +61,9 @@ pub struct Transfer {
 pub struct Transferred {
     /// Messages that were moved, copied or deleted.
     pub affected: u64,
+    pub missed: Missed,
+    /// See [`TransferTarget::has_waited`].
+    pub has_waited: bool,
     pub scanned: u64,
     /// Messages that have expired, are no longer ready or cannot be read.
     pub skipped: u64,
@@ -128,13 +131,13 @@ impl Client {
         done.removed = done.removed.take().or_else(|| run.removed.take());
         let denial = self.keep_permitted(work, &mut run.selected).await;
         // The first read does not count, because the next call may have to repeat it.
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
+        let deadline = deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
         let (scanned, mut skipped, mut rest) = (done.scanned, 0, run.selected.as_slice());
         let mut has_begun = false;
         let mut waits = 0;
         while !rest.is_empty() {
-            let is_late = has_begun && Instant::now() >= deadline;
-            if is_late || done.affected >= work.count || !self.has_room(work, deadline).await? {
+            let is_late = has_begun && Instant::now() >= *deadline;
+            if is_late || done.affected >= work.count || !self.has_room(work, *deadline).await? {
                 return Ok(());
             }
             let slice = self.if_all_permitted(work.requests(), |_, batch, touched| {
@@ -153,6 +156,13 @@ impl Client {
             match stop {
                 Some(TransferStop::Refused(error))
                     if self.wait_for_consumers(error, &mut waits).await => {}
+                Some(TransferStop::Refused(_))
+                    if waits >= WAITS_MAX && work.allows_discard() && !done.has_waited =>
+                {
+                    done.has_waited = true;
+                    // The next call waits again, so this one must make progress.
+                    *deadline = Instant::now() + WORK_TIME_MAX;
+                }
                 Some(stop) => return Err(stop),
                 None => {}
             }
@@ -257,6 +267,12 @@ impl Action {
 }
 
 impl Transfer {
+    fn allows_discard(&self) -> bool {
+        self.action
+            .destination()
+            .is_some_and(|to| to.target.allows_discard)
+    }
+
     /// The requests with which a client would do the same, for their permissions.
     fn requests(&self) -> Vec<Request> {
         let (queue, no_ack) = (self.selection.name.clone(), false);
@@ -297,18 +313,18 @@ impl Transfer {
             if at > 0 && (is_long || done.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX) {
                 return (at, None);
             }
-            match self.send(batch, touched, one, to, &mut done.checked) {
+            match self.send(batch, touched, one, to, done) {
                 Ok(()) if self.is_dry_run => done.affected += 1,
                 Ok(()) => {
                     done.affected += 1;
                     done.uncommitted_bytes += one.message.total_bytes() + RECORD_OVERHEAD_BYTES;
                 }
-                Err(TransferStop::Refused(TransferError::NotReady)) => done.skipped += 1,
-                Err(TransferStop::Refused(TransferError::TooLarge)) => {
+                Err(TransferError::NotReady) => done.skipped += 1,
+                Err(TransferError::TooLarge) => {
                     done.skipped += 1;
                     done.has_oversized = true;
                 }
-                Err(stop) => return (at, Some(stop)),
+                Err(error) => return (at, Some(TransferStop::Refused(error))),
             }
         }
         (messages.len(), None)
@@ -320,20 +336,26 @@ impl Transfer {
         touched: &mut FlushList,
         one: &Selected,
         to: &Destination,
-        checked: &mut DryRunTotals,
-    ) -> Result<(), TransferStop> {
+        done: &mut Transferred,
+    ) -> Result<(), TransferError> {
         let source = self.selection.cursor.queue;
-        if self.is_dry_run {
-            return batch
-                .check_transfer((&one.message, one.is_durable), to.target, checked, touched)
-                .map_err(TransferStop::Refused);
-        }
-        let sent = if matches!(self.action, Action::Move(_)) {
-            batch.move_message((source, one.position), (&one.message, to.target), touched)
-        } else {
-            batch.copy_message((&one.message, one.is_durable), to.target, touched)
+        let original = (&one.message, one.is_durable);
+        let target = TransferTarget {
+            has_waited: done.has_waited,
+            ..to.target
         };
-        checked.bytes += sent.map_err(TransferStop::Refused)?;
+        if self.is_dry_run {
+            let missed = batch.check_transfer(original, target, &mut done.checked, touched)?;
+            done.missed.count(&missed);
+            return Ok(());
+        }
+        let (bytes, missed) = if matches!(self.action, Action::Move(_)) {
+            batch.move_message((source, one.position), (&one.message, target), touched)?
+        } else {
+            batch.copy_message(original, target, touched)?
+        };
+        done.checked.bytes += bytes;
+        done.missed.count(&missed);
         Ok(())
     }
 }

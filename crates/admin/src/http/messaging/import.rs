@@ -46,6 +46,7 @@ type Line = (u64, Result<Publish, ImportError>);
 /// import. The response is sent once the messages are on disk.
 #[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/import", tag = "messages", params(
     ("import_id" = Option<u64>, Query, description = "A random number. Repeating the latest request with this number stores nothing twice. The body can then have 8,192 lines"),
+    ("allow_discard" = Option<bool>, Query, description = "Store messages even if the queue may discard them or others"),
     ("first_line" = Option<u64>, Query, description = "The number of the body's first line in the whole import; 1 by default"),
     ("import_position" = Option<String>, Query, description = "From the response to the preceding lines. With it, the import stops if a deletion or a restart has removed them, or a stream would discard them"),
 ), request_body(content = String, content_type = "application/x-ndjson"),
@@ -68,6 +69,7 @@ pub(crate) async fn import_messages(
             "first_line: the limit is {FIRST_LINE_MAX}"
         )));
     }
+    let allows_discard = query.condition("allow_discard")?;
     let mut upload = Upload::new(&change, request.into_body());
     let mut result = resume(&change, &query, queue, parser.first_line)?;
     let action = (entropy() >> u64::BITS) as u64;
@@ -89,9 +91,17 @@ pub(crate) async fn import_messages(
         let parser = parser.clone();
         let lines = blocking(move || Ok(parser.parse_all(first, texts))).await?;
         let stored = result.affected;
-        result = store(&change, name.name(), queue, action, lines, result)
-            .await
-            .map_err(|error| with_progress(error, stored, first))?;
+        result = store(
+            &change,
+            name.name(),
+            queue,
+            action,
+            allows_discard,
+            lines,
+            result,
+        )
+        .await
+        .map_err(|error| with_progress(error, stored, first))?;
     }
 }
 
@@ -157,6 +167,7 @@ async fn store(
     name: Name,
     queue: QueueId,
     action: u64,
+    allows_discard: bool,
     lines: Vec<Line>,
     mut result: MessagesImported,
 ) -> Result<MessagesImported, ApiError> {
@@ -175,13 +186,21 @@ async fn store(
             let outcome = match publish {
                 Ok(publish) => {
                     client
-                        .import(publish, ImportTarget { queue, step }, &mut waits)
+                        .import(
+                            publish,
+                            ImportTarget {
+                                queue,
+                                step,
+                                allows_discard,
+                            },
+                            &mut waits,
+                        )
                         .await
                 }
                 Err(error) => Err(error),
             };
             match outcome {
-                Ok(is_durable) => result.add_stored(bytes, is_durable),
+                Ok(line) => result.add_stored(bytes, line),
                 Err(error) => result.fail(number, error, &name),
             }
         }

@@ -4,7 +4,7 @@ mod refusal;
 
 use menzil_core::{QueueView, ReplayOptions, ReplayTarget, Right, Subject};
 use menzil_model::QueueId;
-use menzil_node::client::{Client, ReplayKind, ReplayWork, Replayed};
+use menzil_node::client::{Client, Missed, ReplayKind, ReplayWork, Replayed};
 use menzil_node::selection::Selection;
 use serde::Serialize;
 
@@ -128,10 +128,10 @@ struct ReplayResult {
 /// A target that a replay left out, or that may have dropped messages.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-struct LeftOutTarget {
+pub(super) struct LeftOutTarget {
     /// Its kind and name. Client identifiers need the `monitoring` tag.
     target: String,
-    /// The replayed messages that it may have missed.
+    /// The messages that it may have missed, or for which it may have dropped others.
     missed: u64,
 }
 
@@ -182,7 +182,7 @@ pub(crate) async fn replay(
     let work = move |mut client: Client| async move { client.replay(work).await };
     let mut done = change.carry_out(work).await?;
     check_not_interrupted(&done)?;
-    let left_out = left_out_targets(&done, shows_clients);
+    let left_out = left_out_targets(&done.missed, shows_clients);
     if done.is_revoked {
         done.denied += selected
             .saturating_sub(done.scanned())
@@ -217,8 +217,8 @@ pub(crate) async fn replay(
     refusals.dedup();
     ok(&ReplayResult {
         replayed: done.replayed,
-        incomplete: (done.incomplete > 0).then_some(done.incomplete),
-        left_out: (done.incomplete > 0).then_some(left_out),
+        incomplete: (done.missed.messages > 0).then_some(done.missed.messages),
+        left_out: (done.missed.messages > 0).then_some(left_out),
         unroutable: done.unroutable,
         refused: done.refused,
         refusals: (done.refused > 0).then_some(refusals),
@@ -235,7 +235,7 @@ fn check_not_interrupted(done: &Replayed) -> Result<(), ApiError> {
     let Some(why) = done.interruption else {
         return Ok(());
     };
-    let missed = match done.incomplete {
+    let missed = match done.missed.messages {
         0 => String::new(),
         count => format!(" (some targets missed up to {count})"),
     };
@@ -246,8 +246,9 @@ fn check_not_interrupted(done: &Replayed) -> Result<(), ApiError> {
     Err(ApiError::unavailable(reason).after_acting())
 }
 
-fn left_out_targets(done: &Replayed, shows_clients: bool) -> Vec<LeftOutTarget> {
-    done.left_out
+pub(super) fn left_out_targets(missed: &Missed, shows_clients: bool) -> Vec<LeftOutTarget> {
+    missed
+        .targets
         .iter()
         .map(|(target, &missed)| LeftOutTarget {
             target: describe(target, shows_clients),

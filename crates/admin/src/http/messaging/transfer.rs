@@ -8,6 +8,7 @@ use menzil_node::client::{
 
 use super::message_filter::Filter;
 use super::position::Position;
+use super::replay::{LeftOutTarget, left_out_targets};
 use super::selection::{self, MessageConditions, Requeued};
 use crate::http::access::caller::allowed;
 use crate::http::prelude::*;
@@ -46,6 +47,12 @@ pub(crate) struct TransferRequest {
 struct TransferResult {
     /// Messages that were moved, copied or deleted.
     affected: u64,
+    /// The part of `affected` for which a target may have discarded a message. Absent if it is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    incomplete: Option<u64>,
+    /// Up to 100 of those targets. Absent if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_out: Option<Vec<LeftOutTarget>>,
     /// Messages that were examined.
     scanned: u64,
     /// Messages that were delivered meanwhile, have expired or cannot be read.
@@ -96,13 +103,14 @@ impl From<TransferError> for StopCause {
             | TransferError::StreamFull
             | TransferError::TooLarge => Self::DestinationFull,
             TransferError::DiskFull => Self::DiskFull,
-            TransferError::WouldBeTransient => Self::DestinationTransient,
+            TransferError::WouldBeTransient | TransferError::UnknownLimits => {
+                Self::DestinationTransient
+            }
             TransferError::WouldExpire
             | TransferError::ConsumersBusy
             | TransferError::OnwardFull
             | TransferError::Unpredictable
-            | TransferError::Undeliverable
-            | TransferError::UnknownLimits => Self::DestinationDiscards,
+            | TransferError::Undeliverable => Self::DestinationDiscards,
         }
     }
 }
@@ -186,6 +194,7 @@ async fn transfer(change: Change, name: &Short, asked: TransferRequest, kind: Ki
         Err(stop) => return ok(&stopped_at_once(stop, name, &asked)),
     };
     let count_max = work.count;
+    let shows_clients = change.caller.monitor().is_ok();
     let shard = Arc::clone(&change.shard);
     let work = move |mut client: Client| async move { client.transfer(work).await };
     let mut done = change.carry_out(work).await?;
@@ -233,6 +242,7 @@ async fn transfer(change: Change, name: &Short, asked: TransferRequest, kind: Ki
         unacknowledged: left.map_or(0, |queue| queue.unsettled),
         next: done.next.map(|_| reached.to_string()),
         missing,
+        left_out: (done.missed.messages > 0).then(|| left_out_targets(&done.missed, shows_clients)),
         ..result_of(done, name, &asked)
     };
     if is_whole_queue && is_finished && result.affected < count_max && destroyed > 0 {
@@ -398,6 +408,7 @@ async fn action_of(
             // The original of a copy stays on disk.
             allows_transient: kind == Kind::Copy || asked.allow_transient == Some(true),
             allows_discard: asked.allow_discard == Some(true),
+            has_waited: false,
         },
     };
     Ok(if kind == Kind::Move {
@@ -422,6 +433,8 @@ fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> Transf
     let (stopped, reason) = explained.unzip();
     TransferResult {
         affected: done.affected,
+        incomplete: (done.missed.messages > 0).then_some(done.missed.messages),
+        left_out: None,
         scanned: done.scanned,
         skipped: done.skipped,
         missing: 0,

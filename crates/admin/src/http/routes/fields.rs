@@ -152,6 +152,7 @@ pub(super) const TRANSFER: &[Field] = &[
 ];
 pub(super) const MESSAGE_IMPORT: &[Field] = &[
     query("first_line", Value),
+    query("allow_discard", Value),
     response("affected"),
     response("failed"),
     response("stopped"),

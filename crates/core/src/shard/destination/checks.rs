@@ -21,6 +21,10 @@ pub(in crate::shard) struct Requirements {
     pub(in crate::shard) options: ReplayOptions,
     pub(in crate::shard) pending: DryRunTotals,
     pub(in crate::shard) step: Option<ActionStep>,
+    /// See [`super::TransferTarget::has_waited`].
+    pub(in crate::shard) has_waited: bool,
+    /// The queue to which a replayed message must not return.
+    pub(in crate::shard) replayed_queue: Option<QueueId>,
 }
 
 impl Requirements {
@@ -36,7 +40,7 @@ pub(in crate::shard) struct Checked {
     pub(super) requirements: Requirements,
     /// The targets, and the queues to which they pass the message on.
     pub(super) reached: BTreeSet<QueueId>,
-    /// The targets that were left out, or that may drop the message.
+    /// The targets that were left out, or that may drop the message or another for it.
     pub(in crate::shard) missed: BTreeSet<QueueId>,
 }
 
@@ -82,43 +86,72 @@ impl Shard {
     ) -> Result<Checked, TargetError> {
         publish.message = self.transferred_message(source, publish.message);
         publish.ttl = ttl_of(&publish.message);
-        let Prediction { verdicts, reached } = self.predict(cx, &publish, requirements);
+        let predictions = self.predict(cx, &publish, requirements);
         let options = requirements.options;
-        let mut kept = Err(TargetError::from(TransferError::TargetDeleted));
+        let full: BTreeSet<QueueId> = predictions
+            .iter()
+            .filter(|one| options.allows_full && one.outcome.is_err_and(TransferError::is_full))
+            .map(|one| one.first)
+            .collect();
+        let mut is_kept = false;
+        let mut why_not_kept = TargetError::from(TransferError::TargetDeleted);
         let mut refusals = Vec::new();
-        let mut full = BTreeSet::new();
+        let mut reached = BTreeSet::new();
         let mut missed = BTreeSet::new();
-        for (id, verdict) in verdicts {
-            match verdict {
-                Err(error) if options.allows_full && error.is_full() => {
-                    full.insert(id);
-                    kept = kept.or(Err(TargetError::of(id, error)));
+        for Prediction {
+            first,
+            last,
+            outcome,
+        } in predictions
+        {
+            if full.contains(&first) {
+                missed.extend([first, last]);
+                if let Err(error) = outcome {
+                    why_not_kept = TargetError::of(first, error);
                 }
-                Err(error) if !options.allows_discard || self.rejects_publish(id, error) => {
-                    refusals.push(TargetError::of(id, error));
+                continue;
+            }
+            reached.extend([first, last]);
+            match outcome {
+                Err(error) if !self.is_overridden(first, error, requirements) => {
+                    refusals.push(TargetError::of(first, error));
                 }
                 Ok(Verdict::Takes(error) | Verdict::MayDrop(error)) if !options.allows_discard => {
-                    kept = kept.or(Err(TargetError::of(id, error)));
+                    // This reason has the least harmful override.
+                    if why_not_kept.error != TransferError::WouldBeTransient {
+                        why_not_kept = TargetError::of(last, error);
+                    }
                 }
-                Ok(_) | Err(_) => kept = Ok(()),
+                Ok(_) | Err(_) => is_kept = true,
             }
-            if matches!(verdict, Ok(Verdict::MayDrop(_))) {
-                missed.insert(id);
+            if matches!(outcome, Ok(Verdict::MayDrop(_)) | Err(_)) {
+                missed.insert(last);
             }
         }
         // A message that waiting cannot help must not block later messages.
         refusals.sort_by_key(|one| (one.error.is_temporary(), one.error.is_busy()));
-        refusals.first().copied().map_or(kept, Err)?;
+        if !is_kept {
+            refusals.push(why_not_kept);
+        }
+        if let Some(&refusal) = refusals.first() {
+            return Err(refusal);
+        }
         publish.targets.retain(|id| !full.contains(id));
         publish.sessions.retain(|one| !full.contains(&one.session));
         publish.groups.retain(|(id, _)| !full.contains(id));
-        missed.append(&mut full);
         Ok(Checked {
             publish,
             requirements,
             reached,
             missed,
         })
+    }
+
+    fn is_overridden(&self, id: QueueId, error: TransferError, requirements: Requirements) -> bool {
+        requirements.options.allows_discard
+            && error != TransferError::TargetDeleted
+            && (requirements.has_waited || !error.is_busy())
+            && !self.rejects_publish(id, error)
     }
 
     /// Whether the queue would refuse an ordinary publisher too.

@@ -6,6 +6,9 @@ use crate::api::TransferError;
 use crate::publish_rules as rules;
 use crate::queue::Queue;
 
+/// The limit of `menzil-documents`, above which a collection truncates a payload.
+const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
+
 /// Messages that may enter a queue before the one that is checked.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Earlier {
@@ -16,13 +19,17 @@ pub(super) struct Earlier {
 
 impl Earlier {
     /// The entries that a queue has yet to pass on, each of which grows by `growth_bytes`.
-    pub(super) fn waiting_in(queue: &Queue, growth_bytes: u64) -> Self {
+    pub(super) fn waiting_in(queue: &Queue, growth_bytes: u64, now: u64) -> Self {
         let index = &queue.index;
-        let mut waiting = Self {
-            count: index.ready_count() + index.delayed_count(),
-            body_bytes: index.ready_bytes() + index.delayed_body_bytes(),
-            total_bytes: index.ready_total_bytes() + index.delayed_body_bytes(),
-        };
+        let mut waiting = Self::default();
+        if queue.settings.message_ttl == Some(0) || queue.next_expiry().is_some_and(|at| at <= now)
+        {
+            waiting = Self {
+                count: index.ready_count() + index.delayed_count(),
+                body_bytes: index.ready_bytes() + index.delayed_body_bytes(),
+                total_bytes: index.ready_total_bytes() + index.delayed_body_bytes(),
+            };
+        }
         let dead_letters = queue
             .pending_dead_letters
             .iter()
@@ -72,4 +79,23 @@ pub(super) fn check_room(
     } else {
         Err(TransferError::TargetFull)
     }
+}
+
+/// Whether the body fits into a document both as base64 and as a JSON string.
+pub(super) fn fits_in_document(message: &Message) -> bool {
+    let escaped_bytes = |byte: &u8| match byte {
+        b'"' | b'\\' => 2,
+        0..0x20 => 6,
+        _ => 1_u64,
+    };
+    let quoted_bytes = || {
+        let mut total = 2;
+        for part in message.body_parts() {
+            total += part.iter().map(escaped_bytes).sum::<u64>();
+        }
+        total
+    };
+    let bytes = message.body_bytes();
+    bytes < DOCUMENT_BYTES_MAX / 6
+        || (bytes <= DOCUMENT_BYTES_MAX / 4 * 3 && quoted_bytes() <= DOCUMENT_BYTES_MAX)
 }

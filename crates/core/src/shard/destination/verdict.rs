@@ -1,13 +1,13 @@
 //! Predicts what each target does with a moved message.
 //!
-//! Invariant: [`Predictor::verdict`] returns an error unless it can show that the target discards no
-//! other message. It names every queue role and setting, so a new one needs a decision here.
+//! Invariant: an outcome is an error unless the target is known to discard no other message at once.
+//! This module names every queue role and setting, so a new one needs a decision here.
 
 use std::collections::BTreeSet;
 
-use menzil_model::QueueId;
+use menzil_model::{Message, QueueId};
 
-use super::room::{Earlier, check_room};
+use super::room::{Earlier, check_room, fits_in_document};
 use super::{Requirements, ttl_of};
 use crate::api::{Context, TransferError};
 use crate::delivery::RoutedPublish;
@@ -16,6 +16,9 @@ use crate::queue::{Queue, QueueRole, Settings};
 use crate::shard::Shard;
 use crate::shard::reroute::republished_properties;
 use crate::topology::{RouteDependency, Targets};
+
+/// The metadata that fits the smallest `frame_max`, 4096, with the headers that a delivery adds.
+const METADATA_BYTES_MAX: usize = 3584;
 
 /// What a target does with a message for which it discards no other.
 #[derive(Clone, Copy)]
@@ -28,13 +31,22 @@ pub(in crate::shard) enum Verdict {
     MayDrop(TransferError),
 }
 
+const DISCARDS: Verdict = Verdict::MayDrop(TransferError::WouldExpire);
+
 type Outcome = Result<Verdict, TransferError>;
 
+/// What becomes of one copy of a message.
+#[derive(Clone, Copy)]
 pub(super) struct Prediction {
-    pub(super) verdicts: Vec<(QueueId, Outcome)>,
-    /// The targets, and the queues to which they pass the message on.
-    pub(super) reached: BTreeSet<QueueId>,
+    /// The target that the message enters now.
+    pub(super) first: QueueId,
+    /// The same target, or one to which it passes the message on.
+    pub(super) last: QueueId,
+    pub(super) outcome: Outcome,
 }
+
+/// The final targets of a message that enters one queue.
+type Outcomes = Vec<(QueueId, Outcome)>;
 
 /// How a message gets to a target.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,8 +54,6 @@ enum Path {
     Direct,
     /// As a dead letter of a queue in which its TTL is 0.
     Expired,
-    /// From a delayed exchange.
-    Delayed,
 }
 
 #[derive(Clone, Copy)]
@@ -67,7 +77,7 @@ impl Shard {
         cx: &Context<'_>,
         publish: &RoutedPublish,
         requirements: Requirements,
-    ) -> Prediction {
+    ) -> Vec<Prediction> {
         let route = std::mem::take(&mut self.targets);
         let mut predictor = Predictor {
             shard: self,
@@ -85,54 +95,70 @@ impl Shard {
                 total_bytes: requirements.pending.bytes,
             },
         };
-        let verdicts = recipients(publish)
-            .map(|(id, qos_max)| (id, predictor.verdict(id, qos_max, arrival)))
-            .collect();
-        let Predictor { route, reached, .. } = predictor;
-        self.targets = route;
-        Prediction { verdicts, reached }
+        let mut predictions = Vec::new();
+        for (first, qos_max) in recipients(publish) {
+            for (last, outcome) in predictor.outcomes(first, qos_max, arrival) {
+                predictions.push(Prediction {
+                    first,
+                    last,
+                    outcome,
+                });
+            }
+        }
+        self.targets = predictor.route;
+        predictions
     }
 }
 
 impl Predictor<'_, '_> {
-    fn verdict(&mut self, id: QueueId, qos_max: u8, arrival: Arrival<'_>) -> Outcome {
+    fn outcomes(&mut self, id: QueueId, qos_max: u8, arrival: Arrival<'_>) -> Outcomes {
+        let mut outcomes = self
+            .outcomes_by_role(id, qos_max, arrival)
+            .unwrap_or_else(|error| vec![(id, Err(error))]);
+        let is_transient = self.shard.queues.by_id.get(&id).is_some_and(|queue| {
+            // `subscriber_verdict` covers these roles.
+            !matches!(
+                queue.role,
+                QueueRole::Session(_) | QueueRole::SharedSubscription(_)
+            ) && !queue.is_durable()
+        });
+        if is_transient && self.requirements.needs_disk() {
+            for one in &mut outcomes {
+                if matches!(one.1, Ok(Verdict::Keeps)) {
+                    *one = (id, Ok(Verdict::Takes(TransferError::WouldBeTransient)));
+                }
+            }
+        }
+        outcomes
+    }
+
+    fn outcomes_by_role(
+        &mut self,
+        id: QueueId,
+        qos_max: u8,
+        arrival: Arrival<'_>,
+    ) -> Result<Outcomes, TransferError> {
         let shard = self.shard;
-        let queue = shard
-            .queues
-            .by_id
-            .get(&id)
-            .ok_or(TransferError::TargetDeleted)?;
+        let queue = find_target(shard, id, self.requirements)?;
         self.check_predictable(queue, arrival)?;
         let verdict = match queue.role {
-            QueueRole::Classic => self.queue_verdict(queue, arrival)?,
+            QueueRole::Classic => return self.queue_outcomes(queue, arrival),
+            QueueRole::DelayStore => return self.delay_outcomes(queue, arrival.publish),
             QueueRole::Stream(_) => self.stream_verdict(queue, arrival)?,
             QueueRole::Session(_) | QueueRole::SharedSubscription(_) => {
                 let room = check_room(queue, &arrival.publish.message, arrival.earlier, false);
-                return shard.subscriber_verdict(
+                shard.subscriber_verdict(
                     queue,
                     qos_max,
                     arrival.publish,
                     room,
                     self.requirements,
-                );
+                )?
             }
-            QueueRole::DelayStore => self.delay_verdict(queue, arrival)?,
-            // A collection's limits are applied outside the shard.
-            QueueRole::CollectionBacklog => match shard.ingest.ingest_rules_of_queue(id) {
-                Some(rules) if queue.index.len() + arrival.earlier.count < rules.backlog_max => {
-                    Verdict::Takes(TransferError::Unpredictable)
-                }
-                Some(_) | None => return Err(TransferError::TargetFull),
-            },
+            QueueRole::CollectionBacklog => self.collection_verdict(queue, arrival)?,
             QueueRole::RetentionStore(_) => Verdict::Takes(TransferError::Unpredictable),
         };
-        if matches!(verdict, Verdict::Keeps)
-            && self.requirements.needs_disk()
-            && !queue.is_durable()
-        {
-            return Ok(Verdict::Takes(TransferError::WouldBeTransient));
-        }
-        Ok(verdict)
+        Ok(vec![(id, Ok(verdict))])
     }
 
     /// Refuses the settings whose effect on this path the verdicts do not cover.
@@ -144,13 +170,14 @@ impl Predictor<'_, '_> {
         let Settings {
             stream,
             dead_letters,
-            deduplication,
+            // A moved message or dead letter is not dropped as a duplicate.
+            deduplication: _,
             // `check_room` covers these.
             length_max: _,
             bytes_max: _,
             overflow: _,
             delayed_retry: _,
-            // `queue_verdict` covers these.
+            // `queue_outcomes` covers these.
             message_ttl: _,
             group_header: _,
             single_active_consumer: _,
@@ -169,9 +196,7 @@ impl Predictor<'_, '_> {
         let passes_on = dead_letters.is_some() && expires_at_once(queue, arrival.publish.ttl);
         let is_unpredictable = match arrival.path {
             Path::Direct => passes_on && !matches!(queue.role, QueueRole::Classic),
-            // Other messages of the action may arrive during the delay.
-            Path::Delayed if deduplication.is_some() || queue.drops_head_on_overflow() => true,
-            Path::Expired | Path::Delayed => {
+            Path::Expired => {
                 let is_reached_twice = !self.reached.insert(queue.definition.id);
                 let is_limited = queue.has_length_limit() || queue.role.is_database_ingest_queue();
                 passes_on
@@ -186,54 +211,86 @@ impl Predictor<'_, '_> {
         Ok(())
     }
 
-    fn queue_verdict(&mut self, queue: &Queue, arrival: Arrival<'_>) -> Outcome {
+    fn queue_outcomes(
+        &mut self,
+        queue: &Queue,
+        arrival: Arrival<'_>,
+    ) -> Result<Outcomes, TransferError> {
         let shard = self.shard;
         let publish = arrival.publish;
+        let Requirements {
+            options,
+            has_waited,
+            ..
+        } = self.requirements;
         let id = queue.definition.id;
         let expires = expires_at_once(queue, publish.ttl);
         if !expires && !queue.has_length_limit() {
-            return Ok(Verdict::Keeps);
+            return Ok(vec![(id, Ok(Verdict::Keeps))]);
         }
-        let has_consumers = arrival.path == Path::Direct && self.has_unrestricted_consumers(queue);
-        let is_delivered =
+        let has_consumers = arrival.path == Path::Direct && !queue.consumers.has_no_consumers();
+        let is_idle =
             has_consumers && shard.queues.immediate_consumer_capacity(&shard.clients, id) > 0;
+        let is_accepted = has_consumers && self.all_consumers_accept(queue, &publish.message);
+        let is_delivered = is_idle && is_accepted;
+        let should_wait = has_consumers && !is_idle && (is_accepted || options.allows_discard);
+        if queue.settings.exceeds_length_limit(1, 1) {
+            if should_wait && !has_waited {
+                return Err(TransferError::ConsumersBusy);
+            }
+            if is_idle && !is_accepted && !options.allows_full {
+                return Err(TransferError::WouldExpire);
+            }
+        }
         check_room(queue, &publish.message, arrival.earlier, is_delivered)?;
         if !expires || is_delivered {
-            return Ok(Verdict::Keeps);
+            return Ok(vec![(id, Ok(Verdict::Keeps))]);
         }
-        let is_durable = queue.is_durable() && shard.queues.is_persistent(publish);
-        let dead_letter = shard.router().route_on_expiry(
-            self.cx,
-            id,
-            &publish.message,
-            is_durable,
-            &mut self.route,
-        );
-        let outcome = match dead_letter {
-            Some(next) => self.onward_verdict(queue, publish, next, Path::Expired),
-            None if self.has_dead_letter_route(queue) && self.is_route_random() => {
-                Err(TransferError::Unpredictable)
-            }
-            None => Ok(Verdict::MayDrop(TransferError::WouldExpire)),
-        };
-        if has_consumers && !matches!(outcome, Ok(Verdict::Keeps)) {
+        let outcomes = self.expiry_outcomes(queue, publish);
+        let is_kept = outcomes.iter().all(|(_, one)| one.is_ok())
+            && outcomes
+                .iter()
+                .any(|(_, one)| matches!(one, Ok(Verdict::Keeps)));
+        if should_wait && !is_kept {
             return Err(TransferError::ConsumersBusy);
         }
-        outcome
+        Ok(outcomes)
     }
 
-    /// Whether the queue has consumers, each of which takes any message when it is idle. Message
-    /// groups can prevent that, as can the `max-message-size` of an AMQP 1.0 receiver.
-    fn has_unrestricted_consumers(&self, queue: &Queue) -> bool {
+    /// Whether each consumer takes the message when it is idle. Message groups can prevent that,
+    /// as can a client's size limit, or a prefetch that another target of the message uses up.
+    fn all_consumers_accept(&self, queue: &Queue, message: &Message) -> bool {
         let clients = &self.shard.clients;
+        let is_only_target = self.reached.len() == 1;
         queue.groups.is_none()
-            && !queue.consumers.has_no_consumers()
+            && message.properties().len() + message.notes().len() <= METADATA_BYTES_MAX
             && queue.consumers.eligible_consumers().iter().all(|one| {
                 clients
                     .consumers
                     .get_by_slot(one.slot, one.consumer)
-                    .is_some_and(|consumer| !clients.is_amqp1_link(consumer.channel))
+                    .and_then(|consumer| clients.channels.get(&consumer.channel))
+                    .is_some_and(|channel| {
+                        let shares_prefetch =
+                            channel.prefetch_channel > 0 && channel.consumers.len() > 1;
+                        channel.link.is_none() && (is_only_target || !shares_prefetch)
+                    })
             })
+    }
+
+    fn collection_verdict(&self, backlog: &Queue, arrival: Arrival<'_>) -> Outcome {
+        let rules = self
+            .shard
+            .ingest
+            .ingest_rules_of_queue(backlog.definition.id);
+        if rules
+            .is_none_or(|rules| backlog.index.len() + arrival.earlier.count >= rules.backlog_max)
+        {
+            Err(TransferError::TargetFull)
+        } else if fits_in_document(&arrival.publish.message) {
+            Ok(Verdict::Keeps)
+        } else {
+            Ok(Verdict::MayDrop(TransferError::Unpredictable))
+        }
     }
 
     /// Being at its limit is a stream's normal state, so only the action's own messages count.
@@ -255,9 +312,13 @@ impl Predictor<'_, '_> {
         }
     }
 
-    /// Follows the route that the message would take if it were due now.
-    fn delay_verdict(&mut self, store: &Queue, arrival: Arrival<'_>) -> Outcome {
-        let message = &arrival.publish.message;
+    /// A delayed message needs a route now. The room in its targets matters only when it is due.
+    fn delay_outcomes(
+        &mut self,
+        store: &Queue,
+        publish: &RoutedPublish,
+    ) -> Result<Outcomes, TransferError> {
+        let message = &publish.message;
         let (exchange, _) = store
             .definition
             .id
@@ -271,20 +332,35 @@ impl Predictor<'_, '_> {
             0,
             &mut self.route,
         );
-        self.onward_verdict(store, arrival.publish, next, Path::Delayed)
+        let mut outcomes = Outcomes::new();
+        for (id, _) in recipients(&next) {
+            let queue = find_target(self.shard, id, self.requirements)?;
+            outcomes.push((id, Ok(verdict_when_due(queue, publish))));
+        }
+        if outcomes.is_empty() {
+            outcomes.push((store.definition.id, Ok(DISCARDS)));
+        }
+        Ok(outcomes)
     }
 
-    /// The verdict on a queue that passes `publish` on as `next`, which has just been routed.
-    fn onward_verdict(
-        &mut self,
-        from: &Queue,
-        publish: &RoutedPublish,
-        mut next: RoutedPublish,
-        path: Path,
-    ) -> Outcome {
-        if self.is_route_random() {
-            return Err(TransferError::Unpredictable);
+    /// Follows the dead letter of a message that expires at once in `from`.
+    fn expiry_outcomes(&mut self, from: &Queue, publish: &RoutedPublish) -> Outcomes {
+        let shard = self.shard;
+        let id = from.definition.id;
+        let is_durable = from.is_durable() && shard.queues.is_persistent(publish);
+        let dead_letter = shard.router().route_on_expiry(
+            self.cx,
+            id,
+            &publish.message,
+            is_durable,
+            &mut self.route,
+        );
+        if self.has_dead_letter_route(from) && self.is_route_random() {
+            return vec![(id, Err(TransferError::Unpredictable))];
         }
+        let Some(mut next) = dead_letter.filter(|next| recipients(next).next().is_some()) else {
+            return vec![(id, Ok(DISCARDS))];
+        };
         next.ttl = ttl_of(&next.message);
         let growth_bytes = next
             .message
@@ -292,21 +368,17 @@ impl Predictor<'_, '_> {
             .saturating_sub(publish.message.total_bytes());
         let arrival = Arrival {
             publish: &next,
-            path,
-            earlier: Earlier::waiting_in(from, growth_bytes),
+            path: Path::Expired,
+            earlier: Earlier::waiting_in(from, growth_bytes, self.cx.now),
         };
-        let mut best = Verdict::MayDrop(TransferError::WouldExpire);
-        for (id, qos_max) in recipients(&next) {
-            best = match (best, self.verdict(id, qos_max, arrival)) {
-                (_, Err(TransferError::TargetFull)) => return Err(TransferError::OnwardFull),
-                (_, Err(TransferError::TooLarge)) => return Err(TransferError::WouldExpire),
-                (_, Err(error)) => return Err(error),
-                (Verdict::Keeps, _) | (_, Ok(Verdict::Keeps)) => Verdict::Keeps,
-                (_, Ok(Verdict::Takes(_))) => Verdict::Takes(TransferError::WouldExpire),
-                (_, Ok(Verdict::MayDrop(_))) => best,
-            };
-        }
-        Ok(best)
+        recipients(&next)
+            .flat_map(|(id, qos_max)| self.outcomes(id, qos_max, arrival))
+            .map(|(id, outcome)| match outcome {
+                Err(TransferError::TargetFull) => (id, Err(TransferError::OnwardFull)),
+                Err(TransferError::TooLarge) => (id, Err(TransferError::WouldExpire)),
+                Ok(_) | Err(_) => (id, outcome),
+            })
+            .collect()
     }
 
     fn has_dead_letter_route(&self, queue: &Queue) -> bool {
@@ -325,6 +397,38 @@ impl Predictor<'_, '_> {
             RouteDependency::Keys | RouteDependency::Properties => false,
             RouteDependency::Chance => true,
         }
+    }
+}
+
+/// The queue that is being replayed counts as absent, which makes the message unroutable.
+fn find_target(
+    shard: &Shard,
+    id: QueueId,
+    requirements: Requirements,
+) -> Result<&Queue, TransferError> {
+    match shard.queues.by_id.get(&id) {
+        Some(queue) if requirements.replayed_queue != Some(id) => Ok(queue),
+        Some(_) | None => Err(TransferError::TargetDeleted),
+    }
+}
+
+/// A delayed message counts as kept unless the target is known to lose it.
+fn verdict_when_due(queue: &Queue, publish: &RoutedPublish) -> Verdict {
+    if queue.role.is_database_ingest_queue() && !fits_in_document(&publish.message) {
+        return Verdict::MayDrop(TransferError::Unpredictable);
+    }
+    let settings = &queue.settings;
+    let is_unused = matches!(queue.role, QueueRole::Classic) && queue.consumers.has_no_consumers();
+    let is_deleted = settings
+        .expires
+        .is_some_and(|period| period <= publish.delay);
+    let size = queue.message_size_for_limit(&publish.message);
+    let drops = expires_at_once(queue, publish.ttl)
+        || (queue.drops_head_on_overflow() && settings.exceeds_length_limit(1, size));
+    if is_unused && (is_deleted || (drops && settings.dead_letters.is_none())) {
+        DISCARDS
+    } else {
+        Verdict::Keeps
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::ProgressBar;
 
-use super::{messages, progress_bar};
+use super::{messages, progress_bar, warn_of_discards};
 use crate::client::Client;
 use crate::error::{Error, Exit};
 use crate::importer::{ImportBatch, Importer};
@@ -28,6 +28,10 @@ pub(super) struct Arguments {
     /// How long to retry at a full queue or unavailable server
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     timeout: u64,
+    /// Continue even if the destination may
+    /// discard these messages or others
+    #[arg(long, verbatim_doc_comment)]
+    allow_discard: bool,
 }
 
 struct Import {
@@ -35,6 +39,7 @@ struct Import {
     batch: ImportBatch,
     bar: ProgressBar,
     imported: u64,
+    incomplete: u64,
     failed: u64,
     /// The latest failures, which are not printed yet.
     range: Option<FailedLines>,
@@ -52,12 +57,16 @@ impl Arguments {
         let input = open(&self.file)?;
         let timeout = Duration::from_secs(self.timeout);
         let mut importer = Importer::new(client.clone(), vhost, &self.queue, timeout);
+        if self.allow_discard {
+            importer.allow_discard();
+        }
         importer.check()?;
         let mut import = Import {
             importer,
             batch: ImportBatch::default(),
             bar: progress_bar(None),
             imported: 0,
+            incomplete: 0,
             failed: 0,
             range: None,
         };
@@ -65,6 +74,9 @@ impl Arguments {
         import.print_failures();
         import.bar.finish_and_clear();
         let queue = escaped(&self.queue);
+        if import.incomplete > 0 {
+            warn_of_discards(&format!("queue '{queue}'"), import.incomplete);
+        }
         let mut summary = format!(
             "{} imported into queue '{queue}'",
             messages(import.imported)
@@ -107,6 +119,7 @@ impl Import {
     fn send_batch(&mut self) -> Result<(), Error> {
         let outcome = self.importer.send(std::mem::take(&mut self.batch));
         self.imported += outcome.stored;
+        self.incomplete += outcome.incomplete;
         self.bar.set_position(self.imported);
         for (number, reason) in outcome.failures {
             self.fail(number, reason);

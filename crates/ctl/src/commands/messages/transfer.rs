@@ -1,5 +1,6 @@
 //! `menzil messages move`, `copy` and `delete`: repeats a request until the work is done.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -9,7 +10,7 @@ use serde_json::{Map, Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::conditions::Conditions;
-use super::{messages, number, progress_bar, unacknowledged_note};
+use super::{messages, number, progress_bar, unacknowledged_note, warn_of_discards};
 use crate::client::Client;
 use crate::error::{Error, Exit};
 use crate::output::{escaped, field, items, line, text, warning};
@@ -70,6 +71,8 @@ pub(super) struct Job<'a> {
 #[derive(Default)]
 struct Totals {
     affected: u64,
+    /// The targets that may discard messages, each with their number.
+    left_out: BTreeMap<String, u64>,
     /// Messages whose omission fails the command.
     skipped: u64,
     /// Messages that were no longer ready, and that the user has not asked for in particular.
@@ -298,6 +301,9 @@ impl<'a> Job<'a> {
 impl Totals {
     /// Prints the counts. Fails if the work stopped or skipped a message.
     fn report(&self, done: &str) -> Result<(), Error> {
+        for (target, count) in &self.left_out {
+            warn_of_discards(target, *count);
+        }
         let at_least = if self.is_lower_bound { "at least " } else { "" };
         let summary = format!("{at_least}{} {done}", messages(self.affected));
         if let Some(why) = &self.stopped {
@@ -333,6 +339,10 @@ impl Totals {
 
     fn add(&mut self, response: &Value) {
         self.affected += number(response, "affected");
+        for one in items(field(response, "left_out")) {
+            let target = escaped(&text(field(one, "target")));
+            *self.left_out.entry(target).or_default() += number(one, "missed");
+        }
         self.skipped += number(response, "skipped");
         if self.is_lower_bound {
             // The request whose response was lost may have removed these.

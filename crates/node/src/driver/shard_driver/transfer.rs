@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use menzil_core::{
-    ChannelKey, DryRunTotals, ImportTarget, PublishRef, ReceiveLimits, Refusal, TransferError,
-    TransferTarget,
+    ChannelKey, DryRunTotals, ImportTarget, ImportedLine, PublishRef, ReceiveLimits, Refusal,
+    TargetName, TransferError, TransferTarget,
 };
 use menzil_model::{ConnectionId, Message, QueueId, Sequence};
 
@@ -18,7 +18,7 @@ impl Batch<'_> {
         entry: (QueueId, Sequence),
         to: (&Arc<Message>, TransferTarget),
         touched: &mut FlushList,
-    ) -> Result<u64, TransferError> {
+    ) -> Result<(u64, Vec<TargetName>), TransferError> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
         shard.move_message(outlet.now_ms, entry, to, log, &mut outlet)
@@ -30,7 +30,7 @@ impl Batch<'_> {
         original: (&Arc<Message>, bool),
         target: TransferTarget,
         touched: &mut FlushList,
-    ) -> Result<u64, TransferError> {
+    ) -> Result<(u64, Vec<TargetName>), TransferError> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
         shard.copy_message(outlet.now_ms, original, target, log, &mut outlet)
@@ -43,7 +43,7 @@ impl Batch<'_> {
         target: TransferTarget,
         totals: &mut DryRunTotals,
         touched: &mut FlushList,
-    ) -> Result<(), TransferError> {
+    ) -> Result<Vec<TargetName>, TransferError> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
         shard.check_transfer(outlet.now_ms, original, target, totals, log, &mut outlet)
@@ -61,7 +61,7 @@ impl Batch<'_> {
         publish: &PublishRef<'_>,
         target: ImportTarget,
         touched: &mut FlushList,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<ImportedLine, Refusal> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
         shard.execute_import(outlet.now_ms, key, publish, target, log, &mut outlet)

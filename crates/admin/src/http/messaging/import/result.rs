@@ -1,6 +1,6 @@
 //! The outcome of each line of an import.
 
-use menzil_core::TransferError;
+use menzil_core::{ImportedLine, TransferError};
 use menzil_model::Name;
 use menzil_node::client::ImportError;
 
@@ -16,6 +16,9 @@ const FAILURES_MAX: usize = 1000;
 pub(super) struct MessagesImported {
     /// Messages that were stored, also by an earlier request with the same `import_id`.
     pub(super) affected: u64,
+    /// The part of `affected` for which this request may have discarded a message. Absent if it is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    incomplete: Option<u64>,
     /// Pass it with the following lines of the same import.
     #[cfg_attr(test, schema(value_type = String))]
     pub(super) import_position: Position,
@@ -55,6 +58,7 @@ impl MessagesImported {
     pub(super) fn new(import_position: Position) -> Self {
         Self {
             affected: 0,
+            incomplete: None,
             import_position,
             failed: 0,
             failures: Vec::new(),
@@ -64,11 +68,14 @@ impl MessagesImported {
         }
     }
 
-    pub(super) fn add_stored(&mut self, bytes: u64, is_durable: bool) {
+    pub(super) fn add_stored(&mut self, bytes: u64, line: ImportedLine) {
+        if line.is_incomplete {
+            *self.incomplete.get_or_insert(0) += 1;
+        }
         self.affected += 1;
         let position = &mut self.import_position;
         position.bytes = position.bytes.saturating_add(bytes);
-        position.has_transient |= !is_durable;
+        position.has_transient |= !line.is_durable;
     }
 
     /// Only the first stop is reported.
@@ -112,6 +119,13 @@ impl MessagesImported {
         let (stop, reason) = match error {
             ImportError::Refused(reason) => (None, reason),
             ImportError::Unavailable(reason) => (Some(ImportStop::Unavailable), reason),
+            ImportError::Destination(
+                error @ (TransferError::WouldExpire | TransferError::Unpredictable),
+            ) => {
+                let reason = error.describe(queue.as_bytes());
+                let advice = "or use menzil messages import --allow-discard";
+                (None, format!("{reason}, {advice}"))
+            }
             ImportError::Destination(error) => (stop_of(error), error.describe(queue.as_bytes())),
         };
         if let Some(stop) = stop {

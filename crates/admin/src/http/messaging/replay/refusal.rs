@@ -92,22 +92,22 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
             "is full; make room in it or raise its limit"
         }
         TransferError::ConsumersBusy => {
-            "would discard the messages, because their TTL would be 0 and its consumers are busy; \
+            "cannot keep the messages, because a TTL or length limit is 0 and its consumers are busy; \
              let them finish, or raise their prefetch"
         }
         TransferError::OnwardFull => {
             "would pass the messages on to a full queue; make room there or raise its limit"
         }
         TransferError::Unpredictable if matches!(target, TargetName::Collection(_)) => {
-            "would have the only copy, which the collection may truncate or delete; bind a queue"
+            "would have the only copy, which may be too large for a document; bind a queue"
         }
         TransferError::Unpredictable => {
             "would pass the messages on, and that route may discard messages (random or delayed \
-             exchange, TTL of 0, deduplication, or a limit of a queue or stream); \
+             exchange, TTL of 0, or a limit of a queue or stream); \
              move them to another queue"
         }
         TransferError::WouldExpire if matches!(target, TargetName::DelayedExchange(_)) => {
-            "has no queue that would keep the messages when they are due; bind a durable queue"
+            "has no route for the messages; bind a queue"
         }
         TransferError::TooLarge => "has a limit in bytes that one message exceeds; raise it",
         TransferError::WouldBeTransient if is_mqtt => {
@@ -122,9 +122,9 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
              client; connect a client, or move them to a queue"
         }
         TransferError::WouldExpire => {
-            "would discard the messages, because their TTL would be 0 and no dead-letter queue is \
-             certain to keep them; start a consumer (without message groups or AMQP 1.0), \
-             or move them to another queue"
+            "would discard the messages, because a TTL or length limit is 0 and no consumer or \
+             dead-letter queue is certain to take them, or because it expires during their delay; \
+             start a consumer that the destination check counts, or move them to another queue"
         }
         TransferError::Undeliverable => {
             "would discard the messages, because of a client's Maximum Packet Size, mount point or \
