@@ -1,6 +1,7 @@
 <!-- @component The progress of a replay, and then its result. -->
 <script lang="ts">
   import { count, plural, visible } from '../../lib/format';
+  import MissedTargets from './MissedTargets.svelte';
   import type { Replay } from './replay.svelte';
 
   let { replay }: { replay: Replay } = $props();
@@ -24,7 +25,10 @@
 {:else if progress}
   {const { replayed, unroutable, refused, refusals, allow, denied, tried, to, state, error } = $derived(progress)}
   <div
-    class={['notice', error ? 'lost' : replayed && replayed === tried && !progress.missing ? 'ok' : 'warn']}
+    class={[
+      'notice',
+      error ? 'lost' : replayed && replayed === tried && !progress.missing && !progress.incomplete ? 'ok' : 'warn',
+    ]}
     role="status"
   >
     <p>
@@ -38,6 +42,7 @@
       {#if !tried && !error}The messages are no longer ready in this queue.{/if}
     </p>
     {#if progress.missing}<p>Not included: {plural(progress.missing, 'message')} no longer ready.</p>{/if}
+    <MissedTargets missed={progress} />
     {#if unroutable}
       <p>
         {stayed(unroutable)}

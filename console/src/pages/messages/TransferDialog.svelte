@@ -57,9 +57,9 @@
       .finally(() => ([transfer.progress, isCounting] = [undefined, false]));
   });
 
-  async function submit(allowsTransient = false): Promise<void> {
+  async function submit(options: Schema['TransferRequest'] = {}): Promise<void> {
     if (action === 'export') return transfer.export();
-    const fields = action === 'delete' ? { count: counted?.messages } : { to, allow_transient: allowsTransient };
+    const fields = action === 'delete' ? { count: counted?.messages } : { to, ...options };
     const done = await transfer.run(action, counted?.start ?? (await transfer.start(action, fields)), fields);
     if (counted && done.state === 'done') done.skipped = Math.max(done.skipped, counted.messages - done.affected);
   }
@@ -74,7 +74,14 @@
   {:else if transfer.progress}
     <TransferStatus {transfer} action={isCounting ? 'count' : action} {vhost} {to} {onclose} />
     {#if transfer.progress.cause === 'destination_transient'}
-      <Form action="Move them anyway" danger onsubmit={() => submit(true)} />
+      <Form action="Move them anyway" danger onsubmit={() => submit({ allow_transient: true })} />
+    {:else if transfer.progress.cause === 'destination_discards'}
+      {#if action === 'copy' && transfer.progress.affected}<p>Copying again starts at the first message.</p>{/if}
+      <Form
+        action="{VERBS[action]}, although these or other messages may be lost"
+        danger
+        onsubmit={() => submit({ allow_discard: true })}
+      />
     {/if}
   {:else if isCounting}
     <p class="empty" aria-busy="true">Counting…</p>

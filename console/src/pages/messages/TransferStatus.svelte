@@ -3,6 +3,7 @@
   import Name from '../../components/Name.svelte';
   import { count, plural, visible } from '../../lib/format';
   import { to as link } from '../../lib/route.svelte';
+  import MissedTargets from './MissedTargets.svelte';
   import type { Action, Transfer } from './transfer.svelte';
 
   interface Props {
@@ -32,7 +33,7 @@
   </div>
 {:else if progress}
   {const { affected, skipped, unacknowledged, state, reason } = $derived(progress)}
-  <div class={['notice', state === 'done' && !skipped ? 'ok' : 'warn']} role="status">
+  <div class={['notice', state === 'done' && !skipped && !progress.incomplete ? 'ok' : 'warn']} role="status">
     <p>
       <b>
         {state === 'stopped' ? 'Stopped.' : ''}
@@ -42,6 +43,7 @@
       </b>
     </p>
     {#if reason}<p>{visible(sentence(reason))}</p>{/if}
+    <MissedTargets missed={progress} />
     {#if skipped}<p>Not included: {plural(skipped, 'message')} no longer ready, expired or unreadable.</p>{/if}
     {#if unacknowledged}
       <p>Not included: {plural(unacknowledged, 'unacknowledged message')}.</p>

@@ -2,13 +2,14 @@
 
 import { onDestroy } from 'svelte';
 import { api, messageOf, type Schema } from '../../api';
+import { addMissed, type Missed } from './missed';
 
 const BATCH = 1000;
 const REFUSALS_MAX = 10;
 
 type Counts = Record<'replayed' | 'unroutable' | 'refused' | 'denied', number>;
 
-export interface Progress extends Counts {
+export interface Progress extends Counts, Missed {
   tried: number;
   missing: number;
   /** How many messages are expected to be tried. */
@@ -55,6 +56,7 @@ export class Replay {
           progress.tried += result[outcome];
         }
         progress.missing += result.missing ?? 0;
+        addMissed(progress, result);
         const added = result.refusals?.filter((one) => progress.refusals.every(({ reason }) => reason !== one.reason));
         progress.refusals = [...progress.refusals, ...(added ?? [])].slice(0, REFUSALS_MAX);
         after = progress.tried < limit ? result.next : undefined;

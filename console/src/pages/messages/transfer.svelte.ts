@@ -3,6 +3,7 @@
 import { onDestroy } from 'svelte';
 import { address, api, messageOf, session, type Schema } from '../../api';
 import { download } from '../../lib/download';
+import { addMissed, type Missed } from './missed';
 
 export type Action = 'move' | 'copy' | 'export' | 'delete';
 
@@ -15,7 +16,7 @@ export interface Selection {
   id?: string | undefined;
 }
 
-export interface Progress {
+export interface Progress extends Missed {
   affected: number;
   scanned: number;
   /** How many messages will be scanned, if that is known. */
@@ -97,6 +98,7 @@ export class Transfer {
         [progress.cause, progress.reason] = [result.stopped, result.reason];
         [progress.unacknowledged, after] = [result.unacknowledged, result.next];
         progress.counted = result.counted;
+        addMissed(progress, result);
         if (progress.affected === fields.count) after = null;
       }
     } catch (error) {
