@@ -148,6 +148,19 @@ impl Client {
         )
     }
 
+    /// Identifies the leadership of a queue's virtual host. Every restart and every change of leader
+    /// gives another result. It is part of the position that an import without lines returns.
+    #[doc(hidden)]
+    pub fn leadership(&self, vhost: &str, queue: &str) -> Result<String, Error> {
+        let request = self.request("POST", &path(&["queues", vhost, queue, "import"]));
+        let response: Value = self.send(request, &[])?;
+        response
+            .get("import_position")
+            .and_then(|position| position.as_str()?.split('-').nth(1))
+            .map(str::to_owned)
+            .ok_or_else(|| Exit::SOFTWARE.because("the server's response has no import_position"))
+    }
+
     /// Sends a `DELETE` request.
     pub fn delete(&self, names: &[&str]) -> Result<(), Error> {
         self.send(self.request("DELETE", &path(names)), &[])

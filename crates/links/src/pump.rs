@@ -643,7 +643,7 @@ impl Pump {
                 })
                 .await?;
         }
-        // Unlike the end of a remote connection, this does not count against a delivery limit.
+        // Menzil does not count this against a delivery limit. RabbitMQ 4.2 counts every return.
         let requeue = Request::Reject {
             delivery_tag: DeliveryTag(0),
             multiple: true,

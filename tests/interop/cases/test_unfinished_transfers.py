@@ -48,18 +48,17 @@ def test_a_quorum_queue_that_does_not_fit_is_not_started(brokers):
     assert (source.bodies("q"), target.bodies("other")) == (numbers(5), ["a"])
 
 
-def test_a_queue_that_discards_returned_messages_is_migrated_only_with_a_dead_letter_exchange(brokers):
+def test_a_low_delivery_limit_is_refused_even_with_a_dead_letter_exchange(brokers):
     source, target, words = brokers
     source.queue("q", "a", **QUORUM, **{"x-delivery-limit": 0})
     migrate(*words, "--apply")
     assert "delivery limit of 0" in migrate(*words, "--messages", code=1).stderr
     limit(source, {"dead-letter-exchange": "amq.fanout"})
-    assert "routes to another queue" in migrate(*words, "--messages", code=1).stderr
     for broker in source, target:
         broker.queue("dead")
     source.api.post("bindings/%2F/e/amq.fanout/q/dead", {})
-    migrate(*words, "--messages")
-    assert target.bodies("q") == ["a"]
+    assert "--allow-discard" in migrate(*words, "--messages", code=1).stderr
+    assert source.bodies("q") == ["a"]
 
 
 def test_a_low_delivery_limit_is_no_failure_if_the_queue_is_empty_or_the_risk_is_accepted(brokers):
@@ -103,6 +102,32 @@ def test_an_interrupted_migration_returns_nothing_to_a_queue_with_a_delivery_lim
     migrate(*words, "--messages")
     assert (target.bodies("q"), target.api.get("parameters/shovel")) == (numbers(5), [])
     assert b"x-acquired-count" not in b"".join(target.export("q"))
+
+
+@pytest.mark.parametrize("event", ["restart", "disconnect", None])
+@pytest.mark.parametrize("remedy", [{"delivery-limit": -1}, {"dead-letter-exchange": "amq.fanout"}], ids=str)
+def test_an_interruption_between_two_runs_fails_a_migration_once(brokers, until, event, remedy):
+    source, target, words = brokers
+    source.queue("q", "long", **QUORUM)
+    source.queue("dead")
+    source.api.post("bindings/%2F/e/amq.fanout/q/dead", {})
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 2})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: any(one["pending"] for one in target.api.get("shovels")))
+        command.send_signal(signal.SIGINT)
+        assert "may have discarded" not in command.stderr.read()
+    if event == "restart":
+        target.node.stop()
+        target.node.start()
+    elif event == "disconnect":
+        source.api.delete("connections/username/guest")
+        until(lambda: any(one["src_disconnects"] for one in target.api.get("shovels")))
+    limit(source, remedy)
+    target.node.api().delete("policies/%2F/limit")
+    if event:
+        assert "may have discarded" in migrate(*words, "--messages", code=1).stderr
+    migrate(*words, "--messages")
 
 
 def test_persistent_messages_of_a_transient_queue_are_migrated(brokers):

@@ -2,11 +2,12 @@
 //!
 //! A shovel that stops returns the messages that it holds, and a quorum queue of RabbitMQ counts
 //! that against its delivery limit. The attempts that a message has left are unknown, because
-//! reading its count would use one.
+//! reading its count would use one. A dead-letter exchange does not prove that a message is kept:
+//! its bindings may not match, and its queues may be full.
 
 use serde_json::{Value, json};
 
-use super::source::{Source, key, number, text};
+use super::source::{Source, number, text};
 
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
@@ -17,8 +18,8 @@ pub(super) const DISCONNECTS_MAX: u64 = 3;
 #[derive(Clone, Copy)]
 pub(super) struct DeliveryLimit {
     pub(super) count: u64,
-    /// Whether a message that exceeds it reaches no dead-letter queue.
-    pub(super) discards: bool,
+    /// False if it is the default limit, which RabbitMQ 3 does not have.
+    pub(super) is_enforced: bool,
 }
 
 impl DeliveryLimit {
@@ -38,45 +39,16 @@ impl DeliveryLimit {
         } else {
             DEFAULT_DELIVERY_LIMIT
         };
-        // RabbitMQ 3 has no default limit.
         let is_enforced = is_set("delivery-limit")
             || source.is_menzil
             || !text(&source.overview, "rabbitmq_version").starts_with("3.");
-        Some(Self {
-            count,
-            discards: is_enforced && !has_dead_letter_route(source, listed, &queue),
-        })
+        Some(Self { count, is_enforced })
     }
 
     /// Whether the lost connections of one shovel could make the source discard a new message.
     pub(super) fn is_too_low(self) -> bool {
-        self.discards && self.count < DISCONNECTS_MAX
+        self.is_enforced && self.count < DISCONNECTS_MAX
     }
-}
-
-/// Whether the definitions have a queue or a binding for the dead letters of a queue. Binding keys
-/// are compared only for a direct exchange and a fixed routing key.
-fn has_dead_letter_route(source: &Source, listed: &Value, settings: &Value) -> bool {
-    let (vhost, name) = key(listed);
-    let setting = |key| values_of(settings, key).find_map(Value::as_str);
-    let Some(exchange) = setting("dead-letter-exchange") else {
-        return false;
-    };
-    let routing_key = setting("dead-letter-routing-key");
-    if exchange.is_empty() {
-        return routing_key.is_some_and(|target| {
-            target != name && source.queues.iter().any(|one| key(one) == (vhost, target))
-        });
-    }
-    let is_direct = source
-        .exchanges
-        .iter()
-        .any(|one| key(one) == (vhost, exchange) && text(one, "type") == "direct");
-    source.section("bindings").iter().any(|binding| {
-        text(binding, "vhost") == vhost
-            && text(binding, "source") == exchange
-            && (!is_direct || routing_key.is_none_or(|key| key == text(binding, "routing_key")))
-    })
 }
 
 /// How many more messages the queue takes. `None` without a length limit, or if consumers make room.

@@ -9,14 +9,14 @@ use indicatif::HumanCount;
 use serde_json::Value;
 
 use super::EXIT_BLOCKERS;
-use super::shovel::{Moving, Outcome, SourceQueue};
+use super::shovel::{Moving, NOT_IMPORTED, Outcome, SourceQueue};
 use super::source::{Source, describe, flag, key, number, text};
 use crate::{Failure, print};
 
 const RUN_AGAIN: &str = "run the command again for the messages that are still in the source";
-const CONNECTION_LOST: &str = "its shovel was interrupted, so the source may have discarded \
-    messages in transit that had reached its delivery limit; check for missing messages, and give \
-    the queue a dead-letter exchange on the source";
+const CONNECTION_LOST: &str = "its shovel is not known to have stayed connected, so the source may \
+    have discarded messages in transit that had reached its delivery limit; check for missing \
+    messages, and look for them in its dead-letter queue if it has one";
 const NO_COUNT: &str = "the source does not report its length; check that it is running";
 
 /// What all passes did, by virtual host and queue.
@@ -45,8 +45,11 @@ impl Attempts {
         attempt.outcome = outcome;
         attempt.expected.get_or_insert(moving.expected);
         attempt.moved += moving.moved;
-        attempt.may_have_lost_messages |= moving.may_have_lost_messages();
         attempt.shovel_notice = shovel_notice;
+    }
+
+    pub(super) fn record_possible_loss(&mut self, queue: (&str, &str)) {
+        self.entry(queue).may_have_lost_messages = true;
     }
 
     pub(super) fn record_refusal(&mut self, queue: (&str, &str), outcome: Outcome) {
@@ -119,7 +122,9 @@ impl Attempts {
             if attempt.may_have_lost_messages {
                 lines.push(format!("{}: {CONNECTION_LOST}", describe((vhost, queue))));
             }
-            let had_nothing = attempt.expected.unwrap_or(0) == 0
+            // After any other failure to start, the shovel of an earlier run has not been checked.
+            let is_absent = matches!(&attempt.outcome, Outcome::Failed(why) if why == NOT_IMPORTED);
+            let had_nothing = attempt.expected.map_or(is_absent, |count| count == 0)
                 && attempt.moved == 0
                 && empty.contains(&(vhost.as_str(), queue.as_str()));
             if !had_nothing && let Outcome::Failed(why) = &attempt.outcome {

@@ -13,8 +13,10 @@ use super::limits::{DISCONNECTS_MAX, DeliveryLimit, room_of};
 use super::source::{Source, describe, flag, items, key, number, text};
 use crate::{Failure, print};
 
-const NOT_IMPORTED: &str =
+pub(super) const NOT_IMPORTED: &str =
     "the target does not have it: import the definitions first, with --apply";
+/// The key of a shovel's definition that stores [`Moving::leadership`]. The server ignores it.
+const LEADERSHIP_KEY: &str = "internal_owner";
 const STOP_POLL: Duration = Duration::from_millis(10);
 /// A queue is busy if messages still arrive this long after its backlog was moved.
 const BUSY_DELAY: Duration = Duration::from_secs(3);
@@ -109,8 +111,10 @@ pub(super) struct Moving<'a> {
     pub(super) vhost: &'a str,
     pub(super) queue: &'a str,
     shovel: String,
-    delivery_limit: Option<DeliveryLimit>,
-    connection: Connection,
+    has_delivery_limit: bool,
+    /// The target's leadership when the shovel was created, if the source has enforced a delivery
+    /// limit during any run. A new leadership resets the shovel's count of disconnects.
+    leadership: Option<String>,
     /// The listed messages of a queue that has a delivery limit and no consumers, otherwise 0.
     pub(super) expected: u64,
     pub(super) moved: u64,
@@ -125,21 +129,25 @@ pub(super) struct Moving<'a> {
     is_explained: bool,
 }
 
-/// What the statuses of a shovel have shown of its connection to the source.
-#[derive(Default)]
-struct Connection {
-    /// The node that runs the shovel; empty before its first status.
-    node: String,
-    was_lost: bool,
+/// The definition of the shovel that an earlier run has left.
+fn earlier_definition(
+    target: &Client,
+    vhost: &str,
+    shovel: &str,
+) -> Result<Option<Value>, Outcome> {
+    match target.get(&["parameters", "shovel", vhost, shovel]) {
+        Ok(parameter) => Ok(parameter.get("value").cloned()),
+        Err(error) if error.status == Some(404) => Ok(None),
+        Err(error) => Err(failure_of(&error)),
+    }
 }
 
-impl Connection {
-    /// A restart of the target or a change of leader ends the connection, and resets the count.
-    fn observe(&mut self, status: &Value) {
-        let earlier = std::mem::replace(&mut self.node, text(status, "node").to_owned());
-        self.was_lost |= number(status, "src_disconnects") > Some(0)
-            || (!earlier.is_empty() && earlier != self.node);
-    }
+fn failure_of(error: &menzil_ctl::Error) -> Outcome {
+    Outcome::Failed(match error.status {
+        Some(404) => NOT_IMPORTED.to_owned(),
+        Some(400) if error.to_string().contains("vhost_not_found") => NOT_IMPORTED.to_owned(),
+        _ => error.to_string(),
+    })
 }
 
 /// A short queue name gives the same result as in earlier releases, whose shovels are taken over.
@@ -160,7 +168,7 @@ fn shovel_name(queue: &str) -> String {
 /// Refuses to start a shovel that could lose messages. Returns the queue's delivery limit.
 fn check_quorum_queue(
     source: SourceQueue<'_>,
-    shovel: &str,
+    has_shovel: bool,
     target: &Client,
     allows_discard: bool,
 ) -> Result<Option<DeliveryLimit>, Outcome> {
@@ -168,7 +176,7 @@ fn check_quorum_queue(
     // The shovel reports a missing queue.
     let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
     let limit = DeliveryLimit::of(source.broker, source.definition, source.listed, &imported);
-    if target.get(&["parameters", "shovel", vhost, shovel]).is_ok() {
+    if has_shovel {
         return Ok(limit);
     }
     if let Some(room) = room_of(&imported)
@@ -182,8 +190,7 @@ fn check_quorum_queue(
     match limit {
         Some(limit) if limit.is_too_low() && !allows_discard => Err(Outcome::NotStarted(format!(
             "its delivery limit of {} could discard the messages that a lost connection returns; \
-             on the source, give the queue a dead-letter exchange that routes to another queue, \
-             or add --allow-discard",
+             raise or remove the limit on the source, or add --allow-discard",
             limit.count
         ))),
         Some(_) | None => Ok(limit),
@@ -201,12 +208,28 @@ impl<'a> Moving<'a> {
         let (vhost, queue) = key(source.listed);
         let kind = text(source.listed, "type");
         let shovel = shovel_name(queue);
+        let stored = earlier_definition(target, vhost, &shovel)?;
         let delivery_limit = if kind == "quorum" {
-            check_quorum_queue(source, &shovel, target, allows_discard)?
+            check_quorum_queue(source, stored.is_some(), target, allows_discard)?
         } else {
             None
         };
-        let has_delivery_limit = delivery_limit.is_some();
+        let is_enforced = delivery_limit.is_some_and(|limit| limit.is_enforced);
+        let leadership = match &stored {
+            Some(stored) => stored
+                .get(LEADERSHIP_KEY)
+                .and_then(Value::as_str)
+                .or(is_enforced.then_some("unknown"))
+                .map(str::to_owned),
+            None if is_enforced => Some(
+                target
+                    .leadership(vhost, queue)
+                    .map_err(|error| failure_of(&error))?,
+            ),
+            None => None,
+        };
+        // A limit that was removed still counts, because a changed definition ends the connection.
+        let has_delivery_limit = delivery_limit.is_some() || leadership.is_some();
         // The shovel leaves transient messages transient only if it knows that they are not on disk.
         let arguments = if kind == "classic" {
             json!({"x-queue-type": "classic"})
@@ -224,30 +247,24 @@ impl<'a> Moving<'a> {
             "dest-import": true,
             "dest-allow-transient": !flag(source.definition, "durable"),
             "src-disconnects-max": has_delivery_limit.then_some(DISCONNECTS_MAX),
+            LEADERSHIP_KEY: leadership,
         });
         // What a shovel of an earlier run has moved is not reported again.
         let earlier = target
             .get(&["shovels", "vhost", vhost, &shovel])
             .unwrap_or_default();
-        let mut connection = Connection::default();
-        connection.observe(&earlier);
-        let put = target.put(
-            &["parameters", "shovel", vhost, &shovel],
-            &json!({"value": value}),
-        );
-        put.map_err(|error| match error.status {
-            Some(400 | 404) if error.to_string().contains("vhost_not_found") => {
-                NOT_IMPORTED.to_owned()
-            }
-            _ => error.to_string(),
-        })
-        .map_err(Outcome::Failed)?;
+        target
+            .put(
+                &["parameters", "shovel", vhost, &shovel],
+                &json!({"value": value}),
+            )
+            .map_err(|error| failure_of(&error))?;
         Ok(Self {
             vhost,
             queue,
             shovel,
-            delivery_limit,
-            connection,
+            has_delivery_limit,
+            leadership,
             expected: match number(source.listed, "consumers") {
                 Some(0) | None if has_delivery_limit => {
                     number(source.listed, "messages").unwrap_or(0)
@@ -267,7 +284,6 @@ impl<'a> Moving<'a> {
     pub(super) fn poll(&mut self, target: &Client, bar: &ProgressBar) -> Option<Outcome> {
         let status = target.get(&["shovels", "vhost", self.vhost, &self.shovel]);
         let status = status.unwrap_or_else(|error| json!({"reason": error.to_string()}));
-        self.connection.observe(&status);
         let moved = number(&status, "forwarded").unwrap_or(self.moved);
         let before = std::mem::replace(&mut self.moved, moved);
         bar.inc(moved.saturating_sub(before));
@@ -320,15 +336,25 @@ impl<'a> Moving<'a> {
         })
     }
 
-    /// Whether the shovel may have returned messages to a queue that discards them at its limit.
-    pub(super) fn may_have_lost_messages(&self) -> bool {
-        self.connection.was_lost && self.delivery_limit.is_some_and(|limit| limit.discards)
+    /// False only if the queue had no delivery limit, or the shovel has never been disconnected.
+    pub(super) fn may_have_lost_messages(&self, target: &Client) -> bool {
+        let Some(first) = &self.leadership else {
+            return false;
+        };
+        // The leadership is read last, so that it also covers the time of the status.
+        let is_unbroken = target
+            .get(&["shovels", "vhost", self.vhost, &self.shovel])
+            .is_ok_and(|status| number(&status, "src_disconnects") == Some(0))
+            && target
+                .leadership(self.vhost, self.queue)
+                .is_ok_and(|current| current == *first);
+        !is_unbroken
     }
 
     /// Deletes the shovel, unless the source could discard the messages that it returns.
     /// Returns what the user must know about a shovel that remains.
     pub(super) fn finish(&self, outcome: &Outcome, target: &Client) -> Option<String> {
-        let must_stay = self.delivery_limit.is_some()
+        let must_stay = self.has_delivery_limit
             && match outcome {
                 Outcome::Drained | Outcome::NotStarted(_) => false,
                 Outcome::Busy => true,
@@ -337,8 +363,8 @@ impl<'a> Moving<'a> {
         if must_stay {
             return Some(format!(
                 "shovel {:?} is not deleted and keeps running if it can, because its queue has a \
-                 delivery limit and could discard returned messages; the next run deletes it \
-                 when the queue is empty",
+                 delivery limit and could discard returned messages; do not pause or delete it, \
+                 or restart the target, until a later run has emptied the queue and deleted it",
                 self.shovel
             ));
         }

@@ -1,4 +1,6 @@
 //! What an import carries from one request to the next, because the server forgets it in a restart.
+//!
+//! `menzil migrate` compares the second number of its text to detect a restart or a new leader.
 
 use menzil_node::moment::Moment;
 
