@@ -152,7 +152,7 @@ fn respond(page: &BacklogPage) -> Reply {
     ok_with_payloads(page, page.messages.iter().map(|one| &one.message.payload))
 }
 
-fn cursor_of(change: &Change, queue: QueueId) -> Cursor {
+pub(super) fn cursor_of(change: &Change, queue: QueueId) -> Cursor {
     Cursor {
         node: Arc::clone(&change.node),
         shard: Arc::clone(&change.shard),

@@ -4,14 +4,15 @@
 //! the journal afterwards. A message that becomes due in between is listed without its key.
 
 use menzil_base::log::{self, timestamp};
-use menzil_core::{Delay, DelaySummary, Right, Subject};
-use menzil_model::fact::read_routing_key;
-use menzil_model::{Name, Sequence, Set};
+use menzil_core::{Delay, DelaySummary, EntryState, Right, Subject};
+use menzil_model::fact::{ExchangeKind, read_routing_key};
+use menzil_model::{Name, QueueId, Sequence, Set, StorePurpose};
 use menzil_node::access::Owner;
 use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
 use menzil_node::users::Tag;
 use serde::Serialize;
 
+use super::backlogs::cursor_of;
 use crate::http::access::topics::may_use_key;
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, existing_shard, missing};
@@ -186,10 +187,61 @@ pub(crate) async fn cancel(
     .await
 }
 
+/// A caller to whom topic permissions apply.
+struct RestrictedUser<'a> {
+    change: &'a Change,
+    owner: Owner,
+}
+
+impl RestrictedUser<'_> {
+    /// A message of a topic exchange is refused if its routing key cannot be read.
+    fn may(&self, listed: &Listed, right: Right) -> Result<bool, ApiError> {
+        let shard = &self.change.shard;
+        let exchange = listed.exchange.as_bytes();
+        let kind = shard.inspect(|shard| Some(shard.topology().exchange(exchange)?.routes_as()));
+        if kind.is_some_and(|kind| kind != ExchangeKind::Topic) {
+            return Ok(true);
+        }
+        let Some(key) = listed.routing_key.clone().or_else(|| self.read_key(listed)) else {
+            return Ok(false);
+        };
+        Ok(may_use_key(
+            &self.owner,
+            shard,
+            exchange,
+            key.as_bytes(),
+            right,
+        )?)
+    }
+
+    /// Reads the routing key of a message that is not in the journal.
+    fn read_key(&self, listed: &Listed) -> Option<Name> {
+        let queue = self.change.shard.inspect(|shard| {
+            let exchange = shard.topology().view_exchange(listed.exchange.as_bytes())?;
+            Some(QueueId::store_of(
+                exchange.definition.id,
+                StorePurpose::Delay,
+            ))
+        })?;
+        let mut cursor = cursor_of(self.change, queue);
+        cursor.body_bytes = 0;
+        let message = [EntryState::Ready, EntryState::Unacknowledged]
+            .into_iter()
+            .find_map(|state| {
+                cursor.state = state;
+                cursor.find(listed.delay.id)?.message
+            })?;
+        Some(Name::cut(message.routing_key()))
+    }
+}
+
 /// The caller, unless it is an administrator.
-fn restricted_user(change: &Change) -> Option<Owner> {
+fn restricted_user(change: &Change) -> Option<RestrictedUser<'_>> {
     let is_restricted = !change.caller.has(Tag::Administrator);
-    is_restricted.then(|| Owner::present(&change.node.users, &change.caller.identity))
+    is_restricted.then(|| RestrictedUser {
+        change,
+        owner: Owner::present(&change.node.users, &change.caller.identity),
+    })
 }
 
 /// Returns the IDs that may be cancelled. Fails if the caller may not write one of their keys.
@@ -204,8 +256,11 @@ fn check_keys(change: &Change, exchange: &str, ids: &[u64]) -> Result<Set<u64>, 
         .filter_map(|id| Listed::find(shard, &name, *id))
         .collect();
     read_keys(&change.node, shard, &mut listed);
+    let mut permitted = Set::default();
     for one in &listed {
-        if !one.is_permitted(&user, shard, Right::Write)? {
+        if user.may(one, Right::Write)? {
+            permitted.insert(one.delay.id.0);
+        } else if Listed::find(shard, &name, one.delay.id.0).is_some() {
             return Err(ApiError::not_authorised(format_args!(
                 "nothing was cancelled: message {} needs the topic permission to write its \
                  routing key to exchange {exchange:?}",
@@ -213,7 +268,7 @@ fn check_keys(change: &Change, exchange: &str, ids: &[u64]) -> Result<Set<u64>, 
             )));
         }
     }
-    Ok(listed.iter().map(|one| one.delay.id.0).collect())
+    Ok(permitted)
 }
 
 /// As the extractor of [`Change`], but an unknown virtual host is named in the error.
@@ -263,23 +318,6 @@ impl Listed {
             routing_key: None,
         })
     }
-
-    /// A message whose key is unknown needs the permission for `#`.
-    fn is_permitted(
-        &self,
-        user: &Owner,
-        shard: &ShardDriver,
-        right: Right,
-    ) -> Result<bool, ApiError> {
-        let key = self.routing_key.as_ref().map_or(&b"#"[..], Name::as_bytes);
-        Ok(may_use_key(
-            user,
-            shard,
-            self.exchange.as_bytes(),
-            key,
-            right,
-        )?)
-    }
 }
 
 pub(crate) fn page(
@@ -309,7 +347,7 @@ fn exchanges_of(shard: &ShardDriver, name: Option<&str>) -> Result<Vec<DelaySumm
 fn page_of(
     node: &Node,
     shard: &ShardDriver,
-    user: Option<&Owner>,
+    user: Option<&RestrictedUser<'_>>,
     exchanges: &[DelaySummary],
     after: u64,
     limit: Option<u64>,
@@ -339,7 +377,7 @@ fn page_of(
     let next = listed.last().filter(|_| has_more);
     let mut delays = Vec::new();
     for one in &listed {
-        if user.map_or(Ok(true), |user| one.is_permitted(user, shard, Right::Read))? {
+        if user.map_or(Ok(true), |user| user.may(one, Right::Read))? {
             delays.push(of_listed(node, shard, one, now));
         }
     }
