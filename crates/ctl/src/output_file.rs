@@ -1,19 +1,15 @@
 //! Writes the file of an export.
 //!
-//! Invariant: an earlier file stays until the new content is on disk, if its directory is writable.
-//! It keeps its owner and its mode.
+//! Invariant: an existing file is written in place, so its owner, mode, ACL and links stay the same.
+//! If its directory is writable, it is not changed before the whole new content has arrived.
 
-use std::fs::{File, Metadata};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read as _, Seek as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
-
-use tempfile::NamedTempFile;
 
 /// The mode of a new file that only the umask restricts.
 pub(crate) const DEFAULT_MODE: u32 = 0o666;
-/// These name a file that is already open, whose other users would not follow a rename.
-const DESCRIPTORS: [&str; 4] = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"];
 
 /// The file is synced, because what it holds may be deleted from the server next.
 pub(crate) fn write_file<T, E: From<io::Error>>(
@@ -21,15 +17,19 @@ pub(crate) fn write_file<T, E: From<io::Error>>(
     mode: u32,
     write: impl FnOnce(&File) -> Result<T, E>,
 ) -> Result<T, E> {
-    let is_descriptor = DESCRIPTORS.iter().any(|prefix| name.starts_with(prefix));
-    if !is_descriptor && name.is_file() {
-        // Opening it refuses a read-only file, which a rename would replace.
-        let earlier = File::options().write(true).open(name)?;
+    if is_descriptor(name) {
+        // Whoever opened it has already decided whether to truncate it.
+        return write(&File::options().append(true).open(name)?);
+    }
+    if name.is_file() {
+        let earlier = File::options().append(true).open(name)?;
         let name = name.canonicalize()?;
-        match NamedTempFile::new_in(name.parent().unwrap_or(&name)) {
+        // This file has no name, so it disappears even if the process is killed.
+        match tempfile::tempfile_in(name.parent().unwrap_or(&name)) {
             Ok(temporary) => {
-                let result = write(temporary.as_file())?;
-                replace(earlier, &name, temporary)?;
+                let result = write(&temporary)?;
+                overwrite(earlier, temporary)?;
+                sync_directory_of(&name)?;
                 return Ok(result);
             }
             Err(error) if is_denied(&error) => {}
@@ -43,34 +43,37 @@ pub(crate) fn write_file<T, E: From<io::Error>>(
         .mode(mode)
         .open(name)?;
     let result = write(&file)?;
-    if !is_descriptor && name.is_file() {
+    if name.is_file() {
         file.sync_all()?;
         sync_directory_of(&name.canonicalize()?)?;
     }
     Ok(result)
 }
 
-/// Copies the content if a rename would change the owner or break a hard link, or if it fails, as
-/// it does for a mount point.
-fn replace(mut earlier: File, name: &Path, mut temporary: NamedTempFile) -> io::Result<()> {
-    let metadata = earlier.metadata()?;
-    let may_rename = metadata.nlink() == 1 && copy_access(&metadata, temporary.as_file()).is_ok();
-    temporary.as_file().sync_all()?;
-    if may_rename {
-        match temporary.persist(name) {
-            Ok(_) => return sync_directory_of(name),
-            Err(error) => temporary = error.file,
-        }
-    }
-    let mut content = temporary.reopen()?;
-    let bytes = io::copy(&mut content, &mut earlier)?;
-    earlier.set_len(bytes)?;
-    earlier.sync_all()
+/// Whether the path names a file that is already open.
+pub(crate) fn is_descriptor(name: &Path) -> bool {
+    let directory = name.parent().unwrap_or(name);
+    ["/dev/stdout", "/dev/stderr"]
+        .map(Path::new)
+        .contains(&name)
+        || directory == Path::new("/dev/fd")
+        || (directory.starts_with("/proc") && directory.ends_with("fd"))
 }
 
-fn copy_access(from: &Metadata, to: &File) -> io::Result<()> {
-    fchown(to, Some(from.uid()), Some(from.gid()))?;
-    to.set_permissions(from.permissions())
+/// `file` must be open for appending. It first grows to its new size, so that a full disk or quota is
+/// found while its content is intact. It is then emptied, so that a kill cannot mix two exports.
+fn overwrite(mut file: File, mut content: File) -> io::Result<()> {
+    let earlier_bytes = file.metadata()?.len();
+    let growth = content.metadata()?.len().saturating_sub(earlier_bytes);
+    let mut padding = io::repeat(b'\n').take(growth);
+    if let Err(error) = io::copy(&mut padding, &mut file).and_then(|_| file.sync_data()) {
+        file.set_len(earlier_bytes)?;
+        return Err(error);
+    }
+    content.rewind()?;
+    file.set_len(0)?;
+    io::copy(&mut content, &mut file)?;
+    file.sync_all()
 }
 
 fn sync_directory_of(file: &Path) -> io::Result<()> {

@@ -1,13 +1,18 @@
 """An import or export that is disturbed says what it has done, and destroys nothing."""
 
+import json
 import os
 import signal
+import struct
 import subprocess
 
 import pytest
 from command_line import binary
+from test_full_disk import small_disk  # noqa: F401
 from test_message_actions import QUORUM, numbers, shared, site  # noqa: F401
 from test_message_import import PUBLISH, line, post, restore  # noqa: F401
+
+EXPORTS = [("messages", "export", "q", "--yes", "--output"), ("ctl", "export_definitions")]
 
 
 def test_an_import_stops_at_a_queue_that_was_declared_again(site):
@@ -74,15 +79,46 @@ def test_the_longest_mqtt_expiry_is_imported(site):
     assert post(site.api, "q", [exported, line("old", properties={"expiration": "4294967295000"})])["affected"] == 2
 
 
-@pytest.mark.parametrize("words", [("messages", "export", "q", "--yes", "--output"), ("ctl", "export_definitions")])
-def test_an_export_replaces_a_file_as_a_whole_and_keeps_its_owner(site, tmp_path, words):
+@pytest.mark.parametrize("words", EXPORTS)
+def test_an_export_keeps_the_owner_mode_and_acl_of_a_file(site, tmp_path, words):
     site.queue("q", "a")
     file = tmp_path / "file"
-    file.write_text("earlier")
+    file.write_text("earlier" * 10_000)
     file.chmod(0o640)
     owner = os.getuid() or 1234
     os.chown(file, owner, -1)
-    with file.open() as earlier:
-        site.menzil(*words, file)
-        assert earlier.read() == "earlier"
+    entries = [(1, 6, -1), (2, 4, 4321), (4, 0, -1), (16, 4, -1), (32, 0, -1)]  # u::rw,u:4321:r,g::-,m::r,o::-
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    os.setxattr(file, "system.posix_acl_access", acl)
+    site.menzil(*words, file)
+    assert json.loads(file.read_text()) and os.getxattr(file, "system.posix_acl_access") == acl
     assert (file.read_text()[0], file.stat().st_uid, file.stat().st_mode & 0o777) == ("{", owner, 0o640)
+
+
+@pytest.mark.parametrize("words", EXPORTS)
+def test_an_export_appends_to_a_descriptor(site, tmp_path, words):
+    site.queue("q", "a")
+    file = tmp_path / "file"
+    file.write_text("earlier\n")
+    with file.open("a") as output:
+        subprocess.run(site.command(*words, "/dev/stdout"), stdout=output, check=True)
+    assert file.read_text().startswith("earlier\n{")
+
+
+def test_an_export_without_room_for_its_copy_keeps_the_earlier_file(site, small_disk):
+    room = os.statvfs(small_disk)
+    site.queue("q", *[b"x" * 100_000] * (room.f_bavail * room.f_frsize // 150_000))
+    file = small_disk / "file"
+    file.write_text("earlier")
+    result = subprocess.run(site.command(*EXPORTS[0], file), capture_output=True, text=True, check=False)
+    assert result.returncode and "No space" in result.stderr and file.read_text() == "earlier"
+
+
+def test_an_import_knows_that_a_deleted_queue_stored_nothing(site, until):
+    site.queue("q")
+    with subprocess.Popen(site.command(*PUBLISH, "q"), stdin=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0) as run:
+        run.stdin.write(line("a") + b"\n")
+        until(lambda: site.bodies("q"))
+        site.api.delete("queues/%2F/q")
+        _, said = run.communicate(line("b"), timeout=120)
+    assert run.returncode == 1 and b"line 2" in said and b"may have been stored" not in said

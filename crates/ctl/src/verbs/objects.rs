@@ -15,7 +15,7 @@ use crate::client::path;
 use crate::commands::definitions;
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{escaped, field, items, joined, text, warning};
-use crate::output_file::write_file;
+use crate::output_file::{is_descriptor, write_file};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -332,9 +332,12 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
     let written = if file == "-" {
         writeln!(io::stdout(), "{whole}")
     } else {
-        context
-            .output
-            .banner(&format!("Exporting definitions to {}", file.display()));
+        // The banner could become part of the export.
+        if !is_descriptor(file) {
+            context
+                .output
+                .banner(&format!("Exporting definitions to {}", file.display()));
+        }
         write_file(file, 0o600, |mut opened| writeln!(opened, "{whole}"))
     };
     written.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
