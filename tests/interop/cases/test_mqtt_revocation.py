@@ -129,6 +129,19 @@ def unsubscribe(client, topic_filter):
     return client.expect(rawmqtt.UNSUBACK)[-1]
 
 
+def test_an_ended_subscription_does_not_make_a_session_discard_its_backlog(node):
+    menzil = node()
+    store(menzil, "secret", "open")
+    publish(menzil, "secret", b"1", b"2")
+    client, first = receive_first(menzil)
+    assert unsubscribe(client, "open") == 0
+    revoke(menzil, "topic")
+    client.send_ack(rawmqtt.PUBACK, first.packet_id)
+    client.silence()
+    restore(menzil, "topic")
+    assert client.payloads(1) == [b"2"]
+
+
 @pytest.mark.parametrize("unsubscribes", [False, True])
 @pytest.mark.parametrize("right, left", [("read", ""), ("write", ""), ("configure", ""), ("read", "^mqtt-")])
 def test_a_lost_permission_stops_deliveries_and_keeps_the_backlog(node, right, left, unsubscribes):

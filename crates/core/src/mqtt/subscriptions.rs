@@ -95,8 +95,9 @@ impl Subscriptions {
         self.iter().any(|(_, one)| one.options.is_forbidden())
     }
 
+    /// Whether any subscription is neither suspended nor ended.
     pub(crate) fn has_permitted_filter(&self) -> bool {
-        self.iter().any(|(_, one)| !one.options.is_forbidden())
+        self.iter().any(|(_, one)| !one.options.is_suspended())
     }
 
     /// Whether the topic matches only subscriptions for which the client has lost the permission,
