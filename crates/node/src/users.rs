@@ -62,6 +62,11 @@ pub struct Users {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PasswordFingerprint([u8; 8]);
 
+impl PasswordFingerprint {
+    /// Stands for a password that the user no longer has.
+    pub(crate) const OUTDATED: Self = Self([0; 8]);
+}
+
 /// A keyed digest of user, stored hash and password.
 type Proof = [u8; 64];
 

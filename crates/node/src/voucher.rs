@@ -13,6 +13,7 @@ use std::sync::Arc;
 use menzil_base::clock::{Clock, system_ms};
 use menzil_base::config::Protocol;
 use menzil_base::login::LoginRefused;
+use menzil_base::password::StoredPassword;
 use menzil_core::resume::{put_list, put_numbers, read_list, read_name, read_numbers};
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
@@ -20,7 +21,7 @@ use menzil_model::wire::{Reader, Writer as _};
 use crate::access::{AuthorityKind, Identity, restore_account};
 use crate::backends::Backends;
 use crate::driver::Node;
-use crate::users::{Account, Users};
+use crate::users::{Account, PasswordFingerprint, Users};
 
 const VERSION: u8 = 1;
 const UNREADABLE: &str = "the login cannot be verified by the new leader";
@@ -112,7 +113,7 @@ impl<'a> Verifier<'a> {
         let (mut identity, user) = self.decode(voucher).ok_or(UNREADABLE)?;
         let name = identity.name.as_bytes();
         if let Some(user) = user {
-            identity.stamp = self.users.stamp(name);
+            identity.stamp = self.stamp(name, user);
             self.check_user(&identity.name, user, protocol)?;
         }
         if !identity.is_anonymous {
@@ -124,6 +125,21 @@ impl<'a> Verifier<'a> {
             return Err("credential expired".to_owned());
         }
         Ok(identity)
+    }
+
+    /// A login from before its password was cleared stays outdated, so that it ends no hold.
+    fn stamp(&self, name: &[u8], then: Incarnation) -> Option<PasswordFingerprint> {
+        let is_cleared = self.users.look(|all| match all.account(name) {
+            Some(account @ Account::Catalog(user)) => {
+                user.password == StoredPassword::None && account.password_digest() != then.password
+            }
+            _ => false,
+        });
+        if is_cleared {
+            Some(PasswordFingerprint::OUTDATED)
+        } else {
+            self.users.stamp(name)
+        }
     }
 
     /// `None` also if this node lacks the backend that granted the permissions.

@@ -22,6 +22,7 @@ use menzil_node::cluster::{Cluster, Unavailable};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::moves::{MovedClient, Promotion, on_promotion};
+use menzil_node::sessions::cleared_passwords;
 use menzil_node::tunnel_message::TunnelMessage;
 use menzil_node::voucher;
 use tokio::time::timeout;
@@ -209,10 +210,12 @@ impl Succession {
         } else {
             Protocol::Amqp
         };
+        let identity = voucher::redeem(&self.node, &ticket.voucher, ticket.address, protocol)?;
+        cleared_passwords::before_resume(&self.node, &self.shard, id, &identity);
         Arc::clone(service).restore(Arrival {
             node: Arc::clone(&self.node),
             id,
-            identity: voucher::redeem(&self.node, &ticket.voucher, ticket.address, protocol)?,
+            identity,
             address: ticket.address,
             parameters: ticket.parameters,
             origin,

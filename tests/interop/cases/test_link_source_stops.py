@@ -167,3 +167,46 @@ def test_a_source_on_another_broker_outlasts_crashes_until_its_shovel_is_deleted
         for risk in RISKS:
             other.api("DELETE", f"parameters/shovel/down/{risk}")
         until(lambda: not bound(broker), "the deletion of the sources")
+
+
+@pytest.mark.parametrize(("protocol", "has_host"), [("amqp091", True), ("amqp10", True), ("amqp091", False)])
+def test_deleting_a_shovel_leaves_the_hold_of_a_disconnected_one(broker, protocol, has_host):  # noqa: F811
+    with contextlib.closing(Node(binary(), [])) as other:
+        other.start()
+        for node in broker, other:
+            add_downstream(node, "guest")
+        for risk in RISKS:
+            add_source(broker, risk, risk)
+            add_shovel(broker, risk, protocol, uri_of(broker) if has_host else "amqp://")
+            add_shovel(other, risk, protocol, uri_of(broker))
+        wait_for_links(broker, 4)
+        other.stop()
+        for risk in RISKS:
+            broker.api("DELETE", f"parameters/shovel/down/{risk}")
+        wait_for_links(broker, 0)
+        broker.stop()
+        broker.start()
+        expire_sources(broker)
+        assert bound(broker) == on_hold(broker) == set(RISKS)
+
+
+def test_the_source_of_an_idle_link_outlasts_other_readers_and_a_new_expiry(broker, amqp):  # noqa: F811
+    add_downstream(broker, "guest")
+    name = "federated-expiring"
+    for vhost in "%2F", "down":
+        broker.api("PUT", f"queues/{vhost}/{name}", {"durable": True})
+    amqp(broker, **LOGIN).call(1, "basic.get", queue=name)
+    consumer = amqp(broker, vhost="down")
+    consumer.call(1, "basic.consume", queue=name)
+    federate(broker, "down", f"{uri_of(broker)}/%2F")
+    wait_for_links(broker, 1)
+    consumer.abort()
+    wait_for_links(broker, 0)
+    expire_sources(broker)
+    broker.api("DELETE", "permissions/%2F/app")
+    reader = amqp(broker)
+    reader.call(1, "basic.consume", queue=name)
+    reader.call(1, "basic.get", queue=name)
+    reader.abort()
+    outlast_expiry()
+    assert on_hold(broker) == {name}

@@ -9,13 +9,15 @@ import pytest
 from conftest import declare
 from mqtt_node import node as start_node  # noqa: F401
 from mqtt_node import user_entry
+from test_cluster_moves import move
 from test_lockout import EXPIRY_SECONDS, LOGIN, broker, outlast_expiry, permit, queues  # noqa: F401
 from test_oauth2 import issuer  # noqa: F401
-from test_planned_stops import amqp, until  # noqa: F401
+from test_planned_stops import amqp, binary, until  # noqa: F401
 from test_queue_holds import expire_all, fill
 
 import rawamqp
 import rawmqtt
+from cluster import Cluster
 
 HOUR = {"x-expires": 3_600_000}
 
@@ -29,7 +31,7 @@ def on_hold(api):
     return {one.get("client_id") or one["name"] for one in listed if one["on_hold"]}
 
 
-@pytest.mark.parametrize("cause", ["configure", "max-connections", "max-channels", "max-queues"])
+@pytest.mark.parametrize("cause", ["configure", "max-connections", "max-channels"])
 def test_a_refusal_renews_only_the_queues_that_the_user_has_read(broker, amqp, cause):  # noqa: F811
     conn = amqp(broker, **LOGIN)
     for queue in "read", "declared":
@@ -39,8 +41,7 @@ def test_a_refusal_renews_only_the_queues_that_the_user_has_read(broker, amqp, c
     if cause == "configure":
         permit(broker, configure="^$")
     else:
-        scope = "vhost-limits/%2F" if cause == "max-queues" else "user-limits/app"
-        broker.api("PUT", f"{scope}/{cause}", {"value": 0})
+        broker.api("PUT", f"user-limits/app/{cause}", {"value": 0})
     expire_all(broker, EXPIRY_SECONDS * 1000)
 
     def is_other_expired():
@@ -51,6 +52,44 @@ def test_a_refusal_renews_only_the_queues_that_the_user_has_read(broker, amqp, c
     until(is_other_expired, "the expiry of the other queue")
     assert queues(broker) == {"read": 1}
     until(lambda: not queues(broker), "the expiry after the last refusal")
+
+
+def abandon(conn, queue):
+    declare(conn, 1, queue, arguments=HOUR)
+    conn.call(1, "basic.get", queue=queue)
+    conn.abort()
+
+
+def is_refused(conn, queue):
+    try:
+        declare(conn, 1, queue)
+    except (rawamqp.ChannelClosed, rawamqp.ConnectionClosed):
+        return True
+    finally:
+        conn.abort()
+    return False
+
+
+def test_abandoned_queues_expire_while_max_queues_refuses_their_user(broker, amqp):  # noqa: F811
+    abandon(amqp(broker, **LOGIN), "old")
+    broker.api("PUT", "vhost-limits/%2F/max-queues", {"value": 1})
+    assert is_refused(amqp(broker, **LOGIN), "new")
+    expire_all(broker, EXPIRY_SECONDS * 1000)
+    until(lambda: not is_refused(amqp(broker, **LOGIN), "new"), "room for the queue")
+
+
+def test_a_queue_that_only_refusals_keep_is_reported_until_a_new_one_replaces_it(broker, amqp):  # noqa: F811
+    permit(broker, configure="^(old|new)$")
+    abandon(amqp(broker, **LOGIN), "old")
+    expire_all(broker, EXPIRY_SECONDS * 1000)
+
+    def is_reported():
+        return any(one["kind"] == "on_hold" for one in broker.api("GET", "doctor")["findings"])
+
+    until(lambda: is_refused(amqp(broker, **LOGIN), "other") and is_reported(), "the finding")
+    abandon(amqp(broker, **LOGIN), "new")
+    until(lambda: is_refused(amqp(broker, **LOGIN), "other") and "old" not in queues(broker), "the expiry")
+    assert "new" in queues(broker)
 
 
 @pytest.mark.parametrize("cause", ["will", "max-connections"])
@@ -101,6 +140,34 @@ def test_a_cleared_password_begins_holds_also_for_clients_that_leave_later(broke
     online.disconnect()
     conn.abort()
     until(lambda: on_hold(broker.api()) == {"idle", "polled", "online", "offline"}, "the holds")
+
+
+@pytest.mark.parametrize("cause", ["transfer", "kill"])
+def test_a_login_with_a_cleared_password_ends_no_hold_on_the_next_leader(amqp, cause):  # noqa: F811
+    with Cluster(3, [], binary()) as cluster:
+        entry, other = cluster.followers()
+        entry.api("PUT", "users/app", {"password": "secret", "tags": ""})
+        permit(entry)
+        cluster.wait_until_replicated()
+        conn = amqp(entry, **LOGIN)
+        for queue, method in ("polled", "basic.get"), ("consumed", "basic.consume"):
+            declare(conn, 1, queue, arguments=HOUR)
+            conn.call(1, method, queue=queue)
+        device = rawmqtt.Client.connect(*entry.address("mqtt"), "device", clean=False, **LOGIN)
+        entry.ctl("clear_password", "app")
+        held = {"polled", "consumed", "device"}
+        until(lambda: on_hold(entry.api()) == held, "the holds")
+        conn.call(1, "basic.get", queue="polled")
+        cluster.wait_until_replicated()
+        leader = cluster.leader()
+        if cause == "transfer":
+            move("/", other)
+        else:
+            leader.kill()
+        until(lambda: cluster.leader() is not leader, "the next leader")
+        conn.call(1, "basic.get", queue="polled")
+        device.subscribe(("a", 1))
+        assert on_hold(entry.api()) == held
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -1,7 +1,7 @@
-//! Queues and MQTT sessions that are on hold and that nobody reads.
+//! Queues and MQTT sessions that nobody reads, and that a hold or refusals keep.
 
 use menzil_core::Shard;
-use menzil_model::{QueueId, text_of};
+use menzil_model::{Name, QueueId, text_of};
 
 use super::Host;
 use super::finding::{Finding, Kind, ObjectType};
@@ -22,6 +22,9 @@ fn of_queue(host: &Host<'_>, id: QueueId) -> Option<Finding> {
         return None;
     }
     let name = &queue.definition.name;
+    if !queue.is_on_hold {
+        return Some(of_overdue_queue(host, name));
+    }
     let text = format!(
         "Queue {} is on hold with {}, because a client lost a permission or reached a limit, the \
          disk was full or a link may return to it. It is neither expired nor auto-deleted, so it \
@@ -37,6 +40,21 @@ fn of_queue(host: &Host<'_>, id: QueueId) -> Option<Finding> {
         argument(name),
     );
     Some(Finding::of_queue(Kind::OnHold, name, text, fix))
+}
+
+fn of_overdue_queue(host: &Host<'_>, name: &Name) -> Finding {
+    let text = format!(
+        "Queue {} is unused but has not expired, because a permission or a limit refuses a user \
+         who has read it. Each refusal restarts its expiry, so it can grow.",
+        quoted(name),
+    );
+    let fix = format!(
+        "Find the refused client in the log, and permit or stop it. If no consumer will return, \
+         run `menzil ctl delete_queue{} {}`, which deletes its messages.",
+        vhost_option(&host.shard.name),
+        argument(name),
+    );
+    Finding::of_queue(Kind::OnHold, name, text, fix)
 }
 
 fn of_session(host: &Host<'_>, id: QueueId) -> Option<Finding> {

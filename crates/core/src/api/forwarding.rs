@@ -5,7 +5,7 @@
 //! The link passes the numbers on in [`Identify`], before it publishes the messages. AMQP 1.0 has
 //! them in the delivery tag, and in a property of `flow`.
 
-use menzil_model::Name;
+use menzil_model::{Name, Table, Value};
 use twox_hash::XxHash3_128;
 
 /// The capability that a broker announces if it sends and accepts message identifiers.
@@ -83,6 +83,14 @@ pub fn is_link_name(name: &[u8]) -> bool {
 /// source broker.
 pub(crate) fn is_forwarding_object_name(name: &[u8]) -> bool {
     is_link_name(name) || name.starts_with(b"federation: ")
+}
+
+/// A hash of the name of the link that consumes with these arguments. `None` for other consumers.
+pub(crate) fn link_of_consumer(arguments: &Table) -> Option<u64> {
+    match arguments.find(ARGUMENT.as_bytes())? {
+        Value::LongString(name) => Some(hash_with_seed(0, name)),
+        _ => Some(hash_with_seed(0, &[])),
+    }
 }
 
 /// `confirm.identify`: assigns message identifiers to the channel's next publishes, so that

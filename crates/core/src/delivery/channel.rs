@@ -201,8 +201,20 @@ pub(crate) struct BlockedRequests {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LinkSource {
     pub(crate) queue: QueueId,
+    /// A hash of the link's name, which is the same on each of its connections.
+    pub(crate) link: u64,
     /// The link is deleted, so it will not return.
     pub(crate) is_released: bool,
+}
+
+impl LinkSource {
+    pub(crate) fn new(queue: QueueId, link: u64) -> Self {
+        Self {
+            queue,
+            link,
+            is_released: false,
+        }
+    }
 }
 
 impl Channel {

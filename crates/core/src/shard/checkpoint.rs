@@ -30,7 +30,7 @@ pub struct Frozen {
     users_deleted_through: u64,
     audit: super::audit::AuditOutbox,
     transiently_bound: Vec<ExchangeId>,
-    on_hold: Vec<QueueId>,
+    on_hold: Vec<Fact>,
     queue_users: super::lockout::users::QueueUsers,
     interrupted_sessions: std::collections::BTreeSet<QueueId>,
     policies: Vec<PolicyDefinition>,
@@ -114,9 +114,7 @@ impl Frozen {
         }
         lent.iter().for_each(&mut *sink);
         self.queue_users.write_to_checkpoint(sink);
-        for queue in self.on_hold {
-            sink(&super::lockout::hold_fact(queue, true));
-        }
+        self.on_hold.iter().for_each(&mut *sink);
         for (topic, kept) in self
             .retained
             .iter()

@@ -83,6 +83,7 @@ impl Shard {
     /// Cancels the connection's consumers, requeues its unacknowledged deliveries and deletes its
     /// exclusive queues, in that order.
     pub(super) fn drop_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
+        self.lockout.outdated_logins.remove(&connection);
         let Some(state) = self.clients.connections.get(&connection) else {
             return;
         };
@@ -172,7 +173,7 @@ impl Shard {
                 .apply_settlement(cx, delivery, verdict);
         }
         if let Some(source) = channel.link_source.filter(|source| source.is_released) {
-            self.end_link_hold(cx, source.queue);
+            self.end_link_hold(cx, source);
         }
         if let Some(link) = &channel.link
             && let Some((id, _)) = link.queue
@@ -211,6 +212,7 @@ impl Clients {
             is_interrupted: false,
             node: 0,
             credit,
+            is_paused: false,
             dispatch_count: 0,
             channels: BTreeSet::new(),
             owned: BTreeSet::new(),

@@ -122,9 +122,10 @@ impl Shard {
             &arguments,
             &Object::Queue(name),
         );
-        let has_ids = arguments.find(forwarding::ARGUMENT.as_bytes()).is_some();
+        let link = forwarding::link_of_consumer(&arguments);
         let reader = reading.as_ref().and_then(|one| one.name.as_ref());
-        let ids = has_ids
+        let ids = link
+            .is_some()
             .then(|| Box::new(self.create_message_id_generator(cx, (id, reader), consume.entropy)));
         let consumer = Consumer {
             channel: key,
@@ -155,11 +156,8 @@ impl Shard {
         }
         if let Some(channel) = self.clients.channels.get_mut(&key) {
             channel.consumers.insert(tag.clone(), consumer_id);
-            if has_ids {
-                channel.link_source = Some(LinkSource {
-                    queue: id,
-                    is_released: false,
-                });
+            if let Some(link) = link {
+                channel.link_source = Some(LinkSource::new(id, link));
             }
             channel.reads_streams |= reading.is_some();
         }

@@ -38,7 +38,7 @@ impl Shard {
             // An operator who looks at messages does not replace the application.
             if !key.connection.is_in_process() {
                 if queue.settings.expires.is_some() && !queue.definition.auto_delete {
-                    self.end_hold(id, cx.log);
+                    self.end_hold(key.connection, id, cx.log);
                 }
                 self.note_user(key, id, true, cx.log);
             }

@@ -4,6 +4,8 @@
 //! queues *on hold* until they have a consumer again. Invariant: nothing expires during a lockout,
 //! and a queue on hold or the source of a link is neither expired nor auto-deleted.
 
+mod link_holds;
+mod logins;
 mod sources;
 pub(super) mod users;
 
@@ -38,11 +40,12 @@ pub(super) struct Lockout {
     pub(super) users: users::QueueUsers,
     /// See [`Shard::set_link_sources`].
     link_sources: Arc<BTreeSet<Name>>,
-    /// The queues that are known to be on hold only for a link.
-    link_holds: BTreeSet<QueueId>,
+    link_holds: link_holds::LinkHolds,
+    /// The connections that logged in with a password that is now cleared.
+    pub(super) outdated_logins: BTreeSet<ConnectionId>,
     /// See [`Shard::set_link_creators`].
     link_creators: Arc<BTreeMap<Name, Name>>,
-    /// The auto-delete queues that outlive their last consumer only because a link is defined.
+    /// The auto-delete queues that outlive their last consumer only because of a link.
     pub(super) kept_sources: BTreeSet<QueueId>,
     /// See [`Shard::excuse_deliveries`].
     pub(super) channels: BTreeSet<ChannelKey>,
@@ -80,9 +83,10 @@ impl Shard {
             return;
         }
         let holds: Vec<_> = self.lockout.holds.keys().copied().collect();
-        for id in holds {
+        let facts = holds.into_iter().map(|id| hold_fact(id, true));
+        for fact in facts.chain(self.lockout.link_holds.facts(false)) {
             if log.may_grow(0) {
-                self.journal_without_fsync(log, hold_fact(id, true), true);
+                self.journal_without_fsync(log, fact, true);
             }
         }
         // The refresh journals the users of each queue, in batches.
@@ -115,24 +119,34 @@ impl Shard {
     /// Call it before a consumer of the queue is cancelled for lack of a permission.
     #[doc(hidden)]
     pub fn hold_queue(&mut self, id: QueueId, log: &mut dyn Log) {
-        self.lockout.link_holds.remove(&id);
         if !self.queues.by_id.get(&id).is_some_and(is_at_risk) || self.lockout.is_on_hold(id) {
             return;
         }
+        self.warn_of_hold(id);
+        if !self.journal_hold(hold_fact(id, true), log) {
+            self.lockout.holds.insert(id, false);
+        }
+    }
+
+    fn warn_of_hold(&mut self, id: QueueId) {
         if let Some(queue) = self.queues.by_id.get(&id)
             && queue.role.session().is_none()
+            && is_at_risk(queue)
         {
             let queue = queue.definition.name.clone();
             self.watch.warnings.add(Warning::QueueOnHold { queue });
         }
-        if self.lockout.journals_holds && log.may_grow(0) {
-            let fact = hold_fact(id, true);
-            self.queues.settle_batch.write_to_journal(log);
-            self.topology_index = log.append(&fact, 0);
-            self.apply(self.topology_index, fact);
-        } else {
-            self.lockout.holds.insert(id, false);
+    }
+
+    /// Returns false if the feature level or a full disk prevents it.
+    fn journal_hold(&mut self, fact: Fact, log: &mut dyn Log) -> bool {
+        if !self.lockout.journals_holds || !log.may_grow(0) {
+            return false;
         }
+        self.queues.settle_batch.write_to_journal(log);
+        self.topology_index = log.append(&fact, 0);
+        self.apply(self.topology_index, fact);
+        true
     }
 
     /// A consumer of the channel has lost its permission, so the channel's close fails no delivery.
@@ -143,16 +157,20 @@ impl Shard {
         }
     }
 
-    /// The queues and sessions that are on hold, or are kept as the sources of links.
+    /// The queues and sessions that are on hold, or that links or refusals keep.
     #[doc(hidden)]
     pub fn holds(&self) -> Vec<QueueId> {
         let names = self.lockout.link_sources.iter();
-        let sources = names
-            .filter_map(|name| self.queues.by_id.get(&self.queue_id(name.as_bytes())?))
+        let mut kept: BTreeSet<_> = names
+            .filter_map(|name| self.queue_id(name.as_bytes()))
+            .chain(self.lockout.link_holds.queues())
+            .filter_map(|id| self.queues.by_id.get(&id))
             .filter(|queue| self.lockout.keeps(queue))
             .map(|queue| queue.definition.id)
-            .filter(|id| !self.lockout.is_on_hold(*id));
-        self.lockout.holds.keys().copied().chain(sources).collect()
+            .collect();
+        kept.extend(self.lockout.holds.keys());
+        kept.extend(self.overdue_queues());
+        kept.into_iter().collect()
     }
 
     /// Whether a client's session is on hold.
@@ -168,17 +186,18 @@ impl Shard {
         if !self.clients.is_closed_by_broker(connection)
             && let Some(id) = self.session_of_connection(connection)
         {
-            self.end_hold(id, log);
+            self.end_hold(connection, id, log);
         }
     }
 
-    /// The queue has a new consumer, or the session's client has returned.
-    pub(super) fn end_hold(&mut self, id: QueueId, log: &mut dyn Log) {
+    /// The queue has a new consumer, or the session's client has returned. The holds of links stay.
+    pub(super) fn end_hold(&mut self, connection: ConnectionId, id: QueueId, log: &mut dyn Log) {
         self.lockout.kept_sources.remove(&id);
         self.lockout.sessions.remove(&id);
         self.lockout.interrupted_sessions.remove(&id);
-        self.lockout.link_holds.remove(&id);
-        if let Some(is_journaled) = self.lockout.holds.get(&id).copied() {
+        if let Some(is_journaled) = self.lockout.holds.get(&id).copied()
+            && !self.lockout.outdated_logins.contains(&connection)
+        {
             self.journal_without_fsync(log, hold_fact(id, false), is_journaled);
         }
     }
@@ -194,7 +213,10 @@ impl Shard {
                 self.delete_queue(cx, id);
                 return;
             }
-            Some(since) => queue.unused_since = since,
+            Some(since) => {
+                queue.unused_since = since;
+                self.lockout.users.note_renewal(id, since);
+            }
             None => queue.unused_since = cx.now + RECHECK_DELAY_MS,
         }
         self.queues.reset_queue_timer(id);
@@ -237,10 +259,12 @@ impl Lockout {
 
     /// Whether the queue is on hold, or would be at risk if it were not the source of a link.
     pub(super) fn keeps(&self, queue: &Queue) -> bool {
-        self.is_on_hold(queue.definition.id)
-            || is_at_risk(queue)
-                && queue.consumers.has_no_consumers()
-                && self.link_sources.contains(&queue.definition.name)
+        let id = queue.definition.id;
+        let is_idle_source = || {
+            queue.consumers.has_no_consumers() && self.link_sources.contains(&queue.definition.name)
+        };
+        self.is_on_hold(id)
+            || is_at_risk(queue) && (self.link_holds.has_any(id) || is_idle_source())
     }
 
     pub(super) fn has_timers_to_restart(&self) -> bool {
@@ -250,6 +274,7 @@ impl Lockout {
     /// Applies a metadata fact, if it concerns a hold or the users of a queue.
     pub(super) fn apply(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
         self.users.apply(section, key, value);
+        self.link_holds.apply(section, key, value);
         if section.as_bytes() != SECTION.as_bytes() {
             return;
         }
@@ -267,19 +292,22 @@ impl Lockout {
         self.holds.remove(&id);
         self.sessions.remove(&id);
         self.interrupted_sessions.remove(&id);
-        self.link_holds.remove(&id);
+        self.link_holds.forget_queue(id);
         self.kept_sources.remove(&id);
         self.users.forget_queue(id);
     }
 
     /// The holds that belong in a checkpoint.
-    pub(super) fn journaled_holds(&self) -> Vec<QueueId> {
+    pub(super) fn journaled_holds(&self) -> Vec<Fact> {
         let journaled = self.holds.iter().filter(|(_, is_journaled)| **is_journaled);
-        journaled.map(|(id, _)| *id).collect()
+        journaled
+            .map(|(id, _)| hold_fact(*id, true))
+            .chain(self.link_holds.facts(true))
+            .collect()
     }
 }
 
-pub(super) fn hold_fact(id: QueueId, is_on_hold: bool) -> Fact {
+fn hold_fact(id: QueueId, is_on_hold: bool) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
         key: key_of_queue(id),

@@ -691,12 +691,8 @@ impl Shard {
                 LinkOutput::PublishRefused(refusal),
             );
         }
-        if refusal.is_own_limit()
-            || matches!(
-                refusal,
-                Refusal::QueueLimit { .. } | Refusal::ConsumerLimit(_)
-            )
-        {
+        // The queue limit renews nothing, because expiry is what makes room.
+        if refusal.is_own_limit() || matches!(refusal, Refusal::ConsumerLimit(_)) {
             self.note_refusal(cx.now, key.connection);
         }
         if refusal.is_own_limit() {

@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 
 use menzil_base::password::StoredPassword;
-use menzil_model::Name;
+use menzil_model::{ConnectionId, Name};
 
 use super::anonymous::offline_session;
 use super::review::is_owned_by;
+use crate::access::Identity;
 use crate::catalog::Catalog;
 use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
@@ -18,18 +19,23 @@ use crate::users::Account;
 
 /// Call it while the previous passwords still apply. It blocks until the holds are on disk.
 pub(super) fn before_change(node: &Node, changed: &Catalog) {
-    let users: BTreeSet<_> = changed
-        .users
-        .changes()
-        .filter(|(_, user)| user.is_some_and(|user| user.password == StoredPassword::None))
-        .map(|([name], _)| name)
-        .filter(|name| has_password(node, name) == Some(true))
-        .collect();
+    let restored = changed_users(node, changed, false);
+    if !restored.is_empty() {
+        for shard in node.shards.all() {
+            shard
+                .batch(node)
+                .set_logins_outdated(|name| restored.contains(name), false);
+        }
+    }
+    let users = changed_users(node, changed, true);
     if users.is_empty() {
         return;
     }
     let is_selected = |stored: &Name| is_owned_by(node, stored, &users);
     for shard in node.shards.all() {
+        shard
+            .batch(node)
+            .set_logins_outdated(|name| users.contains(name), true);
         hold_queues(node, &shard, |name| users.contains(name));
         shard.change_sessions(node, is_selected, |client, batch, touched| {
             batch.hold_queue_by_id(client.session, touched);
@@ -39,17 +45,41 @@ pub(super) fn before_change(node: &Node, changed: &Catalog) {
     }
 }
 
+/// Either the users who lose their password, or those who had none and get one.
+fn changed_users<'a>(node: &Node, changed: &'a Catalog, is_cleared: bool) -> BTreeSet<&'a Name> {
+    changed
+        .users
+        .changes()
+        .filter(|(_, user)| {
+            user.is_some_and(|user| (user.password == StoredPassword::None) == is_cleared)
+        })
+        .map(|([name], _)| name)
+        .filter(|name| has_password(node, name) == Some(is_cleared))
+        .collect()
+}
+
+/// Whether the user's password was cleared after this login.
+fn is_login_outdated(node: &Node, identity: &Identity) -> bool {
+    identity.stamp.is_some()
+        && has_password(node, &identity.name) == Some(false)
+        && identity.stamp != node.users.stamp(identity.name.as_bytes())
+}
+
+/// Call it for a connection from the previous leader, before its consumers or session are restored.
+pub fn before_resume(node: &Node, shard: &ShardDriver, id: ConnectionId, identity: &Identity) {
+    if is_login_outdated(node, identity) {
+        shard.batch(node).mark_login_outdated(id);
+    }
+}
+
 /// Call it when a connection has ended. Clearing a password disconnects nobody, so the client may
-/// have ended its holds since.
+/// have read other queues since.
 pub fn after_disconnect(node: &Node, link: &ConnectionHandle, client_id: Option<&[u8]>) {
     let (Some(shard), Some(identity)) = (link.shard(), link.identity()) else {
         return;
     };
     let user = &identity.name;
-    if identity.stamp.is_none()
-        || has_password(node, user) != Some(false)
-        || identity.stamp == node.users.stamp(user.as_bytes())
-    {
+    if !is_login_outdated(node, &identity) {
         return;
     }
     let Some(client_id) = client_id else {

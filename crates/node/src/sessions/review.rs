@@ -74,6 +74,11 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         };
         let has_any = shard.change_sessions(node, is_selected, |client, batch, touched| {
             if client.connection.is_none() || has_internal_rights(node, client) {
+                if let Some(connection) = client.connection
+                    && may_resume(node, &vhost, client, batch.shard())
+                {
+                    batch.end_session_hold(connection, touched);
+                }
                 let rights = rights_of_session(rules.as_deref(), node, client);
                 apply_permissions(node, (&vhost, client), rights.as_ref(), batch, touched);
             }
@@ -366,8 +371,6 @@ fn apply_permissions(
 ) {
     if !may_resume(node, vhost, client, batch.shard()) {
         batch.hold_queue_by_id(client.session, touched);
-    } else if let Some(connection) = client.connection {
-        batch.end_session_hold(connection, touched);
     }
     let mut permissions = permissions_of(node, vhost, client);
     batch.review_permissions(

@@ -2,7 +2,7 @@
 //!
 //! The node names the sources that it knows from definitions. Any other source is put on hold when
 //! a link consumes from it. Invariant: the end of a link's consumer deletes no durable source,
-//! unless the link has said that it will not return.
+//! unless every link that holds it has said that it will not return.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,8 +10,10 @@ use std::sync::Arc;
 use menzil_model::{Name, QueueId};
 
 use super::is_at_risk;
+use super::link_holds::{FURTHER_LINKS, link_hold_fact};
 use crate::api::forwarding::is_forwarding_object_name;
 use crate::api::{ChannelKey, Context, Effects, Log};
+use crate::delivery::LinkSource;
 use crate::shard::Shard;
 
 impl Shard {
@@ -48,31 +50,55 @@ impl Shard {
         }
     }
 
-    /// A link's consumer begins or takes over the hold, so that the journal has it before a crash.
-    /// Any other consumer ends the hold, unless its link is connected.
+    /// A link's consumer begins its own hold, so that the journal has it before a crash. Any other
+    /// consumer replaces the disconnected links, which may have been deleted without saying so.
     pub(in crate::shard) fn update_hold_for_consumer(
         &mut self,
         key: ChannelKey,
         id: QueueId,
         log: &mut dyn Log,
     ) {
-        if self.source_to_hold(key) == Some(id) {
-            self.hold_queue(id, log);
-            self.lockout.link_holds.insert(id);
-            self.lockout.kept_sources.remove(&id);
-        } else if !self.lockout.link_holds.contains(&id) || !self.has_connected_link(id) {
-            self.end_hold(id, log);
+        if self
+            .link_source(key)
+            .is_some_and(|source| source.queue == id)
+        {
+            self.hold_link_source(key, log);
+        } else if self.lockout.link_holds.has_any(id)
+            && self.queues.by_id.get(&id).is_some_and(is_at_risk)
+            && !self.lockout.outdated_logins.contains(&key.connection)
+        {
+            let mut connected = self.connected_links(id);
+            if !connected.is_empty() {
+                connected.insert(FURTHER_LINKS);
+            }
+            for link in self.lockout.link_holds.links_of(id) {
+                if !connected.contains(&link) {
+                    self.remove_link_hold(id, link, log);
+                }
+            }
         }
+        self.end_hold(key.connection, id, log);
     }
 
-    /// Call it before a consumer or a channel ends. Another client may have ended the hold, or a
-    /// policy may have given the source an expiry.
+    /// Also call it before a consumer or a channel ends, because the link's definition may no
+    /// longer keep the source. A source without an expiry is included, since a policy can add one.
     pub(in crate::shard) fn hold_link_source(&mut self, key: ChannelKey, log: &mut dyn Log) {
-        if let Some(id) = self.source_to_hold(key)
-            && !self.lockout.is_on_hold(id)
+        let Some(source) = self.link_source(key) else {
+            return;
+        };
+        let id = source.queue;
+        if !self.needs_link_hold(key, id) {
+            self.remove_link_hold(id, source.link, log);
+            return;
+        }
+        if !self.lockout.link_holds.has_any(id) {
+            self.warn_of_hold(id);
+        }
+        let link = self.lockout.link_holds.holder(id, source.link);
+        if self.lockout.link_holds.is_journaled(id, link) != Some(true)
+            && !self.journal_hold(link_hold_fact(id, link, true), log)
         {
-            self.hold_queue(id, log);
-            self.lockout.link_holds.insert(id);
+            self.lockout.link_holds.insert(id, link, false);
         }
     }
 
@@ -84,36 +110,54 @@ impl Shard {
         }
     }
 
-    fn has_connected_link(&self, id: QueueId) -> bool {
-        let mut keys = self.clients.channels.keys();
-        keys.any(|key| self.source_to_hold(*key) == Some(id))
+    fn connected_links(&self, id: QueueId) -> BTreeSet<u64> {
+        self.clients
+            .channels
+            .keys()
+            .filter_map(|key| self.link_source(*key))
+            .filter(|source| source.queue == id)
+            .map(|source| source.link)
+            .collect()
     }
 
-    fn source_to_hold(&self, key: ChannelKey) -> Option<QueueId> {
+    fn link_source(&self, key: ChannelKey) -> Option<LinkSource> {
         let channel = self.clients.channels.get(&key)?;
-        let source = channel.link_source.filter(|source| !source.is_released)?;
-        let queue = self.queues.by_id.get(&source.queue)?;
+        channel.link_source.filter(|source| !source.is_released)
+    }
+
+    fn needs_link_hold(&self, key: ChannelKey, id: QueueId) -> bool {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return false;
+        };
         let name = &queue.definition.name;
         // An upstream's `expires` exists to delete the link's own queue.
         let is_own = is_forwarding_object_name(name.as_bytes()) && !queue.definition.auto_delete;
-        (is_at_risk(queue) && !is_own && !self.lockout.link_sources.contains(name))
-            .then_some(source.queue)
+        let is_defined = key.connection.is_in_process() && self.lockout.link_sources.contains(name);
+        queue.is_durable() && !queue.role.is_stream() && !is_own && !is_defined
     }
 
-    /// A deleted link has closed its channel. Its hold stays if the source has messages, or if
-    /// another link is connected.
-    pub(in crate::shard) fn end_link_hold(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    fn remove_link_hold(&mut self, id: QueueId, link: u64, log: &mut dyn Log) {
+        if let Some(is_journaled) = self.lockout.link_holds.is_journaled(id, link) {
+            self.journal_without_fsync(log, link_hold_fact(id, link, false), is_journaled);
+        }
+    }
+
+    /// A deleted link has closed its channel. If it was the last one, a source with messages stays
+    /// on hold until it has another consumer.
+    pub(in crate::shard) fn end_link_hold(&mut self, cx: &mut Context<'_>, source: LinkSource) {
+        let id = source.queue;
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };
-        if !self.lockout.link_holds.contains(&id)
-            || queue.index.len() > 0
-            || self.has_connected_link(id)
-        {
+        let links = self.lockout.link_holds.links_of(id);
+        if !links.contains(&source.link) || self.connected_links(id).contains(&source.link) {
             return;
         }
         let is_unused = queue.definition.auto_delete && queue.consumers.has_no_consumers();
-        self.end_hold(id, cx.log);
+        if links.len() == 1 && queue.index.len() > 0 {
+            self.hold_queue(id, cx.log);
+        }
+        self.remove_link_hold(id, source.link, cx.log);
         if is_unused {
             self.release_kept_source(cx, id);
         }

@@ -59,7 +59,14 @@ impl Shard {
         if !queue.is_some_and(|queue| queue.is_durable() && !queue.definition.exclusive) {
             return;
         }
+        let expires = queue.is_some_and(|queue| queue.settings.expires.is_some());
         if let Some(connection) = self.clients.connections.get(&key.connection) {
+            self.lockout.users.refusals.forget_queue(id);
+            if is_reader && expires {
+                self.lockout
+                    .users
+                    .replace_overdue_queues(id, &connection.user);
+            }
             self.lockout.users.add(id, &connection.user, is_reader);
             self.journal_users(id, log);
         }
@@ -167,11 +174,6 @@ impl Shard {
 }
 
 impl QueueUsers {
-    /// When a reader of the queue was last refused, or 0.
-    pub(super) fn refused_at(&self, id: QueueId) -> u64 {
-        self.refusals.latest_of(self.of(id))
-    }
-
     fn of(&self, id: QueueId) -> &[QueueUser] {
         match self
             .unjournaled
@@ -249,6 +251,7 @@ impl QueueUsers {
     }
 
     pub(super) fn forget_queue(&mut self, id: QueueId) {
+        self.refusals.forget_queue(id);
         self.journaled.remove(&id);
         self.unjournaled.remove(&id);
     }

@@ -69,7 +69,7 @@ impl Shard {
         let Some((at, after)) = at else {
             return;
         };
-        self.end_hold(at.0, cx.log);
+        self.end_hold(connection, at.0, cx.log);
         self.compact_previous_session(at.1);
         self.set_session_topic_rules(cx, at, open.rights.clone(), true);
         self.attach_connection(at, connection, (open.receive_max, open.repeats_refused));

@@ -1,6 +1,6 @@
 //! Shard operations that keep the queues and sessions of refused clients from expiring.
 
-use menzil_model::{Name, QueueId};
+use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::{Batch, FlushList, ShardDriver};
 use crate::driver::Node;
@@ -14,6 +14,22 @@ impl ShardDriver {
 }
 
 impl Batch<'_> {
+    /// See [`menzil_core::Shard::set_logins_outdated`].
+    pub(crate) fn set_logins_outdated(
+        &mut self,
+        is_selected: impl Fn(&Name) -> bool,
+        is_outdated: bool,
+    ) {
+        self.state
+            .shard
+            .set_logins_outdated(is_selected, is_outdated);
+    }
+
+    /// See [`menzil_core::Shard::mark_login_outdated`].
+    pub(crate) fn mark_login_outdated(&mut self, connection: ConnectionId) {
+        self.state.shard.mark_login_outdated(connection);
+    }
+
     /// See [`menzil_core::Shard::renew_session`].
     pub fn renew_session(&mut self, id: QueueId, touched: &mut FlushList) {
         let (shard, mut outlet, log) = self.parts(touched);

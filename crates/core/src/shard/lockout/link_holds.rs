@@ -1,0 +1,103 @@
+//! Records which links hold each source queue.
+//!
+//! ```text
+//! key := queue link     of a `Catalogued` fact in the section "link-hold", in decimal
+//! ```
+//! A link is identified by a hash of the name that its consumer sends.
+
+use std::collections::BTreeMap;
+
+use menzil_model::{Fact, Name, QueueId};
+
+use super::{key_of_queue, queue_of_key};
+
+const SECTION: &str = "link-hold";
+
+/// The further links of a queue have one hold together, which deleting a link does not end.
+const LINKS_MAX: usize = 1024;
+pub(super) const FURTHER_LINKS: u64 = 0;
+
+/// For each queue and link, whether the journal records the hold.
+#[derive(Debug, Default)]
+pub(super) struct LinkHolds(BTreeMap<QueueId, BTreeMap<u64, bool>>);
+
+impl LinkHolds {
+    pub(super) fn has_any(&self, id: QueueId) -> bool {
+        self.0.contains_key(&id)
+    }
+
+    pub(super) fn queues(&self) -> impl Iterator<Item = QueueId> {
+        self.0.keys().copied()
+    }
+
+    pub(super) fn links_of(&self, id: QueueId) -> Vec<u64> {
+        self.0
+            .get(&id)
+            .into_iter()
+            .flat_map(BTreeMap::keys)
+            .copied()
+            .collect()
+    }
+
+    /// `None` if the link does not hold the queue.
+    pub(super) fn is_journaled(&self, id: QueueId, link: u64) -> Option<bool> {
+        self.0.get(&id)?.get(&link).copied()
+    }
+
+    /// The identifier under which the link's hold is recorded.
+    pub(super) fn holder(&self, id: QueueId, link: u64) -> u64 {
+        match self.0.get(&id) {
+            Some(links) if links.len() >= LINKS_MAX && !links.contains_key(&link) => FURTHER_LINKS,
+            _ => link,
+        }
+    }
+
+    pub(super) fn insert(&mut self, id: QueueId, link: u64, is_journaled: bool) {
+        self.0.entry(id).or_default().insert(link, is_journaled);
+    }
+
+    pub(super) fn forget_queue(&mut self, id: QueueId) {
+        self.0.remove(&id);
+    }
+
+    /// Applies a metadata fact, if it concerns the hold of a link.
+    pub(super) fn apply(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
+        if section.as_bytes() != SECTION.as_bytes() {
+            return;
+        }
+        let link = key
+            .get(1)
+            .and_then(|link| link.to_string().parse::<u64>().ok());
+        let Some((id, link)) = queue_of_key(key).zip(link) else {
+            return;
+        };
+        if value.is_some() {
+            self.insert(id, link, true);
+        } else if let Some(links) = self.0.get_mut(&id) {
+            links.remove(&link);
+            if links.is_empty() {
+                self.forget_queue(id);
+            }
+        }
+    }
+
+    /// The facts of either the journaled holds or the others.
+    pub(super) fn facts(&self, is_journaled: bool) -> Vec<Fact> {
+        let mut facts = Vec::new();
+        for (id, links) in &self.0 {
+            let selected = links.iter().filter(|(_, state)| **state == is_journaled);
+            facts.extend(selected.map(|(link, _)| link_hold_fact(*id, *link, true)));
+        }
+        facts
+    }
+}
+
+pub(super) fn link_hold_fact(id: QueueId, link: u64, is_on_hold: bool) -> Fact {
+    let mut key = key_of_queue(id);
+    key.push(Name::cut(link.to_string().as_bytes()));
+    Fact::Catalogued {
+        section: Name::from(SECTION),
+        key,
+        value: is_on_hold.then(|| "true".into()),
+    }
+}
