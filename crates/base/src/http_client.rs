@@ -5,7 +5,9 @@ mod pool;
 mod proxy;
 
 use std::error::Error;
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,7 +20,8 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::config::Settings;
@@ -44,6 +47,7 @@ pub struct Remote {
     proxy: Option<Proxy>,
     pool: Option<Pool>,
     turns: Semaphore,
+    answer_count: AtomicUsize,
     lines: RateLimiter,
     since: Instant,
 }
@@ -67,6 +71,7 @@ impl Remote {
             proxy: None,
             pool: None,
             turns: Semaphore::new(QUESTIONS_MAX),
+            answer_count: AtomicUsize::new(0),
             lines: RateLimiter::default(),
             since: Instant::now(),
         }
@@ -87,19 +92,22 @@ impl Remote {
         self
     }
 
-    /// Gives a question its turn and its time, and logs why it failed.
+    /// Runs a request when its turn comes, and logs why it failed.
     pub async fn ask<T>(
         &self,
         question: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, LoginRefused> {
         let in_turn = Box::pin(async {
-            let _turn = self.turns.acquire().await?;
-            question.await
+            let (_turn, time_left) = self.await_turn().await?;
+            let outcome = timeout(time_left, question).await.ok()?;
+            self.answer_count
+                .fetch_add(outcome.is_ok().into(), Ordering::Relaxed);
+            Some(outcome)
         });
-        let why = match tokio::time::timeout(self.patience, in_turn).await {
-            Ok(Ok(answer)) => return Ok(answer),
-            Ok(Err(failure)) => failure.to_string(),
-            Err(_) => "no response within auth_timeout_seconds".to_owned(),
+        let why = match in_turn.await {
+            Some(Ok(answer)) => return Ok(answer),
+            Some(Err(failure)) => failure.to_string(),
+            None => "no response within auth_timeout_seconds".to_owned(),
         };
         if self.lines.take(self.since.elapsed().as_secs() * 1000) {
             log::warn(
@@ -108,6 +116,27 @@ impl Remote {
             );
         }
         Err(LoginRefused::Unreachable)
+    }
+
+    /// Returns a turn and the time left for the request. The wait counts against the timeout only
+    /// if the server answers no other request meanwhile.
+    async fn await_turn(&self) -> Option<(SemaphorePermit<'_>, Duration)> {
+        let mut turn = pin!(self.turns.acquire());
+        for _ in 0..WAIT_TIMEOUTS_MAX {
+            let start = Instant::now();
+            let count = self.answer_count.load(Ordering::Relaxed);
+            let outcome = timeout(self.patience, turn.as_mut()).await;
+            if count == self.answer_count.load(Ordering::Relaxed) {
+                return Some((
+                    outcome.ok()?.ok()?,
+                    self.patience.checked_sub(start.elapsed())?,
+                ));
+            }
+            if let Ok(turn) = outcome {
+                return Some((turn.ok()?, self.patience));
+            }
+        }
+        None
     }
 
     /// The body of a public document. Redirects are followed to HTTPS URLs and within one origin.
@@ -231,7 +260,7 @@ pub fn download_definitions(settings: &Settings, bytes_max: usize) -> Result<Byt
         .enable_all()
         .build()?;
     let done = runtime.block_on(async {
-        tokio::time::timeout(Duration::from_secs(DOWNLOAD_SECONDS), remote.document(&url)).await
+        timeout(Duration::from_secs(DOWNLOAD_SECONDS), remote.document(&url)).await
     });
     done.map_err(|_| format!("the download took more than {DOWNLOAD_SECONDS} seconds"))?
 }
@@ -307,5 +336,7 @@ fn is_same_origin(one: &Uri, other: &Uri) -> bool {
 const FORM: &str = "application/x-www-form-urlencoded";
 const DOWNLOAD_SECONDS: u64 = 120;
 const REDIRECTS_MAX: usize = 5;
+/// The longest wait for a turn, in multiples of the timeout.
+const WAIT_TIMEOUTS_MAX: usize = 6;
 const QUESTIONS_MAX: usize = 32;
 const ANSWER_BYTES_MAX: usize = 1 << 20;

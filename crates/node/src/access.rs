@@ -10,6 +10,7 @@ mod guard;
 mod identity;
 mod internal;
 mod owner;
+mod review;
 
 pub(crate) use attempts::Logins;
 #[cfg(feature = "auth-http")]

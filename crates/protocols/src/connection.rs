@@ -54,7 +54,7 @@ pub(crate) use boundary::{Boundary, big_endian};
 pub(crate) use closing::take_entry_message;
 pub(crate) use entry::accept_offer;
 pub(crate) use framed::{FrameHandler, Framed, Wait};
-pub(crate) use permissions::{Permissions, Revocation};
+pub(crate) use permissions::{Permissions, Revocation, begin_review, end_review};
 pub use restoration::Arrival;
 pub(crate) use restoration::{Offered, Start, StartBarrier};
 pub(crate) use resumable::{Negotiation, Origin, Restored, Suspended};
@@ -109,7 +109,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// When the credentials expire. The loop then has the permissions reviewed.
     fn expires_at_ms(&self) -> Option<u64>;
 
-    /// The backend has answered the guard's open questions.
+    /// Applies the answers that the backend has given so far.
     fn on_permissions_known(&mut self);
 
     /// Acts on [`ConnectionState::check_alarms`]. Returns true to restart the loop.
@@ -455,8 +455,9 @@ impl<H: Handler> Task<H> {
                 arm(events.timer.as_mut(), Instant::now() + interval);
             }
             events.awaits_turn = events.turn.start_if_needed(&self.0.state().node, &link);
-            match poll_fn(|cx| events.poll(cx, |cx| self.poll_read(cx))).await {
+            match poll_fn(|cx| self.poll_event(cx, &mut events)).await {
                 Event::Turn => {}
+                Event::Review => self.continue_review(),
                 Event::Read(bytes) => {
                     gathers = self.0.state().node.settings.gather_small_writes
                         && gathering.after_read(bytes, std::time::Instant::now);
@@ -491,6 +492,25 @@ impl<H: Handler> Task<H> {
             return;
         };
         finish.await;
+    }
+
+    #[inline]
+    fn poll_event(&mut self, cx: &mut Context<'_>, events: &mut Events<'_, '_>) -> Poll<Event> {
+        if self
+            .0
+            .guard()
+            .is_some_and(|guard| guard.poll_review(cx).is_ready())
+        {
+            return Poll::Ready(Event::Review);
+        }
+        events.poll(cx, |cx| self.poll_read(cx))
+    }
+
+    fn continue_review(&mut self) {
+        catch_up(&mut self.0);
+        if self.0.state().end.is_none() {
+            self.0.on_permissions_known();
+        }
     }
 
     /// Without the backend's answers, input can be neither executed nor denied.

@@ -2,15 +2,18 @@
 
 import pytest
 from command_line import Ctl, menzil
+from link_fixtures import until
 from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
 from test_auth_backends import needs, service_paths
 from test_foreign_config import Directory, logs_in
+from test_mqtt_revocation import ADA, publish, receive_first, session
 from test_rabbitmq_keys import started
 from tls_fixtures import may, pki  # noqa: F401
 from web_service import web_service
 
 import rawamqp
+import rawmqtt
 
 
 def test_open_connections_ask_their_backend_again(node, pki, tmp_path):
@@ -48,6 +51,7 @@ def test_an_unavailable_backend_denies_and_suspends_nothing(node, pki, tmp_path)
         Ctl(server)("clear_auth_backend_cache")
         with pytest.raises(rawamqp.ConnectionClosed, match="320"):
             conn.call(channel, "queue.purge", queue="q")
+        subscriber.send(0x30, rawmqtt.text("t") + b"\0")
         assert subscriber.closed() == 0x8B
         assert server.knock("c", **ada, **durable(5)).reason == 0x88
         assert server.api().as_user("ada", "pw").request("DELETE", "queues/%2F/q").status == 503
@@ -55,6 +59,58 @@ def test_an_unavailable_backend_denies_and_suspends_nothing(node, pki, tmp_path)
         server.mqtt(user="guest", password="guest").publish("t", b"meanwhile", 1)
         failing.clear()
         assert server.mqtt("c", **ada, **durable(5)).payloads(1) == [b"meanwhile"]
+
+
+def test_a_review_waits_for_the_backend_without_closing_or_blocking_clients(node, pki, tmp_path):
+    needs("http", tmp_path)
+    verdicts, asked = ["allow"], []
+
+    def answer(_, form):
+        asked.append(form.get("name"))
+        return verdicts[-1]
+
+    with web_service(pki, answer) as url:
+        server = node(service_paths(url), auth_backends="internal,http", auth_ca=pki.ca)
+        subscriber, conn = server.mqtt("c", **ADA, **durable(5)), server.amqp(**ADA)
+        subscriber.subscribe(("t", 1))
+        channel = conn.channel()
+        conn.call(channel, "queue.declare", queue="q", exclusive=True)
+        conn.call(channel, "basic.consume", queue="q")
+        verdicts.append((503, ""))
+        asked.clear()
+        server.reload()
+        until(lambda: asked.count("q") > 1, 60)
+        conn.channel()
+        subscriber.ping()
+        publish(server, "t", b"meanwhile")
+        assert subscriber.payloads(1) == [b"meanwhile"]
+        assert server.api().get("queues/%2F/q")["consumers"] == 1
+        verdicts.append("deny")
+        until(lambda: server.api().get("queues/%2F/q")["consumers"] == 0, 60)
+
+
+def test_a_partial_review_discards_nothing_and_a_denied_filter_is_checked_again(node, pki, tmp_path):
+    needs("http", tmp_path)
+    verdicts = {}
+    with web_service(pki, lambda _, form: verdicts.get(form.get("routing_key"), "allow")) as url:
+        paths = f'{service_paths(url)}topic_path = "{url}/topic"\n'
+        server = node(paths, auth_backends="internal,http", auth_ca=pki.ca)
+        client = server.mqtt("c", **ADA, **durable(5))
+        client.subscribe(("a", 1), ("b", 1))
+        client.disconnect()
+        publish(server, "a", b"1", b"2", b"3")
+        client, first = receive_first(server)
+        verdicts.update(a="deny", b=(503, ""))
+        server.reload()
+        until(lambda: "deliveries are paused" in server.logged(), 60)
+        client.send_ack(rawmqtt.PUBACK, first.packet_id)
+        client.silence()
+        assert session(server)["queued"] == 2
+        verdicts.update(b="deny")
+        until(lambda: all(one["suspended"] for one in session(server)["subscription_details"]), 60)
+        verdicts.clear()
+        until(lambda: session(server)["queued"] < 2, 180)
+        assert client.payloads(2) == [b"2", b"3"]
 
 
 def test_the_http_api_has_its_own_backends(pki, tmp_path):

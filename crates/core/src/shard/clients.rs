@@ -67,6 +67,8 @@ pub(super) struct Connection {
     /// Bytes that deliveries may still add to the connection's send buffer; they stop at zero or
     /// below.
     pub(super) credit: i64,
+    /// See `Shard::pause_deliveries`.
+    pub(super) is_paused: bool,
     /// Advances each time one of the connection's consumers is served; used for fairness.
     pub(super) dispatch_count: u64,
     pub(super) channels: BTreeSet<ChannelId>,
@@ -80,6 +82,12 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    /// The credit that deliveries to consumers and subscriptions may use.
+    #[inline]
+    pub(super) fn delivery_credit(&self) -> i64 {
+        if self.is_paused { 0 } else { self.credit }
+    }
+
     /// Deducts outgoing bytes from the connection's flow-control credit.
     pub(super) fn spend_flow_credit(&mut self, bytes: u64) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);

@@ -52,7 +52,7 @@ impl<'a> ConsumerLookup<'a, '_> {
         let connection = self.connections.get_by_slot(connection, key.connection);
         let channel = self.channels.get_by_slot(consumer.channel_slot, key);
         consumer.has_prefetch_room()
-            && connection.is_some_and(|connection| connection.credit > 0)
+            && connection.is_some_and(|connection| connection.delivery_credit() > 0)
             && channel.is_some_and(Channel::has_prefetch_room)
     }
 }
@@ -137,7 +137,7 @@ impl<'a> DeliveryTarget<'a> {
     #[inline]
     fn can_accept_delivery(&self) -> bool {
         self.consumer.has_prefetch_room()
-            && self.connection.credit > 0
+            && self.connection.delivery_credit() > 0
             && self.channel.has_prefetch_room()
     }
 

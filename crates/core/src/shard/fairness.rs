@@ -50,6 +50,29 @@ impl Shard {
         });
     }
 
+    /// Stops or resumes all deliveries to a connection. Its messages wait as they do for a slow
+    /// client.
+    #[doc(hidden)]
+    pub fn pause_deliveries(
+        &mut self,
+        now: u64,
+        id: ConnectionId,
+        is_paused: bool,
+        log: &mut dyn crate::Log,
+        effects: &mut dyn crate::Effects,
+    ) {
+        let connection = self.clients.connections.get_mut(&id);
+        let Some(connection) = connection.filter(|one| one.is_paused != is_paused) else {
+            return;
+        };
+        connection.is_paused = is_paused;
+        // Granting the credit again schedules the connection's queues.
+        let credit = std::mem::take(&mut connection.credit);
+        let mut cx = Context { now, log, effects };
+        self.add_flow_credit(&mut cx, id, credit);
+        self.process_pending_work(&mut cx);
+    }
+
     /// After a disk read, lets the queue deliver with the connection credit that it reserved, and
     /// returns the unused part to other queues.
     pub(super) fn dispatch_with_reserved_credit(&mut self, cx: &mut Context<'_>, id: QueueId) {

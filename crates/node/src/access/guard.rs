@@ -4,16 +4,19 @@
 //! A failure of the backend is not an answer, so the permission stays unknown.
 
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use menzil_base::login::LoginRefused;
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::backlog::BacklogAuthority;
+use super::review::{Key, Progress, Review};
 use super::{Authority, Identity, PermissionCheck, Right, Subject};
 use crate::users::Users;
 
@@ -34,6 +37,12 @@ pub struct PermissionCache {
     /// Checks that need a lookup in the backend.
     unknown: Vec<Box<[u8]>>,
     scratch: Vec<u8>,
+    /// While a review makes its checks: how many of `unknown` belong to the client's requests.
+    review_start: Option<usize>,
+    review: Option<Box<Review>>,
+    /// Whether the backend has denied a subscription, and the timer for asking it again.
+    needs_recheck: bool,
+    recheck: Option<Pin<Box<Sleep>>>,
 }
 
 impl PermissionCache {
@@ -62,6 +71,10 @@ impl PermissionCache {
                 since_ms: now_ms,
                 unknown: Vec::new(),
                 scratch: Vec::new(),
+                review_start: None,
+                review: None,
+                needs_recheck: false,
+                recheck: None,
             })
         })
     }
@@ -70,6 +83,12 @@ impl PermissionCache {
     pub fn may(&mut self, subject: Subject<'_>) -> Option<bool> {
         write_subject(subject, &mut self.scratch);
         if let Some(answer) = self.answers.get(self.scratch.as_slice()) {
+            return Some(*answer);
+        }
+        if self.review_start.is_some()
+            && let Some(review) = &self.review
+            && let Some(answer) = review.answers.get(self.scratch.as_slice())
+        {
             return Some(*answer);
         }
         let (key, answer) = (
@@ -96,8 +115,8 @@ impl PermissionCache {
         if let Some(is_open) = self.exchanges.get(exchange) {
             return *is_open;
         }
-        // The permissions of an import depend on its message.
-        if exchange == menzil_core::import::EXCHANGE.as_bytes() {
+        // The permissions of an import depend on its message, and a review's answers may be old.
+        if exchange == menzil_core::import::EXCHANGE.as_bytes() || self.review_start.is_some() {
             return false;
         }
         let Some(may_write) = self.may(Subject::exchange(exchange, Right::Write)) else {
@@ -140,16 +159,125 @@ impl PermissionCache {
         Ok(())
     }
 
+    /// Begins the checks of all that the connection holds.
+    pub fn begin_review(&mut self) {
+        self.review_start = Some(self.unknown.len());
+    }
+
+    /// Leaves the review's unanswered checks to [`Self::poll_review`]. Returns
+    /// [`Self::pauses_deliveries`].
+    pub fn end_review(&mut self) -> bool {
+        let Some(start) = self
+            .review_start
+            .take()
+            .filter(|start| *start < self.unknown.len())
+        else {
+            self.review = None;
+            return false;
+        };
+        let review = self.review.get_or_insert_with(|| Box::new(Review::new()));
+        review.unknown = self.unknown.drain(start..).collect();
+        self.pauses_deliveries()
+    }
+
+    /// Whether an unfinished review is overdue, or has a denial of an MQTT topic. A session would
+    /// discard that topic's messages for the sake of a filter that may be denied as well.
+    pub fn pauses_deliveries(&self) -> bool {
+        self.review.as_ref().is_some_and(|review| {
+            let mut denied = review.answers.iter().filter(|(_, answer)| !**answer);
+            review.is_overdue
+                || self.client_id.is_some()
+                    && denied
+                        .any(|(key, _)| matches!(read_subject(key), Some(Subject::Topic { .. })))
+        })
+    }
+
+    /// Makes [`Self::look_up`] fetch the review's answers, as it does those of a request.
+    pub fn require_review(&mut self) {
+        if let Some(review) = &mut self.review {
+            self.unknown.extend(std::mem::take(&mut review.unknown));
+        }
+    }
+
+    /// Keeps the deadline of an unfinished review, so that a reload does not extend it.
+    pub fn continue_review_of(&mut self, replaced: &Self) {
+        self.review = replaced
+            .review
+            .as_ref()
+            .map(|one| Box::new(one.restarted()));
+    }
+
+    /// Has the review repeated with new answers, because backends do not announce changes.
+    pub(crate) fn schedule_recheck(&mut self) {
+        self.needs_recheck = true;
+    }
+
+    /// Runs the lookups of a review. It is ready when the connection must repeat the checks.
+    #[inline]
+    pub fn poll_review(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.review.is_some() {
+            self.poll_lookups(cx)
+        } else if self.needs_recheck {
+            self.poll_recheck(cx)
+        } else {
+            Poll::Pending
+        }
+    }
+
+    fn poll_lookups(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while let Some(review) = &mut self.review {
+            let look_up = |key: Key| {
+                let authority = Arc::clone(&self.authority);
+                let vhost = self.vhost.clone();
+                let client_id = self.client_id.clone();
+                async move {
+                    let ask = PermissionCheck {
+                        vhost: vhost.as_bytes(),
+                        subject: read_subject(&key)?,
+                        client_id: client_id.as_deref(),
+                    };
+                    authority.look_up(ask).await
+                }
+            };
+            match ready!(review.poll(cx, look_up)) {
+                Progress::Answer(key, answer) => self.remember(key, answer),
+                Progress::Changed => break,
+            }
+        }
+        Poll::Ready(())
+    }
+
+    fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let start = || Box::pin(sleep(Duration::from_millis(AGE_MS_MAX)));
+        ready!(self.recheck.get_or_insert_with(start).as_mut().poll(cx));
+        self.recheck = None;
+        self.needs_recheck = false;
+        self.clear();
+        Poll::Ready(())
+    }
+
     /// Clears the cache when it is too large or too old, because backends do not announce changes.
     /// Call it only between reads, so that no request loses the answers that it waited for.
     pub fn trim(&mut self, now_ms: u64) {
         if self.bytes > BYTES_MAX || now_ms >= self.since_ms + AGE_MS_MAX {
-            (self.answers, self.exchanges, self.last_open) = Default::default();
-            (self.bytes, self.since_ms) = (0, now_ms);
+            self.clear();
+            self.since_ms = now_ms;
         }
     }
 
+    fn clear(&mut self) {
+        (self.answers, self.exchanges, self.last_open) = Default::default();
+        self.bytes = 0;
+    }
+
     fn remember(&mut self, key: Box<[u8]>, answer: bool) {
+        if let Some(older) = self
+            .review
+            .as_mut()
+            .and_then(|one| one.answers.get_mut(&key))
+        {
+            *older = answer;
+        }
         self.bytes += key.len() + ENTRY_BYTES;
         self.answers.insert(key, answer);
     }

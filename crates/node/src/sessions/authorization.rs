@@ -126,6 +126,30 @@ impl Authorization {
             .map_or(Some(true), |all| all.may(right, text))
     }
 
+    /// As [`Self::is_permitted`], for a subscription or will that exists. A filter that a remote
+    /// backend denies is checked again later.
+    pub fn is_still_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
+        if forbids_filter(self.topics.as_deref(), right, text) {
+            return Some(false);
+        }
+        let Some(permissions) = &mut self.permissions else {
+            return Some(true);
+        };
+        let is_permitted = permissions.may(right, text)?;
+        if !is_permitted && right == Right::Read && !self.identity.authority.is_at_hand() {
+            permissions.guard.schedule_recheck();
+        }
+        Some(is_permitted)
+    }
+
+    /// Replaces the authorization of a connection. See [`PermissionCache::continue_review_of`].
+    pub fn replace(&mut self, mut new: Self) {
+        if let Some((guard, replaced)) = new.guard().zip(self.guard()) {
+            guard.continue_review_of(replaced);
+        }
+        *self = new;
+    }
+
     /// Asks the backend whatever [`Self::is_permitted`] needs for an answer.
     pub async fn look_up(&mut self, right: Right, text: &[u8]) -> Result<(), LoginRefused> {
         while self.is_permitted(right, text).is_none()

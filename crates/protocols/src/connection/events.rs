@@ -23,6 +23,8 @@ pub(super) enum Event {
     /// Another task has notified the link.
     Woken,
     Timer,
+    /// A review of the permissions has new answers, or is due.
+    Review,
 }
 
 /// The sources of events.

@@ -2,6 +2,7 @@
 //!
 //! Connections with an MQTT session use [`crate::mqtt::Authorization`] instead.
 
+use menzil_base::log;
 use menzil_node::access::PermissionCache;
 use menzil_node::slot::close_reason;
 use menzil_node::users::Tag;
@@ -33,6 +34,7 @@ impl Permissions {
         let Some((identity, shard)) = link.identity().zip(link.shard()) else {
             return Ok(());
         };
+        let replaced = self.guard.take();
         self.guard = PermissionCache::of(
             &node.users,
             &identity,
@@ -40,6 +42,9 @@ impl Permissions {
             None,
             node.clock.now_ms(),
         );
+        if let Some((guard, replaced)) = self.guard.as_mut().zip(replaced) {
+            guard.continue_review_of(&replaced);
+        }
         let has_expired = identity.has_expired(&node.clock);
         if let Some(text) = close_reason(node, link, &identity) {
             self.expires_at_ms = None;
@@ -54,6 +59,13 @@ impl Permissions {
     /// Cancels the consumers, links and stream publishers that have lost their permission. Those
     /// that await the backend's answer stay.
     pub(crate) fn apply<R>(&mut self, state: &mut ConnectionState<R>) {
+        self.begin_review(state);
+        end_review(self.guard.as_deref_mut(), state);
+    }
+
+    /// The first part of [`Self::apply`]. The caller must call [`end_review`].
+    pub(crate) fn begin_review<R>(&mut self, state: &mut ConnectionState<R>) {
+        begin_review(self.guard.as_deref_mut());
         let Some(shard) = state.link.shard() else {
             return;
         };
@@ -65,4 +77,36 @@ impl Permissions {
         );
         state.node.flush(&mut state.touched);
     }
+}
+
+/// The checks up to [`end_review`] do not make the connection's input wait for the backend.
+pub(crate) fn begin_review(guard: Option<&mut PermissionCache>) {
+    if let Some(guard) = guard {
+        guard.begin_review();
+    }
+}
+
+/// Applies and returns [`PermissionCache::pauses_deliveries`].
+pub(crate) fn end_review<R>(
+    guard: Option<&mut PermissionCache>,
+    state: &mut ConnectionState<R>,
+) -> bool {
+    let is_paused = guard.is_some_and(PermissionCache::end_review);
+    let ConnectionState {
+        node,
+        link,
+        touched,
+        ..
+    } = state;
+    if let Some(shard) = link.shard() {
+        shard
+            .batch(node)
+            .pause_deliveries(link.id, is_paused, touched);
+    }
+    node.flush(touched);
+    if is_paused && node.refusal_log_limiter.take(node.clock.uptime_ms()) {
+        let text = "deliveries are paused until the authentication backend answers";
+        log::warn(text, &link.fields(&[]));
+    }
+    is_paused
 }

@@ -254,7 +254,11 @@ async fn check_access(node: &Node, link: &ConnectionHandle, vhost: &Name) -> Res
 async fn review(handler: &mut impl Handler) -> Result<(), LoginRefused> {
     handler.state().link.request_permission_check();
     super::catch_up(handler);
-    while let Some(guard) = handler.guard().filter(|guard| guard.has_unknown()) {
+    while let Some(guard) = handler.guard() {
+        guard.require_review();
+        if !guard.has_unknown() {
+            break;
+        }
         guard.look_up().await?;
         handler.on_permissions_known();
     }

@@ -17,7 +17,7 @@ use menzil_node::slot::{ConnectionSlot, failover_reason, is_led_elsewhere, lost_
 use menzil_resp::shown;
 
 use super::connection::{Connection, NOAUTH};
-use crate::connection::{Handler as _, await_catalog};
+use crate::connection::{Handler as _, await_catalog, begin_review, end_review};
 use crate::mqtt::login::{self, Progress, Refused};
 
 impl Connection {
@@ -176,7 +176,9 @@ impl Connection {
         }
         let identity = Arc::clone(&client.access.identity);
         let revocation = client.access.revocation(node, link, link.peer.ip());
-        client.access = (client.service).authorize(identity, &client.id, (node, link));
+        client
+            .access
+            .replace(client.service.authorize(identity, &client.id, (node, link)));
         if let Some(outbound) = link.outbound().resp() {
             outbound.rights.clone_from(&client.access.topics);
         }
@@ -193,6 +195,7 @@ impl Connection {
         let Some(shard) = link.shard() else {
             return;
         };
+        begin_review(access.guard());
         let owner = anonymous::owner_of(node, &access.identity);
         let mut batch = shard.batch(node);
         if let Some(id) = batch.shard().session_of_connection(link.id) {
@@ -200,12 +203,12 @@ impl Connection {
             batch.review_rules(id, access.topics.clone(), touched);
             batch.review_permissions(
                 id,
-                &mut |right, text| access.is_permitted(right, text),
+                &mut |right, text| access.is_still_permitted(right, text),
                 touched,
             );
         }
         drop(batch);
-        node.flush(touched);
+        end_review(access.guard(), &mut self.state);
     }
 }
 

@@ -15,7 +15,7 @@ use super::executor::{Executor, amqp_fault};
 use crate::amqp::NEAR_LIMIT_TEXT;
 use crate::connection::{
     self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
-    LazyBatch, Logger, Revocation, ServerClose, Wait, isolation,
+    LazyBatch, Logger, Revocation, ServerClose, Wait, end_review, isolation,
 };
 
 /// One connection. It ends with [`End::Described`], and so has no close reasons of its own.
@@ -91,10 +91,14 @@ impl FrameHandler for Connection {
     }
 
     fn apply_permissions(&mut self) {
-        self.framed.permissions.apply(&mut self.state);
+        self.framed.permissions.begin_review(&mut self.state);
         if self.framed.permissions.guard.is_some() {
             self.in_batch(|_, executor| Session::review_subscriptions(executor));
         }
+        end_review(
+            self.framed.permissions.guard.as_deref_mut(),
+            &mut self.state,
+        );
     }
 
     fn on_revocation(&mut self, revocation: Revocation) {

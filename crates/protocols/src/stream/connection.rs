@@ -10,7 +10,7 @@ use super::executor::{Executor, PART_BYTES, Stop};
 use super::handshake::{AuthRequest, Handshake};
 use crate::connection::{
     self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
-    LazyBatch, Revocation, ServerClose, isolation,
+    LazyBatch, Revocation, ServerClose, end_review, isolation,
 };
 
 /// This protocol ends with [`End::Described`] instead.
@@ -102,7 +102,13 @@ impl FrameHandler for Connection {
         let permissions = &mut self.framed.permissions;
         if permissions.guard.is_some() {
             permissions.is_impersonator = false;
-            permissions.apply(&mut self.state);
+            permissions.begin_review(&mut self.state);
+            // A publisher is checked only when it is declared, so a pause would not stop it.
+            if end_review(permissions.guard.as_deref_mut(), &mut self.state)
+                && let Some(guard) = &mut permissions.guard
+            {
+                guard.require_review();
+            }
         }
     }
 

@@ -407,7 +407,7 @@ impl Queues {
         let out = session.in_flight.len() as u64;
         // QoS 0 does not count against Receive Maximum, but waits behind messages that do.
         let passes = DeliveryFlags::from_sequence(head.sequence).qos == 0 && waiting == 0;
-        connection.is_some_and(|connection| connection.credit > bytes)
+        connection.is_some_and(|connection| connection.delivery_credit() > bytes)
             && waiting < ASSIGNED_READY_MAX
             && (passes || fits && out + waiting < u64::from(client.receive_max))
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_model::fact::{SessionChange, Why};
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
-use super::super::clients::Clients;
+use super::super::clients::{Clients, Connection};
 use super::super::queues::Queues;
 use super::super::watch::MonitoringState;
 use super::super::{DiscardReason, Shard};
@@ -234,7 +234,7 @@ impl Queues {
         let connection = clients
             .connections
             .get_by_slot(client.slot, client.connection);
-        let credit = connection.map_or(0, |connection| connection.credit);
+        let credit = connection.map_or(0, Connection::delivery_credit);
         if credit <= 0 {
             return Some(SessionStopReason::End);
         }

@@ -389,7 +389,7 @@ impl Clients {
     #[inline]
     pub(super) fn session_has_credit(&self, client: &SessionConnection) -> bool {
         let connection = self.connections.get_by_slot(client.slot, client.connection);
-        connection.is_some_and(|connection| connection.credit > 0)
+        connection.is_some_and(|connection| connection.delivery_credit() > 0)
     }
 }
 

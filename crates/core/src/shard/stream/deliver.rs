@@ -461,7 +461,7 @@ impl StreamDispatcher<'_> {
                 .clients
                 .connections
                 .get(&to)
-                .is_some_and(|one| one.credit > 0)
+                .is_some_and(|one| one.delivery_credit() > 0)
         {
             skip_filtered_out_entries(cursor, filter.as_ref(), source.first, self.budget);
             let Some((chunk, after)) = self.streams.next_chunk(

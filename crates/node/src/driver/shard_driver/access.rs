@@ -211,6 +211,12 @@ impl Batch<'_> {
         shard.deny(outlet.now_ms, asked, refusal, log, &mut outlet);
     }
 
+    /// See [`Shard::pause_deliveries`].
+    pub fn pause_deliveries(&mut self, id: ConnectionId, is_paused: bool, touched: &mut FlushList) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.pause_deliveries(outlet.now_ms, id, is_paused, log, &mut outlet);
+    }
+
     /// See [`Shard::review_connection`].
     pub fn review_connection(
         &mut self,

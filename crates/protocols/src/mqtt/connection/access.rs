@@ -15,6 +15,7 @@ use menzil_node::users::Account;
 
 use super::super::login::Refused;
 use super::Connection;
+use crate::connection::{begin_review, end_review};
 
 impl Connection {
     /// The listener's virtual host or, as in RabbitMQ, the one in a user name `VHOST:USER`. The
@@ -152,7 +153,8 @@ impl Connection {
         let (node, link) = (&self.state.node, &self.state.link);
         let is_at_hand = identity.authority.is_at_hand();
         let client_id = self.inbound.client_id();
-        self.access = self.service.authorize(identity, client_id, (node, link));
+        self.access
+            .replace(self.service.authorize(identity, client_id, (node, link)));
         if self.access.permissions.is_some() && !is_at_hand {
             self.inbound.expand().enable_permission_precheck();
         }
@@ -160,7 +162,9 @@ impl Connection {
 
     /// Applies the permissions to the session. Whatever awaits the backend's answer is unchanged.
     pub(super) fn review_subscriptions(&mut self) {
+        begin_review(self.access.guard());
         self.review_session(false);
+        end_review(self.access.guard(), &mut self.state);
     }
 
     /// After the connection has ended: applies permission changes that it had not seen yet, because
@@ -200,6 +204,13 @@ impl Connection {
                 batch.review_rules(id, self.access.topics.clone(), touched);
             }
             let access = &mut self.access;
+            // The pause must precede the suspensions. `end_review` ends it.
+            if access
+                .guard()
+                .is_some_and(|guard| guard.pauses_deliveries())
+            {
+                batch.pause_deliveries(link.id, true, touched);
+            }
             if let Some(permissions) = &mut access.permissions
                 && permissions.forbids_resuming(batch.shard(), &client.client_id)
             {
@@ -212,7 +223,7 @@ impl Connection {
                 batch.end_session_hold(link.id, touched);
             }
             let mut may = |right: Right, text: &[u8]| {
-                let answer = access.is_permitted(right, text);
+                let answer = access.is_still_permitted(right, text);
                 answer.filter(|is_permitted| !(*is_permitted && only_suspends))
             };
             batch.review_permissions(id, &mut may, touched);

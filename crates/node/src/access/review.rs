@@ -1,0 +1,127 @@
+//! The background lookups for a review of a connection's consumers, subscriptions and will.
+//!
+//! No request waits for them, so a failed lookup is repeated until the backend answers.
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Bound;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use menzil_base::entropy::entropy;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How long deliveries continue while a review lacks an answer.
+const GRACE_PERIOD: Duration = Duration::from_mins(5);
+
+/// Reviews leave 8 of a backend's 32 concurrent requests to logins and clients' requests.
+static TURNS: Semaphore = Semaphore::const_new(24);
+
+/// An encoded permission check.
+pub(super) type Key = Box<[u8]>;
+
+/// A review that lacks answers. Dropping it cancels its lookup.
+pub(super) struct Review {
+    pub(super) unknown: BTreeSet<Key>,
+    /// The answers so far, because the connection's cache may be trimmed before the last arrives.
+    pub(super) answers: HashMap<Key, bool>,
+    pub(super) is_overdue: bool,
+    due: Instant,
+    /// The latest check. Checks take turns, so that one that keeps failing blocks no other.
+    current: Key,
+    /// At most one task, which looks up `current`.
+    lookup: JoinSet<Option<bool>>,
+    has_failed: bool,
+    has_changed: bool,
+}
+
+pub(super) enum Progress {
+    Answer(Key, bool),
+    /// The connection must apply its permissions again.
+    Changed,
+}
+
+impl Review {
+    pub(super) fn new() -> Self {
+        Self {
+            unknown: BTreeSet::new(),
+            answers: HashMap::new(),
+            is_overdue: false,
+            due: Instant::now() + GRACE_PERIOD,
+            current: Key::default(),
+            lookup: JoinSet::new(),
+            has_failed: false,
+            has_changed: false,
+        }
+    }
+
+    /// A review without answers that is due at the same time.
+    pub(super) fn restarted(&self) -> Self {
+        Self {
+            due: self.due,
+            is_overdue: self.is_overdue,
+            ..Self::new()
+        }
+    }
+
+    pub(super) fn poll<F>(
+        &mut self,
+        cx: &mut Context<'_>,
+        look_up: impl Fn(Key) -> F,
+    ) -> Poll<Progress>
+    where
+        F: Future<Output = Option<bool>> + Send + 'static,
+    {
+        loop {
+            if let Some(outcome) = ready!(self.lookup.poll_join_next(cx)) {
+                let answer = outcome.ok().flatten();
+                self.has_failed = answer.is_none();
+                if let Some(answer) = answer {
+                    self.has_changed = true;
+                    self.unknown.remove(&self.current);
+                    self.answers.insert(self.current.clone(), answer);
+                    return Poll::Ready(Progress::Answer(self.current.clone(), answer));
+                }
+            }
+            if !self.is_overdue && self.due <= Instant::now() {
+                self.is_overdue = true;
+                return Poll::Ready(Progress::Changed);
+            }
+            if (self.has_failed || self.unknown.is_empty()) && std::mem::take(&mut self.has_changed)
+            {
+                return Poll::Ready(Progress::Changed);
+            }
+            let later = (Bound::Excluded(&self.current), Bound::Unbounded);
+            let Some(next) = self
+                .unknown
+                .range::<Key, _>(later)
+                .chain(&self.unknown)
+                .next()
+            else {
+                return Poll::Pending;
+            };
+            self.current = next.clone();
+            self.start(look_up(self.current.clone()));
+        }
+    }
+
+    fn start(&mut self, lookup: impl Future<Output = Option<bool>> + Send + 'static) {
+        let has_failed = self.has_failed;
+        let in_turn = async move {
+            if has_failed {
+                let jitter_ms = u64::try_from(entropy() % 4000).unwrap_or(0);
+                sleep(Duration::from_millis(1000 + jitter_ms)).await;
+            }
+            let _turn = TURNS.acquire().await.ok()?;
+            lookup.await
+        };
+        if self.is_overdue {
+            self.lookup.spawn(in_turn);
+        } else {
+            let due = self.due;
+            self.lookup
+                .spawn(async move { timeout_at(due, in_turn).await.ok()? });
+        }
+    }
+}
