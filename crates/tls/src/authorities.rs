@@ -4,6 +4,7 @@
 //! therefore try the CAs that a chain names one at a time, beginning with the valid ones.
 
 use std::cmp::Reverse;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -31,6 +32,8 @@ pub(crate) struct Authority {
     pub(crate) is_listed: bool,
     /// It may not issue others, but has signed a certificate of a refused peer.
     has_refused_peer: AtomicBool,
+    /// The positions of its issuers. They are found on first use, when a verifier owns the list.
+    issuers: OnceLock<Vec<usize>>,
 }
 
 /// A CA to which a peer's chain may lead.
@@ -182,7 +185,7 @@ impl Authorities {
         }
     }
 
-    fn issuer_of(&self, issued: &Authority, now: UnixTime) -> Option<&Authority> {
+    fn issuer_of<'a>(&'a self, issued: &'a Authority, now: UnixTime) -> Option<&'a Authority> {
         self.issuers_of(issued)
             .filter(|one| !one.roots.is_empty())
             .max_by_key(|one| rank(&one.outline, now))
@@ -191,13 +194,33 @@ impl Authorities {
     /// The trusted certificates directly above one, whether or not they may issue others.
     pub(crate) fn issuers_of<'a>(
         &'a self,
-        issued: &Authority,
+        issued: &'a Authority,
     ) -> impl Iterator<Item = &'a Authority> {
-        self.iter().filter(move |one| {
-            !issued.outline.is_self_issued()
-                && one.outline.subject == issued.outline.issuer
-                && !one.has_wrong_key_for(issued)
-        })
+        let positions = issued.issuers.get_or_init(|| self.find_issuers(issued));
+        positions.iter().filter_map(|index| self.0.get(*index))
+    }
+
+    /// Names and key identifiers decide only if no signature can be verified, because the key or
+    /// the algorithm of an old root may be unsupported.
+    fn find_issuers(&self, issued: &Authority) -> Vec<usize> {
+        let find = |is_issuer: fn(&Authority, &Authority) -> bool| -> Vec<usize> {
+            self.iter()
+                .enumerate()
+                .filter(|(_, one)| {
+                    one.outline.subject == issued.outline.issuer && is_issuer(one, issued)
+                })
+                .map(|(index, _)| index)
+                .collect()
+        };
+        let mut found = find(Authority::has_signed);
+        if found.is_empty() {
+            found = find(Authority::has_key_named_by);
+        }
+        let is_root = found
+            .iter()
+            .filter_map(|index| self.0.get(*index))
+            .any(|one| one.der == issued.der);
+        if is_root { Vec::new() } else { found }
     }
 }
 
@@ -209,6 +232,7 @@ impl Authority {
             roots: RootCertStore::empty(),
             is_listed,
             has_refused_peer: AtomicBool::new(false),
+            issuers: OnceLock::new(),
         };
         if !is_listed || authority.parse().as_ref().is_none_or(may_issue) {
             authority.roots.add(authority.der.clone())?;
@@ -229,13 +253,19 @@ impl Authority {
             .any(|root| root.name_constraints.is_some())
     }
 
-    /// The signature alone cannot decide this, because the key of an old root may be unsupported.
-    fn has_wrong_key_for(&self, issued: &Self) -> bool {
+    fn has_signed(&self, issued: &Self) -> bool {
         let whole: Option<Certificate> = Certificate::from_der(&issued.der).ok();
-        whole.zip(self.parse()).is_some_and(|(whole, own)| {
-            names_other_key(whole.tbs_certificate(), &own)
-                && check_issuer(&own, &whole, &issued.der).is_err()
-        })
+        whole
+            .zip(self.parse())
+            .is_some_and(|(whole, own)| check_issuer(&own, &whole, &issued.der).is_ok())
+    }
+
+    /// A certificate without a key identifier may name any key.
+    fn has_key_named_by(&self, issued: &Self) -> bool {
+        issued
+            .parse()
+            .zip(self.parse())
+            .is_none_or(|(issued, own)| !names_other_key(&issued, &own))
     }
 
     fn may_have_issued(&self, issued: &Outline) -> bool {

@@ -25,7 +25,7 @@ use crate::authorities::{Authorities, Candidate, INTERMEDIATES_MAX, select};
 use crate::certificate::{check_purpose, check_validity, explained, version_1};
 use crate::expiry::check_ca_validity;
 use crate::outline::Outline;
-use crate::restrictions::{CLIENT, Peer};
+use crate::restrictions::{CLIENT, Peer, cas_without_clients};
 use crate::revocation::RevocationLists;
 use crate::signature::{ALGORITHMS, check_issuer, check_tls12_signature, check_tls13_signature};
 
@@ -165,9 +165,12 @@ impl ClientVerifier {
     }
 
     /// The subjects of the listed certificates that may not issue others, but have signed the
-    /// certificate of a refused client.
+    /// certificate of a refused client, and of the CAs whose restrictions allow no client.
     pub fn refused_issuers(&self) -> Vec<String> {
-        self.policy.authorities.refused_issuers()
+        let authorities = &self.policy.authorities;
+        let mut all = authorities.refused_issuers();
+        all.extend(cas_without_clients(authorities, UnixTime::now()));
+        all
     }
 
     fn check_chain(

@@ -12,7 +12,7 @@ use x509_cert::time::Time;
 const EXTENSIONS_TAG: u8 = 0xa3;
 
 /// The names are in DER, and the dates in seconds since 1970.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Outline {
     pub(crate) issuer: Vec<u8>,
     pub(crate) subject: Vec<u8>,

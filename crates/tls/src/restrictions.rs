@@ -176,6 +176,31 @@ impl Peer<'_> {
     }
 }
 
+/// The subjects of the CAs whose restrictions, or those of the CAs above them, allow no client.
+pub(crate) fn cas_without_clients(authorities: &Authorities, now: UnixTime) -> Vec<String> {
+    let peer = Peer {
+        der: &[],
+        intermediates: &[],
+        purpose: CLIENT,
+        authorities,
+        now,
+    };
+    let nameless = Outline::default();
+    let (usable, unusable): (Vec<_>, Vec<_>) = authorities
+        .iter()
+        .filter(|ca| !ca.roots.is_empty())
+        .partition(|ca| peer.check_trusted(ca, &[&nameless]).is_ok());
+    unusable
+        .iter()
+        .filter(|ca| {
+            usable
+                .iter()
+                .all(|renewed| renewed.outline.subject != ca.outline.subject)
+        })
+        .map(|ca| ca.outline.subject_text())
+        .collect()
+}
+
 struct Intermediate<'a> {
     der: &'a [u8],
     outline: Outline,
@@ -219,7 +244,8 @@ fn check_constraints(ca: &Outline, below: &[&Outline]) -> Result<(), Error> {
     )?;
     require(
         ca.extension(id::ID_CE_NAME_CONSTRAINTS).is_none_or(|der| {
-            name_constraints::allow(der, own, true) == Some(true)
+            // Only the stand-in of `cas_without_clients` has no encoded subject.
+            (own.subject.is_empty() || name_constraints::allow(der, own, true) == Some(true))
                 && intermediates.all(|one| name_constraints::allow(der, one, false) == Some(true))
         }),
         "the nameConstraints of a CA forbid a name in its chain: issue it with permitted names",

@@ -14,6 +14,7 @@ ADDRESS_ONLY = "subjectAltName=IP:127.0.0.1"
 # The extensions that differ from the usual ones, and the listed CAs if they are not both.
 REFUSED = {
     "excluded-host": {"root": f"{NAMES}excluded;DNS:localhost"},
+    "self-issued-intermediate": {"root": f"{NAMES}excluded;DNS:localhost", "names": {"middle": "root"}},
     "other-network": {"root": f"{NAMES}permitted;IP:10.0.0.0/255.0.0.0"},
     "other-directory": {"root": f"{NAMES}permitted;dirName:base\n[base]\nO=Other"},
     "other-mail": {"root": f"{NAMES}permitted;email:.example.org", "peer": MAIL},
@@ -32,6 +33,7 @@ REFUSED = {
 }
 ACCEPTED = {
     "host": {"root": f"{NAMES}permitted;DNS:LOCALHOST,permitted;IP:127.0.0.0/255.0.0.0"},
+    "new-key": {"root": f"{CA},pathlen:0", "names": {"middle": "root"}},
     "directory": {"root": f"{NAMES}permitted;dirName:base\n[base]\nO=fleet"},
     "mail": {"root": f"{NAMES}permitted;email:example.org", "peer": MAIL},
     "uri": {"root": f"{NAMES}permitted;URI:example.org", "peer": SPIFFE},
@@ -48,8 +50,9 @@ def issue_chain(folder, case):
     """Writes the listed CAs to `ca.pem`, and the whole chain to `peer.pem`."""
     signer = ["-key", "root.key"]
     for name, usual in ("root", CA), ("middle", CA), ("peer", LEAF):
+        common_name = case.get("names", {}).get(name, name)
         request = openssl("req", "-newkey", "ec", "-pkeyopt", "group:P-256", "-nodes", "-keyout", f"{name}.key",
-                          "-subj", f"/O=Fleet/CN={name}.example.org", cwd=folder)
+                          "-subj", f"/O=Fleet/CN={common_name}.example.org", cwd=folder)
         (folder / "extensions").write_text(case.get(name, usual))
         openssl("x509", "-req", *signer, "-extfile", "extensions", "-out", f"{name}.crt", input=request, cwd=folder)
         signer = ["-CA", f"{name}.crt", "-CAkey", f"{name}.key"]
@@ -70,6 +73,13 @@ def test_a_chain_is_accepted_only_if_openssl_accepts_it(node, files, tmp_path, c
     url = f"https://127.0.0.1:{server.place('http-tls')[1]}"
     verdicts["command"] = run("ctl", "--url", url, "--ca-file", ca, "list_queues").returncode == 0
     assert verdicts == dict.fromkeys(verdicts, case in ACCEPTED)
+
+
+@pytest.mark.parametrize("case", ["mail-root", "too-long-listed", "unknown-critical", "directory", "longest-listed"])
+def test_the_doctor_reports_a_ca_whose_restrictions_allow_no_client(node, files, tmp_path, case):  # noqa: F811
+    issue_chain(tmp_path, (REFUSED | ACCEPTED)[case])
+    findings = tls_node(node, files, tls_client_ca=tmp_path / "ca.pem").api().get("doctor")["findings"]
+    assert any(one["kind"] == "unusable_ca" for one in findings) == (case in REFUSED)
 
 
 def test_a_client_may_have_an_extension_whose_identifier_is_a_uuid(node, files, tmp_path):  # noqa: F811

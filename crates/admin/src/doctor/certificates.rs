@@ -40,11 +40,13 @@ pub(super) fn examine(node: &Node, report: &mut Report) {
 
 fn unusable_ca(subject: &str) -> Finding {
     let text = format!(
-        "CA {} in tls_client_ca may not issue certificates, so its clients are refused.",
+        "CA {} in tls_client_ca may not issue client certificates, so its clients are refused.",
         quoted(subject)
     );
     let fix = "Issue the CA again with the same key, CA:TRUE and the key usage keyCertSign, and \
-               replace its file. The server loads it within 10 seconds.";
+               replace its file. It and the CAs above it must allow clientAuth, the length of the \
+               chain and its names, and have no unknown critical extension. If the CA has no \
+               clients, remove it. The server loads the file within 10 seconds.";
     Finding::new(Kind::UnusableCa, subject, text, fix.to_owned())
 }
 
