@@ -220,8 +220,11 @@ def without(value, *keys):
     ("delays", {"exchange": "later", "limit": 1}, "GET", "delays/%2F?exchange=later&limit=1"),
     ("cancel-delays", {"exchange": "later", "ids": [1]}, "POST", "delays/%2F/later/cancel"),
 ])
-def test_the_old_route_answers_as_the_new_one(server, operation, body, method, route):
+def test_the_old_route_answers_as_the_new_one(server, until, operation, body, method, route):
     api, changing = server.api(), ("uptime_ms", "journal", "due_in_ms", "due_at")
+    # A search completes the audit records of the set-up, which would otherwise advance the log between the requests.
+    api.get("audit")
+    until(lambda: all(host["appended"] == host["committed"] for host in api.get("stats")["virtual_hosts"]))
     old = api.post(f"control/{operation}", body)
     new = api.call(method, route, {"ids": ["1"]} if "ids" in body else body)
     assert old and without(old, *changing) == without(new, *changing)
