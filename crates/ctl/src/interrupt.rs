@@ -1,15 +1,33 @@
-//! Tells the user about work that an interrupt does not stop.
+//! Handles signals during work that an interrupt does not stop.
 
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use signal_hook::consts::SIGINT;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 
 use crate::output::warning;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// SIGINT and SIGTERM end the process only after the work. If it fails, its error is returned instead.
+pub(crate) fn defer(work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let is_finished = Arc::new(AtomicBool::new(false));
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    for signal in [SIGINT, SIGTERM] {
+        signal_hook::flag::register_conditional_default(signal, Arc::clone(&is_finished))?;
+    }
+    let result = work();
+    is_finished.store(true, Relaxed);
+    result?;
+    match signals.pending().next() {
+        Some(signal) => signal_hook::low_level::emulate_default_handler(signal),
+        None => Ok(()),
+    }
+}
 
 /// Runs a command's last request. An interrupt meanwhile prints the notice and ends the process.
 pub(crate) fn with_notice<T>(notice: &'static str, request: impl FnOnce() -> T) -> T {

@@ -4,9 +4,12 @@
 //! If its directory is writable, it is not changed before the whole new content has arrived.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read as _, Seek as _};
+use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use crate::interrupt;
 
 /// The mode of a new file that only the umask restricts.
 pub(crate) const DEFAULT_MODE: u32 = 0o666;
@@ -19,7 +22,7 @@ pub(crate) fn write_file<T, E: From<io::Error>>(
 ) -> Result<T, E> {
     if is_descriptor(name) {
         // Whoever opened it has already decided whether to truncate it.
-        return write(&File::options().append(true).open(name)?);
+        return write(&open_descriptor(name)?);
     }
     if name.is_file() {
         let earlier = File::options().append(true).open(name)?;
@@ -28,7 +31,7 @@ pub(crate) fn write_file<T, E: From<io::Error>>(
         match tempfile::tempfile_in(name.parent().unwrap_or(&name)) {
             Ok(temporary) => {
                 let result = write(&temporary)?;
-                overwrite(earlier, temporary)?;
+                interrupt::defer(|| overwrite(earlier, temporary))?;
                 sync_directory_of(&name)?;
                 return Ok(result);
             }
@@ -58,6 +61,24 @@ pub(crate) fn is_descriptor(name: &Path) -> bool {
         .contains(&name)
         || directory == Path::new("/dev/fd")
         || (directory.starts_with("/proc") && directory.ends_with("fd"))
+}
+
+/// A duplicate shares its offset with the standard stream, so later output follows the export.
+fn open_descriptor(name: &Path) -> io::Result<File> {
+    let duplicate = match name.to_str() {
+        Some("/dev/stdout" | "/dev/fd/1" | "/proc/self/fd/1") => {
+            io::stdout().as_fd().try_clone_to_owned()?
+        }
+        Some("/dev/stderr" | "/dev/fd/2" | "/proc/self/fd/2") => {
+            io::stderr().as_fd().try_clone_to_owned()?
+        }
+        Some(_) | None => return File::options().append(true).open(name),
+    };
+    let mut file = File::from(duplicate);
+    if file.metadata()?.is_file() {
+        file.seek(SeekFrom::End(0))?;
+    }
+    Ok(file)
 }
 
 /// `file` must be open for appending. It first grows to its new size, so that a full disk or quota is

@@ -105,6 +105,28 @@ def test_an_export_appends_to_a_descriptor(site, tmp_path, words):
     assert file.read_text().startswith("earlier\n{")
 
 
+def test_later_output_follows_an_export_to_standard_output(site, tmp_path):
+    site.queue("q", "a")
+    file = tmp_path / "file"
+    with file.open("w") as output:
+        command = site.command("messages", "export", "q", "--output", "/dev/stdout")
+        subprocess.run(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, check=True)
+    message, summary = file.read_text().splitlines()
+    assert json.loads(message)["payload"] == "a" and "exported" in summary
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_does_not_stop_the_final_copy_of_an_export(site, tmp_path, number):
+    site.queue("q", *[b"x" * 100_000] * 30)
+    file = tmp_path / "file"
+    file.touch()
+    with subprocess.Popen(site.command(*EXPORTS[0], file)) as run:
+        while run.poll() is None and not file.stat().st_size:
+            os.sched_yield()
+        run.send_signal(number)
+    assert [len(json.loads(one)["payload"]) for one in file.read_text().splitlines()] == [100_000] * 30
+
+
 def test_an_export_without_room_for_its_copy_keeps_the_earlier_file(site, small_disk):
     room = os.statvfs(small_disk)
     site.queue("q", *[b"x" * 100_000] * (room.f_bavail * room.f_frsize // 150_000))

@@ -13,7 +13,7 @@ use crate::client::{Client, path};
 use crate::commands::documents::show::safe_json;
 use crate::error::{Error, Exit};
 use crate::output::warning;
-use crate::output_file::{DEFAULT_MODE, write_file};
+use crate::output_file::{DEFAULT_MODE, is_descriptor, write_file};
 use crate::prompt::confirm;
 
 #[derive(Debug, Args)]
@@ -35,7 +35,11 @@ pub(super) struct Arguments {
 
 impl Arguments {
     pub(super) fn run(&self, client: &Client, vhost: &str) -> Result<(), Error> {
-        if let Some(file) = self.output.as_deref().filter(|file| file.is_file()) {
+        if let Some(file) = self
+            .output
+            .as_deref()
+            .filter(|file| file.is_file() && !is_descriptor(file))
+        {
             confirm(&format!("Overwrite {}?", file.display()), self.yes)?;
         }
         let (count, conditions) = (self.count.unwrap_or(u64::MAX), self.conditions.query());
