@@ -130,6 +130,23 @@ def test_an_interruption_between_two_runs_fails_a_migration_once(brokers, until,
     migrate(*words, "--messages")
 
 
+def test_a_repeated_migration_leaves_a_connected_shovel_alone(brokers):
+    source, target, words = brokers
+    source.queue("q", "long", **QUORUM)
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 2})
+    for server in words[2:], ["--url", f"http://guest:guest@127.0.0.1:{target.node.ports['http']}"]:
+        with subprocess.Popen([binary(), "migrate", *words[:2], *server, "--messages"], **PIPES) as command:
+            assert any(one.startswith('Waiting for queue "q"') for one in command.stdout)
+            command.send_signal(signal.SIGINT)
+            assert "may have discarded" not in command.stderr.read()
+    renamed = migrate(*words, "--messages", "--from-amqp", f"amqp://localhost:{source.node.port}", code=1)
+    assert "connected to amqp://127.0.0.1" in renamed.stderr
+    assert [one["src_disconnects"] for one in target.api.get("shovels")] == [0]
+    source.api.delete("queues/%2F/q")
+    assert 'Shovel "migrate-' in migrate(*words, "--messages").stdout
+
+
 def test_persistent_messages_of_a_transient_queue_are_migrated(brokers):
     source, target, words = brokers
     source.queue("q", *numbers(3), is_durable=False)

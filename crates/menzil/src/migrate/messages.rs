@@ -10,7 +10,7 @@ use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use menzil_ctl::Client;
 
 use super::reconciliation::{Attempts, movable_queues};
-use super::shovel::{Address, Moving, Outcome};
+use super::shovel::{Address, Moving, Outcome, print_leftover_shovels};
 use super::source::{Source, describe, key, number};
 use crate::lines::Signals;
 use crate::{Failure, print};
@@ -69,7 +69,10 @@ pub(super) fn move_all(
     let moved = HumanCount(migration.bar.position());
     migration.bar.finish_and_clear();
     match last {
-        Ok(source) => migration.attempts.reconcile(&source).report(&moved),
+        Ok(source) => {
+            print_leftover_shovels(&source, target);
+            migration.attempts.reconcile(&source).report(&moved)
+        }
         Err(failure) => {
             print(&format!("Messages moved: {moved}.\n"));
             Err(migration.attempts.abandon(failure))

@@ -222,7 +222,9 @@ impl Reconciliation {
 
     fn check_total(&mut self, name: &str, attempt: &Attempt, left: u64) {
         let found = attempt.moved + left;
+        // A restart resets the count of a shovel, and is reported as a possible loss.
         if let Some(expected) = attempt.expected
+            && !attempt.may_have_lost_messages
             && found < expected
             && !matches!(attempt.outcome, Outcome::Failed(_))
         {

@@ -142,6 +142,39 @@ fn earlier_definition(
     }
 }
 
+/// Refuses to take over a shovel that may be connected to another broker.
+fn check_address(stored: &Value, address: &str) -> Result<(), Outcome> {
+    let (scheme, _, host) = split(text(stored, "src-uri"));
+    let (new_scheme, _, new_host) = split(address);
+    if scheme == new_scheme && host == new_host {
+        return Ok(());
+    }
+    Err(Outcome::Failed(format!(
+        "the shovel of an earlier run is connected to {scheme}://{host}, and a restart could lose \
+         messages because of the delivery limit; use that address in --from or --from-amqp"
+    )))
+}
+
+/// Names the shovels of earlier runs whose queues the source does not list. They are not deleted,
+/// because they may belong to the migration of another broker.
+pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
+    let parameters = target.get(&["parameters", "shovel"]).unwrap_or_default();
+    for parameter in parameters.as_array().into_iter().flatten() {
+        let (vhost, name) = key(parameter);
+        let queue = parameter
+            .get("value")
+            .map_or("", |value| text(value, "src-queue"));
+        if name == shovel_name(queue) && !source.queues.iter().any(|one| key(one) == (vhost, queue))
+        {
+            print(&format!(
+                "Shovel {name:?} in vhost {vhost:?} remains, but the source does not list its \
+                 queue. It contains a password, so delete it with `menzil ctl delete_shovel` \
+                 unless another migration needs it.\n"
+            ));
+        }
+    }
+}
+
 fn failure_of(error: &menzil_ctl::Error) -> Outcome {
     Outcome::Failed(match error.status {
         Some(404) => NOT_IMPORTED.to_owned(),
@@ -190,7 +223,8 @@ fn check_quorum_queue(
     match limit {
         Some(limit) if limit.is_too_low() && !allows_discard => Err(Outcome::NotStarted(format!(
             "its delivery limit of {} could discard the messages that a lost connection returns; \
-             raise or remove the limit on the source, or add --allow-discard",
+             raise the limit on the source if a policy sets it, or give the queue a dead-letter \
+             exchange there and add --allow-discard",
             limit.count
         ))),
         Some(_) | None => Ok(limit),
@@ -250,15 +284,26 @@ impl<'a> Moving<'a> {
             LEADERSHIP_KEY: leadership,
         });
         // What a shovel of an earlier run has moved is not reported again.
-        let earlier = target
-            .get(&["shovels", "vhost", vhost, &shovel])
-            .unwrap_or_default();
-        target
-            .put(
-                &["parameters", "shovel", vhost, &shovel],
-                &json!({"value": value}),
-            )
-            .map_err(|error| failure_of(&error))?;
+        let earlier = match target.get(&["shovels", "vhost", vhost, &shovel]) {
+            Err(error) if stored.is_some() && has_delivery_limit && error.status != Some(404) => {
+                return Err(failure_of(&error));
+            }
+            status => status.unwrap_or_default(),
+        };
+        let is_connected =
+            text(&earlier, "state") == "running" || number(&earlier, "pending") > Some(0);
+        match &stored {
+            // Another definition or creator would restart the shovel, which returns its messages.
+            Some(stored) if has_delivery_limit && is_connected => check_address(stored, start)?,
+            Some(_) | None => {
+                target
+                    .put(
+                        &["parameters", "shovel", vhost, &shovel],
+                        &json!({"value": value}),
+                    )
+                    .map_err(|error| failure_of(&error))?;
+            }
+        }
         Ok(Self {
             vhost,
             queue,
