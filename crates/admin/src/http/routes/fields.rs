@@ -136,6 +136,7 @@ pub(super) const REPLAY: &[Field] = &[
     body("allow_transient", Value),
     body("allow_discard", Value),
     response("replayed"),
+    response("incomplete"),
 ];
 pub(super) const TRANSFER: &[Field] = &[
     body("dry_run", DryRun),
@@ -148,12 +149,14 @@ pub(super) const TRANSFER: &[Field] = &[
     body("allow_transient", Value),
     body("allow_discard", Value),
     response("affected"),
+    response("incomplete"),
     response("stopped"),
 ];
 pub(super) const MESSAGE_IMPORT: &[Field] = &[
     query("first_line", Value),
     query("allow_discard", Value),
     response("affected"),
+    response("incomplete"),
     response("failed"),
     response("stopped"),
 ];
