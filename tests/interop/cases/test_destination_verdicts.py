@@ -60,6 +60,23 @@ def test_a_collection_keeps_a_message_that_fits_into_a_document(node):
     assert (done["replayed"], done["refused"]) == (1, 1) and "too large" in done["refusals"][0]["reason"]
 
 
+def test_a_collection_alone_does_not_keep_a_dead_letter(node):
+    site = Site(node())
+    site.api.put("ingest-rules/%2F/rule", {"collection": "all", "topic": "#"})
+    site.queue("dead", "a", properties=history(("work", "amq.topic")))
+    assert "collection 'all'" in replay(site.api, "dead", to="exchange")["refusals"][0]["reason"]
+    bind(site, "work")
+    assert replay(site.api, "dead", to="exchange")["replayed"] == 1
+
+
+def test_the_option_skips_an_oversized_message_and_records_discards(site, until):
+    site.queue("from", "c", "oversized")
+    site.queue("to", *"ab", **{"x-max-length-bytes": 2})
+    act(site.api, "move", "from", to="to", allow_discard=True)
+    assert (site.bodies("from"), site.bodies("to")) == (["oversized"], ["b", "c"])
+    until(lambda: "'incomplete': 1" in str(site.api.get("audit", object="from")))
+
+
 def test_a_replay_does_not_reach_a_limited_queue_twice(site, until):
     bind(site, "work", "old", **{"x-max-length": 2})
     bind(site, "expiring", **dead_letters_to("work", ttl=0))
@@ -178,7 +195,7 @@ def delayed(node):
 
 
 @pytest.mark.parametrize("overflow", ["drop-head", "reject-publish"])
-def test_a_delayed_replay_needs_no_room_before_it_is_due(delayed, overflow):
+def test_delayed_messages_take_no_room_before_they_are_due(delayed, overflow):
     bind(delayed, "work", **{"x-max-length": 1, "x-overflow": overflow})
     assert replay(delayed.api, "captured")["replayed"] == 3
 
@@ -188,12 +205,25 @@ def test_a_delayed_replay_may_have_only_a_session(delayed):
     assert replay(delayed.api, "captured")["replayed"] == 3
 
 
-@pytest.mark.parametrize("arguments", [{"x-expires": 500_000}, {"x-message-ttl": 0}, {"x-max-length": 0}])
+@pytest.mark.parametrize("arguments", [{"x-expires": 500_000}, {"x-message-ttl": 0}, {"x-max-length": 0},
+                                       expires_to("absent"), dead_letters_to("captured", ttl=0)])
 def test_a_delayed_replay_names_a_queue_that_will_lose_it(delayed, arguments):
     bind(delayed, "work", **arguments)
     assert "queue 'work'" in replay(delayed.api, "captured")["refusals"][0]["reason"]
     bind(delayed, "archive")
     assert replay(delayed.api, "captured")["left_out"] == [{"target": "queue 'work'", "missed": 3}]
+
+
+def test_a_delayed_replay_does_not_count_on_a_full_queue_or_an_offline_qos_0_session(delayed):
+    subscriber(delayed, "device", "#", 0).disconnect()
+    bind(delayed, "work", "old", **{"x-max-length": 1})
+    assert replay(delayed.api, "captured")["refused"] == 3
+
+
+def test_a_delayed_replay_leaves_the_disk_only_if_allowed(delayed):
+    bind(delayed, "work", is_durable=False)
+    assert replay(delayed.api, "captured")["refused"] == 3
+    assert replay(delayed.api, "captured", allow_transient=True)["replayed"] == 3
 
 
 def test_a_replay_does_not_return_after_a_delay(delayed):

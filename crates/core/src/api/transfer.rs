@@ -104,8 +104,8 @@ impl TransferError {
             ),
             Self::Unpredictable => format!(
                 "queue '{target}' would expire the message at once, and its dead-letter route may \
-                 discard messages (random or delayed exchange, TTL of 0, or a size limit); \
-                 choose another queue"
+                 discard messages (random or delayed exchange, TTL of 0, a size limit, or only \
+                 a collection); choose another queue"
             ),
             Self::StreamFull => format!(
                 "stream '{target}' is full of this run's messages, and another run would discard \

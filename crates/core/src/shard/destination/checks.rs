@@ -23,6 +23,8 @@ pub(in crate::shard) struct Requirements {
     pub(in crate::shard) step: Option<ActionStep>,
     /// See [`super::TransferTarget::has_waited`].
     pub(in crate::shard) has_waited: bool,
+    /// Whether the message is replayed because it had no route.
+    pub(in crate::shard) is_captured: bool,
     /// The queue to which a replayed message must not return.
     pub(in crate::shard) replayed_queue: Option<QueueId>,
 }
@@ -149,7 +151,10 @@ impl Shard {
 
     fn is_overridden(&self, id: QueueId, error: TransferError, requirements: Requirements) -> bool {
         requirements.options.allows_discard
-            && error != TransferError::TargetDeleted
+            && !matches!(
+                error,
+                TransferError::TargetDeleted | TransferError::TooLarge
+            )
             && (requirements.has_waited || !error.is_busy())
             && !self.rejects_publish(id, error)
     }
@@ -157,7 +162,7 @@ impl Shard {
     /// Whether the queue would refuse an ordinary publisher too.
     fn rejects_publish(&self, id: QueueId, error: TransferError) -> bool {
         let rejects = |queue: &Queue| queue.settings.overflow != Overflow::DropHead;
-        matches!(error, TransferError::TargetFull | TransferError::TooLarge)
+        error == TransferError::TargetFull
             && self.queues.by_id.get(&id).is_some_and(rejects)
             && self.queues.immediate_consumer_capacity(&self.clients, id) == 0
     }

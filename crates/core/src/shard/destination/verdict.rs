@@ -286,10 +286,19 @@ impl Predictor<'_, '_> {
             .is_none_or(|rules| backlog.index.len() + arrival.earlier.count >= rules.backlog_max)
         {
             Err(TransferError::TargetFull)
-        } else if fits_in_document(&arrival.publish.message) {
-            Ok(Verdict::Keeps)
         } else {
-            Ok(Verdict::MayDrop(TransferError::Unpredictable))
+            Ok(self.document_verdict(&arrival.publish.message))
+        }
+    }
+
+    /// A document lacks the message's properties, so it replaces only a message that had no route.
+    fn document_verdict(&self, message: &Message) -> Verdict {
+        if !fits_in_document(message) {
+            Verdict::MayDrop(TransferError::Unpredictable)
+        } else if self.requirements.is_captured {
+            Verdict::Keeps
+        } else {
+            Verdict::Takes(TransferError::Unpredictable)
         }
     }
 
@@ -312,7 +321,7 @@ impl Predictor<'_, '_> {
         }
     }
 
-    /// A delayed message needs a route now. The room in its targets matters only when it is due.
+    /// A delayed message needs a route now.
     fn delay_outcomes(
         &mut self,
         store: &Queue,
@@ -326,21 +335,48 @@ impl Predictor<'_, '_> {
             .ok_or(TransferError::Unpredictable)?;
         let due = negate_delay_header(message.properties()).ok_or(TransferError::Unpredictable)?;
         let properties = republished_properties(&due, store.is_durable());
-        let next = self.shard.router().route_republished_message(
+        let mut next = self.shard.router().route_republished_message(
             exchange,
             (message, &properties),
             0,
             &mut self.route,
         );
+        next.ttl = publish.ttl;
         let mut outcomes = Outcomes::new();
-        for (id, _) in recipients(&next) {
+        for (id, qos_max) in recipients(&next) {
             let queue = find_target(self.shard, id, self.requirements)?;
-            outcomes.push((id, Ok(verdict_when_due(queue, publish))));
+            let outcome = self.verdict_when_due(queue, qos_max, &next, publish.delay);
+            outcomes.push((id, outcome));
         }
         if outcomes.is_empty() {
             outcomes.push((store.definition.id, Ok(DISCARDS)));
         }
         Ok(outcomes)
+    }
+
+    /// Judges a target by its present state. Other delayed messages may have other targets, so
+    /// they take no room.
+    fn verdict_when_due(
+        &self,
+        queue: &Queue,
+        qos_max: u8,
+        due: &RoutedPublish,
+        delay: u64,
+    ) -> Outcome {
+        match queue.role {
+            QueueRole::Session(_) | QueueRole::SharedSubscription(_) => self
+                .shard
+                .subscriber_verdict(queue, qos_max, due, Ok(()), self.requirements),
+            QueueRole::CollectionBacklog => Ok(self.document_verdict(&due.message)),
+            QueueRole::Classic if discards_when_due(queue, due, delay) => Ok(DISCARDS),
+            QueueRole::Classic if self.requirements.needs_disk() && !queue.is_durable() => {
+                Ok(Verdict::Takes(TransferError::WouldBeTransient))
+            }
+            QueueRole::Classic | QueueRole::Stream(_) => Ok(Verdict::Keeps),
+            QueueRole::DelayStore | QueueRole::RetentionStore(_) => {
+                Ok(Verdict::Takes(TransferError::Unpredictable))
+            }
+        }
     }
 
     /// Follows the dead letter of a message that expires at once in `from`.
@@ -412,24 +448,13 @@ fn find_target(
     }
 }
 
-/// A delayed message counts as kept unless the target is known to lose it.
-fn verdict_when_due(queue: &Queue, publish: &RoutedPublish) -> Verdict {
-    if queue.role.is_database_ingest_queue() && !fits_in_document(&publish.message) {
-        return Verdict::MayDrop(TransferError::Unpredictable);
-    }
-    let settings = &queue.settings;
-    let is_unused = matches!(queue.role, QueueRole::Classic) && queue.consumers.has_no_consumers();
-    let is_deleted = settings
-        .expires
-        .is_some_and(|period| period <= publish.delay);
-    let size = queue.message_size_for_limit(&publish.message);
-    let drops = expires_at_once(queue, publish.ttl)
-        || (queue.drops_head_on_overflow() && settings.exceeds_length_limit(1, size));
-    if is_unused && (is_deleted || (drops && settings.dead_letters.is_none())) {
-        DISCARDS
-    } else {
-        Verdict::Keeps
-    }
+/// Whether a queue discards a delayed message, or another for it, unless a consumer arrives first.
+fn discards_when_due(queue: &Queue, due: &RoutedPublish, delay: u64) -> bool {
+    let is_deleted = queue.settings.expires.is_some_and(|period| period <= delay);
+    let overflows = queue.drops_head_on_overflow()
+        && check_room(queue, &due.message, Earlier::default(), false).is_err();
+    queue.consumers.has_no_consumers()
+        && (is_deleted || overflows || expires_at_once(queue, due.ttl))
 }
 
 /// Every target of a message, with the highest QoS that it accepts.

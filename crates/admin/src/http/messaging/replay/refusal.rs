@@ -99,7 +99,8 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
             "would pass the messages on to a full queue; make room there or raise its limit"
         }
         TransferError::Unpredictable if matches!(target, TargetName::Collection(_)) => {
-            "would have the only copy, which may be too large for a document; bind a queue"
+            "would have the only copy, which would lack the properties or be too large for a \
+             document; bind a queue"
         }
         TransferError::Unpredictable => {
             "would pass the messages on, and that route may discard messages (random or delayed \
@@ -123,8 +124,9 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
         }
         TransferError::WouldExpire => {
             "would discard the messages, because a TTL or length limit is 0 and no consumer or \
-             dead-letter queue is certain to take them, or because it expires during their delay; \
-             start a consumer that the destination check counts, or move them to another queue"
+             dead-letter queue is certain to take them, or because they are delayed and it is full \
+             or expires first; start a consumer that the destination check counts, or \
+             move them to another queue"
         }
         TransferError::Undeliverable => {
             "would discard the messages, because of a client's Maximum Packet Size, mount point or \
