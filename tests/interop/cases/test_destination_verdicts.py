@@ -194,10 +194,11 @@ def delayed(node):
     return site
 
 
-@pytest.mark.parametrize("overflow", ["drop-head", "reject-publish"])
-def test_delayed_messages_take_no_room_before_they_are_due(delayed, overflow):
-    bind(delayed, "work", **{"x-max-length": 1, "x-overflow": overflow})
-    assert replay(delayed.api, "captured")["replayed"] == 3
+@pytest.mark.parametrize("limit", ["x-max-length", "x-max-length-bytes"])
+@pytest.mark.parametrize("overflow, replayed", [("drop-head", 2), ("reject-publish", 3)])
+def test_delayed_messages_need_room_only_in_a_queue_that_would_drop_them(delayed, limit, overflow, replayed):
+    bind(delayed, "work", **{limit: 2, "x-overflow": overflow})
+    assert replay(delayed.api, "captured")["replayed"] == replayed
 
 
 def test_a_delayed_replay_may_have_only_a_session(delayed):

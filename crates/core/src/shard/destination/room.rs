@@ -18,17 +18,23 @@ pub(super) struct Earlier {
 }
 
 impl Earlier {
+    /// The entries of a queue that are not being delivered.
+    pub(super) fn stored_in(queue: &Queue) -> Self {
+        let index = &queue.index;
+        Self {
+            count: index.ready_count() + index.delayed_count(),
+            body_bytes: index.ready_bytes() + index.delayed_body_bytes(),
+            total_bytes: index.ready_total_bytes() + index.delayed_body_bytes(),
+        }
+    }
+
     /// The entries that a queue has yet to pass on, each of which grows by `growth_bytes`.
     pub(super) fn waiting_in(queue: &Queue, growth_bytes: u64, now: u64) -> Self {
         let index = &queue.index;
         let mut waiting = Self::default();
         if queue.settings.message_ttl == Some(0) || queue.next_expiry().is_some_and(|at| at <= now)
         {
-            waiting = Self {
-                count: index.ready_count() + index.delayed_count(),
-                body_bytes: index.ready_bytes() + index.delayed_body_bytes(),
-                total_bytes: index.ready_total_bytes() + index.delayed_body_bytes(),
-            };
+            waiting = Self::stored_in(queue);
         }
         let dead_letters = queue
             .pending_dead_letters

@@ -345,7 +345,11 @@ impl Predictor<'_, '_> {
         let mut outcomes = Outcomes::new();
         for (id, qos_max) in recipients(&next) {
             let queue = find_target(self.shard, id, self.requirements)?;
-            let outcome = self.verdict_when_due(queue, qos_max, &next, publish.delay);
+            let outcome = if may_overflow_when_due(queue, store, &next.message) {
+                Ok(DISCARDS)
+            } else {
+                self.verdict_when_due(queue, qos_max, &next, publish.delay)
+            };
             outcomes.push((id, outcome));
         }
         if outcomes.is_empty() {
@@ -354,8 +358,7 @@ impl Predictor<'_, '_> {
         Ok(outcomes)
     }
 
-    /// Judges a target by its present state. Other delayed messages may have other targets, so
-    /// they take no room.
+    /// Judges a target by its present state.
     fn verdict_when_due(
         &self,
         queue: &Queue,
@@ -448,13 +451,25 @@ fn find_target(
     }
 }
 
-/// Whether a queue discards a delayed message, or another for it, unless a consumer arrives first.
+/// Whether a target that nobody reads would drop a message if it got all that wait in `store`.
+fn may_overflow_when_due(queue: &Queue, store: &Queue, message: &Message) -> bool {
+    let drops = match queue.role {
+        QueueRole::Classic => queue.drops_head_on_overflow(),
+        QueueRole::Session(_) | QueueRole::SharedSubscription(_) => true,
+        QueueRole::CollectionBacklog
+        | QueueRole::Stream(_)
+        | QueueRole::DelayStore
+        | QueueRole::RetentionStore(_) => false,
+    };
+    drops
+        && !queue.has_consumer_or_mqtt_client()
+        && check_room(queue, message, Earlier::stored_in(store), false).is_err()
+}
+
+/// Whether a queue discards a delayed message unless a consumer arrives first.
 fn discards_when_due(queue: &Queue, due: &RoutedPublish, delay: u64) -> bool {
     let is_deleted = queue.settings.expires.is_some_and(|period| period <= delay);
-    let overflows = queue.drops_head_on_overflow()
-        && check_room(queue, &due.message, Earlier::default(), false).is_err();
-    queue.consumers.has_no_consumers()
-        && (is_deleted || overflows || expires_at_once(queue, due.ttl))
+    queue.consumers.has_no_consumers() && (is_deleted || expires_at_once(queue, due.ttl))
 }
 
 /// Every target of a message, with the highest QoS that it accepts.
