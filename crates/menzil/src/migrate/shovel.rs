@@ -253,7 +253,7 @@ impl<'a> Moving<'a> {
             Some(stored) => stored
                 .get(LEADERSHIP_KEY)
                 .and_then(Value::as_str)
-                .or(is_enforced.then_some("unknown"))
+                .or_else(|| is_enforced.then_some("unknown"))
                 .map(str::to_owned),
             None if is_enforced => Some(
                 target
