@@ -87,10 +87,10 @@ pub(crate) fn is_forwarding_object_name(name: &[u8]) -> bool {
 
 /// A hash of the name of the link that consumes with these arguments. `None` for other consumers.
 pub(crate) fn link_of_consumer(arguments: &Table) -> Option<u64> {
-    match arguments.find(ARGUMENT.as_bytes())? {
-        Value::LongString(name) => Some(hash_with_seed(0, name)),
-        _ => Some(hash_with_seed(0, &[])),
-    }
+    let Value::LongString(name) = arguments.find(ARGUMENT.as_bytes())? else {
+        return Some(hash_with_seed(0, &[]));
+    };
+    Some(hash_with_seed(0, name))
 }
 
 /// `confirm.identify`: assigns message identifiers to the channel's next publishes, so that
