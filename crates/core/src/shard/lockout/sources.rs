@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use menzil_model::{Name, QueueId};
 
-use super::is_at_risk;
 use super::link_holds::{FURTHER_LINKS, link_hold_fact};
 use crate::api::forwarding::is_forwarding_object_name;
 use crate::api::{ChannelKey, Context, Effects, Log};
@@ -64,7 +63,6 @@ impl Shard {
         {
             self.hold_link_source(key, log);
         } else if self.lockout.link_holds.has_any(id)
-            && self.queues.by_id.get(&id).is_some_and(is_at_risk)
             && !self.lockout.outdated_logins.contains(&key.connection)
         {
             let mut connected = self.connected_links(id);
