@@ -92,6 +92,21 @@ def test_a_queue_that_only_refusals_keep_is_reported_until_a_new_one_replaces_it
     assert "new" in queues(broker)
 
 
+def test_a_new_queue_does_not_replace_one_on_which_its_reader_is_refused(broker, amqp):  # noqa: F811
+    for queue in "wanted", "old":
+        abandon(amqp(broker, **LOGIN), queue)
+    permit(broker, configure="^new$")
+    expire_all(broker, EXPIRY_SECONDS * 1000)
+
+    def is_reported():
+        return any(one["kind"] == "on_hold" for one in broker.api("GET", "doctor")["findings"])
+
+    until(lambda: is_refused(amqp(broker, **LOGIN), "wanted") and is_reported(), "the finding")
+    abandon(amqp(broker, **LOGIN), "new")
+    until(lambda: is_refused(amqp(broker, **LOGIN), "wanted") and "old" not in queues(broker), "the expiry")
+    assert "wanted" in queues(broker)
+
+
 @pytest.mark.parametrize("cause", ["will", "max-connections"])
 def test_a_refused_connect_renews_only_the_session_of_its_owner(start_node, cause):  # noqa: F811
     server = start_node(user_entry("app", password="secret") + user_entry("other", password="secret"))

@@ -65,6 +65,13 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         self.note_refusal(now, key.connection);
+        if let Refusal::Access {
+            object: Object::Queue(queue),
+            ..
+        } = &refusal
+        {
+            self.resume_renewals(key.connection, queue);
+        }
         self.flush_blocked_channel_requests(&mut cx, key);
         if self.clients.channels.contains_key(&key) {
             self.hold_queues_of_channel(key, cx.log);

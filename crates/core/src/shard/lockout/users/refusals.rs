@@ -106,6 +106,17 @@ impl Shard {
         self.lockout.users.refusals = refusals;
     }
 
+    /// A reader that is refused on the queue itself still needs it, so the queue is not replaced.
+    pub(in crate::shard) fn resume_renewals(&mut self, connection: ConnectionId, queue: &Name) {
+        if let Some(id) = self.queue_id(queue.as_bytes())
+            && let Some(connection) = self.clients.connections.get(&connection)
+            && self.lockout.users.has_reader(id, &connection.user)
+            && self.lockout.users.refusals.replaced.remove(&id).is_some()
+        {
+            self.lockout.users.refusals.overdue.insert(id);
+        }
+    }
+
     /// Records that a permission or a limit has refused a request of this connection.
     pub(in crate::shard) fn note_refusal(&mut self, now: u64, connection: ConnectionId) {
         if let Some(connection) = self.clients.connections.get(&connection) {
