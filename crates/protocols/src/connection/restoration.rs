@@ -29,7 +29,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::slot::ConnectionSlot;
 use menzil_node::tunnel_message::TunnelMessage;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{ConnectionState, Handler, Origin, Restored, Task};
 use crate::handover::Handover;
@@ -38,6 +38,9 @@ use crate::handover::Handover;
 const BARRIER_PATIENCE: Duration = Duration::from_millis(500);
 /// A promotion ends soon after it has passed on its clients.
 const PROMOTION_PATIENCE: Duration = Duration::from_secs(30);
+/// How long and how often a failed check of the access to the virtual host is repeated.
+const ACCESS_RETRY_PERIOD: Duration = Duration::from_secs(3);
+const ACCESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A client of the previous leader, whose login is verified.
 pub struct Arrival {
@@ -240,7 +243,13 @@ async fn check_access(node: &Node, link: &ConnectionHandle, vhost: &Name) -> Res
         client_id,
         ..PermissionCheck::virtual_host(vhost.as_bytes())
     };
-    match identity.may(&node.users, ask).await {
+    let retry_until = Instant::now() + ACCESS_RETRY_PERIOD;
+    let mut answer = identity.may(&node.users, ask).await;
+    while answer.is_none() && Instant::now() < retry_until {
+        sleep(ACCESS_RETRY_INTERVAL).await;
+        answer = identity.may(&node.users, ask).await;
+    }
+    match answer {
         Some(true) => Ok(()),
         Some(false) => Err(format!(
             "access to vhost '{vhost}' refused for user '{}'",
