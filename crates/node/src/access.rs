@@ -10,6 +10,7 @@ mod guard;
 mod identity;
 mod internal;
 mod owner;
+mod recheck;
 mod review;
 
 pub(crate) use attempts::Logins;

@@ -89,6 +89,10 @@ def test_a_review_waits_for_the_backend_without_closing_or_blocking_clients(node
         until(lambda: server.api().get("queues/%2F/q")["consumers"] == 0, 60)
 
 
+def suspended(server):
+    return [one["suspended"] for one in session(server)["subscription_details"]]
+
+
 def test_a_partial_review_discards_nothing_and_a_denied_filter_is_checked_again(node, pki, tmp_path):
     needs("http", tmp_path)
     verdicts = {}
@@ -102,7 +106,8 @@ def test_a_partial_review_discards_nothing_and_a_denied_filter_is_checked_again(
         client, first = receive_first(server)
         verdicts.update(a="deny", b=(503, ""))
         server.reload()
-        until(lambda: "deliveries are paused" in server.logged(), 60)
+        until(lambda: suspended(server) == [True, False], 60)
+        server.reload()
         client.send_ack(rawmqtt.PUBACK, first.packet_id)
         client.silence()
         assert session(server)["queued"] == 2
@@ -111,6 +116,37 @@ def test_a_partial_review_discards_nothing_and_a_denied_filter_is_checked_again(
         verdicts.clear()
         until(lambda: session(server)["queued"] < 2, 180)
         assert client.payloads(2) == [b"2", b"3"]
+
+
+@pytest.mark.parametrize("order", ["failure", "late", "subscribe", "never"])
+def test_a_backlog_is_discarded_only_after_a_confirmed_denial(node, pki, tmp_path, order):
+    needs("http", tmp_path)
+    denied, once = set(), {}
+
+    def answer(_, form):
+        key = form.get("routing_key")
+        return once.pop(key, "deny" if key in denied else "allow")
+
+    with web_service(pki, answer) as url:
+        paths = f'{service_paths(url)}topic_path = "{url}/topic"\n'
+        server = node(paths, auth_backends="internal,http", auth_ca=pki.ca)
+        client = server.mqtt("c", **ADA, **durable(5))
+        client.subscribe(("a", 1), ("b", 1))
+        client.disconnect()
+        publish(server, "b", b"1")
+        publish(server, "a", b"2")
+        denied.update("ab")
+        client = server.mqtt("c", **ADA, **durable(5))
+        client.silence()
+        denied.difference_update("a" if order == "never" else "ab")
+        if order == "subscribe":
+            client.subscribe(("other", 1))
+        else:
+            once["b"] = (503, "") if order == "failure" else "deny"
+            server.reload()
+        until(lambda: session(server)["queued"] == 0, 60)
+        expected = [b"2"] if order == "never" else [b"1", b"2"]
+        assert client.payloads(len(expected)) == expected
 
 
 def test_the_http_api_has_its_own_backends(pki, tmp_path):

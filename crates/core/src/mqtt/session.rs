@@ -89,6 +89,8 @@ pub(crate) struct Session {
     /// Entries before this sequence may have been queued for a subscription whose permission has
     /// since been revoked.
     pub(crate) revoked_below: Sequence,
+    /// See `Shard::defer_discards`.
+    pub(crate) defers_discards: bool,
     pub(crate) state: SessionState,
     /// Whether a will was ever written to the journal. If so, the session's end is written too,
     /// even if the session is transient.
@@ -134,6 +136,7 @@ impl Session {
             rights: None,
             patterns: None,
             revoked_below: Sequence(0),
+            defers_discards: false,
             state: SessionState::default(),
             had_will: false,
             connection: None,
@@ -179,6 +182,7 @@ impl Session {
             dropped_offline: _,
             connects: _,
             // An empty queue does not need these.
+            defers_discards: _,
             retained_ids: _,
             left_in_flight: _,
             route: _,

@@ -4,7 +4,6 @@
 //! A failure of the backend is not an answer, so the permission stays unknown.
 
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -13,9 +12,10 @@ use bytes::Bytes;
 use menzil_base::login::LoginRefused;
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, sleep};
 
 use super::backlog::BacklogAuthority;
+use super::recheck::Recheck;
 use super::review::{Key, Progress, Review};
 use super::{Authority, Identity, PermissionCheck, Right, Subject};
 use crate::users::Users;
@@ -40,9 +40,8 @@ pub struct PermissionCache {
     /// While a review makes its checks: how many of `unknown` belong to the client's requests.
     review_start: Option<usize>,
     review: Option<Box<Review>>,
-    /// Whether the backend has denied a subscription, and the timer for asking it again.
-    needs_recheck: bool,
-    recheck: Option<Pin<Box<Sleep>>>,
+    /// Present while a filter of the session is denied.
+    recheck: Option<Box<Recheck>>,
 }
 
 impl PermissionCache {
@@ -73,7 +72,6 @@ impl PermissionCache {
                 scratch: Vec::new(),
                 review_start: None,
                 review: None,
-                needs_recheck: false,
                 recheck: None,
             })
         })
@@ -164,8 +162,8 @@ impl PermissionCache {
         self.review_start = Some(self.unknown.len());
     }
 
-    /// Leaves the review's unanswered checks to [`Self::poll_review`]. Returns
-    /// [`Self::pauses_deliveries`].
+    /// Leaves the review's unanswered checks to [`Self::poll_review`]. Returns whether the
+    /// review is overdue.
     pub fn end_review(&mut self) -> bool {
         let Some(start) = self
             .review_start
@@ -177,19 +175,7 @@ impl PermissionCache {
         };
         let review = self.review.get_or_insert_with(|| Box::new(Review::new()));
         review.unknown = self.unknown.drain(start..).collect();
-        self.pauses_deliveries()
-    }
-
-    /// Whether an unfinished review is overdue, or has a denial of an MQTT topic. A session would
-    /// discard that topic's messages for the sake of a filter that may be denied as well.
-    pub fn pauses_deliveries(&self) -> bool {
-        self.review.as_ref().is_some_and(|review| {
-            let mut denied = review.answers.iter().filter(|(_, answer)| !**answer);
-            review.is_overdue
-                || self.client_id.is_some()
-                    && denied
-                        .any(|(key, _)| matches!(read_subject(key), Some(Subject::Topic { .. })))
-        })
+        review.is_overdue
     }
 
     /// Makes [`Self::look_up`] fetch the review's answers, as it does those of a request.
@@ -207,9 +193,27 @@ impl PermissionCache {
             .map(|one| Box::new(one.restarted()));
     }
 
-    /// Has the review repeated with new answers, because backends do not announce changes.
-    pub(crate) fn schedule_recheck(&mut self) {
-        self.needs_recheck = true;
+    /// Records the denied filters of a complete review. Returns whether the session may discard
+    /// their messages.
+    pub(crate) fn confirm_denials(
+        &mut self,
+        denied: Vec<Bytes>,
+        has_permitted_filter: bool,
+    ) -> bool {
+        if denied.is_empty() {
+            self.recheck = None;
+            return true;
+        }
+        self.recheck
+            .get_or_insert_default()
+            .confirm(denied, has_permitted_filter)
+    }
+
+    /// Has unconfirmed denials checked soon, because a new subscription's messages wait for that.
+    pub(crate) fn expedite_recheck(&mut self) {
+        if let Some(recheck) = &mut self.recheck {
+            recheck.expedite();
+        }
     }
 
     /// Runs the lookups of a review. It is ready when the connection must repeat the checks.
@@ -217,8 +221,10 @@ impl PermissionCache {
     pub fn poll_review(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.review.is_some() {
             self.poll_lookups(cx)
-        } else if self.needs_recheck {
-            self.poll_recheck(cx)
+        } else if let Some(recheck) = &mut self.recheck {
+            ready!(recheck.poll(cx));
+            self.clear();
+            Poll::Ready(())
         } else {
             Poll::Pending
         }
@@ -240,19 +246,14 @@ impl PermissionCache {
                 }
             };
             match ready!(review.poll(cx, look_up)) {
-                Progress::Answer(key, answer) => self.remember(key, answer),
+                Progress::Answer(key, true) => self.remember(key, true),
+                Progress::Answer(key, false) => {
+                    self.remember(key, false);
+                    break;
+                }
                 Progress::Changed => break,
             }
         }
-        Poll::Ready(())
-    }
-
-    fn poll_recheck(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let start = || Box::pin(sleep(Duration::from_millis(AGE_MS_MAX)));
-        ready!(self.recheck.get_or_insert_with(start).as_mut().poll(cx));
-        self.recheck = None;
-        self.needs_recheck = false;
-        self.clear();
         Poll::Ready(())
     }
 

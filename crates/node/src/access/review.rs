@@ -56,10 +56,12 @@ impl Review {
         }
     }
 
-    /// A review without answers that is due at the same time.
+    /// A review without answers that is due at the same time. It continues with the next check, so
+    /// that frequent reloads do not keep the last checks from being made.
     pub(super) fn restarted(&self) -> Self {
         Self {
             due: self.due,
+            current: self.current.clone(),
             is_overdue: self.is_overdue,
             ..Self::new()
         }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use menzil_base::login::LoginRefused;
 use menzil_core::TopicRights;
-use menzil_model::Name;
+use menzil_model::{Name, QueueId};
 use menzil_mqtt::Permission;
 use menzil_mqtt::codec::{ReasonCode, is_bridge_state};
 
@@ -19,6 +19,7 @@ use super::review::forbids_filter;
 use crate::access::{Identity, PermissionCache, PermissionCheck, Right};
 use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
+use crate::driver::shard_driver::{Batch, FlushList};
 use crate::slot::close_reason;
 
 /// What the authorization of a client depends on, besides its identity.
@@ -126,20 +127,40 @@ impl Authorization {
             .map_or(Some(true), |all| all.may(right, text))
     }
 
-    /// As [`Self::is_permitted`], for a subscription or will that exists. A filter that a remote
-    /// backend denies is checked again later.
-    pub fn is_still_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
-        if forbids_filter(self.topics.as_deref(), right, text) {
-            return Some(false);
-        }
-        let Some(permissions) = &mut self.permissions else {
-            return Some(true);
+    /// Applies the known permissions to a session's subscriptions and will. Its forbidden messages
+    /// wait until a remote backend has answered for every filter and has confirmed its denials.
+    pub fn review_session(
+        &mut self,
+        id: QueueId,
+        only_suspends: bool,
+        batch: &mut Batch<'_>,
+        touched: &mut FlushList,
+    ) {
+        let is_remote = self.permissions.is_some() && !self.identity.authority.is_at_hand();
+        let mut denied = Vec::new();
+        let mut is_complete = true;
+        let mut may = |right: Right, text: &[u8]| {
+            let answer = self
+                .is_permitted(right, text)
+                .filter(|is_permitted| !(*is_permitted && only_suspends));
+            if is_remote && right == Right::Read {
+                is_complete &= answer.is_some();
+                if answer == Some(false) {
+                    denied.push(Bytes::copy_from_slice(text));
+                }
+            }
+            answer
         };
-        let is_permitted = permissions.may(right, text)?;
-        if !is_permitted && right == Right::Read && !self.identity.authority.is_at_hand() {
-            permissions.guard.schedule_recheck();
+        batch.defer_discards(id, true, touched);
+        batch.review_permissions(id, &mut may, touched);
+        let has_permitted_filter = batch.shard().has_permitted_filter(id);
+        if is_complete
+            && self
+                .guard()
+                .is_none_or(|guard| guard.confirm_denials(denied, has_permitted_filter))
+        {
+            batch.defer_discards(id, false, touched);
         }
-        Some(is_permitted)
     }
 
     /// Replaces the authorization of a connection. See [`PermissionCache::continue_review_of`].
@@ -204,6 +225,9 @@ impl Authorization {
     pub fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
         if self.is_permitted(Right::Read, filter) != Some(true) {
             return Permission::Denied(ReasonCode::NotAuthorized);
+        }
+        if let Some(guard) = self.guard() {
+            guard.expedite_recheck();
         }
         let refusal = self.topics.as_ref().and_then(|all| all.refusal(filter));
         refusal.map_or(Permission::Granted, |code| {

@@ -86,7 +86,7 @@ pub(crate) fn begin_review(guard: Option<&mut PermissionCache>) {
     }
 }
 
-/// Applies and returns [`PermissionCache::pauses_deliveries`].
+/// Pauses deliveries while the review is overdue. Returns whether they are paused.
 pub(crate) fn end_review<R>(
     guard: Option<&mut PermissionCache>,
     state: &mut ConnectionState<R>,

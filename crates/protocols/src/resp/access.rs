@@ -201,11 +201,7 @@ impl Connection {
         if let Some(id) = batch.shard().session_of_connection(link.id) {
             batch.set_session_owner(id, &owner, touched);
             batch.review_rules(id, access.topics.clone(), touched);
-            batch.review_permissions(
-                id,
-                &mut |right, text| access.is_still_permitted(right, text),
-                touched,
-            );
+            access.review_session(id, false, &mut batch, touched);
         }
         drop(batch);
         end_review(access.guard(), &mut self.state);

@@ -267,7 +267,9 @@ impl Queues {
             {
                 // A forbidden message is discarded only to let permitted ones pass. Without the
                 // permissions on its queue or exchange, a session has no permitted filter.
-                Some(if session.subscriptions.has_permitted_filter() {
+                let discards =
+                    !session.defers_discards && session.subscriptions.has_permitted_filter();
+                Some(if discards {
                     SessionStopReason::Revoked
                 } else {
                     SessionStopReason::End

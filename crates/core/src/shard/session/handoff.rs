@@ -17,6 +17,8 @@ impl MovedSession {
         let Session {
             rights,
             revoked_below,
+            // The next leader reviews the permissions before it delivers.
+            defers_discards: _,
             had_will,
             connection,
             assigned,

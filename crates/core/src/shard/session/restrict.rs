@@ -154,6 +154,37 @@ impl Shard {
         self.process_pending_work(&mut cx);
     }
 
+    /// Sets whether a forbidden message waits, with those behind it, instead of being discarded.
+    #[doc(hidden)]
+    pub fn defer_discards(
+        &mut self,
+        now: u64,
+        id: QueueId,
+        defers: bool,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let slot = self.queues.by_id.slot_of(&id);
+        let Some(session) = slot.and_then(|slot| self.queues.session_mut((id, slot))) else {
+            return;
+        };
+        let has_deferred = std::mem::replace(&mut session.defers_discards, defers);
+        if has_deferred && !defers && session.revoked_below.0 > 0 {
+            self.queues.schedule_queue(id);
+            self.process_pending_work(&mut Context { now, log, effects });
+        }
+    }
+
+    /// Whether the session has a subscription that is not suspended.
+    #[doc(hidden)]
+    pub fn has_permitted_filter(&self, id: QueueId) -> bool {
+        self.queues
+            .by_id
+            .get(&id)
+            .and_then(|queue| queue.role.session())
+            .is_some_and(|session| session.subscriptions.has_permitted_filter())
+    }
+
     /// Sets a session's per-topic permissions; with `None` it may read and write every topic.
     pub fn review_rules(
         &mut self,

@@ -211,6 +211,12 @@ impl Batch<'_> {
         shard.deny(outlet.now_ms, asked, refusal, log, &mut outlet);
     }
 
+    /// See [`Shard::defer_discards`].
+    pub(crate) fn defer_discards(&mut self, id: QueueId, defers: bool, touched: &mut FlushList) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.defer_discards(outlet.now_ms, id, defers, log, &mut outlet);
+    }
+
     /// See [`Shard::pause_deliveries`].
     pub fn pause_deliveries(&mut self, id: ConnectionId, is_paused: bool, touched: &mut FlushList) {
         let (shard, mut outlet, log) = self.parts(touched);

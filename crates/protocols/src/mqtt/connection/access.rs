@@ -204,13 +204,6 @@ impl Connection {
                 batch.review_rules(id, self.access.topics.clone(), touched);
             }
             let access = &mut self.access;
-            // The pause must precede the suspensions. `end_review` ends it.
-            if access
-                .guard()
-                .is_some_and(|guard| guard.pauses_deliveries())
-            {
-                batch.pause_deliveries(link.id, true, touched);
-            }
             if let Some(permissions) = &mut access.permissions
                 && permissions.forbids_resuming(batch.shard(), &client.client_id)
             {
@@ -222,11 +215,7 @@ impl Connection {
             {
                 batch.end_session_hold(link.id, touched);
             }
-            let mut may = |right: Right, text: &[u8]| {
-                let answer = access.is_still_permitted(right, text);
-                answer.filter(|is_permitted| !(*is_permitted && only_suspends))
-            };
-            batch.review_permissions(id, &mut may, touched);
+            access.review_session(id, only_suspends, &mut batch, touched);
             if only_suspends {
                 link.request_permission_check();
             }

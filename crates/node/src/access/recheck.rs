@@ -1,0 +1,67 @@
+//! Repeats the review of a session with denied filters, because backends do not announce changes.
+//!
+//! A backend answers one check at a time, so one review can mix answers from before and after a
+//! change. Invariant: denials are confirmed only if two reviews that share no answer agree on them.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Sleep, sleep};
+
+const INTERVAL: Duration = Duration::from_mins(1);
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Recheck {
+    /// The denied filters of the latest complete review, if it left a permitted subscription.
+    latest: Vec<Bytes>,
+    /// The value of `latest` when the timer last expired, unless a review has differed since.
+    previous: Vec<Bytes>,
+    is_urgent: bool,
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Recheck {
+    /// Records a complete review with denials. Returns whether they are confirmed.
+    pub(super) fn confirm(&mut self, denied: Vec<Bytes>, has_permitted_filter: bool) -> bool {
+        let is_confirmed = has_permitted_filter && denied == self.previous;
+        if !is_confirmed {
+            self.previous.clear();
+            if has_permitted_filter {
+                self.expedite();
+            }
+        }
+        self.latest = if has_permitted_filter {
+            denied
+        } else {
+            Vec::new()
+        };
+        is_confirmed
+    }
+
+    /// Shortens the wait for the next review, unless the denials are confirmed.
+    pub(super) fn expedite(&mut self) {
+        if self.previous.is_empty() && !self.is_urgent {
+            self.is_urgent = true;
+            self.timer = None;
+        }
+    }
+
+    /// When this is ready, the caller must forget all answers and review the session.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let delay = if self.is_urgent {
+            CONFIRMATION_DELAY
+        } else {
+            INTERVAL
+        };
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(delay)));
+        ready!(timer.as_mut().poll(cx));
+        *self = Self {
+            previous: std::mem::take(&mut self.latest),
+            ..Self::default()
+        };
+        Poll::Ready(())
+    }
+}
