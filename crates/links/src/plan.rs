@@ -36,7 +36,7 @@ pub(crate) struct Plan {
     pub(crate) definition: Value,
     pub(crate) route: Map<String, Value>,
     pub(crate) creator: Option<Name>,
-    /// It stands for the creator's tags, permissions and topic rules.
+    /// It stands for those of the creator's rights whose change needs a restart.
     rights: String,
     /// Why it must not connect.
     pub(crate) suspension: Option<String>,
@@ -169,6 +169,10 @@ impl Planner<'_> {
         let denial = (spec.as_mut().ok())
             .and_then(|spec| admit(&owner, &self.shard.name, spec, &self.node.settings).err());
         let creator = creator.map(|user| Name::cut(user.as_bytes()));
+        let rights = creator
+            .as_ref()
+            .map(|user| self.rights(user.as_bytes(), spec.as_ref().ok()))
+            .unwrap_or_default();
         Plan {
             suspension: denial.map(|why| format!("{SUSPENDED}: {why}")),
             work: spec
@@ -176,10 +180,7 @@ impl Planner<'_> {
                 .map_err(|why| format!("its definition is not valid: {why}")),
             definition: Value::Null,
             route,
-            rights: creator
-                .as_ref()
-                .map(|user| self.rights(user.as_bytes()))
-                .unwrap_or_default(),
+            rights,
             creator,
             is_paused: state.is_none_or(|state| state.is_paused),
             has_run: state.is_some_and(|state| state.has_run),
@@ -187,11 +188,16 @@ impl Planner<'_> {
         }
     }
 
-    fn rights(&self, user: &[u8]) -> String {
+    fn rights(&self, user: &[u8], spec: Option<&Spec>) -> String {
         let tags = self
             .node
             .users
             .look(|users| users.account(user).map(menzil_node::users::Account::tags));
+        // A restart returns messages to the source, whose delivery limit could discard them.
+        // The only local end of such a shovel reads the permissions again for each batch.
+        if spec.is_some_and(Spec::imports_from_remote_source) {
+            return json!(tags).to_string();
+        }
         let permissions = self.catalog.permissions.under(user);
         let permissions: Vec<_> = permissions
             .map(|([_, vhost], one)| (vhost.to_string(), one))

@@ -8,7 +8,7 @@ use menzil_model::{Name, Table};
 
 use crate::keys::Keys;
 use crate::rewrite::Rewrite;
-use crate::uri::Uri;
+use crate::uri::{Protocol, Uri};
 
 /// A link restarts when this changes.
 #[derive(Clone, PartialEq)]
@@ -23,6 +23,16 @@ pub(crate) struct Spec {
     pub(crate) lifetime: Lifetime,
     /// Keys that changed messages before RabbitMQ 4.2. The link logs that they have no effect.
     pub(crate) ignored_keys: Vec<&'static str>,
+}
+
+impl Spec {
+    pub(crate) fn imports_from_remote_source(&self) -> bool {
+        self.rewrite.import_into.is_some()
+            && self
+                .source_uris
+                .iter()
+                .all(|uri| uri.protocol != Protocol::Local)
+    }
 }
 
 #[derive(Clone, PartialEq)]

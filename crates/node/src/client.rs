@@ -333,6 +333,14 @@ impl Client {
         Ok(done)
     }
 
+    /// Replaces the cached permissions by those of `identity`. The client's tags do not change.
+    #[doc(hidden)]
+    pub fn reload_permissions(&mut self, identity: &Identity) {
+        let now_ms = self.node.clock.now_ms();
+        self.guard =
+            PermissionCache::of(&self.node.users, identity, &self.shard.name, None, now_ms);
+    }
+
     /// Waits for an output, and returns the index that it depends on.
     async fn peek(&mut self) -> Result<u64, Failure> {
         if self.waiting.is_none() && !self.shard.is_deleted() {

@@ -19,7 +19,7 @@ pub(crate) struct Local {
     pub(super) client: Client,
     node: Arc<Node>,
     pub(super) shard: Arc<ShardDriver>,
-    identity: Identity,
+    creator: Option<Name>,
 }
 
 impl From<Failure> for Fault {
@@ -41,20 +41,7 @@ impl From<Failure> for Fault {
 impl Local {
     pub(super) async fn open(vhost: &Name, opener: &Opener) -> Result<Self, Fault> {
         let node = Arc::clone(&opener.node);
-        let mut identity = (opener.creator.as_ref())
-            .map_or_else(Identity::owner, |user| access::absent(&node.users, user));
-        identity.tags = identity.tags_now();
-        // An administrator's link keeps the `user_id` of other users' messages.
-        if identity.tags.has(Tag::Administrator) {
-            let tags = identity.tags.names().iter().map(String::as_str);
-            identity.tags = tags.chain(["impersonator"]).collect();
-        }
-        if !identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes())) {
-            let user = &identity.name;
-            return Err(
-                format!("the link's creator '{user}' has no access to vhost '{vhost}'").into(),
-            );
-        }
+        let identity = current_identity(&node, opener.creator.as_ref(), vhost)?;
         let shard = node.shards.get(vhost.as_bytes()).ok_or_else(|| {
             if node.has_vhost(vhost.as_bytes()) {
                 lost_leader_text(vhost)
@@ -67,13 +54,18 @@ impl Local {
             client,
             node,
             shard,
-            identity,
+            creator: opener.creator.clone(),
         })
     }
 
     pub(super) async fn reopen(&mut self) -> Result<(), Fault> {
-        self.client = open_client(&self.node, &self.shard, &self.identity).await?;
+        let identity = self.identity()?;
+        self.client = open_client(&self.node, &self.shard, &identity).await?;
         Ok(())
+    }
+
+    fn identity(&self) -> Result<Identity, Fault> {
+        current_identity(&self.node, self.creator.as_ref(), &self.shard.name)
     }
 
     pub(super) fn cluster_name(&self) -> Name {
@@ -103,6 +95,13 @@ impl Local {
     }
 
     pub(super) async fn publish(&mut self, mut messages: Vec<Publish>) -> Result<(), Fault> {
+        // A shovel that imports from another broker does not restart when permissions change.
+        let is_import =
+            |one: &Publish| one.exchange.as_bytes() == menzil_core::import::EXCHANGE.as_bytes();
+        if messages.first().is_some_and(is_import) {
+            let identity = self.identity()?;
+            self.client.reload_permissions(&identity);
+        }
         let settings = &self.node.settings;
         let (chunk_bytes, bytes_max) = (settings.chunk_bytes(), settings.message_bytes_max.0);
         for message in &mut messages {
@@ -162,6 +161,23 @@ impl Local {
             Ok(())
         }
     }
+}
+
+/// The creator's current rights. It fails if they do not include the virtual host.
+fn current_identity(node: &Node, creator: Option<&Name>, vhost: &Name) -> Result<Identity, Fault> {
+    let mut identity =
+        creator.map_or_else(Identity::owner, |user| access::absent(&node.users, user));
+    identity.tags = identity.tags_now();
+    // An administrator's link keeps the `user_id` of other users' messages.
+    if identity.tags.has(Tag::Administrator) {
+        let tags = identity.tags.names().iter().map(String::as_str);
+        identity.tags = tags.chain(["impersonator"]).collect();
+    }
+    if !identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes())) {
+        let user = &identity.name;
+        return Err(format!("the link's creator '{user}' has no access to vhost '{vhost}'").into());
+    }
+    Ok(identity)
 }
 
 /// The empty announcement tells the shard that this is a link, which keeps returned messages.
