@@ -147,6 +147,66 @@ def test_a_repeated_migration_leaves_a_connected_shovel_alone(brokers):
     assert 'Shovel "migrate-' in migrate(*words, "--messages").stdout
 
 
+def interrupt_a_waiting_migration(brokers):
+    source, target, words = brokers
+    source.queue("q", "long", **QUORUM)
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 2})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        assert any(one.startswith('Waiting for queue "q"') for one in command.stdout)
+        command.send_signal(signal.SIGINT)
+        command.communicate()
+
+
+def test_a_missing_target_queue_is_not_reported_as_a_loss(brokers):
+    _, target, words = brokers
+    interrupt_a_waiting_migration(brokers)
+    target.api.delete("queues/%2F/q")
+    said = migrate(*words, "--messages", code=1).stderr
+    assert "keeps running" in said and "may have discarded" not in said
+
+
+def test_a_connected_shovel_that_does_not_import_is_not_taken_over(brokers, until):
+    source, target, words = brokers
+    source.queue("q", "a", **QUORUM)
+    migrate(*words, "--apply")
+    target.api.put("parameters/shovel/%2F/migrate-00000071%3A%20q", {"value": shovel_from(source)})
+    until(lambda: target.bodies("q"))
+    assert "lacks dest-import" in migrate(*words, "--messages", code=1).stderr
+
+
+def shovel_from(source):
+    return {"src-uri": f"amqp://guest:guest@127.0.0.1:{source.node.port}", "src-queue": "q", "src-predeclared": True,
+            "dest-uri": "amqp://", "dest-queue": "q", "dest-predeclared": True, "reconnect-delay": 1}
+
+
+@pytest.mark.parametrize("revoked", ["write", "topic", "vhost"])
+def test_an_importing_shovel_obeys_changed_permissions_and_stays_connected(brokers, until, revoked):
+    source, target, _ = brokers
+    everything = {"configure": ".*", "write": ".*", "read": ".*"}
+    topics = {"exchange": "amq.topic", "write": ".*", "read": ".*"}
+    message = {"routing_key": "key", "payload": "a", "payload_encoding": "string", "properties": {}}
+    for broker in source, target:
+        broker.queue("q", **QUORUM)
+    source.api.post("bindings/%2F/e/amq.topic/q/q", {"routing_key": "#"})
+    target.api.put("parameters/shovel/%2F/s", {"value": shovel_from(source) | {"dest-import": True}})
+    source.api.post("exchanges/%2F/amq.topic/publish", message)
+    until(lambda: target.bodies("q"))
+    if revoked == "write":
+        target.api.put("permissions/%2F/guest", everything | {"write": "^$"})
+    elif revoked == "topic":
+        target.api.put("topic-permissions/%2F/guest", topics | {"write": "^$"})
+    else:
+        target.api.delete("permissions/%2F/guest")
+    source.api.post("exchanges/%2F/amq.topic/publish", message)
+    until(lambda: "access" in str(target.api.get("shovels")).lower())
+    assert [one["messages"] for one in target.api.get("queues")] == [1]
+    target.api.put("permissions/%2F/guest", everything)
+    target.api.put("topic-permissions/%2F/guest", topics)
+    until(lambda: target.bodies("q") == ["a", "a"])
+    assert [one["src_disconnects"] for one in target.api.get("shovels")] == [0]
+
+
 def test_persistent_messages_of_a_transient_queue_are_migrated(brokers):
     source, target, words = brokers
     source.queue("q", *numbers(3), is_durable=False)

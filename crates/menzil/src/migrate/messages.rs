@@ -151,14 +151,15 @@ impl Migration<'_> {
     }
 
     fn finish(&mut self, moving: &Moving<'_>, outcome: Outcome) {
-        if moving.may_have_lost_messages(self.target) {
+        let must_stay = moving.must_stay(&outcome, self.target);
+        if moving.may_have_lost_messages(must_stay, self.target) {
             let queue = (moving.vhost, moving.queue);
             self.attempts.record_possible_loss(queue);
             // The evidence is deleted with the shovel, and the command may be killed before its report.
             let notice = format!("Messages of {} may be missing.\n", describe(queue));
             self.bar.suspend(|| print(&notice));
         }
-        let shovel_notice = moving.finish(&outcome, self.target);
+        let shovel_notice = moving.finish(must_stay, self.target);
         self.attempts.record(moving, outcome, shovel_notice);
     }
 

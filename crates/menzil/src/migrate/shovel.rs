@@ -155,6 +155,19 @@ fn check_address(stored: &Value, address: &str) -> Result<(), Outcome> {
     )))
 }
 
+/// Refuses to take over a shovel of 0.3.0 or earlier, which publishes to the default exchange.
+fn check_imports(stored: &Value, shovel: &str) -> Result<(), Outcome> {
+    if flag(stored, "dest-import") {
+        return Ok(());
+    }
+    Err(Outcome::Failed(format!(
+        "shovel {shovel:?} of an earlier release lacks dest-import, so its messages lose their \
+         exchange and routing key; it keeps running, because the delivery limit could discard \
+         returned messages; wait until the source queue is empty or remove that limit, and then \
+         delete the shovel with `menzil ctl delete_shovel` and check for missing messages"
+    )))
+}
+
 /// Names the shovels of earlier runs whose queues the source does not list. They are not deleted,
 /// because they may belong to the migration of another broker.
 pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
@@ -294,7 +307,10 @@ impl<'a> Moving<'a> {
             text(&earlier, "state") == "running" || number(&earlier, "pending") > Some(0);
         match &stored {
             // Another definition or creator would restart the shovel, which returns its messages.
-            Some(stored) if has_delivery_limit && is_connected => check_address(stored, start)?,
+            Some(stored) if has_delivery_limit && is_connected => {
+                check_address(stored, start)?;
+                check_imports(stored, &shovel)?;
+            }
             Some(_) | None => {
                 target
                     .put(
@@ -382,7 +398,9 @@ impl<'a> Moving<'a> {
     }
 
     /// False only if the queue had no delivery limit, or the shovel has never been disconnected.
-    pub(super) fn may_have_lost_messages(&self, target: &Client) -> bool {
+    /// The leadership cannot be read without the target queue, so a later run checks it if the
+    /// shovel must stay.
+    pub(super) fn may_have_lost_messages(&self, must_stay: bool, target: &Client) -> bool {
         let Some(first) = &self.leadership else {
             return false;
         };
@@ -390,21 +408,26 @@ impl<'a> Moving<'a> {
         let is_unbroken = target
             .get(&["shovels", "vhost", self.vhost, &self.shovel])
             .is_ok_and(|status| number(&status, "src_disconnects") == Some(0))
-            && target
-                .leadership(self.vhost, self.queue)
-                .is_ok_and(|current| current == *first);
+            && match target.leadership(self.vhost, self.queue) {
+                Ok(current) => current == *first,
+                Err(error) => must_stay && error.status == Some(404),
+            };
         !is_unbroken
     }
 
-    /// Deletes the shovel, unless the source could discard the messages that it returns.
-    /// Returns what the user must know about a shovel that remains.
-    pub(super) fn finish(&self, outcome: &Outcome, target: &Client) -> Option<String> {
-        let must_stay = self.has_delivery_limit
+    /// Whether the source could discard the messages that a deletion of the shovel returns.
+    pub(super) fn must_stay(&self, outcome: &Outcome, target: &Client) -> bool {
+        self.has_delivery_limit
             && match outcome {
                 Outcome::Drained | Outcome::NotStarted(_) => false,
                 Outcome::Busy => true,
                 Outcome::Failed(_) => self.may_hold_messages(target),
-            };
+            }
+    }
+
+    /// Deletes the shovel, unless it must stay.
+    /// Returns what the user must know about a shovel that remains.
+    pub(super) fn finish(&self, must_stay: bool, target: &Client) -> Option<String> {
         if must_stay {
             return Some(format!(
                 "shovel {:?} is not deleted and keeps running if it can, because its queue has a \
