@@ -15,7 +15,7 @@ use menzil_model::{Message, Name, Sequence};
 
 use super::transfer::WAITS_MAX;
 use super::{Client, Failure, STOPPING};
-use crate::access::{Identity, PermissionCache};
+use crate::access::Identity;
 use crate::reader::spawn_blocking;
 use crate::selection::{Run, Selected, Selection};
 
@@ -184,9 +184,7 @@ impl Client {
         let Some(identity) = (work.login)() else {
             return false;
         };
-        let now_ms = self.node.clock.now_ms();
-        self.guard =
-            PermissionCache::of(&self.node.users, &identity, &self.shard.name, None, now_ms);
+        self.reload_permissions(&identity);
         true
     }
 
@@ -209,7 +207,14 @@ impl Client {
 
     async fn replay_one(&mut self, work: &ReplayWork, one: &Selected, done: &mut Replayed) {
         let (message, origin) = match &work.kind {
-            ReplayKind::Captured => (Arc::clone(&one.message), Name::empty()),
+            ReplayKind::Captured => {
+                // Any queue can be replayed, so nothing proves that the message had no route.
+                if self.check_provenance(&one.message).await.is_err() {
+                    done.denied += 1;
+                    return;
+                }
+                (Arc::clone(&one.message), Name::empty())
+            }
             ReplayKind::DeadLetters(is_wanted) => {
                 let Some(death) = LastDeath::of(&one.message).filter(is_wanted) else {
                     done.unwanted += 1;
