@@ -69,6 +69,14 @@ def test_a_collection_alone_does_not_keep_a_dead_letter(node):
     assert replay(site.api, "dead", to="exchange")["replayed"] == 1
 
 
+def test_a_dead_letter_does_not_count_as_captured(node):
+    site = Site(node())
+    site.api.put("ingest-rules/%2F/rule", {"collection": "all", "topic": "#"})
+    site.queue("dead")
+    post(site.api, "dead", [line("a", exchange="amq.topic", routing_key="key", properties=history(("work", "")))])
+    assert "collection 'all'" in replay(site.api, "dead")["refusals"][0]["reason"]
+
+
 def test_the_option_skips_an_oversized_message_and_records_discards(site, until):
     site.queue("from", "c", "oversized")
     site.queue("to", *"ab", **{"x-max-length-bytes": 2})
@@ -157,19 +165,6 @@ def test_a_replay_leaves_the_dead_letters_of_an_exclusive_queue(site):
             replay(site.api, "mine", to="queue")
 
 
-def test_a_replayed_message_waits_in_a_delayed_exchange(node):
-    site = Site(node())
-    site.api.put("exchanges/%2F/later", DELAYED)
-    site.api.post("bindings/%2F/e/amq.fanout/e/later")
-    site.queue("captured")
-    post(site.api, "captured", [line("a", exchange="amq.fanout", properties={"headers": {"x-delay": 600_000}})])
-    assert "delayed exchange 'later'" in site.menzil("ctl", "replay_queue", "captured", code=65)
-    site.queue("work")
-    site.api.post("bindings/%2F/e/later/q/work")
-    site.menzil("ctl", "replay_queue", "captured")
-    assert (site.bodies("work"), len(site.api.get("delays/%2F")["delays"])) == ([], 1)
-
-
 def test_a_copy_counts_as_a_use_of_its_destination(site, until):
     def has_outlived_the_unused_queue():
         names = [one["name"] for one in site.api.get("queues")]
@@ -184,52 +179,48 @@ def test_a_copy_counts_as_a_use_of_its_destination(site, until):
 
 @pytest.fixture
 def delayed(node):
-    """Three captured messages, which reach amq.topic after a delay."""
+    """Three captured messages with equal IDs, for a delayed exchange that is bound to amq.topic."""
     site = Site(node())
     site.api.put("exchanges/%2F/later", DELAYED)
     site.api.post("bindings/%2F/e/later/e/amq.topic")
     site.queue("captured")
-    properties = {"headers": {"x-delay": 600_000}}
+    properties = {"message_id": "same", "headers": {"x-delay": 600_000}}
     post(site.api, "captured", [line("a", exchange="later", routing_key="key", properties=properties)] * 3)
     return site
 
 
-@pytest.mark.parametrize("limit", ["x-max-length", "x-max-length-bytes"])
-@pytest.mark.parametrize("overflow, replayed", [("drop-head", 2), ("reject-publish", 3)])
-def test_delayed_messages_need_room_only_in_a_queue_that_would_drop_them(delayed, limit, overflow, replayed):
-    bind(delayed, "work", **{limit: 2, "x-overflow": overflow})
-    assert replay(delayed.api, "captured")["replayed"] == replayed
-
-
-def test_a_delayed_replay_may_have_only_a_session(delayed):
-    subscriber(delayed, "device", "#", 1).disconnect()
-    assert replay(delayed.api, "captured")["replayed"] == 3
-
-
-@pytest.mark.parametrize("arguments", [{"x-expires": 500_000}, {"x-message-ttl": 0}, {"x-max-length": 0},
-                                       expires_to("absent"), dead_letters_to("captured", ttl=0)])
-def test_a_delayed_replay_names_a_queue_that_will_lose_it(delayed, arguments):
+@pytest.mark.parametrize("arguments", [{}, {"x-deduplication": True}, {"x-expires": 500_000}])
+def test_a_replay_ignores_a_delay(delayed, arguments):
+    assert replay(delayed.api, "captured")["unroutable"] == 3
     bind(delayed, "work", **arguments)
-    assert "queue 'work'" in replay(delayed.api, "captured")["refusals"][0]["reason"]
+    assert replay(delayed.api, "captured")["replayed"] == 3
+    assert delayed.bodies("work") == ["a"] * 3
+
+
+@pytest.mark.parametrize("overflow", ["drop-head", "reject-publish", "reject-publish-dlx"])
+def test_a_full_queue_behind_a_delayed_exchange_refuses_a_replay(delayed, overflow):
     bind(delayed, "archive")
-    assert replay(delayed.api, "captured")["left_out"] == [{"target": "queue 'work'", "missed": 3}]
+    bind(delayed, "work", "old", **{"x-max-length": 2, "x-overflow": overflow})
+    assert "queue 'work' is full" in replay(delayed.api, "captured")["refusals"][0]["reason"]
+    assert (delayed.bodies("work"), delayed.bodies("captured")) == (["old", "a"], ["a", "a"])
 
 
-def test_a_delayed_replay_does_not_count_on_a_full_queue_or_an_offline_qos_0_session(delayed):
-    subscriber(delayed, "device", "#", 0).disconnect()
-    bind(delayed, "work", "old", **{"x-max-length": 1})
-    assert replay(delayed.api, "captured")["refused"] == 3
-
-
-def test_a_delayed_replay_leaves_the_disk_only_if_allowed(delayed):
-    bind(delayed, "work", is_durable=False)
-    assert replay(delayed.api, "captured")["refused"] == 3
-    assert replay(delayed.api, "captured", allow_transient=True)["replayed"] == 3
-
-
-def test_a_replay_does_not_return_after_a_delay(delayed):
+def test_a_replay_does_not_return_through_a_delayed_exchange(delayed):
     bind(delayed, "captured")
     assert replay(delayed.api, "captured", allow_discard=True)["unroutable"] == 3
+
+
+def test_a_replay_needs_the_right_to_a_foreign_user_id(node):
+    site = Site(node())
+    bind(site, "work")
+    site.queue("tap")
+    site.api.put("users/guest", {"password": "guest", "tags": "administrator,impersonator"})
+    post(site.api, "tap", [line(user, exchange="amq.topic", routing_key="key", properties={"user_id": user})
+                           for user in ("boss", "guest")])
+    for tags, denied in ("administrator", 1), ("administrator,impersonator", 0):
+        site.api.put("users/guest", {"password": "guest", "tags": tags})
+        assert replay(site.api, "tap")["denied"] == denied
+    assert site.bodies("work") == ["guest", "boss"]
 
 
 def test_a_replay_does_not_return_as_a_dead_letter(site):

@@ -16,7 +16,7 @@ use crate::api::{
     ChannelKey, Context, Effects, Log, Refusal, ReplayRefusal, TargetName, TransferError,
 };
 use crate::delivery::{Delivery, RoutedPublish};
-use crate::headers::{DeadLetterMetadata, message_delay_ms};
+use crate::headers::DeadLetterMetadata;
 use crate::queue::{Queue, QueueItem};
 use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_ingest_queues};
 
@@ -306,9 +306,8 @@ impl Router<'_> {
         let exchange = self.topology.exchange(message.exchange());
         let exchange = exchange.ok_or(ReplayError::Unroutable)?.id;
         let properties = republished_properties(message.properties(), item.durable);
-        // The header of a message that has already been delayed is negative.
-        let delay = message_delay_ms(&properties).unwrap_or_default();
-        Ok(self.route_republished_message(exchange, (message, &properties), delay, targets))
+        // `x-delay` is ignored, because the targets can be checked only in their present state.
+        Ok(self.route_republished_message(exchange, (message, &properties), 0, targets))
     }
 
     /// Routes a message that the broker itself republishes, such as a dead letter. The internal

@@ -19,7 +19,7 @@ pub(super) struct Earlier {
 
 impl Earlier {
     /// The entries of a queue that are not being delivered.
-    pub(super) fn stored_in(queue: &Queue) -> Self {
+    fn stored_in(queue: &Queue) -> Self {
         let index = &queue.index;
         Self {
             count: index.ready_count() + index.delayed_count(),

@@ -11,10 +11,9 @@ use super::room::{Earlier, check_room, fits_in_document};
 use super::{Requirements, ttl_of};
 use crate::api::{Context, TransferError};
 use crate::delivery::RoutedPublish;
-use crate::headers::negate_delay_header;
+use crate::headers::LastDeath;
 use crate::queue::{Queue, QueueRole, Settings};
 use crate::shard::Shard;
-use crate::shard::reroute::republished_properties;
 use crate::topology::{RouteDependency, Targets};
 
 /// The metadata that fits the smallest `frame_max`, 4096, with the headers that a delivery adds.
@@ -143,7 +142,6 @@ impl Predictor<'_, '_> {
         self.check_predictable(queue, arrival)?;
         let verdict = match queue.role {
             QueueRole::Classic => return self.queue_outcomes(queue, arrival),
-            QueueRole::DelayStore => return self.delay_outcomes(queue, arrival.publish),
             QueueRole::Stream(_) => self.stream_verdict(queue, arrival)?,
             QueueRole::Session(_) | QueueRole::SharedSubscription(_) => {
                 let room = check_room(queue, &arrival.publish.message, arrival.earlier, false);
@@ -156,7 +154,9 @@ impl Predictor<'_, '_> {
                 )?
             }
             QueueRole::CollectionBacklog => self.collection_verdict(queue, arrival)?,
-            QueueRole::RetentionStore(_) => Verdict::Takes(TransferError::Unpredictable),
+            QueueRole::DelayStore | QueueRole::RetentionStore(_) => {
+                Verdict::Takes(TransferError::Unpredictable)
+            }
         };
         Ok(vec![(id, Ok(verdict))])
     }
@@ -291,11 +291,12 @@ impl Predictor<'_, '_> {
         }
     }
 
-    /// A document lacks the message's properties, so it replaces only a message that had no route.
+    /// A document lacks the message's properties, so it replaces only a captured message that is
+    /// not a dead letter.
     fn document_verdict(&self, message: &Message) -> Verdict {
         if !fits_in_document(message) {
             Verdict::MayDrop(TransferError::Unpredictable)
-        } else if self.requirements.is_captured {
+        } else if self.requirements.is_captured && LastDeath::of(message).is_none() {
             Verdict::Keeps
         } else {
             Verdict::Takes(TransferError::Unpredictable)
@@ -318,67 +319,6 @@ impl Predictor<'_, '_> {
             Ok(Verdict::Keeps)
         } else {
             Err(TransferError::StreamFull)
-        }
-    }
-
-    /// A delayed message needs a route now.
-    fn delay_outcomes(
-        &mut self,
-        store: &Queue,
-        publish: &RoutedPublish,
-    ) -> Result<Outcomes, TransferError> {
-        let message = &publish.message;
-        let (exchange, _) = store
-            .definition
-            .id
-            .store()
-            .ok_or(TransferError::Unpredictable)?;
-        let due = negate_delay_header(message.properties()).ok_or(TransferError::Unpredictable)?;
-        let properties = republished_properties(&due, store.is_durable());
-        let mut next = self.shard.router().route_republished_message(
-            exchange,
-            (message, &properties),
-            0,
-            &mut self.route,
-        );
-        next.ttl = publish.ttl;
-        let mut outcomes = Outcomes::new();
-        for (id, qos_max) in recipients(&next) {
-            let queue = find_target(self.shard, id, self.requirements)?;
-            let outcome = if may_overflow_when_due(queue, store, &next.message) {
-                Ok(DISCARDS)
-            } else {
-                self.verdict_when_due(queue, qos_max, &next, publish.delay)
-            };
-            outcomes.push((id, outcome));
-        }
-        if outcomes.is_empty() {
-            outcomes.push((store.definition.id, Ok(DISCARDS)));
-        }
-        Ok(outcomes)
-    }
-
-    /// Judges a target by its present state.
-    fn verdict_when_due(
-        &self,
-        queue: &Queue,
-        qos_max: u8,
-        due: &RoutedPublish,
-        delay: u64,
-    ) -> Outcome {
-        match queue.role {
-            QueueRole::Session(_) | QueueRole::SharedSubscription(_) => self
-                .shard
-                .subscriber_verdict(queue, qos_max, due, Ok(()), self.requirements),
-            QueueRole::CollectionBacklog => Ok(self.document_verdict(&due.message)),
-            QueueRole::Classic if discards_when_due(queue, due, delay) => Ok(DISCARDS),
-            QueueRole::Classic if self.requirements.needs_disk() && !queue.is_durable() => {
-                Ok(Verdict::Takes(TransferError::WouldBeTransient))
-            }
-            QueueRole::Classic | QueueRole::Stream(_) => Ok(Verdict::Keeps),
-            QueueRole::DelayStore | QueueRole::RetentionStore(_) => {
-                Ok(Verdict::Takes(TransferError::Unpredictable))
-            }
         }
     }
 
@@ -449,27 +389,6 @@ fn find_target(
         Some(queue) if requirements.replayed_queue != Some(id) => Ok(queue),
         Some(_) | None => Err(TransferError::TargetDeleted),
     }
-}
-
-/// Whether a target that nobody reads would drop a message if it got all that wait in `store`.
-fn may_overflow_when_due(queue: &Queue, store: &Queue, message: &Message) -> bool {
-    let drops = match queue.role {
-        QueueRole::Classic => queue.drops_head_on_overflow(),
-        QueueRole::Session(_) | QueueRole::SharedSubscription(_) => true,
-        QueueRole::CollectionBacklog
-        | QueueRole::Stream(_)
-        | QueueRole::DelayStore
-        | QueueRole::RetentionStore(_) => false,
-    };
-    drops
-        && !queue.has_consumer_or_mqtt_client()
-        && check_room(queue, message, Earlier::stored_in(store), false).is_err()
-}
-
-/// Whether a queue discards a delayed message unless a consumer arrives first.
-fn discards_when_due(queue: &Queue, due: &RoutedPublish, delay: u64) -> bool {
-    let is_deleted = queue.settings.expires.is_some_and(|period| period <= delay);
-    queue.consumers.has_no_consumers() && (is_deleted || expires_at_once(queue, due.ttl))
 }
 
 /// Every target of a message, with the highest QoS that it accepts.

@@ -107,9 +107,6 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
              exchange, TTL of 0, or a limit of a queue or stream); \
              move them to another queue"
         }
-        TransferError::WouldExpire if matches!(target, TargetName::DelayedExchange(_)) => {
-            "has no route for the messages; bind a queue"
-        }
         TransferError::TooLarge => "has a limit in bytes that one message exceeds; raise it",
         TransferError::WouldBeTransient if is_mqtt => {
             "would take the messages off the disk, because of QoS 0 or a session that is not \
@@ -124,9 +121,8 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
         }
         TransferError::WouldExpire => {
             "would discard the messages, because a TTL or length limit is 0 and no consumer or \
-             dead-letter queue is certain to take them, or because they are delayed and it is full \
-             or expires first; start a consumer that the destination check counts, or \
-             move them to another queue"
+             dead-letter queue is certain to take them; start a consumer that the destination \
+             check counts, or move them to another queue"
         }
         TransferError::Undeliverable => {
             "would discard the messages, because of a client's Maximum Packet Size, mount point or \
