@@ -223,10 +223,10 @@ def test_a_replay_needs_the_right_to_a_foreign_user_id(node):
     assert site.bodies("work") == ["guest", "boss"]
 
 
-def test_a_replay_does_not_return_as_a_dead_letter(site):
+def test_a_replay_may_return_as_a_dead_letter(site):
     site.queue("dead", "a", properties=history(("work", "")))
     site.queue("work", **dead_letters_to("dead", ttl=0))
-    assert replay(site.api, "dead", to="queue")["unroutable"] == 1
+    assert replay(site.api, "dead", to="queue")["replayed"] == 1
 
 
 def test_a_move_does_not_count_on_a_consumer_for_large_headers(site):

@@ -93,8 +93,17 @@ impl Shard {
             Some(queue) if queue.role.is_stream() || queue.consumers.has_no_consumers() => *totals,
             Some(_) | None => DryRunTotals::default(),
         };
+        let has_waiting_retries = self
+            .queues
+            .by_id
+            .get(&target.queue)
+            .is_some_and(|queue| queue.index.delayed_count() > 0);
         let cx = Context { now, log, effects };
         let checked = match self.check_destination(&cx, Source::Copy, original, target, pending) {
+            // No consumer can free the room that a waiting retry takes.
+            Err(TransferError::TargetBusy) if has_waiting_retries && !target.allows_discard => {
+                return Err(TransferError::TargetFull);
+            }
             Err(error) if error.is_busy() => {
                 let needs_disk = original.1 && !target.allows_transient && !target.allows_discard;
                 return match self.queues.by_id.get(&target.queue) {

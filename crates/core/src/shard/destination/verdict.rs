@@ -138,7 +138,15 @@ impl Predictor<'_, '_> {
         arrival: Arrival<'_>,
     ) -> Result<Outcomes, TransferError> {
         let shard = self.shard;
-        let queue = find_target(shard, id, self.requirements)?;
+        // The queue that is being replayed counts as absent, which makes the message unroutable.
+        if arrival.path == Path::Direct && self.requirements.replayed_queue == Some(id) {
+            return Err(TransferError::TargetDeleted);
+        }
+        let queue = shard
+            .queues
+            .by_id
+            .get(&id)
+            .ok_or(TransferError::TargetDeleted)?;
         self.check_predictable(queue, arrival)?;
         let verdict = match queue.role {
             QueueRole::Classic => return self.queue_outcomes(queue, arrival),
@@ -376,18 +384,6 @@ impl Predictor<'_, '_> {
             RouteDependency::Keys | RouteDependency::Properties => false,
             RouteDependency::Chance => true,
         }
-    }
-}
-
-/// The queue that is being replayed counts as absent, which makes the message unroutable.
-fn find_target(
-    shard: &Shard,
-    id: QueueId,
-    requirements: Requirements,
-) -> Result<&Queue, TransferError> {
-    match shard.queues.by_id.get(&id) {
-        Some(queue) if requirements.replayed_queue != Some(id) => Ok(queue),
-        Some(_) | None => Err(TransferError::TargetDeleted),
     }
 }
 
