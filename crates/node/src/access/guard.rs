@@ -42,6 +42,8 @@ pub struct PermissionCache {
     review: Option<Box<Review>>,
     /// Present while a filter of the session is denied.
     recheck: Option<Box<Recheck>>,
+    /// Whether the connection is past the review of its login.
+    has_reviewed: bool,
 }
 
 impl PermissionCache {
@@ -73,6 +75,7 @@ impl PermissionCache {
                 review_start: None,
                 review: None,
                 recheck: None,
+                has_reviewed: false,
             })
         })
     }
@@ -140,8 +143,8 @@ impl PermissionCache {
     /// Fetches the missing answers from the backend. If that stays unavailable, the caller must
     /// end its request or connection with a temporary error.
     pub async fn look_up(&mut self) -> Result<(), LoginRefused> {
-        let retry_until = Instant::now() + RETRY_PERIOD;
         for key in std::mem::take(&mut self.unknown) {
+            let retry_until = Instant::now() + RETRY_PERIOD;
             while !self.answers.contains_key(&key) {
                 let answer = match read_subject(&key) {
                     Some(subject) => self.authority.look_up(self.ask(subject)).await,
@@ -187,6 +190,11 @@ impl PermissionCache {
 
     /// Keeps the deadline of an unfinished review, so that a reload does not extend it.
     pub fn continue_review_of(&mut self, replaced: &Self) {
+        // A login is reviewed once more, with a new cache, when the connection has opened.
+        self.has_reviewed = replaced
+            .recheck
+            .as_ref()
+            .is_none_or(|one| !one.is_immediate);
         self.review = replaced
             .review
             .as_ref()
@@ -200,13 +208,15 @@ impl PermissionCache {
         denied: Vec<Bytes>,
         has_permitted_filter: bool,
     ) -> bool {
+        let is_login = !std::mem::replace(&mut self.has_reviewed, true);
         if denied.is_empty() {
             self.recheck = None;
             return true;
         }
-        self.recheck
-            .get_or_insert_default()
-            .confirm(denied, has_permitted_filter)
+        let recheck = self.recheck.get_or_insert_default();
+        // A device that connects only briefly must still get its permitted messages.
+        recheck.is_immediate |= is_login && has_permitted_filter;
+        recheck.confirm(denied, has_permitted_filter)
     }
 
     /// Has unconfirmed denials checked soon, because a new subscription's messages wait for that.

@@ -20,6 +20,7 @@ pub(super) struct Recheck {
     /// The value of `latest` when the timer last expired, unless a review has differed since.
     previous: Vec<Bytes>,
     is_urgent: bool,
+    pub(super) is_immediate: bool,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -51,7 +52,9 @@ impl Recheck {
 
     /// When this is ready, the caller must forget all answers and review the session.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let delay = if self.is_urgent {
+        let delay = if self.is_immediate {
+            Duration::ZERO
+        } else if self.is_urgent {
             CONFIRMATION_DELAY
         } else {
             INTERVAL

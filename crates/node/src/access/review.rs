@@ -3,7 +3,6 @@
 //! No request waits for them, so a failed lookup is repeated until the backend answers.
 
 use std::collections::{BTreeSet, HashMap};
-use std::ops::Bound;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ pub(super) struct Review {
     pub(super) answers: HashMap<Key, bool>,
     pub(super) is_overdue: bool,
     due: Instant,
-    /// The latest check. Checks take turns, so that one that keeps failing blocks no other.
+    /// The latest check.
     current: Key,
     /// At most one task, which looks up `current`.
     lookup: JoinSet<Option<bool>>,
@@ -56,12 +55,10 @@ impl Review {
         }
     }
 
-    /// A review without answers that is due at the same time. It continues with the next check, so
-    /// that frequent reloads do not keep the last checks from being made.
+    /// A review without answers that is due at the same time.
     pub(super) fn restarted(&self) -> Self {
         Self {
             due: self.due,
-            current: self.current.clone(),
             is_overdue: self.is_overdue,
             ..Self::new()
         }
@@ -94,18 +91,25 @@ impl Review {
             {
                 return Poll::Ready(Progress::Changed);
             }
-            let later = (Bound::Excluded(&self.current), Bound::Unbounded);
-            let Some(next) = self
-                .unknown
-                .range::<Key, _>(later)
-                .chain(&self.unknown)
-                .next()
-            else {
+            let Some(next) = self.next_check() else {
                 return Poll::Pending;
             };
             self.current = next.clone();
             self.start(look_up(self.current.clone()));
         }
+    }
+
+    /// The order is random, so that neither frequent reloads nor a check that keeps failing can
+    /// keep another from being made.
+    fn next_check(&self) -> Option<&Key> {
+        let count = u128::try_from(self.unknown.len()).ok()?;
+        let start = usize::try_from(entropy().checked_rem(count)?).ok()?;
+        self.unknown
+            .iter()
+            .skip(start)
+            .chain(&self.unknown)
+            .find(|key| **key != self.current)
+            .or_else(|| self.unknown.first())
     }
 
     fn start(&mut self, lookup: impl Future<Output = Option<bool>> + Send + 'static) {

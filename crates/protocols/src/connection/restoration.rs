@@ -243,8 +243,8 @@ async fn check_access(node: &Node, link: &ConnectionHandle, vhost: &Name) -> Res
         client_id,
         ..PermissionCheck::virtual_host(vhost.as_bytes())
     };
-    let retry_until = Instant::now() + ACCESS_RETRY_PERIOD;
     let mut answer = identity.may(&node.users, ask).await;
+    let retry_until = Instant::now() + ACCESS_RETRY_PERIOD;
     while answer.is_none() && Instant::now() < retry_until {
         sleep(ACCESS_RETRY_INTERVAL).await;
         answer = identity.may(&node.users, ask).await;

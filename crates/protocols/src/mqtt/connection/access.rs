@@ -208,10 +208,11 @@ impl Connection {
                 && permissions.forbids_resuming(batch.shard(), &client.client_id)
             {
                 batch.hold_queue_by_id(id, touched);
-            } else if access
-                .permissions
-                .as_deref_mut()
-                .is_none_or(Permissions::allows_resuming)
+            } else if !batch.shard().is_session_on_hold(&client.client_id)
+                || access
+                    .permissions
+                    .as_deref_mut()
+                    .is_none_or(Permissions::allows_resuming)
             {
                 batch.end_session_hold(link.id, touched);
             }
