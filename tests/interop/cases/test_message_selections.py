@@ -134,11 +134,12 @@ def test_a_position_names_nothing_in_a_virtual_host_that_is_created_again(tmp_pa
         assert_recreation_ends_ids_and_positions(node.api())
 
 
-def test_a_replay_takes_no_id_or_position_of_an_earlier_queue(site):
+def test_a_replay_takes_no_id_or_position_of_an_earlier_queue(site, until):
     def fill():
         site.queue("q")
         site.put("work", "a", "b")
         site.api.post("queues/%2F/work/get", {"count": 2, "ackmode": "reject_requeue_false"})
+        until(lambda: len(ids(site.api)) == 2)
 
     site.queue("work", **{"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q"})
     fill()
