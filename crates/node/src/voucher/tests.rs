@@ -56,7 +56,7 @@ impl Member {
 fn catalog(serial: u8, read: &str) -> Catalog {
     let mut catalog = Catalog::default();
     let user = catalog::User {
-        password: StoredPassword::None,
+        password: StoredPassword::Sha256(vec![serial; 36]),
         serial: [serial; 8],
         tags: Vec::new(),
     };
