@@ -21,7 +21,7 @@ pub(crate) fn write_file<T, E: From<io::Error>>(
     write: impl FnOnce(&File) -> Result<T, E>,
 ) -> Result<T, E> {
     if is_descriptor(name) {
-        // Whoever opened it has already decided whether to truncate it.
+        // The process that opened the descriptor has already decided whether to truncate it.
         return write(&open_descriptor(name)?);
     }
     if name.is_file() {
