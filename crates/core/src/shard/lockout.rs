@@ -32,6 +32,8 @@ pub(super) struct Lockout {
     is_redirecting: bool,
     /// When it last began to accept clients again.
     ended_at: u64,
+    /// When it was last seen to accept MQTT clients.
+    accepted_sessions_at: u64,
     /// The offline sessions whose timers start when the lockout ends.
     pub(super) sessions: BTreeSet<QueueId>,
     /// The sessions that the broker disconnected while it served other clients. Their disconnect
@@ -62,6 +64,9 @@ impl Shard {
         self.lockout.is_redirecting = is_redirecting;
         if std::mem::replace(&mut self.lockout.is_active, is_active) {
             self.lockout.ended_at = now;
+        }
+        if !self.lockout.pauses_sessions() {
+            self.lockout.accepted_sessions_at = now;
         }
     }
 
@@ -241,8 +246,9 @@ impl Lockout {
         self.holds.contains_key(&id)
     }
 
-    pub(super) fn prevents_expiry(&self, id: QueueId) -> bool {
-        self.pauses_sessions() || self.is_on_hold(id)
+    /// A lockout does not revive a session that was overdue before it began.
+    pub(super) fn prevents_expiry(&self, id: QueueId, due_at: u64) -> bool {
+        self.pauses_sessions() && due_at > self.accepted_sessions_at || self.is_on_hold(id)
     }
 
     pub(super) fn pauses_sessions(&self) -> bool {

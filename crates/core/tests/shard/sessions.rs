@@ -543,6 +543,21 @@ fn a_connect_before_an_overdue_timer_finds_the_session_expired_and_the_will_publ
 }
 
 #[test]
+fn a_lockout_keeps_only_the_sessions_that_were_not_overdue() {
+    for (offline_ms, kept) in [(999_999, 1), (1_000_000, 0)] {
+        let mut clients = Clients::new();
+        clients.connect(2, lasting());
+        clients.leave(2, false);
+        let world = &mut clients.world;
+        world.now += offline_ms;
+        world.shard.set_locked_out(world.now, false, false);
+        world.shard.set_locked_out(world.now, true, false);
+        clients.pass(1_000);
+        assert_eq!(clients.world.shard.sessions().len(), kept);
+    }
+}
+
+#[test]
 fn a_reconnecting_client_takes_over_its_session() {
     let mut clients = Clients::new();
     clients.connect(2, lasting());

@@ -302,8 +302,10 @@ impl Shard {
             return;
         };
         let mut state = session.state.clone();
-        if session_expires_at(&state).is_some_and(|end| end <= cx.now) {
-            if state.expiry > 0 && self.lockout.prevents_expiry(id) {
+        if let Some(due_at) = session_expires_at(&state)
+            && due_at <= cx.now
+        {
+            if state.expiry > 0 && self.lockout.prevents_expiry(id, due_at) {
                 if self.lockout.pauses_sessions() {
                     self.lockout.sessions.insert(id);
                 } else if let Some(will) = state.will.take() {
