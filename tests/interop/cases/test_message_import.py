@@ -251,7 +251,8 @@ def test_a_restore_into_a_full_stream_keeps_its_lines_after_a_restart(site, unti
     with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as run:
         run.stdin.write(b"".join(lines[:3]))
         run.stdin.flush()
-        until(lambda: len(restored()) >= 2)
+        # An export would fail if a restored line displaced an old message meanwhile.
+        until(lambda: site.api.get("queues/%2F/log")["next_offset"] >= 6 + 2)
         site.node.stop()
         site.node.start()
         _, said = run.communicate(b"".join(lines[3:]), timeout=120)
