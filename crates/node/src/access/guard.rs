@@ -144,7 +144,7 @@ impl PermissionCache {
     /// end its request or connection with a temporary error.
     pub async fn look_up(&mut self) -> Result<(), LoginRefused> {
         for key in std::mem::take(&mut self.unknown) {
-            let retry_until = Instant::now() + RETRY_PERIOD;
+            let mut failed_at = None;
             while !self.answers.contains_key(&key) {
                 let answer = match read_subject(&key) {
                     Some(subject) => self.authority.look_up(self.ask(subject)).await,
@@ -152,7 +152,9 @@ impl PermissionCache {
                 };
                 match answer {
                     Some(answer) => self.remember(key.clone(), answer),
-                    None if Instant::now() < retry_until => sleep(RETRY_INTERVAL).await,
+                    None if failed_at.get_or_insert_with(Instant::now).elapsed() < RETRY_PERIOD => {
+                        sleep(RETRY_INTERVAL).await;
+                    }
                     None => return Err(LoginRefused::Unreachable),
                 }
             }
