@@ -432,6 +432,8 @@ impl<H: Handler> Task<H> {
             if let Some(guard) = self.0.guard().filter(|guard| guard.has_unknown()) {
                 let outcome = Box::pin(guard.look_up()).await;
                 self.after_lookup(outcome);
+                // A move or a close must not wait for the lookups of further input.
+                events.read_last();
                 continue;
             }
             if self.0.resume() {

@@ -63,6 +63,11 @@ impl<'a, 'l> Events<'a, 'l> {
         self.woken.set(self.link.wake.notified());
     }
 
+    /// Lets the events that are ready precede the next read.
+    pub(super) fn read_last(&mut self) {
+        self.first = 1;
+    }
+
     /// Returns the next event. `read` reads and processes input.
     pub(super) fn poll(
         &mut self,
