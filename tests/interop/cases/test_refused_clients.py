@@ -140,6 +140,18 @@ def test_refused_connects_do_not_postpone_a_will(start_node):  # noqa: F811
     until(lambda: server.knock("device", **LOGIN) and api.get("queues/%2F/wills")["messages"], "the will")
 
 
+def test_queues_first_read_with_a_cleared_password_are_on_hold_after_a_crash(broker, amqp):  # noqa: F811
+    conn = amqp(broker, **LOGIN)
+    broker.ctl("clear_password", "app")
+    for queue, method in ("polled", "basic.get"), ("consumed", "basic.consume"):
+        declare(conn, 1, queue, arguments=HOUR)
+        conn.call(1, method, queue=queue)
+    declare(conn, 1, "unread", arguments=HOUR)
+    broker.kill()
+    broker.start()
+    assert on_hold(broker.api()) == {"polled", "consumed"}
+
+
 def test_a_cleared_password_begins_holds_also_for_clients_that_leave_later(broker, amqp):  # noqa: F811
     conn = amqp(broker, **LOGIN)
     for queue in "idle", "polled":

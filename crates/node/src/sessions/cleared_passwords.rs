@@ -72,8 +72,8 @@ pub fn before_resume(node: &Node, shard: &ShardDriver, id: ConnectionId, identit
     }
 }
 
-/// Call it when a connection has ended. Clearing a password disconnects nobody, so the client may
-/// have read other queues since.
+/// Call it when a connection has ended. Clearing a password disconnects nobody, so a policy may
+/// have given its queues an expiry since.
 pub fn after_disconnect(node: &Node, link: &ConnectionHandle, client_id: Option<&[u8]>) {
     let (Some(shard), Some(identity)) = (link.shard(), link.identity()) else {
         return;

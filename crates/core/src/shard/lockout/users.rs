@@ -68,6 +68,14 @@ impl Shard {
                     .replace_overdue_queues(id, &connection.user);
             }
             self.lockout.users.add(id, &connection.user, is_reader);
+            // After a crash, nothing would tell that this reader cannot log in again.
+            if is_reader
+                && self.lockout.outdated_logins.contains(&key.connection)
+                && let Some(queue) = queue
+                && !self.is_user_replaced(&queue.definition.name, &connection.user)
+            {
+                self.hold_queue(id, log);
+            }
             self.journal_users(id, log);
         }
         self.note_link_creator(id, log);
