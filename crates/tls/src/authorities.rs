@@ -18,6 +18,8 @@ use crate::signature::check_issuer;
 
 /// The most intermediate CAs of a peer's chain whose issuers are looked up.
 pub(crate) const INTERMEDIATES_MAX: usize = 16;
+/// The most partial chains that are followed upward from one trusted CA.
+const PARTIAL_CHAINS_MAX: usize = 128;
 
 /// The certificates that the operator has listed, and those of the system.
 #[derive(Debug, Default)]
@@ -36,11 +38,13 @@ pub(crate) struct Authority {
     issuers: OnceLock<Vec<usize>>,
 }
 
-/// A CA to which a peer's chain may lead.
+/// A CA to which a peer's chain may lead, with one chain of trusted CAs above it.
 pub(crate) struct Candidate<'a> {
     /// Its position in [`Authorities::iter`].
     pub(crate) index: usize,
     pub(crate) authority: &'a Authority,
+    /// It begins with `authority`. Dates and restrictions are both checked on this chain.
+    pub(crate) chain: Vec<&'a Authority>,
     /// The certificate that limits its validity: its own, or that of a trusted CA above it.
     pub(crate) limit: &'a Outline,
     /// The number of intermediate CAs from it up to its root, itself included.
@@ -100,7 +104,9 @@ impl Authorities {
         let mut found = Vec::new();
         for (index, authority) in self.0.iter().enumerate() {
             if chain.iter().any(|one| authority.may_have_issued(one)) {
-                found.push(self.candidate(index, authority, now));
+                for above in self.chains_from(authority) {
+                    found.push(Candidate::new(index, authority, above, now));
+                }
             }
         }
         found.sort_by_key(|one| Reverse(rank(one.limit, now)));
@@ -161,41 +167,39 @@ impl Authorities {
             .collect()
     }
 
-    fn candidate<'a>(
-        &'a self,
-        index: usize,
-        authority: &'a Authority,
-        now: UnixTime,
-    ) -> Candidate<'a> {
-        let mut limit = &authority.outline;
-        let mut depth = 0;
-        let chain = std::iter::successors(Some(authority), |one| self.issuer_of(one, now));
-        // CAs that have signed each other form a cycle.
-        for one in chain.take(self.0.len()).map(|one| &one.outline) {
-            depth += usize::from(!one.is_self_issued());
-            if rank(one, now) < rank(limit, now) {
-                limit = one;
+    /// The chains from a trusted CA up to one that has no trusted issuer, shortest first.
+    ///
+    /// CAs that have signed each other form a cycle. A chain that ends in a cycle avoids the root,
+    /// so it counts only if there is no root.
+    pub(crate) fn chains_from<'a>(&'a self, ca: &'a Authority) -> Vec<Vec<&'a Authority>> {
+        let mut partial = vec![vec![ca]];
+        let mut complete = Vec::new();
+        let mut cyclic = Vec::new();
+        for index in 0..PARTIAL_CHAINS_MAX {
+            let Some(chain) = partial.get(index).cloned() else {
+                break;
+            };
+            let last = chain.last().copied().unwrap_or(ca);
+            for issuer in self.issuers_of(last) {
+                if chain.iter().any(|one| one.der == issuer.der) {
+                    cyclic.push(chain.clone());
+                } else {
+                    partial.push([chain.as_slice(), &[issuer]].concat());
+                }
+            }
+            if self.issuers_of(last).next().is_none() {
+                complete.push(chain);
             }
         }
-        Candidate {
-            index,
-            authority,
-            limit,
-            depth,
+        if complete.is_empty() {
+            cyclic
+        } else {
+            complete
         }
-    }
-
-    fn issuer_of<'a>(&'a self, issued: &'a Authority, now: UnixTime) -> Option<&'a Authority> {
-        self.issuers_of(issued)
-            .filter(|one| !one.roots.is_empty())
-            .max_by_key(|one| rank(&one.outline, now))
     }
 
     /// The trusted certificates directly above one, whether or not they may issue others.
-    pub(crate) fn issuers_of<'a>(
-        &'a self,
-        issued: &'a Authority,
-    ) -> impl Iterator<Item = &'a Authority> {
+    fn issuers_of<'a>(&'a self, issued: &'a Authority) -> impl Iterator<Item = &'a Authority> {
         let positions = issued.issuers.get_or_init(|| self.find_issuers(issued));
         positions.iter().filter_map(|index| self.0.get(*index))
     }
@@ -221,6 +225,26 @@ impl Authorities {
             .filter_map(|index| self.0.get(*index))
             .any(|one| one.der == issued.der);
         if is_root { Vec::new() } else { found }
+    }
+}
+
+impl<'a> Candidate<'a> {
+    fn new(
+        index: usize,
+        authority: &'a Authority,
+        chain: Vec<&'a Authority>,
+        now: UnixTime,
+    ) -> Self {
+        let outlines = || chain.iter().copied().map(|one| &one.outline);
+        Self {
+            index,
+            authority,
+            limit: outlines()
+                .min_by_key(|one| rank(one, now))
+                .unwrap_or(&authority.outline),
+            depth: outlines().filter(|one| !one.is_self_issued()).count(),
+            chain,
+        }
     }
 }
 

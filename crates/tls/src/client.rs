@@ -134,13 +134,9 @@ impl ClientPolicy {
             der,
             intermediates,
             purpose: CLIENT,
-            authorities: &self.authorities,
-            now,
         };
         let candidates = self.authorities.candidates(der, intermediates, now);
-        let ca = select(candidates, |ca| {
-            peer.check(ca.authority, |path| verify(ca, path))
-        })?;
+        let ca = select(candidates, |ca| peer.check(ca, |path| verify(ca, path)))?;
         if self.allows_expired_ca {
             return Ok(());
         }
@@ -169,7 +165,7 @@ impl ClientVerifier {
     pub fn refused_issuers(&self) -> Vec<String> {
         let authorities = &self.policy.authorities;
         let mut all = authorities.refused_issuers();
-        all.extend(cas_without_clients(authorities, UnixTime::now()));
+        all.extend(cas_without_clients(authorities));
         all
     }
 

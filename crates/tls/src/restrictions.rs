@@ -3,14 +3,14 @@
 //! Invariant: the signatures and the restrictions are checked on the same path, so a further
 //! certificate from the peer cannot lift a restriction.
 
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::CertificateDer;
 use rustls::{CertificateError, Error};
 use x509_cert::der::Decode as _;
 use x509_cert::der::oid::db::rfc5280 as id;
 use x509_cert::ext::pkix::BasicConstraints;
 use x509_cert::spki::ObjectIdentifier;
 
-use crate::authorities::{Authorities, Authority, INTERMEDIATES_MAX, select};
+use crate::authorities::{Authorities, Authority, Candidate, INTERMEDIATES_MAX, select};
 use crate::certificate::explained;
 use crate::name_constraints;
 use crate::outline::{Outline, elements, sequence};
@@ -76,15 +76,13 @@ pub(crate) struct Peer<'a> {
     pub(crate) der: &'a [u8],
     pub(crate) intermediates: &'a [CertificateDer<'a>],
     pub(crate) purpose: Purpose,
-    pub(crate) authorities: &'a Authorities,
-    pub(crate) now: UnixTime,
 }
 
 impl Peer<'_> {
     /// Finds a path to `ca` that breaks no restriction, and whose intermediate CAs pass `verify`.
     pub(crate) fn check(
         &self,
-        ca: &Authority,
+        ca: &Candidate<'_>,
         verify: impl Fn(&[CertificateDer<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let own = Outline::read(self.der).ok_or(CertificateError::BadEncoding)?;
@@ -92,7 +90,7 @@ impl Peer<'_> {
             .intermediates
             .iter()
             .take(INTERMEDIATES_MAX)
-            .filter(|der| **der != ca.der)
+            .filter(|der| **der != ca.authority.der)
             .filter_map(|der| {
                 Some(Intermediate {
                     der,
@@ -100,7 +98,7 @@ impl Peer<'_> {
                 })
             })
             .collect();
-        select(paths(&own, &sent, &ca.outline), |path| {
+        select(paths(&own, &sent, &ca.authority.outline), |path| {
             let encoded: Vec<_> = path.iter().map(|one| one.der.into()).collect();
             verify(&encoded)?;
             self.check_own(&own)?;
@@ -109,36 +107,26 @@ impl Peer<'_> {
                 self.check_ca(&one.outline, &below)?;
                 below.push(&one.outline);
             }
-            self.check_trusted(ca, &below)
+            self.check_trusted(&ca.chain, below)
         })
         .map(drop)
     }
 
     /// Checks a trusted CA, and the trusted CAs above it.
-    fn check_trusted(&self, ca: &Authority, below: &[&Outline]) -> Result<(), Error> {
-        self.check_ca(&ca.outline, below)?;
-        require(
-            !ca.roots.is_empty(),
-            "a CA in its chain lacks CA:TRUE: issue that CA again",
-        )?;
-        let below = [below, &[&ca.outline]].concat();
-        // CAs that have signed each other form a cycle.
-        let mut issuers: Vec<_> = self
-            .authorities
-            .issuers_of(ca)
-            .filter(|one| {
-                !below
-                    .iter()
-                    .any(|seen| std::ptr::eq(*seen, &raw const one.outline))
-            })
-            .collect();
-        if issuers.is_empty() {
-            return Ok(());
+    fn check_trusted<'c>(
+        &self,
+        chain: &[&'c Authority],
+        mut below: Vec<&'c Outline>,
+    ) -> Result<(), Error> {
+        for ca in chain {
+            self.check_ca(&ca.outline, &below)?;
+            require(
+                !ca.roots.is_empty(),
+                "a CA in its chain lacks CA:TRUE: issue that CA again",
+            )?;
+            below.push(&ca.outline);
         }
-        if issuers.iter().any(|one| one.outline.is_valid_at(self.now)) {
-            issuers.retain(|one| one.outline.is_valid_at(self.now));
-        }
-        select(issuers, |issuer| self.check_trusted(issuer, &below)).map(drop)
+        Ok(())
     }
 
     fn check_own(&self, own: &Outline) -> Result<(), Error> {
@@ -177,19 +165,22 @@ impl Peer<'_> {
 }
 
 /// The subjects of the CAs whose restrictions, or those of the CAs above them, allow no client.
-pub(crate) fn cas_without_clients(authorities: &Authorities, now: UnixTime) -> Vec<String> {
+pub(crate) fn cas_without_clients(authorities: &Authorities) -> Vec<String> {
     let peer = Peer {
         der: &[],
         intermediates: &[],
         purpose: CLIENT,
-        authorities,
-        now,
     };
     let nameless = Outline::default();
     let (usable, unusable): (Vec<_>, Vec<_>) = authorities
         .iter()
         .filter(|ca| !ca.roots.is_empty())
-        .partition(|ca| peer.check_trusted(ca, &[&nameless]).is_ok());
+        .partition(|ca| {
+            authorities
+                .chains_from(ca)
+                .iter()
+                .any(|chain| peer.check_trusted(chain, vec![&nameless]).is_ok())
+        });
     unusable
         .iter()
         .filter(|ca| {

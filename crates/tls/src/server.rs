@@ -120,11 +120,9 @@ impl ServerVerifier {
             der: chain.der,
             intermediates: chain.intermediates,
             purpose: SERVER,
-            authorities,
-            now: chain.now,
         };
         let ca = select(candidates, |ca| {
-            peer.check(ca.authority, |intermediates| {
+            peer.check(ca, |intermediates| {
                 Chain {
                     der: chain.der,
                     intermediates,

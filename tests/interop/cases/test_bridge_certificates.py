@@ -51,6 +51,8 @@ CERTIFICATES = {
     "forged-v1": ("forger", "localhost"),
     "for-clients": ("ca", "localhost", CA, "extendedKeyUsage=clientAuth"),
     "unknown-extension": ("ca", "localhost", CA, "1.2.3.4=critical,DER:0500"),
+    "critical-policy": ("ca", "policy", CA, "certificatePolicies=critical,1.2.3"),
+    "of-critical-policy": ("critical-policy", "hub", DNS),
     "outside-constraints": ("constrained", "hub", CA, DNS),
     **{f"below-{issuer}": (issuer, "localhost")
        for issuer in ("plain", "v1", "common-name", "too-deep", "expired-middle", "no-signing", "constrained")},
@@ -68,6 +70,7 @@ CASES = [
     ("common-name", "localhost", {}, None),
     ("common-name-beside-ip", "localhost", {}, None),
     ("ip-as-dns", "127.0.0.1", {}, None),
+    ("of-critical-policy", "localhost", {}, None),
     ("marked-as-ca", "localhost", {}, None),
     ("self-signed", "localhost", {"cafile": "self-signed.pem"}, None),
     ("self-signed-leaf", "localhost", {"cafile": "self-signed-leaf.pem"}, None),

@@ -50,6 +50,11 @@ def files(tmp_path_factory):
     issue("server", "server", LEAF, issuer="valid")
     issue("v1", "device", "", issuer="valid")
     issue("below", "device", LEAF, issuer="middle")
+    issue("partner", "partner", CA)
+    issue("expired_partner", "partner", CA, -1, key="partner")
+    issue("mail_partner", "partner", f"{CA}\nextendedKeyUsage=emailProtection", key="partner")
+    issue("fleet_by_partner", "fleet", CA, 500, issuer="partner", key="valid")
+    issue("partner_by_fleet", "partner", CA, 500, issuer="valid", key="partner")
     for bundle in "expired-valid", "expired-namesake", "expired-middle", "expiring-namesake":
         (folder / f"{bundle}.pem").write_text("".join((folder / f"{one}.pem").read_text() for one in bundle.split("-")))
     return folder
@@ -100,6 +105,23 @@ def test_a_renewed_ca_may_stand_beside_the_expired_one(node, files):
     assert is_admitted(server, files, "server") and is_admitted(server, files, "v1")
     url = f"https://127.0.0.1:{server.place('http-tls')[1]}"
     assert run("ctl", "--url", url, "--ca-file", files / "expired-valid.pem", "list_queues").returncode == 0
+
+
+@pytest.mark.parametrize(("others", "is_trusted"), [
+    ("expired expired_partner partner_by_fleet", False),
+    ("expired_partner partner_by_fleet", False),
+    ("mail_partner partner_by_fleet", False),
+    ("expired partner partner_by_fleet", True),
+    ("valid expired_partner", True),
+    ("partner_by_fleet", True)])
+def test_cross_certificates_need_one_usable_root_if_any_is_listed(node, files, tmp_path, others, is_trusted):
+    ca = tmp_path / "ca.pem"
+    names = ["middle", "fleet_by_partner", *others.split()]
+    ca.write_text("".join((files / f"{one}.pem").read_text() for one in names))
+    server = tls_node(node, files, tls_client_ca=ca, tls_client_optional="http_tls")
+    url = f"https://127.0.0.1:{server.place('http-tls')[1]}"
+    assert [is_admitted(server, files, client) for client in ("server", "below")] == [is_trusted] * 2
+    assert (run("ctl", "--url", url, "--ca-file", ca, "list_queues").returncode == 0) == is_trusted
 
 
 def test_commands_refuse_a_server_of_an_expired_ca(node, files):
