@@ -7,11 +7,10 @@ use std::collections::BTreeSet;
 
 use menzil_model::{Message, QueueId};
 
-use super::room::{Earlier, check_room, fits_in_document};
+use super::room::{Earlier, check_room};
 use super::{Requirements, ttl_of};
 use crate::api::{Context, TransferError};
 use crate::delivery::RoutedPublish;
-use crate::headers::LastDeath;
 use crate::queue::{Queue, QueueRole, Settings};
 use crate::shard::Shard;
 use crate::topology::{RouteDependency, Targets};
@@ -295,19 +294,8 @@ impl Predictor<'_, '_> {
         {
             Err(TransferError::TargetFull)
         } else {
-            Ok(self.document_verdict(&arrival.publish.message))
-        }
-    }
-
-    /// A document lacks the message's properties, so it replaces only a captured message that is
-    /// not a dead letter.
-    fn document_verdict(&self, message: &Message) -> Verdict {
-        if !fits_in_document(message) {
-            Verdict::MayDrop(TransferError::Unpredictable)
-        } else if self.requirements.is_captured && LastDeath::of(message).is_none() {
-            Verdict::Keeps
-        } else {
-            Verdict::Takes(TransferError::Unpredictable)
+            // A document lacks the message's properties.
+            Ok(Verdict::Takes(TransferError::Unpredictable))
         }
     }
 
