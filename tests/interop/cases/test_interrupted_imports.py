@@ -47,6 +47,14 @@ def test_an_import_stops_after_a_restart_only_if_earlier_lines_were_transient(si
     assert post(site.node.api(), "q", [line("b")], import_position=position)["stopped"] == stop
 
 
+@pytest.mark.parametrize("way", ["amqp", "outbox"])
+def test_a_restore_over_amqp_warns_once_of_transient_lines(site, restore, way):
+    site.queue("q")
+    transient = line("a", {"durable": False}, properties={"delivery_mode": 1})
+    assert "transient" not in restore(way, "q", [line("a")])
+    assert restore(way, "q", [line("a"), transient, transient]).count("transient") == 1
+
+
 @pytest.mark.parametrize("words", [("messages", "import"), PUBLISH])
 def test_an_import_waits_for_room_and_names_the_next_line_at_an_interrupt(site, until, tmp_path, words):
     site.queue("q", **{"x-max-length": 2})

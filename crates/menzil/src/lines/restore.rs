@@ -1,6 +1,6 @@
 //! Decides how `publish --queue` sends the lines that an export has marked.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::hash::{BuildHasher as _, RandomState};
 
 use menzil_admin::message_lines::{EncodeError, ParsedLine};
@@ -24,6 +24,7 @@ pub(super) struct Restore {
     uses_socket: bool,
     import: u64,
     is_supported: OnceCell<bool>,
+    has_transient: Cell<bool>,
 }
 
 impl Restore {
@@ -34,6 +35,7 @@ impl Restore {
             uses_socket,
             import: RandomState::new().hash_one(std::process::id()),
             is_supported: OnceCell::new(),
+            has_transient: Cell::new(false),
         }
     }
 
@@ -64,6 +66,15 @@ impl Restore {
     ) -> Result<Content, EncodeError> {
         if self.uses_socket {
             return Ok(Content::Export(text.to_vec()));
+        }
+        // A connection can outlive a leader, so the command cannot warn at the time of the loss.
+        let is_durable = parsed.mark.as_ref().is_some_and(|mark| mark.durable)
+            || parsed.message.properties.delivery_mode == Some(2);
+        if !is_durable && !self.has_transient.replace(true) {
+            note(
+                "warning: the input has transient messages, and this command cannot detect a \
+                 restart or failover that loses them; `menzil messages import` can",
+            );
         }
         let id = LineId {
             import: self.import,
