@@ -449,6 +449,20 @@ def test_a_lost_connection_fails_a_migration_even_if_the_counts_agree(brokers, u
     assert (command.returncode, target.bodies("q")) == (1, ["long"])
 
 
+def test_the_shovel_of_a_queue_with_a_delivery_limit_is_protected_from_deletion(brokers, until):
+    source, target, words = brokers
+    source.queue("q", "long", **QUORUM)
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 2})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        [name] = until(lambda: [one["name"] for one in target.api.get("shovels") if one["pending"]])
+        command.kill()
+    assert "--force" in target.menzil("ctl", "delete_shovel", name, code=69)
+    target.api.delete("policies/%2F/limit")
+    migrate(*words, "--messages")
+    assert (target.bodies("q"), target.api.get("shovels")) == (["long"], [])
+
+
 def test_a_streamed_import_reports_its_progress_at_a_stop(node, until):
     site = Site(node())
     site.queue("q")

@@ -181,8 +181,8 @@ pub(super) fn print_leftover_shovels(source: &Source, target: &Client) {
         {
             print(&format!(
                 "Shovel {name:?} in vhost {vhost:?} remains, but the source does not list its \
-                 queue. It contains a password, so delete it with `menzil ctl delete_shovel` \
-                 unless another migration needs it.\n"
+                 queue. It contains a password, so delete it with `menzil ctl delete_shovel \
+                 --force` unless another migration needs it.\n"
             ));
         }
     }
@@ -294,6 +294,8 @@ impl<'a> Moving<'a> {
             "dest-import": true,
             "dest-allow-transient": !flag(source.definition, "durable"),
             "src-disconnects-max": has_delivery_limit.then_some(DISCONNECTS_MAX),
+            // A deletion returns the messages in transit, and leaves a later run nothing to check.
+            "internal": leadership.is_some(),
             LEADERSHIP_KEY: leadership,
         });
         // What a shovel of an earlier run has moved is not reported again.
