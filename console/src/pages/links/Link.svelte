@@ -30,7 +30,7 @@
   const upstreamHref = (name: string): string | undefined =>
     may.policies ? to.link(vhost, `federation-upstream:${name}`) : undefined;
 
-  function remove(link: Link): void {
+  function remove(link: Schema['LinkDetails']): void {
     const parameter = parameterOf(link);
     if (!parameter) return;
     confirm({

@@ -2,7 +2,7 @@
 
 import { session, type Schema } from '../../api';
 import { exchangeName, plural } from '../../lib/format';
-import { UPSTREAM_LOSS } from '../admin/link';
+import { MIGRATION_LOSS, UPSTREAM_LOSS } from '../admin/link';
 
 export type Link = Schema['LinkRow'];
 export type Summary = Schema['LinkSummary'];
@@ -53,8 +53,9 @@ export function parameterOf({ kind, vhost, name }: Summary) {
 }
 
 /** What is lost when it is deleted. */
-export function lossOf({ kind, source, lag }: Link): string {
+export function lossOf({ kind, source, lag, definition }: Schema['LinkDetails']): string {
   if (kind !== 'shovel') return UPSTREAM_LOSS;
+  if (definition?.['src-disconnects-max']) return MIGRATION_LOSS;
   if (typeof source.exchange !== 'string') return 'Messages that it has not moved stay at the source.';
   return `Its queue at the source is deleted too, with ${typeof lag === 'number' ? plural(lag, 'message') : 'its messages'}.`;
 }
