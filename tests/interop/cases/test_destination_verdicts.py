@@ -52,13 +52,12 @@ def test_the_option_leaves_a_full_queue_to_its_overflow_setting(site, overflow, 
     assert site.bodies("to") == [left]
 
 
-def test_a_collection_alone_takes_a_captured_message_only_with_the_option(node):
+def test_a_collection_keeps_a_message_that_fits_into_a_document(node):
     site = Site(node())
     site.api.put("ingest-rules/%2F/rule", {"collection": "all", "topic": "#"})
-    capture(site, ["a"])
-    [refusal] = replay(site.api, "captured")["refusals"]
-    assert (refusal["option"], site.bodies("captured")) == ("allow_discard", ["a"])
-    assert replay(site.api, "captured", allow_discard=True)["replayed"] == 1
+    capture(site, ["a", "\x01" * (3 << 20)])
+    done = replay(site.api, "captured")
+    assert (done["replayed"], done["refused"]) == (1, 1) and "too large" in done["refusals"][0]["reason"]
 
 
 def test_a_collection_alone_does_not_keep_a_dead_letter(node):

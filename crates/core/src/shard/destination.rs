@@ -91,6 +91,7 @@ impl Shard {
             pending,
             step: target.step,
             has_waited: target.has_waited,
+            is_captured: false,
             replayed_queue: None,
         };
         let properties = republished_properties(message.properties(), is_durable);

@@ -70,6 +70,8 @@ pub struct ReplayedMessage<'a> {
     pub full: &'a FullTargets,
     /// Whether the replay has waited in vain for busy consumers.
     pub has_waited: bool,
+    /// Whether it is a captured unroutable message, and not a dead letter.
+    pub is_captured: bool,
 }
 
 /// The checks of a replay that an operator can relax.
@@ -118,6 +120,7 @@ impl Shard {
             step: None,
             full: &FullTargets::default(),
             has_waited: false,
+            is_captured: true,
         };
         let (key, tag) = delivery;
         let mut cx = Context { now, log, effects };
@@ -156,6 +159,7 @@ impl Shard {
             step: None,
             full: &FullTargets::default(),
             has_waited: false,
+            is_captured: false,
         };
         self.replay_ready_entry(now, entry, target, replayed, log, effects)
             .map(|moved| moved.map(drop).map_err(MoveError::from))
@@ -238,6 +242,7 @@ impl Shard {
             options,
             step,
             has_waited: replayed.has_waited,
+            is_captured: replayed.is_captured,
             replayed_queue: Some(source),
             ..Requirements::default()
         };

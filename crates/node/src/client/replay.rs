@@ -249,6 +249,7 @@ impl Client {
                 step: Some(work.selection.began.step(&self.shard, u64::MAX)),
                 full: &done.full,
                 has_waited: done.has_waited,
+                is_captured: matches!(work.kind, ReplayKind::Captured),
             };
             let moved = self
                 .if_permitted(publish.clone(), |_, batch, touched| {

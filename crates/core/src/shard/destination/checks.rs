@@ -23,6 +23,8 @@ pub(in crate::shard) struct Requirements {
     pub(in crate::shard) step: Option<ActionStep>,
     /// See [`super::TransferTarget::has_waited`].
     pub(in crate::shard) has_waited: bool,
+    /// Whether the message is replayed because it had no route.
+    pub(in crate::shard) is_captured: bool,
     /// The queue to which a replayed message must not be routed. It may return as a dead letter.
     pub(in crate::shard) replayed_queue: Option<QueueId>,
 }

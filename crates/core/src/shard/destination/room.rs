@@ -6,6 +6,9 @@ use crate::api::TransferError;
 use crate::publish_rules as rules;
 use crate::queue::Queue;
 
+/// The limit of `menzil-documents`, above which a collection truncates a payload.
+const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
+
 /// Messages that may enter a queue before the one that is checked.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Earlier {
@@ -82,4 +85,23 @@ pub(super) fn check_room(
     } else {
         Err(TransferError::TargetFull)
     }
+}
+
+/// Whether the body fits into a document both as base64 and as a JSON string.
+pub(super) fn fits_in_document(message: &Message) -> bool {
+    let escaped_bytes = |byte: &u8| match byte {
+        b'"' | b'\\' => 2,
+        0..0x20 => 6,
+        _ => 1_u64,
+    };
+    let quoted_bytes = || {
+        let mut total = 2;
+        for part in message.body_parts() {
+            total += part.iter().map(escaped_bytes).sum::<u64>();
+        }
+        total
+    };
+    let bytes = message.body_bytes();
+    bytes < DOCUMENT_BYTES_MAX / 6
+        || (bytes <= DOCUMENT_BYTES_MAX / 4 * 3 && quoted_bytes() <= DOCUMENT_BYTES_MAX)
 }

@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 
 use menzil_model::{Message, QueueId};
 
-use super::room::{Earlier, check_room};
+use super::room::{Earlier, check_room, fits_in_document};
 use super::{Requirements, ttl_of};
 use crate::api::{Context, TransferError};
 use crate::delivery::RoutedPublish;
+use crate::headers::LastDeath;
 use crate::queue::{Queue, QueueRole, Settings};
 use crate::shard::Shard;
 use crate::topology::{RouteDependency, Targets};
@@ -294,8 +295,19 @@ impl Predictor<'_, '_> {
         {
             Err(TransferError::TargetFull)
         } else {
-            // A document lacks the message's properties.
-            Ok(Verdict::Takes(TransferError::Unpredictable))
+            Ok(self.document_verdict(&arrival.publish.message))
+        }
+    }
+
+    /// A document lacks the message's properties, so it replaces only a captured message that is
+    /// not a dead letter.
+    fn document_verdict(&self, message: &Message) -> Verdict {
+        if !fits_in_document(message) {
+            Verdict::MayDrop(TransferError::Unpredictable)
+        } else if self.requirements.is_captured && LastDeath::of(message).is_none() {
+            Verdict::Keeps
+        } else {
+            Verdict::Takes(TransferError::Unpredictable)
         }
     }
 

@@ -99,7 +99,8 @@ fn advice(error: TransferError, target: &TargetName) -> &'static str {
             "would pass the messages on to a full queue; make room there or raise its limit"
         }
         TransferError::Unpredictable if matches!(target, TargetName::Collection(_)) => {
-            "would have the only copy, and a document lacks the message's properties; bind a queue"
+            "would have the only copy, which would lack the properties or be too large for a \
+             document; bind a queue"
         }
         TransferError::Unpredictable => {
             "would pass the messages on, and that route may discard messages (random or delayed \
