@@ -1,19 +1,32 @@
 """RabbitMQ's commands and keys for the HTTP backend, which is an optional feature."""
 
+import contextlib
+import threading
+import time
+import types
+
 import pytest
 from command_line import Ctl, menzil
+from conftest import declare, get_all, put
 from link_fixtures import until
 from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
 from test_auth_backends import needs, service_paths
+from test_cluster_moves import move
 from test_foreign_config import Directory, logs_in
 from test_mqtt_revocation import ADA, publish, receive_first, session
+from test_planned_stops import amqp, binary  # noqa: F401
 from test_rabbitmq_keys import started
 from tls_fixtures import may, pki  # noqa: F401
 from web_service import web_service
 
 import rawamqp
 import rawmqtt
+from cluster import Cluster
+
+PATIENT = {"auth_backends": "internal,http", "auth_timeout_seconds": 60}
+# Longer than the period of retries, and than a move waits for a client without a backend.
+DELAY_SECONDS = 3.5
 
 
 def test_open_connections_ask_their_backend_again(node, pki, tmp_path):
@@ -147,6 +160,124 @@ def test_a_backlog_is_discarded_only_after_a_confirmed_denial(node, pki, tmp_pat
         until(lambda: session(server)["queued"] == 0, 60)
         expected = [b"2"] if order == "never" else [b"1", b"2"]
         assert client.payloads(len(expected)) == expected
+
+
+@pytest.fixture
+def backend(pki, tmp_path):
+    """A backend with topic checks. It allows everything until a test replaces `answer`."""
+    needs("http", tmp_path)
+    service = types.SimpleNamespace(answer=lambda *_: "allow")
+    with web_service(pki, lambda path, form: service.answer(path, form)) as url:
+        service.settings = f'{service_paths(url)}topic_path = "{url}/topic"\nca = "{pki.ca}"\n'
+        yield service
+
+
+@pytest.fixture
+def nodes(backend, tmp_path, monkeypatch):
+    config = tmp_path / "backend.toml"
+    config.write_text(backend.settings)
+    monkeypatch.setenv("MENZIL_CONFIG", str(config))
+    with Cluster(3, [f"{key}={value}" for key, value in PATIENT.items()], binary()) as cluster:
+        yield cluster
+
+
+def test_brief_connections_get_the_messages_behind_a_denied_backlog(node, backend):
+    server = node(backend.settings, **PATIENT)
+    client = server.mqtt("c", **ADA, **durable(5))
+    client.subscribe(("a", 1), ("b", 1))
+    client.disconnect()
+    publish(server, "b", b"forbidden")
+    publish(server, "a", b"permitted")
+    backend.answer = lambda _, form: "deny" if form.get("routing_key") == "b" else "allow"
+
+    def receive_briefly():
+        device = server.mqtt("c", **ADA, **durable(5))
+        device.sock.settimeout(0.5)
+        with device.sock, contextlib.suppress(TimeoutError):
+            return device.message().payload
+        return None
+
+    assert until(receive_briefly, 60) == b"permitted"
+
+
+@pytest.mark.parametrize("slow", ["earlier_check", "failure"])
+def test_the_retries_of_a_check_count_from_its_first_failure(node, backend, slow):
+    failure = (503, "")
+    answers = [(DELAY_SECONDS, failure)] if slow == "failure" else [(DELAY_SECONDS, "allow"), (0, failure)]
+
+    def answer(path, _):
+        delay, verdict = answers.pop(0) if answers and path == "/topic" else (0, "allow")
+        time.sleep(delay)
+        return verdict
+
+    backend.answer = answer
+    server = node(backend.settings, **PATIENT)
+    client = server.mqtt("c", **ADA, **durable(5))
+    client.sock.settimeout(60)
+    client.subscribe(("a", 1), ("b", 1))
+    assert suspended(server) == [False, False] and not answers
+
+
+def test_repeated_cache_clears_keep_no_filter_from_being_checked(node, backend):
+    server = node(backend.settings, **PATIENT)
+    client = server.mqtt("c", **ADA, **durable(5))
+    client.subscribe(("a", 1), ("b", 1), ("z", 1))
+
+    def answer(_, form):
+        key = form.get("routing_key")
+        if key in ("a", "b") and not any(suspended(server)):
+            Ctl(server)("clear_auth_backend_cache")
+        return "deny" if key == "z" else "allow"
+
+    backend.answer = answer
+    Ctl(server)("clear_auth_backend_cache")
+    until(lambda: suspended(server) == [False, False, True], 120)
+
+
+def transient_clients(amqp, entry):  # noqa: F811
+    """An AMQP and an MQTT client, whose queue and session end with their connections."""
+    conn = amqp(entry, **ADA)
+    declare(conn, 1, "own", exclusive=True)
+    put(conn, "own", b"kept")
+    device = rawmqtt.Client.connect(*entry.address("mqtt"), "device", 5, **ADA)
+    device.sock.settimeout(60)
+    device.subscribe(("t", 1))
+    return conn, device
+
+
+@pytest.mark.parametrize("failing", ["vhost", "resource"])
+def test_a_failed_check_during_a_drain_closes_no_client(nodes, backend, amqp, failing):  # noqa: F811
+    conn, device = transient_clients(amqp, nodes.followers()[0])
+    declare(conn, 1, "consumed", exclusive=True)
+    conn.call(1, "basic.consume", queue="consumed")
+    failures = {(f"/{failing}", client_id): (503, "") for client_id in (None, "device")}
+    backend.answer = lambda path, form: failures.pop((path, form.get("client_id")), "allow")
+    nodes.leader().ctl("drain")
+    until(lambda: not failures, 60)
+    assert get_all(conn, 1, "own") == [b"kept"]
+    conn.publish(1, "amq.topic", "t", b"after")
+    assert device.payloads(1) == [b"after"]
+
+
+def test_a_move_keeps_the_leaders_clients_that_wait_for_the_backend(nodes, backend, amqp):  # noqa: F811
+    successor = nodes.followers()[0]
+    conn, device = transient_clients(amqp, nodes.leader())
+    waiting = threading.Semaphore(0)
+
+    def answer(path, form):
+        if path == "/topic" and form["permission"] == "write":
+            waiting.release()
+            time.sleep(DELAY_SECONDS)
+        return "allow"
+
+    backend.answer = answer
+    conn.publish(1, "amq.topic", "t", b"amqp")
+    device.publish("t", b"mqtt")
+    assert waiting.acquire(timeout=60) and waiting.acquire(timeout=60)
+    move("/", successor)
+    assert get_all(conn, 1, "own") == [b"kept"]
+    assert sorted(device.payloads(2)) == [b"amqp", b"mqtt"]
+    device.silence()
 
 
 def test_the_http_api_has_its_own_backends(pki, tmp_path):

@@ -210,3 +210,21 @@ def test_the_source_of_an_idle_link_outlasts_other_readers_and_a_new_expiry(brok
     reader.abort()
     outlast_expiry()
     assert on_hold(broker) == {name}
+
+
+def test_a_consumer_ends_the_hold_of_a_deleted_link_before_the_source_has_an_expiry(broker, amqp):  # noqa: F811
+    with contextlib.closing(Node(binary(), [])) as other:
+        other.start()
+        add_downstream(other, "guest")
+        for name in "read", "unread":
+            broker.api("PUT", f"queues/%2F/{name}", {"durable": True})
+            add_shovel(other, name, "amqp091", uri_of(broker))
+        wait_for_links(broker, 2)
+        other.kill()
+    wait_for_links(broker, 0)
+    reader = amqp(broker)
+    reader.call(1, "basic.consume", queue="read")
+    reader.close()
+    expire_all(broker, 500)
+    until(lambda: len(broker.api("GET", "queues")) == 1, "the expiry")
+    assert on_hold(broker) == {"unread"}
