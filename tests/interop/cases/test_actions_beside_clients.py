@@ -307,3 +307,15 @@ def test_a_dry_run_counts_the_waiting_retries_of_a_queue_with_a_consumer(site):
         reject(conn, hold(conn, 1), [1])
         conn.call(conn.channel(), "basic.consume", queue="q")
         assert act(site.api, "move", "from", to="q", dry_run=True)["stopped"] == "destination_full"
+
+
+@pytest.mark.parametrize("is_dry_run", [True, False])
+def test_a_move_waits_for_retries_that_are_due_soon(site, is_dry_run):
+    retries = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 300, "x-max-length": 1}
+    site.queue("q", "a" * 500_000, **retries)
+    site.queue("from", "b")
+    with site.node.amqp() as conn:
+        channel = hold(conn, 1)
+        conn.call(conn.channel(), "basic.consume", queue="q")
+        reject(conn, channel, [1])
+        assert act(site.api, "move", "from", to="q", dry_run=is_dry_run)["affected"] == 1

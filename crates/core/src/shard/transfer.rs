@@ -15,6 +15,9 @@ use crate::api::{Context, Effects, Log, TargetName, TransferError};
 use crate::delivery::sequences_to_ranges;
 use crate::queue::time_of_sequence;
 
+/// The driver waits at least this long for a busy destination.
+const WAIT_MS_MIN: u64 = 2000;
+
 impl Shard {
     /// Replaces a ready entry, whose message is `message`, by an entry in the target queue.
     /// Returns the stored size, and the targets that may discard a message.
@@ -93,15 +96,16 @@ impl Shard {
             Some(queue) if queue.role.is_stream() || queue.consumers.has_no_consumers() => *totals,
             Some(_) | None => DryRunTotals::default(),
         };
-        let has_waiting_retries = self
+        let has_only_late_retries = self
             .queues
             .by_id
             .get(&target.queue)
-            .is_some_and(|queue| queue.index.delayed_count() > 0);
+            .and_then(|queue| queue.index.next_retry_at())
+            .is_some_and(|due_at| due_at > now + WAIT_MS_MIN);
         let cx = Context { now, log, effects };
         let checked = match self.check_destination(&cx, Source::Copy, original, target, pending) {
-            // No consumer can free the room that a waiting retry takes.
-            Err(TransferError::TargetBusy) if has_waiting_retries && !target.allows_discard => {
+            // The action would give up before a consumer could receive a retry.
+            Err(TransferError::TargetBusy) if has_only_late_retries && !target.allows_discard => {
                 return Err(TransferError::TargetFull);
             }
             Err(error) if error.is_busy() => {

@@ -88,7 +88,7 @@ impl Shard {
     ) -> Result<Checked, TargetError> {
         publish.message = self.transferred_message(source, publish.message);
         publish.ttl = ttl_of(&publish.message);
-        let predictions = self.predict(cx, &publish, requirements);
+        let predictions = self.predict(cx, source, &publish, requirements);
         let options = requirements.options;
         let full: BTreeSet<QueueId> = predictions
             .iter()

@@ -70,6 +70,10 @@ pub(super) fn check_room(
         return Err(TransferError::TooLarge);
     }
     if !is_delivered && rules::exceeds_limit(queue, (0, 0), size) {
+        // Entries such as due retries stay ready while their messages are read for a consumer.
+        if queue.index.is_reading_from_disk() && !queue.consumers.has_no_consumers() {
+            return Err(TransferError::TargetBusy);
+        }
         return Err(TransferError::TargetFull);
     }
     let mut count = earlier.count;

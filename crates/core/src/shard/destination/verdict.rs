@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use menzil_model::{Message, QueueId};
 
 use super::room::{Earlier, check_room, fits_in_document};
-use super::{Requirements, ttl_of};
+use super::{Requirements, Source, ttl_of};
 use crate::api::{Context, TransferError};
 use crate::delivery::RoutedPublish;
 use crate::headers::LastDeath;
@@ -65,6 +65,7 @@ struct Arrival<'a> {
 struct Predictor<'a, 'c> {
     shard: &'a Shard,
     cx: &'a Context<'c>,
+    source: Source<'a>,
     requirements: Requirements,
     route: Targets,
     reached: BTreeSet<QueueId>,
@@ -74,6 +75,7 @@ impl Shard {
     pub(super) fn predict(
         &mut self,
         cx: &Context<'_>,
+        source: Source<'_>,
         publish: &RoutedPublish,
         requirements: Requirements,
     ) -> Vec<Prediction> {
@@ -81,6 +83,7 @@ impl Shard {
         let mut predictor = Predictor {
             shard: self,
             cx,
+            source,
             requirements,
             route,
             reached: recipients(publish).map(|(id, _)| id).collect(),
@@ -259,7 +262,10 @@ impl Predictor<'_, '_> {
             && outcomes
                 .iter()
                 .any(|(_, one)| matches!(one, Ok(Verdict::Keeps)));
-        if should_wait && !is_kept {
+        let returns_to_source = outcomes
+            .iter()
+            .any(|(last, _)| matches!(self.source, Source::Entry(source, _) if source == *last));
+        if should_wait && (!is_kept || returns_to_source) {
             return Err(TransferError::ConsumersBusy);
         }
         Ok(outcomes)
