@@ -65,7 +65,8 @@
       </div>
     {/if}
     {#if denied}<p>
-        {stayed(denied)} you do not have permission to publish them, or they name an internal exchange.
+        {stayed(denied)} you do not have permission to publish them, or they name an internal exchange. Another user's user_id
+        needs the impersonator tag.
       </p>{/if}
     {#if error}
       <p>{visible(error)} More messages may have moved. None is lost or duplicated, so you can replay again.</p>

@@ -40,7 +40,8 @@
         done.unroutable && `Still unroutable: ${plural(done.unroutable, 'message')}; add a binding for their keys.`,
         done.refused && `Refused by a full queue or disk: ${plural(done.refused, 'message')}.`,
         done.missing && `No longer ready: ${plural(done.missing, 'message')}.`,
-        done.denied && `Not permitted: ${plural(done.denied, 'message')}.`,
+        done.denied &&
+          `Not permitted: ${plural(done.denied, 'message')}. A replay needs write permission on the exchange, and another user's user_id needs the impersonator tag.`,
       ].filter(Boolean);
       toast([`Replayed ${plural(done.replayed, 'message')}.`, ...reasons].join(' '), reasons.length ? 'error' : 'ok');
     });

@@ -258,7 +258,8 @@ fn replay(
         ("refused", "were refused by a target or by a full disk"),
         (
             "denied",
-            "may not be read or published by this user, or name an internal exchange",
+            "may not be read or published by this user, name an internal exchange, \
+             or have another user's user_id, which needs the impersonator tag",
         ),
         ("skipped", "are not dead letters or are no longer ready"),
     ];
