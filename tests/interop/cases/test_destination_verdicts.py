@@ -1,8 +1,11 @@
 """A move, copy or replay stores a message only if the broker can tell that nothing is discarded for it."""
 
+import subprocess
+
 import pytest
 from amqp1_fixtures import session_on
-from message_fixtures import PERSISTENT
+from command_line import binary
+from message_fixtures import PERSISTENT, user
 from mqtt_node import node  # noqa: F401
 from test_message_actions import STREAM, Site, act, numbers, shared, site  # noqa: F401
 from test_message_destinations import dead_letters_to
@@ -215,12 +218,68 @@ def test_a_replay_needs_the_right_to_a_foreign_user_id(node):
     bind(site, "work")
     site.queue("tap")
     site.api.put("users/guest", {"password": "guest", "tags": "administrator,impersonator"})
-    post(site.api, "tap", [line(user, exchange="amq.topic", routing_key="key", properties={"user_id": user})
-                           for user in ("boss", "guest")])
+    post(site.api, "tap", [line(name, exchange="amq.topic", routing_key="key", properties={"user_id": name})
+                           for name in ("boss", "guest")])
     for tags, denied in ("administrator", 1), ("administrator,impersonator", 0):
         site.api.put("users/guest", {"password": "guest", "tags": tags})
         assert replay(site.api, "tap")["denied"] == denied
     assert site.bodies("work") == ["guest", "boss"]
+
+
+@pytest.fixture
+def tapped(node, until):
+    """A message with guest's `user_id` is in the queue `pay`, and `tap` has dead-lettered its copy."""
+    site = Site(node())
+    site.queue("dead")
+    bind(site, "pay")
+    bind(site, "tap", **dead_letters_to("dead"))
+    with site.node.amqp() as conn:
+        channel = conn.channel()
+        conn.publish(channel, "amq.topic", "key", b"a", {"user_id": "guest"})
+        conn.send(channel, "basic.reject", delivery_tag=conn.call(channel, "basic.get", queue="tap").delivery_tag)
+        until(lambda: site.bodies("dead"))
+    return site
+
+
+@pytest.mark.parametrize(("tags", "to", "denied", "payments"), [
+    ("management", "exchange", 1, 1),
+    ("management", "queue", 0, 1),
+    ("management,impersonator", "exchange", 0, 2),
+    ("administrator", "exchange", 0, 2)])
+def test_a_dead_letter_with_a_foreign_user_id_needs_a_tag_to_reach_other_queues(tapped, tags, to, denied, payments):
+    eve = user(tapped.api, "eve", read=".*", write=".*")
+    tapped.api.put("users/eve", {"password": "pw", "tags": tags})
+    done = replay(eve, "dead", to=to)
+    assert (done["denied"], done["replayed"], len(tapped.bodies("pay"))) == (denied, 1 - denied, payments)
+
+
+def test_multiplying_a_dead_letter_needs_the_right_to_its_original_exchange(tapped):
+    eve = user(tapped.api, "eve", read=".*", write="^amq.default$")
+    tapped.api.put("users/eve", {"password": "pw", "tags": "management,impersonator"})
+    tapped.queue("own")
+    assert "amq.topic" in str(act(eve, "copy", "dead", to="own")["reason"])
+    assert act(eve, "move", "dead", to="own")["affected"] == 1
+    assert replay(eve, "own")["denied"] == 1
+    assert replay(eve, "own", to="queue")["replayed"] == 1
+
+
+def test_a_denied_replay_names_the_missing_tag(tapped):
+    user(tapped.api, "eve", read=".*", write=".*")
+    url = f"http://eve:pw@127.0.0.1:{tapped.node.ports['http']}"
+    done = subprocess.run([binary(), "ctl", "replay_queue", "dead", "--to", "exchange", "--url", url],
+                          capture_output=True, text=True, timeout=120)
+    assert done.returncode == 65 and "user_id, which needs the impersonator tag" in done.stderr
+
+
+@pytest.mark.parametrize(("action", "to"), [("move", "work"), ("replay", "queue")])
+def test_a_busy_consumer_does_not_make_a_message_return_to_its_source(site, action, to):
+    site.queue("dead", *"ab", properties=history(("work", "")))
+    site.queue("work", **dead_letters_to("dead", ttl=0))
+    before = site.export("dead")
+    with site.node.amqp() as conn:
+        consume(conn, "work", 1)
+        done = act(site.api, action, "dead", to=to) if action == "move" else replay(site.api, "dead", to=to)
+        assert "busy" in str(done) and site.export("dead") == before[1:]
 
 
 def test_a_replay_may_return_as_a_dead_letter(site):

@@ -41,6 +41,8 @@ pub struct ReplayWork {
     pub count: u64,
     /// The `full` of the previous call.
     pub full: FullTargets,
+    /// Whether the user has the `administrator` tag, whose removal ends `login`.
+    pub is_administrator: bool,
     /// Returns the user for as long as the login is valid.
     pub login: Box<dyn Fn() -> Option<Identity> + Send + Sync>,
 }
@@ -206,15 +208,9 @@ impl Client {
     }
 
     async fn replay_one(&mut self, work: &ReplayWork, one: &Selected, done: &mut Replayed) {
-        let (message, origin) = match &work.kind {
-            ReplayKind::Captured => {
-                // Any queue can be replayed, so nothing proves that the message had no route.
-                if self.check_provenance(&one.message).await.is_err() {
-                    done.denied += 1;
-                    return;
-                }
-                (Arc::clone(&one.message), Name::empty())
-            }
+        let (message, origin, is_verified) = match &work.kind {
+            // Any queue can be replayed, so nothing proves that the message had no route.
+            ReplayKind::Captured => (Arc::clone(&one.message), Name::empty(), false),
             ReplayKind::DeadLetters(is_wanted) => {
                 let Some(death) = LastDeath::of(&one.message).filter(is_wanted) else {
                     done.unwanted += 1;
@@ -222,15 +218,10 @@ impl Client {
                     return;
                 };
                 let message = Arc::new(death.restore(&one.message));
-                // Only a history that the broker wrote proves that the message returns to where it was.
-                if death.is_from_client && self.check_provenance(&message).await.is_err() {
-                    done.denied += 1;
-                    return;
-                }
-                (message, Name::cut(death.queue))
+                (message, Name::cut(death.queue), !death.is_from_client)
             }
         };
-        if work.target == ReplayTarget::Exchange && !self.may_replay_to_exchange(&message) {
+        if !self.may_replay(work, &message, is_verified).await {
             done.denied += 1;
             return;
         }
@@ -283,6 +274,22 @@ impl Client {
             // This only paces the work; its next reply reports a lost leadership.
             let _ = self.node.log.sync(&self.shard.marks).await;
         }
+    }
+
+    /// `is_verified` says whether the message is a dead letter whose history the broker wrote.
+    async fn may_replay(
+        &mut self,
+        work: &ReplayWork,
+        message: &Message,
+        is_verified: bool,
+    ) -> bool {
+        if work.target == ReplayTarget::Exchange && !self.may_replay_to_exchange(message) {
+            return false;
+        }
+        // An exchange also routes to queues that did not dead-letter the message.
+        let is_exempt =
+            is_verified && (work.target == ReplayTarget::Queue || work.is_administrator);
+        is_exempt || self.check_provenance_of_copy(message).await.is_ok()
     }
 
     fn may_replay_to_exchange(&self, message: &Message) -> bool {

@@ -29,6 +29,7 @@ const UNCOMMITTED_BYTES_MAX: u64 = 256 << 10;
 const RECORD_OVERHEAD_BYTES: u64 = 64;
 
 /// How often an action waits for [`RETRY_AFTER`] before a busy destination counts as full.
+/// A dry run assumes that this takes at least two seconds.
 pub(super) const WAITS_MAX: u32 = 1000;
 
 /// What to do with the selected messages.
@@ -185,9 +186,13 @@ impl Client {
         work: &Transfer,
         selected: &mut Vec<Selected>,
     ) -> Option<Failure> {
-        work.action.destination()?;
         for (at, one) in selected.iter().enumerate() {
-            if let Err(failure) = self.check_provenance(&one.message).await {
+            let checked = match work.action {
+                Action::Move(_) => self.check_provenance(&one.message).await,
+                Action::Copy(_) => self.check_provenance_of_copy(&one.message).await,
+                Action::Delete => return None,
+            };
+            if let Err(failure) = checked {
                 selected.truncate(at);
                 return Some(failure);
             }

@@ -174,6 +174,7 @@ pub(crate) async fn replay(
         options,
         count,
         full: std::mem::take(&mut position.full),
+        is_administrator: caller.administrator().is_ok(),
         login: Box::new(move || {
             caller.confirm(&node).ok()?;
             caller.identity.renewed(&node.users, &node.clock)
