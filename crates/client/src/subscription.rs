@@ -140,7 +140,7 @@ impl Subscription {
     }
 
     /// Sends the remaining acknowledgements and disconnects. Unacknowledged messages return to the
-    /// queue.
+    /// queue with `basic.nack`, which Menzil does not count toward a delivery limit.
     ///
     /// `Ok` means that the broker has read the acknowledgements of the last channel that had any.
     /// After an error, those messages may be delivered again. It waits at most 5 s for the broker.

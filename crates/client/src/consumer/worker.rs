@@ -141,7 +141,8 @@ impl Shared {
         }
         self.phase.send_replace(Phase::Running);
         // The slot is taken after the delivery, so that an idle queue leaves it to retries.
-        while let Some(delivery) = self.subscription.recv().await? {
+        while let Some(mut delivery) = self.subscription.recv().await? {
+            delivery.hold_until_close();
             let Some(slot) = self.slot().await else { break };
             while tasks.try_join_next().is_some() {}
             tasks.spawn(Arc::clone(self).process(delivery, slot));
@@ -164,7 +165,7 @@ impl Shared {
         match self.handle(attempt, &acknowledger, slot).await {
             Some(Outcome::Ack) => drop(acknowledger.ack()),
             Some(Outcome::Reject) => drop(acknowledger.reject()),
-            None => acknowledger.abandon(),
+            None => {}
         }
     }
 

@@ -31,7 +31,7 @@ pub struct Acknowledger {
     pub(super) shared: Arc<Shared>,
     pub(super) generation: u64,
     pub(super) tag: u64,
-    pub(super) is_settled: bool,
+    pub(super) requeues_on_drop: bool,
 }
 
 impl Delivery {
@@ -53,6 +53,13 @@ impl Delivery {
     /// See [`Acknowledger::is_stale`].
     pub fn is_stale(&self) -> bool {
         self.acknowledger.is_stale()
+    }
+
+    /// Without a decision, the message then returns when the channel ends instead of when it is
+    /// dropped, which would count toward a delivery limit.
+    #[doc(hidden)]
+    pub fn hold_until_close(&mut self) {
+        self.acknowledger.requeues_on_drop = false;
     }
 
     /// Takes the message, so that it can be passed on and acknowledged later.
@@ -88,20 +95,15 @@ impl Acknowledger {
         let _ = generations.wait_for(|now| *now != self.generation).await;
     }
 
-    /// Leaves the message to return to its queue when the channel ends.
-    pub(crate) fn abandon(mut self) {
-        self.is_settled = true;
-    }
-
     fn settle(&mut self, settlement: Settlement) -> Result<(), Error> {
-        self.is_settled = true;
+        self.requeues_on_drop = false;
         self.shared.settle(self.generation, self.tag, settlement)
     }
 }
 
 impl Drop for Acknowledger {
     fn drop(&mut self) {
-        if !self.is_settled {
+        if self.requeues_on_drop {
             let _ = self.settle(Settlement::Requeue);
         }
     }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_amqp_codec::methods::Method;
+use menzil_amqp_codec::methods::{BasicNack, Method};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -132,7 +132,7 @@ impl State {
                 shared: Arc::clone(shared),
                 generation: self.generation,
                 tag: next.tag,
-                is_settled: false,
+                requeues_on_drop: true,
             },
         })
     }
@@ -265,6 +265,12 @@ impl Driver {
                 flow.send(&mut settlements, &mut connection);
             }
             flow.cancel(&mut connection);
+            // Unlike the close, this does not count toward a delivery limit on Menzil.
+            connection.send(&Method::BasicNack(BasicNack {
+                delivery_tag: 0,
+                multiple: true,
+                requeue: true,
+            }));
             flush(&mut connection, &mut flow).await?;
             connection.close().await
         };

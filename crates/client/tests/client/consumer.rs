@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::consumer_subscription::{assert_empty, event, next, numbered, publish, subscribe};
-use crate::harness::{Broker, PATIENCE, soon};
+use crate::harness::{Broker, PATIENCE, is_menzil, soon};
 
 type Answer = oneshot::Sender<Result<(), HandlerError>>;
 
@@ -122,7 +122,7 @@ fn only_death(headers: &Table) -> Table {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn menzil_replays_a_dead_letter_and_the_next_death_is_counted() {
-    if !crate::harness::is_menzil() {
+    if !is_menzil() {
         return;
     }
     let broker = Broker::new();
@@ -206,7 +206,12 @@ async fn rejection_uses_the_dead_letter_exchange() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stop_waits_for_handlers_and_returns_the_rest() {
     let broker = Broker::new();
-    let options = broker.options().declare(Queue::new("q"));
+    let mut queue = Queue::new("q");
+    if is_menzil() {
+        // A return that counted as a failure would discard the message.
+        queue = queue.with_argument("x-delivery-limit", 0);
+    }
+    let options = broker.options().declare(queue);
     publish(&options, numbered("q", 0..3)).await;
     let (consumer, mut calls) = consume(&options, one_at_a_time(NEVER)).await;
     calls.expect("0", 1).await.send(Err("".into())).unwrap();
