@@ -236,6 +236,26 @@ def test_ctrl_c_ends_a_consumer_whose_reader_is_stuck(node, until):
     until(lambda: node.depth() >= 1000 - printed)
 
 
+@pytest.mark.parametrize("end", ["write error", "SIGINT", "SIGKILL"])
+def test_unwritten_messages_use_no_delivery_attempt(node, until, end):
+    arguments = {"x-queue-type": "quorum", "x-delivery-limit": 0}
+    conn = node.amqp()
+    conn.call(1, "queue.declare", queue="once", durable=True, arguments=arguments)
+    node.publish((b"x" * 1999 + b"\n") * 1100, "--queue", "once")
+    printed = 0
+    if end == "write error":
+        with open("/dev/full", "wb") as sink:
+            node.run("consume", "--queue", "once", stdout=sink, code=1)
+    else:
+        with node.spawn("consume", "--queue", "once") as consumer:
+            until(lambda: node.depth("once") < 100)
+            consumer.send_signal(getattr(signal, end))
+            ending(consumer)
+            printed = consumer.stdout.read().count(b"\n")
+    until(lambda: conn.call(1, "queue.declare", queue="once", passive=True).consumer_count == 0)
+    assert node.depth("once") >= 1100 - printed
+
+
 def test_a_newline_in_a_body_is_reported_once(node):
     node.publish(b'{"payload": "a\\nb"}\n' * 2, "--format", "json", "--key", "q")
     done = node.run("consume", "--queue", "q", "--count", 2)

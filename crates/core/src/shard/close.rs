@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use menzil_model::{ConnectionId, Name};
+use menzil_model::{ConnectionId, Name, Value};
 
 use super::method::NO_METHOD;
 use super::{Clients, Connection, Shard, ShardSettings};
@@ -127,6 +127,7 @@ impl Shard {
         };
         let consumers: Vec<_> = channel.consumers.values().copied().collect();
         self.hold_link_source(key, cx.log);
+        let nacks_on_close = self.clients.nacks_on_close(key);
         for consumer in consumers {
             self.remove_consumer(cx, consumer);
         }
@@ -160,6 +161,7 @@ impl Shard {
             self.replays.detach_closed_channel(parked);
         }
         let releases = self.lockout.channels.remove(&key)
+            || nacks_on_close
             || channel.link_source.is_some()
             || channel.link.as_ref().is_some_and(|link| link.releases)
             || self.clients.is_closed_by_broker(key.connection);
@@ -193,6 +195,17 @@ impl Shard {
 }
 
 impl Clients {
+    /// Whether a consumer has asked that the end of its channel count as no failed delivery.
+    fn nacks_on_close(&self, key: ChannelKey) -> bool {
+        self.channels
+            .get(&key)
+            .into_iter()
+            .flat_map(|channel| channel.consumers.values())
+            .filter_map(|id| self.consumers.get(id))
+            .filter_map(|consumer| consumer.arguments.find(b"x-menzil-nack-on-close"))
+            .any(|value| matches!(value, Value::Bool(true)))
+    }
+
     pub(super) fn is_closed_by_broker(&self, connection: ConnectionId) -> bool {
         (self.connections.get(&connection)).is_some_and(|connection| connection.is_interrupted)
     }

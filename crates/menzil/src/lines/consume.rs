@@ -76,6 +76,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let output = Output::new(arguments.format).map_err(|error| write_failure(&error))?;
     let mut options = SubscriptionOptions::new(&arguments.queue);
     options.prefetch = PREFETCH;
+    // A kill or a lost connection must not use up the attempts of unwritten messages.
+    options.arguments.insert("x-menzil-nack-on-close", true);
     let stream = arguments.offset.clone().map(|start| {
         options.arguments.insert(OFFSET, start);
         Stream {
@@ -151,7 +153,8 @@ impl Printer {
     /// Prints `first` and the messages that have already arrived.
     async fn print(&mut self, first: Delivery) -> io::Result<()> {
         let (mut acknowledgers, mut next) = (Vec::new(), Some(first));
-        while let Some(delivery) = next.take() {
+        while let Some(mut delivery) = next.take() {
+            delivery.hold_until_close();
             self.may_have_duplicates |=
                 self.stream.is_none() && delivery.redelivered && self.has_lost_channel();
             let (message, acknowledger) = delivery.into_parts();
@@ -177,7 +180,7 @@ impl Printer {
             result = self.output.write() => result,
             () = give_up => Ok(()),
         };
-        // The others are dropped, which requeues them.
+        // The others return to the queue when the subscription closes.
         let written = acknowledgers.into_iter().take(self.output.take_written());
         for acknowledger in written {
             self.may_have_duplicates |= acknowledger.ack().is_err();
