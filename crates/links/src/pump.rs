@@ -3,6 +3,7 @@
 //! The source stays connected while the destination is replaced, so an outage there causes no
 //! redelivery, which would count against the source queue's delivery limit.
 
+mod excess;
 mod streams;
 
 use std::pin::Pin;
@@ -27,6 +28,7 @@ use crate::status::State;
 use crate::task::{Backoff, Context, Order, Side, until};
 use crate::window::{Refusal, Window};
 
+use excess::Excess;
 pub(crate) use streams::KnownStreams;
 
 /// How long a link that stops waits for the confirms of what it has sent.
@@ -72,6 +74,7 @@ pub(crate) struct Pump {
     link_id: Option<u64>,
     destination: Destination,
     window: Window,
+    excess: Excess,
     backoff: Backoff,
     /// When refused messages are sent again.
     retry_at: Option<Instant>,
@@ -143,6 +146,12 @@ impl Pump {
     pub(crate) async fn connect(cx: &Arc<Context>, remaining: Option<u64>) -> Result<Self, String> {
         let destination = open_destination(Arc::clone(cx), Duration::ZERO).await;
         let destination = destination.map_err(|fault| cx.describe(Side::Destination, &fault))?;
+        // A migration takes no message that it cannot store, because a return can discard it.
+        if cx.spec.imports_from_remote_source()
+            && let Err(why) = destination.room()
+        {
+            return Err(cx.describe(Side::Destination, &why.into()));
+        }
         let pump = Self::with_source(cx, destination, remaining).await;
         pump.map_err(|fault| cx.describe(Side::Source, &fault))
     }
@@ -203,6 +212,7 @@ impl Pump {
             link_id: None,
             destination: Destination::Up(destination),
             window: Window::new(prefetch.into()),
+            excess: Excess::default(),
             backoff: Backoff::new(spec.options.reconnect_delay),
             retry_at: None,
             pace: Pace::new(spec.options.rate_limit),
@@ -266,7 +276,7 @@ impl Pump {
                 .acknowledge(if has_sent { 0 } else { ACKS_AT_ONCE })
                 .await?;
             let wake_at = self.report(is_behind.then(Instant::now).or(send_at));
-            let reads = self.window.has_room();
+            let reads = self.may_read();
             tokio::select! {
                 biased;
                 ending = &mut interrupted => return Ok(ending),
@@ -291,6 +301,16 @@ impl Pump {
                 (deliveries, answers) = (Vec::new(), Vec::new());
             }
         }
+    }
+
+    /// A Menzil source can wait, because it counts no return by a link as a failed delivery.
+    fn may_read(&mut self) -> bool {
+        let bytes = self.window.excess_bytes();
+        if bytes > 0 && self.source.has_ids() {
+            return false;
+        }
+        self.excess.set(bytes);
+        self.window.has_room() && self.excess.may_grow(&self.cx.opener.node)
     }
 
     async fn consume_if_wanted(&mut self) -> Result<(), Fault> {
@@ -565,7 +585,7 @@ impl Pump {
         self.cx.link.status.lock().set_rate(before, now - since);
         self.is_busy = forwarded > before || self.window.len() > 0;
         // Replies pile up while the source is not read.
-        if self.window.has_room() {
+        if self.may_read() {
             self.source
                 .send(Request::QueueDeclare(self.queue.declare(true)))
                 .await?;

@@ -10,7 +10,7 @@ use menzil_core::Publish;
 use menzil_core::forwarding::RESENT;
 use menzil_model::Properties;
 
-/// The source is not read while the window holds this much.
+/// What a link may hold regardless of other links.
 const BYTES_MAX: u64 = 16 << 20;
 /// What one batch holds at most, besides its last message.
 const BATCH_BYTES_MAX: u64 = 256 << 10;
@@ -82,9 +82,13 @@ impl Window {
         self.entries.len()
     }
 
-    /// A source that keeps to the prefetch count is always read, so that its end is noticed.
+    /// True while the source keeps to the prefetch count, so that its end is noticed.
     pub(crate) fn has_room(&self) -> bool {
-        self.bytes < BYTES_MAX && self.entries.len() <= self.count_max
+        self.entries.len() <= self.count_max
+    }
+
+    pub(crate) fn excess_bytes(&self) -> u64 {
+        self.bytes.saturating_sub(BYTES_MAX)
     }
 
     pub(crate) fn in_flight(&self) -> usize {

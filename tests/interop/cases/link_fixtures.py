@@ -129,9 +129,11 @@ class Wire:
     """A TCP relay on loopback that can be cut. `garbage` replaces what the server sends.
 
     With `drops`, the "requests" or the "answers" are lost until the next cut.
+    With `is_foreign`, a link does not recognise the server as Menzil.
     """
 
-    def __init__(self, site):
+    def __init__(self, site, is_foreign=False):
+        self.is_foreign = is_foreign
         self.target, self.sockets, self.is_up, self.garbage = (site.server.host, site.server.port), [], True, None
         self.drops = None
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -157,6 +159,8 @@ class Wire:
     def _copy(self, source, sink, is_answer):
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
+                if self.is_foreign:
+                    data = data.replace(b"menzil.message_ids", b"others.message_ids")
                 if self.drops != ("answers" if is_answer else "requests"):
                     sink.sendall(is_answer and self.garbage or data)
         with contextlib.suppress(OSError):

@@ -9,7 +9,7 @@ import time
 
 import pytest
 from command_line import binary
-from link_fixtures import ALL, Site, Wire, across, ends, numbers, until
+from link_fixtures import ALL, Site, Wire, across, ends, numbers, settled, until
 from migration import migrate
 from mqtt_node import node  # noqa: F401
 from tls_fixtures import complaint, pki  # noqa: F401
@@ -142,6 +142,23 @@ def test_a_blocked_destination_holds_a_bounded_amount(here, there):
     assert here.reaches(blocked_status="blocked")["pending"] < 30 and here.length("a") > 15
     there.api.put("watermarks", {"memory_high_watermark": 0.6})
     until(lambda: there.length("b") == 60)
+
+
+def test_deliveries_of_another_broker_are_read_up_to_an_eighth_of_the_watermark(here, there):
+    there.declare("a")
+    there.publish("a", [b"x" * (1 << 20)] * 80)
+    here.declare("b", {"x-max-length": 0, "x-overflow": "reject-publish"})
+    here.api.put("watermarks", {"memory_high_watermark": "320 MiB"})
+    wire = Wire(there, is_foreign=True)
+    # The second shovel needs the memory of the first.
+    for name in "first", "second":
+        here.shovel(name, src_uri=wire.uri, src_queue="a", dest_queue="b")
+        until(lambda name=name: here.status(name).get("pending", 0) >= 56)
+        settled(lambda name=name: here.status(name)["pending"])
+        assert here.status(name)["pending"] < 60
+        here.api.delete(f"parameters/shovel/%2F/{name}")
+        until(lambda: there.length("a") == 80)
+    wire.close()
 
 
 @pytest.mark.parametrize(("mode", "left"), [("on-confirm", 1), ("on-publish", 0), ("no-ack", 0)])

@@ -1,0 +1,42 @@
+//! The memory that links share for deliveries that exceed their own limit.
+//!
+//! RabbitMQ closes a connection that is not read for 30 seconds, and counts that against the
+//! delivery limit of every unacknowledged message. So a link reads all that it has asked for.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use menzil_node::driver::Node;
+
+/// The links must not raise the memory alarm, which would block their own destinations.
+const WATERMARK_DIVISOR: u64 = 8;
+
+/// The sum for all links. Like the watermark, it covers the whole process.
+static TOTAL_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// One link's part of the total.
+#[derive(Default)]
+pub(super) struct Excess {
+    bytes: u64,
+}
+
+impl Excess {
+    pub(super) fn set(&mut self, bytes: u64) {
+        if bytes != self.bytes {
+            // The addition wraps too, so it also subtracts.
+            TOTAL_BYTES.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+            self.bytes = bytes;
+        }
+    }
+
+    pub(super) fn may_grow(&self, node: &Node) -> bool {
+        self.bytes == 0
+            || TOTAL_BYTES.load(Ordering::Relaxed)
+                < node.alarms.reading().memory_limit / WATERMARK_DIVISOR
+    }
+}
+
+impl Drop for Excess {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
