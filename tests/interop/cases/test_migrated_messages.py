@@ -77,6 +77,32 @@ def test_a_migration_reaches_every_queue_and_ends_while_publishers_continue(brok
     assert target.api.get("parameters/shovel") == []
 
 
+def test_a_blocked_target_takes_no_message(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *numbers(5), **QUORUM)
+    migrate(*words, "--apply")
+    target.api.put("watermarks", {"memory_high_watermark": 0})
+    until(lambda: target.api.get("nodes")[0]["mem_alarm"])
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        assert any("low on memory" in line for line in command.stdout)
+        ready = source.api.get("queues/%2F/q")["messages_ready"]
+        target.api.put("watermarks", {"memory_high_watermark": 0.6})
+        command.communicate()
+    assert (ready, command.returncode, target.bodies("q")) == (5, 0, numbers(5))
+
+
+def test_few_messages_are_taken_at_once_from_a_queue_with_a_delivery_limit(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *["x" * (1 << 19)] * 12, **QUORUM)
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        [consumer] = until(lambda: source.api.get("consumers"))
+        target.api.delete("policies/%2F/limit")
+        command.communicate()
+    assert (consumer["prefetch_count"], command.returncode) == (8, 0)
+
+
 def test_the_backlog_of_an_mqtt_session_is_reported_as_remaining(brokers):
     source, _, words = brokers
     client = rawmqtt.Client.connect(source.node.host, source.node.mqtt_port, "device", clean=False)

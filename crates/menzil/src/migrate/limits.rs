@@ -14,6 +14,10 @@ const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 /// How many lost connections may return messages to a queue with a delivery limit.
 pub(super) const DISCONNECTS_MAX: u64 = 3;
 
+/// What a shovel takes at once from a queue with a delivery limit.
+const PREFETCH_COUNT_MAX: u64 = 100;
+const PREFETCH_BYTES: u64 = 4 << 20;
+
 /// The delivery limit of a quorum queue on the source.
 #[derive(Clone, Copy)]
 pub(super) struct DeliveryLimit {
@@ -49,6 +53,15 @@ impl DeliveryLimit {
     pub(super) fn is_too_low(self) -> bool {
         self.is_enforced && self.count < DISCONNECTS_MAX
     }
+}
+
+/// The prefetch count for a queue with a delivery limit, from its average message size.
+pub(super) fn prefetch_count(listed: &Value) -> u64 {
+    PREFETCH_BYTES
+        .saturating_mul(number(listed, "messages").unwrap_or(0))
+        .checked_div(number(listed, "message_bytes").unwrap_or(0))
+        .unwrap_or(PREFETCH_COUNT_MAX)
+        .clamp(1, PREFETCH_COUNT_MAX)
 }
 
 /// How many more messages the queue takes. `None` without a length limit, or if consumers make room.

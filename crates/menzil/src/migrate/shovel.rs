@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::Arguments;
-use super::limits::{DISCONNECTS_MAX, DeliveryLimit, room_of};
+use super::limits::{DISCONNECTS_MAX, DeliveryLimit, prefetch_count, room_of};
 use super::source::{Source, describe, flag, items, key, number, text};
 use crate::{Failure, print};
 
@@ -283,11 +283,17 @@ impl<'a> Moving<'a> {
         } else {
             json!({})
         };
+        // Another count would restart the shovel, and reset its count of disconnects.
+        let prefetch = match &stored {
+            Some(stored) => number(stored, "src-prefetch-count"),
+            None => has_delivery_limit.then(|| prefetch_count(source.listed)),
+        };
         let value = json!({
             "src-uri": format!("{start}/{}{query}", escaped(vhost)),
             "src-queue": queue,
             "src-queue-args": arguments,
             "src-predeclared": true,
+            "src-prefetch-count": prefetch,
             "dest-uri": format!("amqp:///{}", escaped(vhost)),
             "dest-queue": queue,
             "dest-predeclared": true,
