@@ -20,6 +20,7 @@ from tls_fixtures import Pki
 
 import rawamqp
 import rawmqtt
+import rawresp
 from cluster import Cluster, Node
 
 PLAIN = [(Amqp, "amqp"), (Amqp1, "amqp"), (Mqtt, "mqtt"), (Resp, "resp"), (Stomp, "stomp"), (WebStomp, "stomp-ws"),
@@ -246,6 +247,20 @@ def test_a_drained_leader_confirms_the_clients_that_cannot_move(cluster, pki):
     confirmed = {one.name: one.confirms() for one in publishers}
     until(lambda: None not in stored(cluster.leader(), publishers).values(), "the next leader")
     assert confirmed == stored(cluster.leader(), publishers)
+
+
+def test_an_entry_node_passes_on_the_last_confirms_of_a_replaced_leader(cluster, pki):
+    cluster.wait_until_replicated()
+    leader = cluster.leader()
+    [publisher] = connect(cluster.followers()[0], pki, [(Resp, "resp")])
+    # The confirms wait behind a reply that does not fit into the socket's buffers.
+    publisher.write(rawresp.request("ECHO", bytes(5_000_000)) + publisher.frames(1) * COUNT)
+    until(lambda: stored(leader, [publisher])[publisher.name], "the messages")
+    with subprocess.Popen([leader.binary, "ctl", "--data-dir", leader.data, "drain", "--force"]):
+        until(lambda: cluster.leader() is not leader, "the next leader")
+        confirmed = publisher.confirms()
+    leader.ctl("revive")
+    assert confirmed == until(lambda: stored(cluster.leader(), [publisher])[publisher.name], "the count")
 
 
 @pytest.mark.parametrize("is_follower", [False, True])

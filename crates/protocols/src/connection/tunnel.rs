@@ -14,6 +14,7 @@ use std::time::Duration;
 use menzil_base::tls::READ_BYTES;
 use menzil_base::transport::{Reader, Writer};
 use menzil_model::Name;
+use menzil_node::cluster::Cluster;
 use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::slot::lost_leader_text;
 use menzil_node::tunnel_message::TunnelMessage;
@@ -25,6 +26,8 @@ use super::pipe::{Pipe, close_write};
 use super::state::{CLOSED_BY_PEER, with_buffer};
 use super::{ConnectionState, Handler, blocked};
 
+/// How long a replaced leader may take to send its last output.
+const OUTPUT_PATIENCE: Duration = Duration::from_secs(3);
 /// How long the leader may take to finish its current frame when the tunnel is to close.
 const FRAME_PATIENCE: Duration = Duration::from_millis(250);
 /// How long the client may then take to read what is pending.
@@ -99,19 +102,42 @@ impl Tunnel {
         let state = handler.state();
         let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
         let cluster = node.cluster.as_ref()?;
-        while !cluster.has_replaced(self.vhost.as_bytes(), self.leader) {
+        loop {
+            if cluster.has_replaced(self.vhost.as_bytes(), self.leader) {
+                let finished = self.finish_output(cluster, handler, &link);
+                let _ = Box::pin(timeout(OUTPUT_PATIENCE, finished)).await;
+                break;
+            }
             if let Some(cause) = closing::stop_or_drain(handler.state()) {
                 Box::pin(self.finish_input(handler, &link)).await;
                 return Some(cause.text().to_owned());
             }
             tokio::select! {
-                            () = poll_fn(|cx| self.poll_copy(cx, handler, &link)) => break,
-                            () = link.wake.notified() => {}
-            () = node.stopped() => {}
-                        }
+                () = poll_fn(|cx| self.poll_copy(cx, handler, &link)) => break,
+                () = link.wake.notified() => {}
+                () = node.stopped() => {}
+            }
         }
         let is_orderly = self.has_client_left || self.has_leader_closed;
         (!is_orderly).then(|| lost_leader_text(&self.vhost))
+    }
+
+    /// Copies until a replaced leader has closed or is unreachable. This node can learn of the next
+    /// leader before it has read the last confirms.
+    async fn finish_output(
+        &mut self,
+        cluster: &Cluster,
+        handler: &mut impl Handler,
+        link: &ConnectionHandle,
+    ) {
+        let interval = Duration::from_millis(closing::CHECK_INTERVAL_MS);
+        loop {
+            let is_alive = cluster.view().alive.contains(&self.leader);
+            let copied = poll_fn(|cx| self.poll_copy(cx, handler, link));
+            if timeout(interval, copied).await.is_ok() || !is_alive {
+                return;
+            }
+        }
     }
 
     /// Copies until the leader has executed and confirmed the input that has arrived.
