@@ -31,6 +31,7 @@ mod unroutable;
 mod words;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use menzil_core::{ConsumerProgress, QueueView};
 use menzil_ingest::Ingest;
@@ -40,6 +41,8 @@ use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 use parking_lot::{Mutex, MutexGuard, RwLock};
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::finding;
 pub(crate) use backup::BackupSample;
@@ -51,12 +54,14 @@ pub(crate) use report::Report;
 
 /// The time between examinations, which the thresholds assume.
 pub(crate) const SAMPLE_SECONDS: u64 = 5;
+/// How long a request waits for the first examination after a start.
+const FIRST_REPORT_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The latest report, and what the rules remember between examinations.
 #[derive(Default)]
 pub(crate) struct Doctor {
     state: Mutex<State>,
-    report: RwLock<Arc<Report>>,
+    report: watch::Sender<Option<Arc<Report>>>,
     /// Separate from `state`, so that listing consumers does not wait for an examination.
     consumers: RwLock<Map<ShardId, consumers::Tracks>>,
 }
@@ -108,8 +113,11 @@ impl Doctor {
         }
     }
 
-    pub(crate) fn report(&self) -> Arc<Report> {
-        Arc::clone(&self.report.read())
+    /// The latest report, or `None` if the first examination does not finish in time.
+    pub(crate) async fn report(&self) -> Option<Arc<Report>> {
+        let mut reports = self.report.subscribe();
+        let _ = timeout(FIRST_REPORT_PATIENCE, reports.wait_for(Option::is_some)).await;
+        self.report.borrow().clone()
     }
 
     /// What a consumer is doing, from its samples and its current counters.
@@ -187,7 +195,7 @@ impl Examination<'_> {
         links::examine(links, &mut report);
         backup.examine(node, now, &mut report);
         *self.doctor.consumers.write() = consumers;
-        *self.doctor.report.write() = Arc::new(report);
+        self.doctor.report.send_replace(Some(Arc::new(report)));
     }
 }
 

@@ -23,7 +23,9 @@ pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: 
     if let Some(name) = only {
         caller.check_sees(&admin.node, name)?;
     }
-    let report = admin.doctor.report();
+    let report = admin.doctor.report().await.ok_or_else(|| {
+        ApiError::unavailable("the node has not finished its first examination; try again")
+    })?;
     let mut diagnosis = report.diagnosis(caller.has(Tag::Monitoring), |vhost| {
         only.is_none_or(|name| name.as_bytes() == vhost.as_bytes()) && caller.sees(vhost)
     });
