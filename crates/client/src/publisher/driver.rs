@@ -268,7 +268,9 @@ impl Driver {
             unknown
         });
         if lacks_room {
-            if error.text.starts_with(STREAM_FULL) && unknown == 0 {
+            // The deadline of a close could interrupt another attempt and leave its outcome unknown.
+            let is_closing = self.0.state.lock().close_at.is_some();
+            if (is_closing || error.text.starts_with(STREAM_FULL)) && unknown == 0 {
                 return Err(error);
             }
             tokio::time::sleep(NO_ROOM_DELAY).await;

@@ -25,10 +25,12 @@ use crate::Failure;
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// Collected failures are printed after this long without an outcome.
 const QUIET: Duration = Duration::from_secs(1);
-/// How long an interrupted run waits for the confirms of what it has sent.
+/// How long a run waits for the broker's answers after an interrupt, or for its last retry.
 const GRACE: Duration = Duration::from_secs(2);
 /// How long it waits for the response to an import, which may itself wait for consumers.
 const IMPORT_GRACE: Duration = Duration::from_secs(10);
+/// The reply code of an import that found no room (ADR 0044).
+const NO_ROOM: u16 = 405;
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -268,8 +270,10 @@ impl Run {
 
     /// Disconnects, which gives every open message an outcome.
     pub(super) async fn close(&self, result: &Result<(), Stop>) {
-        let waits =
-            matches!(result, Err(Stop::Interrupted)) && self.publisher.snapshot().is_connected;
+        let snapshot = self.publisher.snapshot();
+        let is_retrying = snapshot.error.and_then(|error| error.reply_code) == Some(NO_ROOM);
+        let is_interrupted = matches!(result, Err(Stop::Interrupted));
+        let waits = snapshot.is_connected && (is_interrupted || is_retrying);
         let grace = if waits { GRACE } else { Duration::ZERO };
         let _ = self.publisher.close(grace).await;
     }
