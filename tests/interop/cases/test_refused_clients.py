@@ -152,6 +152,19 @@ def test_queues_first_read_with_a_cleared_password_are_on_hold_after_a_crash(bro
     assert on_hold(broker.api()) == {"polled", "consumed"}
 
 
+def test_a_policy_that_adds_an_expiry_holds_the_queues_read_with_a_cleared_password(broker, amqp):  # noqa: F811
+    conn = amqp(broker, **LOGIN)
+    broker.ctl("clear_password", "app")
+    for queue in "consumed", "unread":
+        declare(conn, 1, queue)
+    conn.call(1, "basic.consume", queue="consumed")
+    broker.ctl("set_policy", "expiry", ".*", '{"expires": 3600000}')
+    declare(conn, 1, "later")
+    broker.kill()
+    broker.start()
+    assert on_hold(broker.api()) == {"consumed"}
+
+
 def test_a_cleared_password_begins_holds_also_for_clients_that_leave_later(broker, amqp):  # noqa: F811
     conn = amqp(broker, **LOGIN)
     for queue in "idle", "polled":

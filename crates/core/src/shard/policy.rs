@@ -193,6 +193,7 @@ impl Shard {
                         id,
                     );
                     self.journal_users(id, cx.log);
+                    self.hold_for_outdated_logins(id, cx.log);
                     self.drop_overflow(cx, id, DROPPED_PER_CALL);
                     let excess = self.queues.find_overflow_entries(
                         &self.clients,

@@ -2,8 +2,10 @@
 //!
 //! Invariant: such a connection ends no hold, because its client could not log in again.
 
-use menzil_model::{ConnectionId, Name};
+use menzil_model::{ConnectionId, Name, QueueId};
 
+use super::is_at_risk;
+use crate::api::Log;
 use crate::shard::Shard;
 
 impl Shard {
@@ -23,6 +25,26 @@ impl Shard {
             } else {
                 self.lockout.outdated_logins.remove(id);
             }
+        }
+    }
+
+    /// Puts a queue on hold if a marked connection's user reads it. Call it when a policy may have
+    /// added an expiry.
+    pub(in crate::shard) fn hold_for_outdated_logins(&mut self, id: QueueId, log: &mut dyn Log) {
+        let Some(queue) = self.queues.by_id.get(&id).filter(|queue| is_at_risk(queue)) else {
+            return;
+        };
+        let has_outdated_reader = self
+            .lockout
+            .outdated_logins
+            .iter()
+            .filter_map(|connection| self.clients.connections.get(connection))
+            .any(|open| {
+                self.lockout.users.has_reader(id, &open.user)
+                    && !self.is_user_replaced(&queue.definition.name, &open.user)
+            });
+        if has_outdated_reader {
+            self.hold_queue(id, log);
         }
     }
 

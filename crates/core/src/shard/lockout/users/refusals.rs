@@ -69,7 +69,7 @@ impl QueueUsers {
         }
     }
 
-    fn has_reader(&self, id: QueueId, name: &Name) -> bool {
+    pub(in crate::shard::lockout) fn has_reader(&self, id: QueueId, name: &Name) -> bool {
         self.of(id)
             .iter()
             .any(|user| user.is_reader && user.name == *name)
