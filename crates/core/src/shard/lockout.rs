@@ -1,8 +1,8 @@
 //! Keeps the queues and MQTT sessions of clients that the broker has locked out (ADR 0043).
 //!
-//! A stop or a drain locks out all clients. A lost permission locks out one, and puts its durable
-//! queues *on hold* until they have a consumer again. Invariant: nothing expires during a lockout,
-//! and a queue on hold or the source of a link is neither expired nor auto-deleted.
+//! A stop, a drain or a move locks out all clients. A lost permission locks out one, and puts its
+//! durable queues *on hold* until they have a consumer again. Invariant: nothing expires during a
+//! lockout, and a queue on hold or the source of a link is neither expired nor auto-deleted.
 
 mod link_holds;
 mod logins;

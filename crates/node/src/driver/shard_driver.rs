@@ -162,9 +162,13 @@ impl ShardDriver {
         let now_ms = self.now_ms(node);
         state.shard.set_arrival_time(now_ms);
         state.shard.set_trace_time(now_ms);
+        let is_moving = self
+            .marks
+            .leadership()
+            .is_some_and(|one| !one.admits_clients());
         state.shard.set_locked_out(
             now_ms,
-            node.maintenance.locks_out(),
+            is_moving || node.maintenance.locks_out(),
             node.maintenance.is_redirecting(),
         );
         let mut log = node.log.of(self.id, &self.marks);

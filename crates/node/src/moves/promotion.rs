@@ -94,6 +94,7 @@ pub(crate) fn start_shard(
             Err(why)
         }
     };
+    shard.renew_due_sessions(now_ms, log);
     if let Err(why) = &imported {
         log::error(
             "cannot import the state of the previous leader; continuing as after its crash",

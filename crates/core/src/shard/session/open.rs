@@ -364,6 +364,21 @@ impl Shard {
         self.queues.reset_queue_timer(id);
     }
 
+    /// After a move, renews the sessions that would expire before a client that has waited for the
+    /// new leader can log in.
+    #[doc(hidden)]
+    pub fn renew_due_sessions(&mut self, now: u64, log: &mut dyn Log) {
+        const LOGIN_MS: u64 = 1000;
+        let ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
+        for id in ids {
+            if let Some(session) = self.queues.session_by_id(id)
+                && session_expires_at(&session.state).is_some_and(|at| at <= now + LOGIN_MS)
+            {
+                self.renew_session(now, id, log, &mut Vec::new());
+            }
+        }
+    }
+
     /// Restarts the expiry interval of an offline session. Its will stays due at the same time.
     #[doc(hidden)]
     pub fn renew_session(

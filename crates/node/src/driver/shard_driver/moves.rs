@@ -103,6 +103,8 @@ impl ShardDriver {
         clients: &[(ConnectionId, ClientId)],
     ) -> Option<(ShardExport, Totals)> {
         let (cluster, leadership) = node.cluster.as_ref().zip(self.marks.leadership())?;
+        // Only a batch tells the shard of the lockout, after which `x-expires` begins again.
+        drop(self.batch(node));
         let mut state = self.state.lock();
         if leadership.is_over() {
             return None;
