@@ -105,7 +105,7 @@ impl Relays {
         }
     }
 
-    /// Keeps the user's clients from continuing on another leader. A client that has a leader is
+    /// Closes the user's clients that wait for another leader. A client that has a leader is
     /// closed by that leader.
     pub fn close_of_user(&self, user: &[u8], reason: &str) {
         for client in self.clients.lock().values_mut() {

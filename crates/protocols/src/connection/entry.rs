@@ -34,7 +34,7 @@ use self::upstream::{Stage, Upstream};
 use self::wait::Wait;
 use super::closing::{self, ArrivedInput};
 use super::state::{CLOSED_BY_PEER, with_buffer};
-use super::{ConnectionState, Handler, ServerClose, arm, blocked};
+use super::{ConnectionState, Handler, arm, blocked};
 use crate::handover::Ticket;
 
 pub(crate) use opening::{MovedClient, accept_offer};
@@ -75,7 +75,7 @@ struct ResumableTunnel {
     /// While input is held up: when to check next whether the client is gone.
     stall_check_ms: Option<u64>,
     /// This node closes the client, once the leader has executed and confirmed that input.
-    closing: Option<Box<(ServerClose<'static>, ArrivedInput)>>,
+    closing: Option<Box<(String, ArrivedInput)>>,
 }
 
 impl ResumableTunnel {
@@ -98,8 +98,8 @@ impl ResumableTunnel {
             }
         };
         let end = match self.closing.as_deref() {
-            Some((cause, _)) if self.downstream.why_left().is_none() => {
-                End::Forced(cause.text().to_owned())
+            Some((reason, _)) if self.downstream.why_left().is_none() => {
+                End::Forced(reason.clone())
             }
             Some(_) | None => end,
         };
@@ -158,7 +158,6 @@ impl ResumableTunnel {
 
     /// Acts on what other tasks have changed: an offer, the cluster, a drain or a stop.
     fn review<R>(&mut self, state: &ConnectionState<R>) -> Result<(), End> {
-        let node = &state.node;
         if self.closing.is_none()
             && let Some(cause) = closing::stop_or_drain(state)
         {
@@ -169,10 +168,10 @@ impl ResumableTunnel {
                 return Err(forced());
             }
             self.upstream.announce_close();
-            self.closing = Some(Box::new((cause, input)));
+            self.closing = Some(Box::new((cause.text().to_owned(), input)));
         }
         if let Some(reason) = state.link.take_closing() {
-            return Err(End::Forced(reason.into()));
+            self.close_for_operator(state, reason.into())?;
         }
         let now_ms = state.now_ms();
         // The leader's last messages come before any conclusion from its absence.
@@ -183,11 +182,30 @@ impl ResumableTunnel {
             }
             self.upstream.on_offer(now_ms, *offer)?;
         }
-        self.review_wait(node, now_ms)
+        self.review_wait(state, now_ms)
+    }
+
+    /// During a move, the next leader first executes the arrived input. Otherwise the tunnel ends.
+    fn close_for_operator<R>(
+        &mut self,
+        state: &ConnectionState<R>,
+        reason: String,
+    ) -> Result<(), End> {
+        if self.closing.is_some() {
+            return Ok(());
+        }
+        match (self.upstream.stage(), ArrivedInput::of_tunnel(state)) {
+            (Stage::Paused | Stage::Moved | Stage::Lost { was_paused: true }, Some(input)) => {
+                self.closing = Some(Box::new((reason, input)));
+                Ok(())
+            }
+            _ => Err(End::Forced(reason)),
+        }
     }
 
     /// Starts, limits or ends the wait for a leader.
-    fn review_wait(&mut self, node: &Node, now_ms: u64) -> Result<(), End> {
+    fn review_wait<R>(&mut self, state: &ConnectionState<R>, now_ms: u64) -> Result<(), End> {
+        let node = &state.node;
         let cluster = node.cluster.as_ref().ok_or(End::Lost)?;
         self.reviewed = self.upstream.stage();
         let (vhost, view) = (self.registration.vhost(), cluster.view());
@@ -202,7 +220,7 @@ impl ResumableTunnel {
             return Err(End::Forced(format!("vhost '{vhost}' is deleted")));
         }
         if is_waiting && let Some(reason) = self.registration.closing() {
-            return Err(End::Forced(reason.into()));
+            self.close_for_operator(state, reason.into())?;
         }
         self.upstream.set_replaced(now_ms, is_replaced)?;
         if self.upstream.take_resumed() {
@@ -250,18 +268,18 @@ impl ResumableTunnel {
     ) -> Result<bool, End> {
         let now_ms = state.now_ms();
         self.upstream.poll_control(cx, now_ms)?;
-        if let Some((cause, input)) = self.closing.as_deref()
+        if let Some((reason, input)) = self.closing.as_deref()
             && input.is_overdue(state)
         {
             closing::log_unfinished(state);
-            return Err(End::Forced(cause.text().to_owned()));
+            return Err(End::Forced(reason.clone()));
         }
         if let Some(ticket) = self.upstream.take_new_ticket() {
             let user = Ticket::decode(ticket).and_then(|ticket| voucher::user(&ticket.voucher));
             self.registration.set_user(user);
         }
         if self.upstream.stage() != self.reviewed {
-            self.review_wait(&state.node, now_ms)?;
+            self.review_wait(state, now_ms)?;
         }
         let has_read = self.pass_output(cx, state, now_ms) | self.pass_input(cx, state, now_ms);
         let held = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
@@ -377,7 +395,7 @@ impl ResumableTunnel {
         if self.stall_check_ms.is_none() && limit_ms.is_some_and(|limit_ms| silent_ms > limit_ms) {
             (self.downstream).abandon(&state.link, "the client fell silent during a leader change");
         }
-        self.review_wait(&state.node, now_ms)
+        self.review_wait(state, now_ms)
     }
 }
 
