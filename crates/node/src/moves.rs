@@ -18,8 +18,6 @@ mod transport;
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_model::{ConnectionId, Name};
-
 pub use crate::driver::move_request::{Exported, MoveRequest};
 pub use crate::driver::move_state::{MovedClient, Promotion};
 pub use hand_over::{hand_over, interrupt_in_process_clients};
@@ -28,7 +26,6 @@ pub(crate) use outgoing::{Plan, begin};
 pub use promotion::on_promotion;
 pub(crate) use promotion::{report_loss, start_shard, take_clients};
 
-use crate::access::PermissionCheck;
 use crate::cluster::Cluster;
 use crate::driver::Node;
 
@@ -53,18 +50,4 @@ pub(crate) fn apply_feature_level(node: &Node) {
 fn step_patience(node: &Node, connections: usize) -> Duration {
     let for_connections_ms = (connections as u64).min(5000);
     Duration::from_millis(node.settings.cluster_node_timeout_ms.max(1000) + for_connections_ms)
-}
-
-/// How much longer a connection may take to quiesce, because its input can wait for a backend.
-fn backend_patience(node: &Node, vhost: &Name, id: ConnectionId) -> Duration {
-    /// The other clients are paused meanwhile, and a drain waits only 20 seconds.
-    const SECONDS_MAX: u64 = 10;
-    let access = PermissionCheck::virtual_host(vhost.as_bytes());
-    let link = node.connections.lock().get(&id).cloned();
-    match link.and_then(|link| link.identity()) {
-        Some(identity) if identity.authority.answer(access).is_none() => {
-            Duration::from_secs(node.settings.auth_timeout_seconds.min(SECONDS_MAX))
-        }
-        _ => Duration::ZERO,
-    }
 }

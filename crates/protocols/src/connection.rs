@@ -172,7 +172,7 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
         None
     }
 
-    /// Whether all that was decoded is executed, so that a move can begin.
+    /// Whether all that was decoded is executed or can be handed over, so that a move can begin.
     fn can_suspend(&self) -> bool {
         false
     }
@@ -277,6 +277,12 @@ pub(crate) fn catch_up(handler: &mut impl Handler) {
     // Input may be ready before the timer is.
     review_if_expired(handler);
     handler.review_permissions();
+}
+
+/// Whether input waits for a permission lookup. The connection handles all other events meanwhile.
+fn awaits_backend(handler: &mut impl Handler) -> bool {
+    handler.guard().is_some_and(|guard| guard.has_unknown())
+        && (!handler.awaits_close_reply() || handler.has_waiting_input())
 }
 
 fn review_if_expired(handler: &mut impl Handler) {
@@ -429,24 +435,18 @@ impl<H: Handler> Task<H> {
             if self.0.handle_alarms() {
                 continue;
             }
-            if let Some(guard) = self.0.guard().filter(|guard| guard.has_unknown()) {
-                let outcome = Box::pin(guard.look_up()).await;
-                self.after_lookup(outcome);
-                // A move or a close must not wait for the lookups of further input.
-                events.read_last();
-                continue;
-            }
-            if self.0.resume() {
+            if !awaits_backend(&mut self.0) && self.0.resume() {
                 yields = true;
                 continue;
             }
             if is_asked_to_move && closing.is_none() && suspension::can_answer(&mut self.0) {
                 is_asked_to_move = false;
+                events.unregister();
                 Box::pin(suspension::take_part(&mut self.0)).await;
                 continue;
             }
             // Before the timer is set, because resuming changes the deadline.
-            if self.0.wants_input() == events.is_paused {
+            if (!awaits_backend(&mut self.0) && self.0.wants_input()) == events.is_paused {
                 events.is_paused = !events.is_paused;
                 let now_ms = self.0.state().now_ms();
                 self.0.set_paused(now_ms, events.is_paused);
@@ -460,6 +460,7 @@ impl<H: Handler> Task<H> {
             match poll_fn(|cx| self.poll_event(cx, &mut events)).await {
                 Event::Turn => {}
                 Event::Review => self.continue_review(),
+                Event::Lookup(outcome) => self.after_lookup(outcome),
                 Event::Read(bytes) => {
                     gathers = self.0.state().node.settings.gather_small_writes
                         && gathering.after_read(bytes, std::time::Instant::now);
@@ -505,6 +506,12 @@ impl<H: Handler> Task<H> {
         {
             return Poll::Ready(Event::Review);
         }
+        if awaits_backend(&mut self.0)
+            && let Some(guard) = self.0.guard()
+            && let Poll::Ready(outcome) = guard.poll_unknown(cx)
+        {
+            return Poll::Ready(Event::Lookup(outcome));
+        }
         events.poll(cx, |cx| self.poll_read(cx))
     }
 
@@ -517,6 +524,11 @@ impl<H: Handler> Task<H> {
 
     /// Without the backend's answers, input can be neither executed nor denied.
     fn after_lookup(&mut self, outcome: Result<(), LoginRefused>) {
+        let link = &self.0.state().link;
+        if link.broken.load(Ordering::Acquire) {
+            // `on_wake` lets the waiting input finish before it acts on a failed write.
+            link.wake.notify_one();
+        }
         match outcome {
             Ok(()) => self.0.on_permissions_known(),
             Err(why) => {
@@ -561,7 +573,7 @@ impl<H: Handler> Task<H> {
         if handler.state().is_entry_lost() {
             return lose_socket(handler.state(), "the client's node is unreachable");
         }
-        let reads_on = H::READS_AFTER_WRITE_ERROR || is_closing;
+        let reads_on = H::READS_AFTER_WRITE_ERROR || is_closing || awaits_backend(handler);
         if !reads_on && handler.state().link.broken.load(Ordering::Acquire) {
             return lose_socket(handler.state(), WRITE_FAILED);
         }

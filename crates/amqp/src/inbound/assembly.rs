@@ -148,6 +148,21 @@ impl Assembly {
     }
 }
 
+impl From<Publish> for Assembly {
+    fn from(publish: Publish) -> Self {
+        let head = PublishFields {
+            exchange: publish.exchange,
+            routing_key: publish.routing_key,
+            mandatory: publish.mandatory,
+        };
+        Self {
+            received: publish.body.iter().map(|part| part.len() as u64).sum(),
+            parts: publish.body,
+            ..Self::new(head, publish.properties, 0, 0)
+        }
+    }
+}
+
 const GROWTH_FACTOR: usize = 4;
 
 /// The approximate fixed memory overhead of a partially received message.

@@ -1,10 +1,14 @@
 //! The inbound half's part of a [`SuspendedSession`].
 
+use menzil_core::{Command, Request};
 use menzil_model::ChannelId;
 
-use super::channel::ChannelState;
+use super::assembly::Assembly;
+use super::channel::{ChannelState, method_frame};
 use super::{Inbound, Phase};
+use crate::action::Action;
 use crate::frame::FRAME_OVERHEAD_BYTES;
+use crate::methods::{BasicAck, Method};
 use crate::suspended::SuspendedSession;
 
 impl Inbound {
@@ -12,6 +16,48 @@ impl Inbound {
     #[doc(hidden)]
     pub fn can_suspend(&self) -> bool {
         matches!(self.phase, Phase::Running)
+    }
+
+    /// Whether [`Inbound::encode`] accepts the action.
+    #[doc(hidden)]
+    pub fn can_encode(action: &Action) -> bool {
+        matches!(
+            action,
+            Action::Command(Command::Request {
+                request: Request::Publish(_) | Request::Ack { .. },
+                ..
+            })
+        )
+    }
+
+    /// Turns deferred publishes and acknowledgements back into input for the next leader. Returns
+    /// `None` if there is any other action.
+    #[doc(hidden)]
+    pub fn encode(&self, actions: &[Action]) -> Option<Vec<u8>> {
+        let payload_bytes_max = self.frame_bytes_max as usize - FRAME_OVERHEAD_BYTES;
+        let mut out = Vec::new();
+        for action in actions {
+            let Action::Command(Command::Request { channel, request }) = action else {
+                return None;
+            };
+            let number = channel.channel.number();
+            if let Request::Publish(publish) = request {
+                Assembly::from(publish.clone()).write_frames(number, payload_bytes_max, &mut out);
+            } else if let Request::Ack {
+                delivery_tag,
+                multiple,
+            } = *request
+            {
+                let ack = Method::BasicAck(BasicAck {
+                    delivery_tag: delivery_tag.0,
+                    multiple,
+                });
+                out.extend_from_slice(&method_frame(number, &ack));
+            } else {
+                return None;
+            }
+        }
+        Some(out)
     }
 
     pub(crate) fn is_open(&self) -> bool {

@@ -3,7 +3,8 @@
 //! Invariants: it is trimmed only between reads, so a request never loses an answer it waited for.
 //! A failure of the backend is not an answer, so the permission stays unknown.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use bytes::Bytes;
 use menzil_base::login::LoginRefused;
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::backlog::BacklogAuthority;
@@ -35,15 +37,15 @@ pub struct PermissionCache {
     bytes: usize,
     since_ms: u64,
     /// Checks that need a lookup in the backend.
-    unknown: Vec<Box<[u8]>>,
+    unknown: VecDeque<Key>,
+    /// The task that looks up the first of them.
+    lookup: Option<JoinSet<Option<bool>>>,
     scratch: Vec<u8>,
     /// While a review makes its checks: how many of `unknown` belong to the client's requests.
     review_start: Option<usize>,
     review: Option<Box<Review>>,
     /// Present while a filter of the session is denied.
     recheck: Option<Box<Recheck>>,
-    /// Whether the connection is past the review of its login.
-    has_reviewed: bool,
 }
 
 impl PermissionCache {
@@ -70,12 +72,12 @@ impl PermissionCache {
                 last_open: None,
                 bytes: 0,
                 since_ms: now_ms,
-                unknown: Vec::new(),
+                unknown: VecDeque::new(),
+                lookup: None,
                 scratch: Vec::new(),
                 review_start: None,
                 review: None,
                 recheck: None,
-                has_reviewed: false,
             })
         })
     }
@@ -98,7 +100,7 @@ impl PermissionCache {
         );
         match answer {
             Some(answer) => self.remember(key, answer),
-            None => self.unknown.push(key),
+            None => self.unknown.push_back(key),
         }
         answer
     }
@@ -143,23 +145,37 @@ impl PermissionCache {
     /// Fetches the missing answers from the backend. If that stays unavailable, the caller must
     /// end its request or connection with a temporary error.
     pub async fn look_up(&mut self) -> Result<(), LoginRefused> {
-        for key in std::mem::take(&mut self.unknown) {
-            let mut failed_at = None;
-            while !self.answers.contains_key(&key) {
-                let answer = match read_subject(&key) {
-                    Some(subject) => self.authority.look_up(self.ask(subject)).await,
-                    None => Some(false),
+        poll_fn(|cx| self.poll_unknown(cx)).await
+    }
+
+    /// As [`Self::look_up`], for a caller that handles other events meanwhile.
+    pub fn poll_unknown(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LoginRefused>> {
+        while let Some(key) = self.unknown.front().cloned() {
+            if !self.answers.contains_key(&key) {
+                let Some(answer) = ready!(self.poll_answer(cx, &key)) else {
+                    self.lookup = None;
+                    self.unknown.clear();
+                    return Poll::Ready(Err(LoginRefused::Unreachable));
                 };
-                match answer {
-                    Some(answer) => self.remember(key.clone(), answer),
-                    None if failed_at.get_or_insert_with(Instant::now).elapsed() < RETRY_PERIOD => {
-                        sleep(RETRY_INTERVAL).await;
-                    }
-                    None => return Err(LoginRefused::Unreachable),
-                }
+                self.remember(key, answer);
             }
+            self.lookup = None;
+            self.unknown.pop_front();
         }
-        Ok(())
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_answer(&mut self, cx: &mut Context<'_>, key: &Key) -> Poll<Option<bool>> {
+        let lookup = self.lookup.get_or_insert_with(JoinSet::new);
+        if lookup.is_empty() {
+            lookup.spawn(look_up_with_retries(
+                Arc::clone(&self.authority),
+                self.vhost.clone(),
+                self.client_id.clone(),
+                key.clone(),
+            ));
+        }
+        lookup.poll_join_next(cx).map(|outcome| outcome?.ok()?)
     }
 
     /// Begins the checks of all that the connection holds.
@@ -192,11 +208,8 @@ impl PermissionCache {
 
     /// Keeps the deadline of an unfinished review, so that a reload does not extend it.
     pub fn continue_review_of(&mut self, replaced: &Self) {
-        // A login is reviewed once more, with a new cache, when the connection has opened.
-        self.has_reviewed = replaced
-            .recheck
-            .as_ref()
-            .is_none_or(|one| !one.is_immediate);
+        // Input that waits for the backend continues only at the end of a lookup.
+        self.unknown.extend(replaced.unknown.front().cloned());
         self.review = replaced
             .review
             .as_ref()
@@ -210,15 +223,22 @@ impl PermissionCache {
         denied: Vec<Bytes>,
         has_permitted_filter: bool,
     ) -> bool {
-        let is_login = !std::mem::replace(&mut self.has_reviewed, true);
         if denied.is_empty() {
             self.recheck = None;
             return true;
         }
         let recheck = self.recheck.get_or_insert_default();
-        // A device that connects only briefly must still get its permitted messages.
-        recheck.is_immediate |= is_login && has_permitted_filter;
         recheck.confirm(denied, has_permitted_filter)
+    }
+
+    /// Forgets all answers if another review could confirm denials. Returns whether it did.
+    pub fn begin_recheck(&mut self) -> bool {
+        let Some(recheck) = self.recheck.as_mut().filter(|one| one.can_confirm()) else {
+            return false;
+        };
+        recheck.begin();
+        self.clear();
+        true
     }
 
     /// Has unconfirmed denials checked soon, because a new subscription's messages wait for that.
@@ -233,7 +253,9 @@ impl PermissionCache {
     pub fn poll_review(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.review.is_some() {
             self.poll_lookups(cx)
-        } else if let Some(recheck) = &mut self.recheck {
+        } else if let Some(recheck) = &mut self.recheck
+            && self.unknown.is_empty()
+        {
             ready!(recheck.poll(cx));
             self.clear();
             Poll::Ready(())
@@ -301,6 +323,32 @@ impl PermissionCache {
             subject,
             client_id: self.client_id.as_deref(),
         }
+    }
+}
+
+/// Returns `None` if the backend stays unavailable.
+async fn look_up_with_retries(
+    authority: Arc<dyn Authority>,
+    vhost: Name,
+    client_id: Option<Bytes>,
+    key: Key,
+) -> Option<bool> {
+    let Some(subject) = read_subject(&key) else {
+        return Some(false);
+    };
+    let ask = PermissionCheck {
+        vhost: vhost.as_bytes(),
+        subject,
+        client_id: client_id.as_deref(),
+    };
+    let mut failed_at = None;
+    loop {
+        let answer = authority.look_up(ask).await;
+        if answer.is_some() || failed_at.get_or_insert_with(Instant::now).elapsed() >= RETRY_PERIOD
+        {
+            return answer;
+        }
+        sleep(RETRY_INTERVAL).await;
     }
 }
 

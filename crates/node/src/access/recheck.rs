@@ -17,10 +17,9 @@ const CONFIRMATION_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct Recheck {
     /// The denied filters of the latest complete review, if it left a permitted subscription.
     latest: Vec<Bytes>,
-    /// The value of `latest` when the timer last expired, unless a review has differed since.
+    /// The value of `latest` when the last recheck began, unless a review has differed since.
     previous: Vec<Bytes>,
     is_urgent: bool,
-    pub(super) is_immediate: bool,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -52,19 +51,27 @@ impl Recheck {
 
     /// When this is ready, the caller must forget all answers and review the session.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let delay = if self.is_immediate {
-            Duration::ZERO
-        } else if self.is_urgent {
+        let delay = if self.is_urgent {
             CONFIRMATION_DELAY
         } else {
             INTERVAL
         };
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(delay)));
         ready!(timer.as_mut().poll(cx));
+        self.begin();
+        Poll::Ready(())
+    }
+
+    /// Whether the latest review has denials that another one can confirm.
+    pub(super) fn can_confirm(&self) -> bool {
+        !self.latest.is_empty()
+    }
+
+    /// Begins the next review. The caller must forget all answers.
+    pub(super) fn begin(&mut self) {
         *self = Self {
             previous: std::mem::take(&mut self.latest),
             ..Self::default()
         };
-        Poll::Ready(())
     }
 }

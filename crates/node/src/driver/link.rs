@@ -326,9 +326,12 @@ impl ConnectionHandle {
         self.wake.notify_one();
     }
 
-    pub fn take_permission_check(&self) -> bool {
+    pub fn needs_permission_check(&self) -> bool {
         self.needs_permission_check.load(Ordering::Acquire)
-            && self.needs_permission_check.swap(false, Ordering::AcqRel)
+    }
+
+    pub fn take_permission_check(&self) -> bool {
+        self.needs_permission_check() && self.needs_permission_check.swap(false, Ordering::AcqRel)
     }
 
     /// The shard of the virtual host that the connection opened.

@@ -1,6 +1,6 @@
 //! The node's end of the two steps that each connection takes in a move.
 //!
-//! The connections work at the same time in each step. Whichever misses its deadline is left out.
+//! The connections work at the same time and share one deadline. Whichever misses it is left out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(super) async fn suspend(
         one.exported.send(step).ok()?;
         Some(((connection, one.client), state))
     });
-    let states = collect(asked.collect(), |_| patience).await.into_iter();
+    let states = collect(asked.collect(), patience).await.into_iter();
     let clients = states.map(|((connection, client), state)| MovedClient {
         client,
         connection,
@@ -43,17 +43,15 @@ pub(super) async fn suspend(
 /// The answers that arrive in time.
 pub(super) async fn collect<K, T>(
     asked: Vec<(K, oneshot::Receiver<T>)>,
-    patience: impl Fn(&K) -> Duration,
+    patience: Duration,
 ) -> Vec<(K, T)> {
-    let began = Instant::now();
-    let mut answers = Vec::with_capacity(asked.len());
+    let (deadline, mut answers) = (Instant::now() + patience, Vec::with_capacity(asked.len()));
     for (key, mut answer) in asked {
         let given = match answer.try_recv() {
             Ok(given) => Some(given),
             Err(TryRecvError::Closed) => None,
             Err(TryRecvError::Empty) => {
-                let deadline = began + patience(&key);
-                timeout_at(deadline, answer).await.ok().and_then(Result::ok)
+                (timeout_at(deadline, answer).await.ok()).and_then(Result::ok)
             }
         };
         answers.extend(given.map(|given| (key, given)));
@@ -97,7 +95,7 @@ mod tests {
         while asked.iter().skip(1).any(|(_, answer)| answer.is_empty()) {
             tokio::task::yield_now().await;
         }
-        let quiesced = collect(asked, |_| Duration::ZERO).await;
+        let quiesced = collect(asked, Duration::ZERO).await;
         silent.expired().await;
         assert!(quiesced.iter().map(|(id, _)| id.0).eq(1..=3));
 

@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::transport::{self, Refusal, Successor};
-use super::{backend_patience, connections, obstacles, promotion, step_patience};
+use super::{connections, obstacles, promotion, step_patience};
 use crate::cluster::Cluster;
 use crate::driver::link::ConnectionHandle;
 use crate::driver::move_state::{Handoff, ShardState};
@@ -168,8 +168,7 @@ impl Move {
         let began = Instant::now();
         let asked = self.blocking(|_, shard| shard.request_move()).await?;
         let (asked_count, patience) = (asked.len(), step_patience(node, asked.len()));
-        let patience_of = |id: &_| patience + backend_patience(node, &self.shard.name, *id);
-        let quiesced = connections::collect(asked, patience_of).await;
+        let quiesced = connections::collect(asked, patience).await;
         let clients: Vec<_> = quiesced.iter().map(|(id, one)| (*id, one.client)).collect();
         let export =
             move |node: &Node, shard: &ShardDriver| node.shards.export(node, shard, &clients);

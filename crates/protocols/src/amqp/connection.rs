@@ -232,7 +232,7 @@ impl Handler for Connection {
     }
 
     fn can_suspend(&self) -> bool {
-        self.actions.is_empty() && self.inbound.can_suspend()
+        self.actions.iter().all(Inbound::can_encode) && self.inbound.can_suspend()
     }
 
     fn suspend(&mut self, exported: &Exported) -> Option<Suspended> {

@@ -16,7 +16,9 @@ use menzil_node::slot::lost_leader_text;
 use menzil_node::tunnel_message::TunnelMessage;
 use tokio::time::timeout;
 
-use super::{ConnectionState, Handler, ServerClose, apply_refusals, discard_uncommitted};
+use super::{
+    ConnectionState, Handler, ServerClose, apply_refusals, awaits_backend, discard_uncommitted,
+};
 
 /// How long the last frame waits for the commits of earlier output.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(30);
@@ -104,7 +106,10 @@ impl Closing {
     }
 
     fn is_executed(&self, handler: &mut impl Handler) -> bool {
-        !self.awaits_entry && !handler.has_waiting_input() && self.input.is_read(handler.state())
+        !self.awaits_entry
+            && !handler.has_waiting_input()
+            && !awaits_backend(handler)
+            && self.input.is_read(handler.state())
     }
 }
 

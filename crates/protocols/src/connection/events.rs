@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
+use menzil_base::login::LoginRefused;
 use menzil_node::driver::link::ConnectionHandle;
 use tokio::sync::futures::Notified;
 use tokio::time::Sleep;
@@ -25,6 +26,8 @@ pub(super) enum Event {
     Timer,
     /// A review of the permissions has new answers, or is due.
     Review,
+    /// The backend has answered the checks that input waits for, or stays unavailable.
+    Lookup(Result<(), LoginRefused>),
 }
 
 /// The sources of events.
@@ -61,11 +64,6 @@ impl<'a, 'l> Events<'a, 'l> {
     /// Stops waiting for notifications. One that has arrived passes to the link's next waiter.
     pub(super) fn unregister(&mut self) {
         self.woken.set(self.link.wake.notified());
-    }
-
-    /// Lets the events that are ready precede the next read.
-    pub(super) fn read_last(&mut self) {
-        self.first = 1;
     }
 
     /// Returns the next event. `read` reads and processes input.

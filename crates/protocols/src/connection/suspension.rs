@@ -7,6 +7,7 @@
 //! tunnel. Invariant: from the start of these steps until their end, no input is executed. A
 //! connection that gives up returns to its loop, and ends with the leadership as after a crash.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,10 +19,10 @@ use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::moves::{Exported, MoveRequest};
 use menzil_node::tunnel_message::TunnelMessage;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use super::entry::MovedClient;
-use super::{Handler, apply_refusals, catch_up};
+use super::{Handler, apply_refusals, awaits_backend, catch_up};
 use crate::handover::MovedConnection;
 
 /// How long the end of a resumable connection waits for its commit.
@@ -31,7 +32,8 @@ const COMMIT_PATIENCE: Duration = Duration::from_secs(10);
 /// finishes its deferred and parked requests, and reads no input.
 pub(super) fn can_answer(handler: &mut impl Handler) -> bool {
     let is_parked = handler.state().link.parked.load(Ordering::Acquire);
-    !is_parked && handler.can_suspend() || handler.negotiation().is_none()
+    !is_parked && handler.can_suspend()
+        || !awaits_backend(handler) && handler.negotiation().is_none()
 }
 
 /// Takes both steps of a move, after which the connection's end is set, or gives up.
@@ -64,14 +66,44 @@ async fn try_move(
     let state = handler.state();
     let client = client_id(&state.node, link).filter(|_| state.end.is_none())?;
     let ticket = state.ticket(client, &negotiation)?;
-    if let Some(substream) = link.substream() {
-        tokio::select! {
-            is_paused = pause(link, substream) => is_paused.then_some(())?,
-            () = request.expired() => return None,
+    let quiesce = async {
+        if let Some(substream) = link.substream() {
+            tokio::select! {
+                is_paused = pause(link, substream) => is_paused.then_some(())?,
+                () = request.expired() => return None,
+            }
         }
-    }
-    let exported = request.quiesced(client).await?;
+        request.quiesced(client).await
+    };
+    let exported = tokio::select! {
+        exported = quiesce => exported?,
+        never = pause_deliveries_at_change(handler, link) => match never {},
+    };
     suspend(handler, link, exported, (client, ticket)).await
+}
+
+/// A quiesced connection reviews nothing. If its permissions change or its credentials expire, its
+/// messages therefore wait for the next leader's review.
+async fn pause_deliveries_at_change(
+    handler: &mut impl Handler,
+    link: &ConnectionHandle,
+) -> Infallible {
+    let expires_at_ms = handler.expires_at_ms().unwrap_or(u64::MAX);
+    let node = &handler.state().node;
+    let changed = async {
+        while !link.needs_permission_check() {
+            link.wake.notified().await;
+        }
+    };
+    let _ = timeout_at(node.clock.instant(expires_at_ms).into(), changed).await;
+    if let Some(shard) = link.shard() {
+        let mut touched = Vec::new();
+        shard
+            .batch(node)
+            .pause_deliveries(link.id, true, &mut touched);
+        node.flush(&mut touched);
+    }
+    std::future::pending().await
 }
 
 /// `None` for a tunnel that its entry node cannot continue.

@@ -145,7 +145,7 @@ impl Handler for Connection {
     }
 
     fn review_permissions(&mut self) {
-        self.review();
+        self.review(false);
     }
 
     fn expires_at_ms(&self) -> Option<u64> {
@@ -224,7 +224,7 @@ impl Handler for Connection {
             ServerClose::Transfer(text) => self.close_for_now(text),
             ServerClose::Operator(_) => {
                 // A revoked login has the more specific reason code.
-                self.review();
+                self.review(false);
                 let reloadable = self.service.reloadable();
                 match reloadable.redirect {
                     Some(reason) => self.redirect(reason, &reloadable),

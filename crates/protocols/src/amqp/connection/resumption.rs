@@ -66,12 +66,12 @@ impl Connection {
     }
 
     pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
-        if !self.actions.is_empty() {
-            return None;
-        }
+        let mut input = self.inbound.encode(&self.actions)?;
         let mut outbound = self.state.link.outbound();
-        let (session, input) = SuspendedSession::capture(&self.inbound, outbound.amqp()?)?;
+        let (session, mut undecoded) = SuspendedSession::capture(&self.inbound, outbound.amqp()?)?;
         drop(outbound);
+        input.append(&mut undecoded);
+        self.actions = Vec::new();
         let (config, now_ms) = (&self.listener.config, self.state.now_ms());
         let relay = exported.channels.as_ref().map(|channels| {
             Box::new(AmqpRelay::after_move(config, &session, channels, now_ms)) as Box<dyn Relay>

@@ -7,7 +7,7 @@ use menzil_core::{SessionClient, SessionOwner, Shard, plain_filter};
 use menzil_model::Name;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Inbound, Login};
-use menzil_node::access::{Identity, PermissionCheck, Right};
+use menzil_node::access::{Identity, PermissionCache, PermissionCheck, Right};
 use menzil_node::sessions::anonymous;
 use menzil_node::sessions::permissions::Permissions;
 use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
@@ -66,6 +66,22 @@ impl Connection {
         }
         self.state.link.set_identity(Arc::clone(&identity));
         self.authorize(identity);
+        self.check_session().await?;
+        // A device that connects only briefly must still get the messages behind denied ones.
+        if self
+            .access
+            .guard()
+            .is_some_and(PermissionCache::begin_recheck)
+        {
+            // The new answers follow every change so far, so the open connection can keep them.
+            self.state.link.take_permission_check();
+            self.check_session().await?;
+        }
+        Ok(())
+    }
+
+    /// Fetches and applies the permissions for the will and for the session that the client resumes.
+    async fn check_session(&mut self) -> Result<(), Refused> {
         if let Some((permissions, topic)) = self
             .access
             .permissions

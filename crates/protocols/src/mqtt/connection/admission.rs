@@ -97,7 +97,7 @@ impl Connection {
             };
             self.state.set_open(self.access.user().clone(), handshake);
         }
-        self.review();
+        self.review(opens);
         self.decode(&[]);
     }
 
@@ -181,10 +181,12 @@ impl Connection {
     }
 
     /// After a reload or a change to its user, treats the client as a new login would be treated.
-    pub(super) fn review(&mut self) {
+    /// A connection that has just opened is reviewed even without a change.
+    pub(super) fn review(&mut self, has_opened: bool) {
         let (node, link, reloads) = (&self.state.node, &self.state.link, self.service.reloads());
         let is_reloaded = reloads != self.reloads;
-        if link.shard().is_none() || !link.take_permission_check() && !is_reloaded {
+        let is_outdated = link.shard().is_some() && (link.take_permission_check() || is_reloaded);
+        if !is_outdated && !has_opened {
             return;
         }
         self.reloads = reloads;
@@ -211,7 +213,9 @@ impl Connection {
             }
             None
         };
-        self.authorize(identity);
+        if is_outdated {
+            self.authorize(identity);
+        }
         if is_reloaded {
             self.in_batch(|inbound, executor| inbound.permissions_changed(executor));
         }
