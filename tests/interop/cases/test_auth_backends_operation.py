@@ -25,7 +25,7 @@ import rawmqtt
 from cluster import Cluster
 
 PATIENT = {"auth_backends": "internal,http", "auth_timeout_seconds": 60}
-# Longer than the period of retries, and than a move waits for a client without a backend.
+# Longer than the period of retries, and than a move waits for a client.
 DELAY_SECONDS = 3.5
 
 

@@ -1,0 +1,188 @@
+"""Closes, reviews and moves while input waits for the HTTP backend, and what holds during a move's pause."""
+
+import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from conftest import declare, get_all, put, ready_count
+from mqtt_fixtures import durable
+from mqtt_node import node  # noqa: F401
+from test_auth_backends_operation import PATIENT, backend  # noqa: F401
+from test_cluster_moves import metric, move
+from test_mqtt_revocation import ADA, publish
+from test_planned_stops import amqp, binary, until  # noqa: F401
+from test_refused_clients import session
+from tls_fixtures import pki  # noqa: F401
+
+import rawamqp
+import rawmqtt
+from cluster import WAIT_SECONDS, Cluster
+
+APP = {"user": "app", "password": "secret"}
+
+
+class Gate:
+    """Delays the checks of names that begin with `slow` until it is opened."""
+
+    def __init__(self):
+        self.opened = threading.Event()
+        self.waiting = threading.Semaphore(0)
+        self.denied = set()
+
+    def answer(self, _, form):
+        name = form.get("routing_key", form.get("name", ""))
+        if name.startswith("slow"):
+            self.waiting.release()
+            self.opened.wait()
+        return "deny" if name in self.denied else "allow"
+
+    def await_check(self):
+        assert self.waiting.acquire(timeout=WAIT_SECONDS)
+
+
+@pytest.fixture
+def gate(backend):  # noqa: F811
+    one = Gate()
+    backend.answer = one.answer
+    yield one
+    one.opened.set()
+
+
+@pytest.fixture
+def nodes(backend, tmp_path, monkeypatch):  # noqa: F811
+    config = tmp_path / "backend.toml"
+    config.write_text(backend.settings)
+    monkeypatch.setenv("MENZIL_CONFIG", str(config))
+    settings = PATIENT | {"cluster_node_timeout_ms": 5000}
+    with Cluster(3, [f"{key}={value}" for key, value in settings.items()], binary()) as cluster:
+        yield cluster
+
+
+def device_of(entry, **options):
+    device = rawmqtt.Client.connect(*entry.address("mqtt"), "device", 5, **options)
+    device.sock.settimeout(WAIT_SECONDS)
+    return device
+
+
+def internal_client(nodes, connect):
+    entry = nodes.followers()[0]
+    entry.ctl("add_user", "app", "secret")
+    entry.ctl("set_permissions", "app", ".*", ".*", ".*")
+    nodes.wait_until_replicated()
+    return connect(entry, **APP)
+
+
+@contextlib.contextmanager
+def paused_move(nodes, gate, conn, behind=b""):
+    """A waiting declaration cannot be handed over, so the pause lasts until the gate opens or for 5 seconds."""
+    entry, successor = nodes.followers()
+    declaration = rawamqp.encode_method("queue.declare", queue="slow", durable=True)
+    conn.send_bytes(rawamqp.encode_frame(1, 1, declaration) + behind)
+    gate.await_check()
+    with ThreadPoolExecutor() as pool:
+        moved = pool.submit(move, "/", successor)
+        until(lambda: moved.done() or metric([entry], "menzil_cluster_connections_waiting"), "the pause")
+        yield
+        moved.result()
+
+
+def test_a_waiting_client_is_reviewed_and_closed(nodes, gate, amqp):  # noqa: F811
+    leader = nodes.leader()
+    conn = amqp(leader, **ADA)
+    declare(conn, 1, "q")
+    conn.call(1, "basic.consume", queue="q")
+    conn.publish(1, "amq.topic", "slow")
+    gate.await_check()
+    gate.denied.add("q")
+    leader.ctl("clear_auth_backend_cache")
+    conn.expect(1, "basic.cancel", timeout=WAIT_SECONDS)
+    leader.ctl("close_all_connections", "test")
+    conn.expect_connection_close(320, timeout=WAIT_SECONDS)
+
+
+def test_waiting_input_continues_after_a_reload(node, backend, gate):  # noqa: F811
+    server = node(backend.settings, **PATIENT)
+    device = server.mqtt("c", **ADA, **durable(5))
+    device.subscribe(("#", 0))
+    device.publish("slow", b"1")
+    gate.await_check()
+    server.reload()
+    gate.await_check()
+    gate.opened.set()
+    assert device.payloads(1) == [b"1"]
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_a_move_hands_over_waiting_publishes_and_acknowledgements(nodes, gate, amqp, is_direct):  # noqa: F811
+    follower, successor = nodes.followers()
+    entry = nodes.leader() if is_direct else follower
+    conn = amqp(entry, **ADA)
+    declare(conn, 1, "own", exclusive=True)
+    conn.call(1, "queue.bind", queue="own", exchange="amq.topic", routing_key="#")
+    put(conn, "own", b"acknowledged", b"kept")
+    tag = conn.call(1, "basic.get", queue="own").delivery_tag
+    bodies = [b"." * 300_000, b"", b"small", b"," * 300_000]
+    frames = [conn.publish_frames(1, "amq.topic", "slow", body) for body in bodies]
+    frames.insert(2, rawamqp.encode_frame(1, 1, rawamqp.encode_method("basic.ack", delivery_tag=tag)))
+    conn.send_bytes(b"".join(frames)[:-299_000])
+    gate.await_check()
+    move("/", successor)
+    gate.opened.set()
+    conn.send_bytes(frames[-1][-299_000:])
+    conn.call(1, "basic.recover", requeue=True, timeout=WAIT_SECONDS)
+    assert get_all(conn, 1, "own") == [b"kept", *bodies]
+
+
+def test_nothing_expires_during_the_pause_of_a_move(nodes, gate, amqp):  # noqa: F811
+    entry = nodes.followers()[0]
+    conn = amqp(entry)
+    slow = amqp(entry, **ADA)
+    device_of(entry, **ADA, **session(4)).disconnect()
+    declare(conn, 1, "q", arguments={"x-expires": 4000})
+    with paused_move(nodes, gate, slow):
+        conn.send(1, "queue.declare", queue="q", passive=True)
+    device_of(entry, present=True, **ADA, **session(4)).disconnect()
+    conn.expect(1, "queue.declare-ok", timeout=WAIT_SECONDS)
+
+
+def test_a_user_who_is_deleted_during_a_move_gets_no_more_messages(nodes, gate, amqp):  # noqa: F811
+    leader = nodes.leader()
+    conn = internal_client(nodes, amqp)
+    declare(conn, 1, "q")
+    conn.call(1, "basic.consume", queue="q", no_ack=True)
+    slow = amqp(nodes.followers()[1], **ADA)
+    with paused_move(nodes, gate, slow, slow.publish_frames(1, "", "q", b"secret")):
+        leader.api("DELETE", "users/app")
+        gate.opened.set()
+    assert conn.read(WAIT_SECONDS).name == "connection.close"
+    slow.expect(1, "queue.declare-ok", timeout=WAIT_SECONDS)
+    assert get_all(slow, 1, "q") == [b"secret"]
+
+
+def test_a_close_during_a_move_executes_the_arrived_input(nodes, gate, amqp):  # noqa: F811
+    entry = nodes.followers()[0]
+    conn = internal_client(nodes, amqp)
+    declare(conn, 1, "q")
+    conn.call(1, "confirm.select")
+    with paused_move(nodes, gate, amqp(entry, **ADA)):
+        conn.publish(1, "", "q")
+        entry.api("DELETE", "connections/username/app")
+        gate.opened.set()
+    conn.expect(1, "basic.ack", timeout=WAIT_SECONDS)
+    conn.expect_connection_close(320, timeout=WAIT_SECONDS)
+    assert ready_count(amqp(entry), 1, "q") == 1
+
+
+def test_the_messages_behind_a_denied_backlog_need_no_check_after_connack(node, backend, gate):  # noqa: F811
+    server = node(backend.settings, **PATIENT)
+    gate.opened.set()
+    device = server.mqtt("c", **ADA, **durable(5))
+    device.subscribe(("slow", 1), ("denied", 1))
+    device.disconnect()
+    publish(server, "denied", b"forbidden")
+    publish(server, "slow", b"permitted")
+    gate.denied.add("denied")
+    device = server.mqtt("c", **ADA, **durable(5))
+    gate.opened.clear()
+    assert device.payloads(1) == [b"permitted"]
