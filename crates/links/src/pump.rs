@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_core::forwarding::{self, IDS_MAX, Identify, RESENT};
-use menzil_core::{Consume, Rejection, Request};
+use menzil_core::{Consume, Publish, Rejection, Request};
 use menzil_model::{DeliveryTag, Name, Table, Value};
 use tokio::time::{Instant, sleep};
 
@@ -36,6 +36,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a destination without room is asked again, and a federated queue for its consumers.
 const ROOM_POLL: Duration = Duration::from_millis(10);
 const DEMAND_POLL: Duration = Duration::from_millis(100);
+/// How often an import that has not started checks whether an alarm has ended.
+const ALARM_POLL: Duration = Duration::from_secs(1);
 /// How often a busy link measures its rate and lag, and how often an idle one checks its source.
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
@@ -43,6 +45,9 @@ const IDLE_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
 const REPAIR_PAUSE: Duration = Duration::from_millis(10);
 /// A source delivers as many messages as are acknowledged. Small steps keep both ends busy.
 const ACKS_AT_ONCE: u64 = 250;
+
+const TOO_LARGE: &str = "the next message exceeds message_bytes_max: raise that setting, but first \
+    remove any delivery limit of the source queue, which can discard the messages that a restart returns";
 
 pub(crate) enum Ending {
     Stopped,
@@ -114,6 +119,21 @@ async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Faul
     Ok(end)
 }
 
+/// An import waits until alarms end, because a message that it takes and returns can be discarded.
+async fn open_first_destination(cx: &Arc<Context>) -> Result<End, Fault> {
+    let mut pause = Duration::ZERO;
+    loop {
+        let end = open_destination(Arc::clone(cx), pause).await?;
+        match end.room() {
+            Err(why) if cx.spec.imports_from_remote_source() => {
+                cx.link.fail(&cx.describe(Side::Destination, &why.into()));
+            }
+            Ok(_) | Err(_) => return Ok(end),
+        }
+        pause = ALARM_POLL;
+    }
+}
+
 /// Makes a federation link's bindings, and finds out whether its peer is a namesake.
 async fn bind(
     cx: &Context,
@@ -144,14 +164,8 @@ fn is_classic(queue: &Queue) -> bool {
 impl Pump {
     /// Connects the destination, then the source. `remaining` is what is left of a count.
     pub(crate) async fn connect(cx: &Arc<Context>, remaining: Option<u64>) -> Result<Self, String> {
-        let destination = open_destination(Arc::clone(cx), Duration::ZERO).await;
+        let destination = open_first_destination(cx).await;
         let destination = destination.map_err(|fault| cx.describe(Side::Destination, &fault))?;
-        // A migration takes no message that it cannot store, because a return can discard it.
-        if cx.spec.imports_from_remote_source()
-            && let Err(why) = destination.room()
-        {
-            return Err(cx.describe(Side::Destination, &why.into()));
-        }
         let pump = Self::with_source(cx, destination, remaining).await;
         pump.map_err(|fault| cx.describe(Side::Source, &fault))
     }
@@ -310,7 +324,7 @@ impl Pump {
             return false;
         }
         self.excess.set(bytes);
-        self.window.has_room() && self.excess.may_grow(&self.cx.opener.node)
+        self.window.has_room() && self.excess.may_grow(&self.cx)
     }
 
     async fn consume_if_wanted(&mut self) -> Result<(), Fault> {
@@ -385,8 +399,10 @@ impl Pump {
                     is_durable: self.may_store_all && !is_transient,
                 };
                 let message = cx.spec.rewrite.apply(message, delivered, &self.peer);
-                if let Err(why) = message {
-                    self.report_drop(why);
+                match &message {
+                    Ok(message) if self.is_too_large(message) => self.window.close(),
+                    Ok(_) => {}
+                    Err(why) => self.report_drop(why),
                 }
                 self.window.push((tag, id), message.ok());
             }
@@ -405,6 +421,12 @@ impl Pump {
         }
     }
 
+    /// This node has already accepted the messages of a local source.
+    fn is_too_large(&self, message: &Publish) -> bool {
+        matches!(self.source, End::Amqp091(_) | End::Amqp10(_))
+            && message.borrowed().body_bytes() > self.cx.opener.node.settings.message_bytes_max.0
+    }
+
     fn report_drop(&mut self, why: &'static str) {
         let link = &self.cx.link;
         link.status.lock().dropped += 1;
@@ -420,6 +442,9 @@ impl Pump {
         let now = Instant::now();
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.window.retry();
+        }
+        if self.window.is_at_end() && matches!(self.destination, Destination::Up(_)) {
+            self.cx.link.fail(TOO_LARGE);
         }
         let (Destination::Up(end), true) = (&mut self.destination, self.window.can_send()) else {
             return Ok(self.retry_at);

@@ -262,8 +262,9 @@ impl Link {
         let mut status = self.status.lock();
         let has_failed = std::mem::replace(&mut status.state, State::Failed) == State::Failed;
         if !has_failed {
-            (status.since_ms, status.blocked) = (clock::system_ms(), None);
+            status.since_ms = clock::system_ms();
         }
+        status.blocked = None;
         let repeats =
             has_failed && (status.last_error.as_ref()).is_some_and(|(text, _)| text == why);
         self.note_error(&mut status, why);

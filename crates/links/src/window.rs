@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use menzil_core::Publish;
 use menzil_core::forwarding::RESENT;
 use menzil_model::Properties;
@@ -23,6 +24,8 @@ pub(crate) struct Window {
     start: u64,
     /// No entry before this position waits.
     next: u64,
+    /// No entry from this position on is ever sent, so its body is not kept.
+    end: u64,
     /// The position of each publish from `first_sequence` on, until it is confirmed.
     sent: VecDeque<Option<u64>>,
     first_sequence: u64,
@@ -67,6 +70,7 @@ impl Window {
             bytes: 0,
             start: 0,
             next: 0,
+            end: u64::MAX,
             sent: VecDeque::new(),
             first_sequence: 1,
             in_flight: 0,
@@ -99,11 +103,28 @@ impl Window {
     pub(crate) fn can_send(&self) -> bool {
         self.refusal.is_none()
             && self.in_flight < self.in_flight_max
-            && self.next < self.start + self.entries.len() as u64
+            && self.next < self.end.min(self.start + self.entries.len() as u64)
+    }
+
+    /// Leaves all later deliveries unsent and unacknowledged.
+    pub(crate) fn close(&mut self) {
+        self.end = self.end.min(self.start + self.entries.len() as u64);
+    }
+
+    /// Whether only the deliveries after [`Window::close`] are left.
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.start >= self.end
     }
 
     /// Adds a delivery. One without a message is only acknowledged.
-    pub(crate) fn push(&mut self, (tag, id): (u64, u64), message: Option<Publish>) {
+    pub(crate) fn push(&mut self, (tag, id): (u64, u64), mut message: Option<Publish>) {
+        if self.end != u64::MAX
+            && let Some(message) = &mut message
+        {
+            // The properties can share their buffer with the body.
+            message.properties = Bytes::new();
+            message.body.clear();
+        }
         self.bytes += message.as_ref().map_or(0, size);
         self.entries.push_back(Entry {
             tag,
@@ -123,7 +144,7 @@ impl Window {
         let count_max = count_max.min(self.in_flight_max - self.in_flight);
         let first = usize::try_from(self.next - self.start).unwrap_or(usize::MAX);
         for entry in self.entries.iter_mut().skip(first) {
-            if batch.len() == count_max || bytes >= BATCH_BYTES_MAX {
+            if batch.len() == count_max || bytes >= BATCH_BYTES_MAX || self.next >= self.end {
                 break;
             }
             if let Some(message) = &entry.message {

@@ -161,6 +161,47 @@ def test_deliveries_of_another_broker_are_read_up_to_an_eighth_of_the_watermark(
     wire.close()
 
 
+def test_other_links_leave_memory_for_a_shovel_that_limits_its_disconnects(here, there):
+    here.declare("b", {"x-max-length": 0, "x-overflow": "reject-publish"})
+    here.api.put("watermarks", {"memory_high_watermark": "480 MiB"})
+    with contextlib.closing(Wire(there, is_foreign=True)) as wire:
+        for name, keys in ("other", {}), ("limited", {"src_disconnects_max": 3}):
+            there.declare(name)
+            there.publish(name, [b"x" * (1 << 20)] * 90)
+            here.shovel(name, src_uri=wire.uri, src_queue=name, dest_queue="b", dest_import=True, **keys)
+            until(lambda name=name: here.status(name).get("pending", 0) >= 70)
+            settled(lambda name=name: here.status(name)["pending"])
+            assert here.status(name)["pending"] < 85
+
+
+def test_an_import_that_does_not_reconnect_waits_for_the_end_of_an_alarm(here, there):
+    there.declare("a")
+    there.publish("a", numbers(0, 3))
+    here.api.put("watermarks", {"memory_high_watermark": 0})
+    until(lambda: here.api.get("nodes")[0]["mem_alarm"])
+    here.shovel(src_uri=there.uri, src_queue="a", dest_queue="b", dest_import=True, reconnect_delay=0)
+    assert "low on memory" in here.failure() and there.length("a") == 3
+    here.api.put("watermarks", {"memory_high_watermark": 0.6})
+    assert here.bodies("b", 3) == numbers(0, 3)
+
+
+@pytest.mark.parametrize(("protocol", "keys"), [
+    ("amqp091", {"dest_import": True}),
+    ("amqp091", {"ack_mode": "no-ack", "reconnect_delay": 0, "src_delete_after": "queue-length"}),
+    ("amqp10", {})])
+def test_a_message_that_is_too_large_holds_up_a_shovel_without_disconnecting_it(node, there, protocol, keys):
+    here = Site(node(message_bytes_max="64 KiB"))
+    taken = [*numbers(0, 3), b"x" * (64 << 10)]
+    left = [b"x" * (2 << 20), b"last"]
+    there.declare("a")
+    there.publish("a", taken + left)
+    here.shovel(**across(protocol, there.uri, pushes=False), **keys)
+    assert "exceeds message_bytes_max" in here.failure()
+    here.reaches(pending=2, forwarded=4, src_disconnects=0)
+    here.api.delete("parameters/shovel/%2F/s")
+    assert (here.bodies("b"), there.bodies("a", 2)) == (taken, left)
+
+
 @pytest.mark.parametrize(("mode", "left"), [("on-confirm", 1), ("on-publish", 0), ("no-ack", 0)])
 def test_the_acknowledgement_mode_decides_when_the_source_forgets(here, mode, left):
     here.declare("a")

@@ -17,8 +17,7 @@ impl Remote {
     pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
         let mut options = uri.load_options().await?;
         options.name = Some(opener.title.clone());
-        let bytes_max = opener.node.settings.message_bytes_max.0;
-        let channel = Channel::open(&options, bytes_max.try_into().unwrap_or(usize::MAX)).await?;
+        let channel = Channel::open(&options, opener.body_bytes_max()).await?;
         Ok(Self { channel })
     }
 

@@ -109,19 +109,12 @@ impl Remote {
             has_management,
         } = frames::handshake(&mut transport, uri, &opener.title).await?;
         let (next_incoming, outgoing_end) = begin(&mut transport).await?;
-        let bytes_max = opener
-            .node
-            .settings
-            .message_bytes_max
-            .0
-            .try_into()
-            .unwrap_or(usize::MAX);
         Ok(Self {
             transport,
             has_ids,
             has_management,
             frame_bytes_max,
-            message_bytes_max: ENVELOPE_BYTES_MAX.saturating_add(bytes_max),
+            message_bytes_max: ENVELOPE_BYTES_MAX.saturating_add(opener.body_bytes_max()),
             next_incoming,
             next_outgoing: 0,
             outgoing_end,

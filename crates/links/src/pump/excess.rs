@@ -5,10 +5,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use menzil_node::driver::Node;
+use crate::task::Context;
 
 /// The links must not raise the memory alarm, which would block their own destinations.
 const WATERMARK_DIVISOR: u64 = 8;
+/// A link with `src-disconnects-max` keeps reading after the others have stopped.
+const RESERVE_WATERMARK_DIVISOR: u64 = 4;
 
 /// The sum for all links. Like the watermark, it covers the whole process.
 static TOTAL_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -28,10 +30,15 @@ impl Excess {
         }
     }
 
-    pub(super) fn may_grow(&self, node: &Node) -> bool {
-        self.bytes == 0
-            || TOTAL_BYTES.load(Ordering::Relaxed)
-                < node.alarms.reading().memory_limit / WATERMARK_DIVISOR
+    pub(super) fn may_grow(&self, cx: &Context) -> bool {
+        if self.bytes == 0 {
+            return true;
+        }
+        let divisor = match &cx.spec.rewrite.import_into {
+            Some(target) if target.disconnects_max.is_some() => RESERVE_WATERMARK_DIVISOR,
+            Some(_) | None => WATERMARK_DIVISOR,
+        };
+        TOTAL_BYTES.load(Ordering::Relaxed) < cx.opener.node.alarms.reading().memory_limit / divisor
     }
 }
 
