@@ -3,6 +3,7 @@
 import subprocess
 import time
 
+import pytest
 from command_line import binary
 from migration import migrate
 from mqtt_node import node  # noqa: F401
@@ -91,9 +92,27 @@ def test_a_blocked_target_takes_no_message(brokers, until):
     assert (ready, command.returncode, target.bodies("q")) == (5, 0, numbers(5))
 
 
-def test_few_messages_are_taken_at_once_from_a_queue_with_a_delivery_limit(brokers, until):
+def test_an_alarm_is_named_instead_of_an_earlier_refusal(brokers, until):
     source, target, words = brokers
-    source.queue("q", *["x" * (1 << 19)] * 12, **QUORUM)
+    source.queue("q", "long", **QUORUM)
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: any(one.get("reason") for one in target.api.get("shovels")))
+        command.kill()
+    target.api.put("watermarks", {"memory_high_watermark": 0})
+    until(lambda: target.api.get("shovels")[0].get("blocked"))
+    target.api.delete("policies/%2F/limit")
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        notice = next(line for line in command.stdout if line.startswith("Waiting for"))
+        command.kill()
+    assert "low on memory" in notice
+
+
+@pytest.mark.parametrize("arguments", [QUORUM, {}])
+def test_few_large_messages_are_taken_at_once(brokers, until, arguments):
+    source, target, words = brokers
+    source.queue("q", *["x" * (1 << 19)] * 12, **arguments)
     migrate(*words, "--apply")
     limit(target, {"max-length-bytes": 1})
     with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:

@@ -14,8 +14,9 @@ const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 /// How many lost connections may return messages to a queue with a delivery limit.
 pub(super) const DISCONNECTS_MAX: u64 = 3;
 
-/// What a shovel takes at once from a queue with a delivery limit.
-const PREFETCH_COUNT_MAX: u64 = 100;
+/// What a shovel takes at once. The lower count is for a queue with a delivery limit.
+const PREFETCH_COUNT_MAX: u64 = 1000;
+const LIMITED_PREFETCH_COUNT_MAX: u64 = 100;
 const PREFETCH_BYTES: u64 = 4 << 20;
 
 /// The delivery limit of a quorum queue on the source.
@@ -55,13 +56,18 @@ impl DeliveryLimit {
     }
 }
 
-/// The prefetch count for a queue with a delivery limit, from its average message size.
-pub(super) fn prefetch_count(listed: &Value) -> u64 {
+/// The prefetch count for a queue, from its average message size.
+pub(super) fn prefetch_count(listed: &Value, has_delivery_limit: bool) -> u64 {
+    let count_max = if has_delivery_limit {
+        LIMITED_PREFETCH_COUNT_MAX
+    } else {
+        PREFETCH_COUNT_MAX
+    };
     PREFETCH_BYTES
         .saturating_mul(number(listed, "messages").unwrap_or(0))
         .checked_div(number(listed, "message_bytes").unwrap_or(0))
-        .unwrap_or(PREFETCH_COUNT_MAX)
-        .clamp(1, PREFETCH_COUNT_MAX)
+        .unwrap_or(count_max)
+        .clamp(1, count_max)
 }
 
 /// How many more messages the queue takes. `None` without a length limit, or if consumers make room.

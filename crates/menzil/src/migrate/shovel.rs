@@ -286,7 +286,7 @@ impl<'a> Moving<'a> {
         // Another count would restart the shovel, and reset its count of disconnects.
         let prefetch = match &stored {
             Some(stored) => number(stored, "src-prefetch-count"),
-            None => has_delivery_limit.then(|| prefetch_count(source.listed)),
+            None => Some(prefetch_count(source.listed, has_delivery_limit)),
         };
         let value = json!({
             "src-uri": format!("{start}/{}{query}", escaped(vhost)),
@@ -372,7 +372,7 @@ impl<'a> Moving<'a> {
                 return Some(Outcome::Busy);
             }
         }
-        let why = ["reason", "blocked"]
+        let why = ["blocked", "reason"]
             .into_iter()
             .find_map(|key| status.get(key).and_then(Value::as_str));
         if why.is_some_and(|why| why.contains(": 404 NOT_FOUND") && why.starts_with("destination"))
