@@ -457,7 +457,8 @@ def test_the_shovel_of_a_queue_with_a_delivery_limit_is_protected_from_deletion(
     with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
         [name] = until(lambda: [one["name"] for one in target.api.get("shovels") if one["pending"]])
         command.kill()
-    assert "--force" in target.menzil("ctl", "delete_shovel", name, code=69)
+    refusal = target.menzil("ctl", "delete_shovel", name, code=69)
+    assert "--force" in refusal and "discard the messages in transit" in refusal
     target.api.delete("policies/%2F/limit")
     migrate(*words, "--messages")
     assert (target.bodies("q"), target.api.get("shovels")) == (["long"], [])

@@ -278,7 +278,9 @@ pub(crate) async fn delete_shovel(
             StatusCode::METHOD_NOT_ALLOWED,
             "protected",
             format_args!(
-                "shovel {name:?} is protected by its key internal: use `delete_shovel --force`"
+                "shovel {name:?} is protected by its key internal: `delete_shovel --force` deletes \
+                 it, but a delivery limit of its source can then discard the messages in transit; \
+                 let `menzil migrate --messages` delete the shovels of a migration"
             ),
         ));
     }
