@@ -47,7 +47,8 @@ impl<'a> LastDeath<'a> {
     }
 
     /// Reads every entry, because a later death can make any of them the newest. `replays` is 0.
-    pub(crate) fn candidates(message: &'a Message) -> impl Iterator<Item = Self> {
+    #[doc(hidden)]
+    pub fn candidates(message: &'a Message) -> impl Iterator<Item = Self> {
         death::x_death_entries(&Properties::of_stored(message.properties()))
             .filter_map(move |fields| Self::of_entry(message, fields))
     }

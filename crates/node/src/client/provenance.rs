@@ -18,28 +18,31 @@ impl Client {
                 .inspect(|shard| shard.permit_user_id(key, message))
                 .map_err(|refusal| self.refused(&refusal))?;
         }
-        if self
-            .guard
-            .as_mut()
-            .is_none_or(|guard| guard.is_open(message.exchange()))
-        {
+        if self.may_use_any_key(message.exchange()) {
             return Ok(());
         }
         self.if_permitted(as_publish(message), |_, _, _| ()).await
     }
 
-    /// Also checks the origin of a dead letter, with which a replay would return each copy unchecked.
+    /// Also checks every origin of a dead letter, with which a replay could return a copy unchecked.
     pub(super) async fn check_provenance_of_copy(
         &mut self,
         message: &Message,
     ) -> Result<(), Failure> {
         self.check_provenance(message).await?;
-        if self.guard.is_some()
-            && let Some(death) = LastDeath::of(message)
-            && !death.is_from_client
-        {
-            self.check_provenance(&death.restore(message)).await?;
+        let deaths: Vec<_> = LastDeath::candidates(message).collect();
+        for death in deaths {
+            if !death.is_from_client && !self.may_use_any_key(death.exchange) {
+                self.check_provenance(&death.restore(message)).await?;
+                tokio::task::consume_budget().await;
+            }
         }
         Ok(())
+    }
+
+    fn may_use_any_key(&mut self, exchange: &[u8]) -> bool {
+        self.guard
+            .as_mut()
+            .is_none_or(|guard| guard.is_open(exchange))
     }
 }
