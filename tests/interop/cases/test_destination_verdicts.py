@@ -282,6 +282,35 @@ def test_a_busy_consumer_does_not_make_a_message_return_to_its_source(site, acti
         assert "busy" in str(done) and site.export("dead") == before[1:]
 
 
+def test_a_busy_consumer_does_not_make_a_copy_fill_its_source(site):
+    site.queue("dead", *"ab")
+    site.queue("work", **dead_letters_to("dead", ttl=0))
+    with site.node.amqp() as conn:
+        consume(conn, "work", 1)
+        done = act(site.api, "copy", "dead", to="work")
+        assert "busy" in str(done) and site.bodies("dead") == ["a", "b"]
+
+
+@pytest.mark.parametrize("action", ["copy", "replay"])
+def test_multiplying_a_dead_letter_needs_the_permission_for_each_of_its_origins(node, until, action):
+    site = Site(node())
+    site.queue("parked")
+    site.queue("dead", **dead_letters_to("parked", ttl=0))
+    site.queue("work", **dead_letters_to("dead", ttl=0))
+    site.queue("to")
+    site.api.post("bindings/%2F/e/amq.fanout/q/work")
+    with site.node.amqp() as conn:
+        conn.publish(conn.channel(), "amq.fanout", "", b"a")
+        until(lambda: site.bodies("parked"))
+    for write, count in ("^amq.default$", 0), ("^amq.(default|fanout)$", 1):
+        api = user(site.api, "operator", read=".*", write=write)
+        if action == "copy":
+            answer = api.request("POST", "queues/%2F/parked/copy", {"to": "to"})
+            assert (len(site.bodies("to")), b"amq.fanout" in answer.body) == (count, not count)
+        else:
+            assert replay(api, "parked", to="exchange")["replayed"] == count
+
+
 def test_a_replay_may_return_as_a_dead_letter(site):
     site.queue("dead", "a", properties=history(("work", "")))
     site.queue("work", **dead_letters_to("dead", ttl=0))

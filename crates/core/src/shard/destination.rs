@@ -61,8 +61,8 @@ pub struct DryRunTotals {
 pub(super) enum Source<'a> {
     /// The record removes this entry.
     Entry(QueueId, &'a QueueItem),
-    /// The original stays where it is.
-    Copy,
+    /// The original stays in this queue. A dry run names none, because it does not wait.
+    Copy(Option<QueueId>),
     /// The record has the deduplication key, and any identifier by which a retry is recognized.
     Import(Option<ForwardedMessageId>),
 }
@@ -186,7 +186,7 @@ impl Shard {
                 .by_id
                 .get(&id)
                 .and_then(|queue| with_annotations(queue, item.sequence, &message)),
-            Source::Copy | Source::Import(_) => {
+            Source::Copy(_) | Source::Import(_) => {
                 with_chunked_body(&message, self.settings.chunk_bytes)
             }
         };
@@ -195,6 +195,14 @@ impl Shard {
 }
 
 impl Source<'_> {
+    fn queue(self) -> Option<QueueId> {
+        match self {
+            Self::Entry(queue, _) => Some(queue),
+            Self::Copy(queue) => queue,
+            Self::Import(_) => None,
+        }
+    }
+
     /// The facts that remove the message from its source, and whether they are durable.
     fn removal(self) -> (Vec<Fact>, bool) {
         let Self::Entry(queue, item) = self else {

@@ -50,13 +50,15 @@ impl Shard {
     pub fn copy_message(
         &mut self,
         now: u64,
+        source: QueueId,
         (message, is_durable): (&Arc<Message>, bool),
         target: TransferTarget,
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Result<(u64, Vec<TargetName>), TransferError> {
         let mut cx = Context { now, log, effects };
-        let copied = self.store_and_measure(&mut cx, Source::Copy, message, is_durable, target)?;
+        let source = Source::Copy(Some(source));
+        let copied = self.store_and_measure(&mut cx, source, message, is_durable, target)?;
         self.process_pending_work(&mut cx);
         Ok(copied)
     }
@@ -103,7 +105,8 @@ impl Shard {
             .and_then(|queue| queue.index.next_retry_at())
             .is_some_and(|due_at| due_at > now + WAIT_MS_MIN);
         let cx = Context { now, log, effects };
-        let checked = match self.check_destination(&cx, Source::Copy, original, target, pending) {
+        let source = Source::Copy(None);
+        let checked = match self.check_destination(&cx, source, original, target, pending) {
             // The action would give up before a consumer could receive a retry.
             Err(TransferError::TargetBusy) if has_only_late_retries && !target.allows_discard => {
                 return Err(TransferError::TargetFull);

@@ -357,7 +357,7 @@ impl Transfer {
         let (bytes, missed) = if matches!(self.action, Action::Move(_)) {
             batch.move_message((source, one.position), (&one.message, target), touched)?
         } else {
-            batch.copy_message(original, target, touched)?
+            batch.copy_message(source, original, target, touched)?
         };
         done.checked.bytes += bytes;
         done.missed.count(&missed);

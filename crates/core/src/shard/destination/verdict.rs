@@ -264,7 +264,7 @@ impl Predictor<'_, '_> {
                 .any(|(_, one)| matches!(one, Ok(Verdict::Keeps)));
         let returns_to_source = outcomes
             .iter()
-            .any(|(last, _)| matches!(self.source, Source::Entry(source, _) if source == *last));
+            .any(|(last, _)| self.source.queue() == Some(*last));
         if should_wait && (!is_kept || returns_to_source) {
             return Err(TransferError::ConsumersBusy);
         }

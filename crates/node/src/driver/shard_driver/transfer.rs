@@ -27,13 +27,14 @@ impl Batch<'_> {
     /// See [`menzil_core::Shard::copy_message`].
     pub(crate) fn copy_message(
         &mut self,
+        source: QueueId,
         original: (&Arc<Message>, bool),
         target: TransferTarget,
         touched: &mut FlushList,
     ) -> Result<(u64, Vec<TargetName>), TransferError> {
         self.state.yields = true;
         let (shard, mut outlet, log) = self.parts(touched);
-        shard.copy_message(outlet.now_ms, original, target, log, &mut outlet)
+        shard.copy_message(outlet.now_ms, source, original, target, log, &mut outlet)
     }
 
     /// See [`menzil_core::Shard::check_transfer`].
