@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use menzil_amqp_codec::frame::{self, FRAME_OVERHEAD_BYTES};
 use menzil_amqp_codec::methods::{ChannelOpen, ConnectionClose, Method};
+use menzil_model::table::{Fields, Value};
 use menzil_model::wire::Writer;
 
 pub(crate) use self::handshake::connect;
@@ -37,7 +38,7 @@ pub(crate) struct Connection {
     /// The broker's reason, while it blocks publishers.
     pub(crate) blocked: Option<String>,
     /// An encoded table.
-    pub(crate) server_properties: Vec<u8>,
+    server_properties: Vec<u8>,
     /// A larger message is an error.
     pub(crate) body_bytes_max: usize,
 }
@@ -123,6 +124,11 @@ impl Connection {
     /// As [`Connection::transfer`] without reading: it returns only with an error.
     pub(crate) async fn hold(&mut self) -> Error {
         self.socket.hold().await
+    }
+
+    pub(crate) fn server_property(&self, name: &[u8]) -> Option<Value<'_>> {
+        let mut all = Fields::of(&self.server_properties);
+        all.find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
     /// Writes what is queued, and closes the connection. `Ok` means that the broker has read it all.

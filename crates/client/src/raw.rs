@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use menzil_amqp_codec::methods::BasicPublish;
 pub use menzil_amqp_codec::methods::{self, Method};
-use menzil_model::table::{Fields, Value};
+use menzil_model::table::Value;
 
 use crate::address::{Address, Mechanism};
 use crate::connection::{Connection, Incoming, Socket, connect};
@@ -104,7 +104,7 @@ impl Channel {
 
     /// The broker's `cluster_name`.
     pub fn cluster_name(&self) -> Option<&[u8]> {
-        let Value::LongString(name) = self.server_property(b"cluster_name")? else {
+        let Value::LongString(name) = self.connection.server_property(b"cluster_name")? else {
             return None;
         };
         Some(name)
@@ -112,15 +112,10 @@ impl Channel {
 
     /// Whether the broker announces that capability.
     pub fn has_capability(&self, name: &str) -> bool {
-        let Some(Value::Table(mut all)) = self.server_property(b"capabilities") else {
+        let Some(Value::Table(mut all)) = self.connection.server_property(b"capabilities") else {
             return false;
         };
         all.any(|(key, value)| key == name.as_bytes() && matches!(value, Value::Bool(true)))
-    }
-
-    fn server_property(&self, name: &[u8]) -> Option<Value<'_>> {
-        let mut all = Fields::of(&self.connection.server_properties);
-        all.find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
     /// The broker's reason, while it blocks publishers.

@@ -130,6 +130,12 @@ impl Subscription {
         self.shared.state.lock().take(&self.shared)
     }
 
+    /// Whether the latest connection was to Menzil, whose streams have consecutive offsets.
+    #[doc(hidden)]
+    pub fn is_menzil(&self) -> bool {
+        self.shared.state.lock().is_menzil
+    }
+
     /// The events from now on.
     pub fn events(&self) -> Events {
         self.shared.state.lock().events.subscribe()
@@ -140,7 +146,7 @@ impl Subscription {
     }
 
     /// Sends the remaining acknowledgements and disconnects. Unacknowledged messages return to the
-    /// queue with `basic.nack`, which Menzil does not count toward a delivery limit.
+    /// queue with `basic.recover`, which Menzil does not count toward a delivery limit.
     ///
     /// `Ok` means that the broker has read the acknowledgements of the last channel that had any.
     /// After an error, those messages may be delivered again. It waits at most 5 s for the broker.

@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use menzil_amqp_codec::methods::{BasicNack, Method};
+use menzil_amqp_codec::methods::{BasicRecover, Method};
+use menzil_model::table::Value;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -37,6 +38,7 @@ pub(super) struct State {
     pub(super) generation: u64,
     /// How many more deliveries the application may take.
     pub(super) remaining: Option<u64>,
+    pub(super) is_menzil: bool,
     pub(super) events: Subscribers,
     /// Why the first connection failed.
     pub(super) failure: Option<Error>,
@@ -187,6 +189,7 @@ impl Driver {
                 let report = |event| self.report(&event);
                 connector.connect(&requests, report).await?
             };
+            self.0.state.lock().is_menzil = is_menzil(&connection);
             self.0.state.lock().phase = Phase::Connected;
             self.0.wake_application.notify_waiters();
             let opened_at = Instant::now();
@@ -265,12 +268,9 @@ impl Driver {
                 flow.send(&mut settlements, &mut connection);
             }
             flow.cancel(&mut connection);
-            // Unlike the close, this does not count toward a delivery limit on Menzil.
-            connection.send(&Method::BasicNack(BasicNack {
-                delivery_tag: 0,
-                multiple: true,
-                requeue: true,
-            }));
+            // Unlike the close, this does not count toward a delivery limit on Menzil. A nack with
+            // tag 0 would not do, because a cluster may drop it after a leader's crash.
+            connection.send(&Method::BasicRecover(BasicRecover { requeue: true }));
             flush(&mut connection, &mut flow).await?;
             connection.close().await
         };
@@ -292,6 +292,12 @@ impl Drop for Driver {
         state.events.close();
         self.0.wake_application.notify_waiters();
     }
+}
+
+/// The property `product` does not tell, because it is a setting.
+fn is_menzil(connection: &Connection) -> bool {
+    let platform = connection.server_property(b"platform");
+    matches!(platform, Some(Value::LongString(b"Rust")))
 }
 
 /// Waits until the broker has passed the settlements on to the queue.
@@ -332,10 +338,11 @@ fn receive(
                 });
             }
             (Method::BasicQosOk(_), _) => flow.qos_pending = flow.qos_pending.saturating_sub(1),
-            (Method::BasicConsumeOk(_), _) => {}
+            (Method::BasicConsumeOk(_) | Method::BasicRecoverOk(_), _) => {}
             (Method::BasicCancelOk(_), _) => flow.on_cancel_ok(),
             (Method::BasicCancel(_), _) => {
-                let text = "the broker cancelled the consumer; the queue may have been deleted";
+                let text = "the broker cancelled the consumer, for example after a failover, a \
+                            consumer timeout or the deletion of its queue";
                 return Err(Error::new(ErrorKind::Cancelled, text));
             }
             (other, _) => return Err(Error::protocol(format!("unexpected {}", other.id()))),
