@@ -3,10 +3,12 @@
 import contextlib
 import itertools
 import queue
+import signal
 import socket
 
 import paho.mqtt.client as paho
 import pytest
+from line_commands import running
 from tls_fixtures import Pki, until
 
 import management
@@ -151,6 +153,41 @@ def test_a_move_keeps_queues_messages_and_deliveries_on_every_node(scene):
     conns[1].send(1, "queue.declare", queue=names[0], passive=True)
     conns[1].expect_close(1, 405, timeout=WAIT)
     assert len(scene.entry.api("GET", "connections")) == 3
+
+
+def stalled_consume(scene, name, *words, **options):
+    """`menzil consume` on a queue of 100 messages without a spare attempt. Its first line fills the pipe."""
+    conn, entry = scene.amqp(scene.third), scene.entry
+    conn.call(1, "queue.declare", queue=name, durable=True, arguments={"x-delivery-limit": 0}, timeout=WAIT, **options)
+    for body in [b"x" * 200_000, *numbered(99)]:
+        conn.publish(1, "", name, body, PERSISTENT)
+    await_confirms(conn, 100)
+    url = f"amqp://guest:guest@{entry.host}:{entry.port}"
+    process = scene.cleanup.enter_context(running([entry.binary, "consume", "--url", url, "--queue", name, *words]))
+    assert process.stdout.read(1) == b"x"
+    return process
+
+
+@pytest.mark.parametrize("auto_delete", [False, True])
+def test_consume_returns_unwritten_messages_after_a_crash(scene, auto_delete):
+    consumer, conn = stalled_consume(scene, scene.name, auto_delete=auto_delete), scene.amqp(scene.third)
+    # A second consumer holds one message, and keeps an auto-delete queue.
+    other = scene.amqp(scene.third)
+    other.call(1, "basic.qos", prefetch_count=1, timeout=WAIT)
+    other.call(1, "basic.consume", queue=scene.name, timeout=WAIT)
+    scene.kill_leader()
+    until(lambda: ready(conn, scene.name) == 0)
+    consumer.send_signal(signal.SIGINT)
+    assert consumer.wait(WAIT) == 0
+    until(lambda: ready(conn, scene.name) == 99)
+
+
+def test_consume_with_a_count_fails_after_a_crash_but_not_after_a_move(scene):
+    moved, crashed = (stalled_consume(scene, scene.name + end, "--count", "100") for end in "ab")
+    scene.move(scene.third)
+    assert moved.communicate(timeout=WAIT)[1] == b"" and moved.returncode == 0
+    scene.kill_leader()
+    assert b"acknowledgements" in crashed.communicate(timeout=WAIT)[1] and crashed.returncode == 1
 
 
 def test_a_move_keeps_a_partial_message_a_transaction_and_a_reply_address(scene):

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use menzil_model::{ConnectionId, Name, Value};
+use menzil_model::{ConnectionId, Name, Table, Value};
 
 use super::method::NO_METHOD;
 use super::{Clients, Connection, Shard, ShardSettings};
 use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
 use crate::delivery::{Channel, ChannelMode, Settlement};
+
+pub(super) const NACK_ON_CLOSE: &str = "x-menzil-nack-on-close";
 
 impl Shard {
     /// Marks a connection as about to be closed by the broker, not by its client. Closing it then
@@ -194,6 +196,11 @@ impl Shard {
     }
 }
 
+pub(super) fn has_nack_on_close(arguments: &Table) -> bool {
+    let value = arguments.find(NACK_ON_CLOSE.as_bytes());
+    matches!(value, Some(Value::Bool(true)))
+}
+
 impl Clients {
     /// Whether a consumer has asked that the end of its channel count as no failed delivery.
     fn nacks_on_close(&self, key: ChannelKey) -> bool {
@@ -202,8 +209,7 @@ impl Clients {
             .into_iter()
             .flat_map(|channel| channel.consumers.values())
             .filter_map(|id| self.consumers.get(id))
-            .filter_map(|consumer| consumer.arguments.find(b"x-menzil-nack-on-close"))
-            .any(|value| matches!(value, Value::Bool(true)))
+            .any(|consumer| has_nack_on_close(&consumer.arguments))
     }
 
     pub(super) fn is_closed_by_broker(&self, connection: ConnectionId) -> bool {

@@ -14,6 +14,7 @@ use crate::api::{
 };
 use crate::delivery::{Channel, ChannelMode, DirectReplyConsumer, Transaction};
 use crate::shard::Shard;
+use crate::shard::close::{NACK_ON_CLOSE, has_nack_on_close};
 use crate::shard::method::NO_METHOD;
 
 /// No real counter gets this high, and adding to it cannot overflow.
@@ -187,6 +188,12 @@ impl Shard {
             "x-stream-offset"
         } else if (consumer.arguments.find(forwarding::ARGUMENT.as_bytes())).is_some() {
             forwarding::ARGUMENT
+        } else if has_nack_on_close(&consumer.arguments)
+            && queue.is_some_and(|queue| !queue.definition.auto_delete)
+        {
+            // Nothing else tells it that acknowledgements may be lost. An auto-delete queue might
+            // not outlast the cancellation.
+            NACK_ON_CLOSE
         } else {
             return Ok(());
         };
