@@ -59,6 +59,25 @@ def test_a_stream_is_resumed_after_the_last_printed_message(stream):
         assert ending(consumer)[0] == 0 and consumer.stdout.read() == numbered(3000, 3002)
 
 
+def test_a_gap_in_a_stream_is_named_and_fails(node, until):
+    limits = {"x-max-length-bytes": 20_000, "x-stream-max-segment-size-bytes": 2000}
+    node.amqp().call(1, "queue.declare", queue="s", durable=True, arguments={"x-queue-type": "stream"} | limits)
+    node.publish(b"0\n", "--queue", "s")
+    words = "consume", "--queue", "s", "--offset", 0
+    with node.spawn(*words) as consumer:
+        assert consumer.stdout.readline() == b"0\n"
+        consumer.send_signal(signal.SIGSTOP)
+        node.publish(numbered(1, 4999).replace(b"\n", b" " * 1000 + b"\n"), "--queue", "s")
+        until(lambda: int(node.run(*words, "--count", 1).stdout) > 4000)
+        consumer.send_signal(signal.SIGCONT)
+        previous = 0
+        while (offset := int(consumer.stdout.readline())) == previous + 1 and offset < 4999:
+            previous = offset
+        consumer.send_signal(signal.SIGINT)
+        code, errors = ending(consumer)
+    assert code == 1 and f"skipped offsets {previous + 1} to {offset - 1}," in errors
+
+
 def test_count_takes_exactly_that_many(node):
     node.publish(numbered(1, 20000), "--key", "q")
     assert node.consume(0) == b""
@@ -218,12 +237,13 @@ def test_nothing_unwritten_is_acknowledged(node, tmp_path, until):
         until(lambda: node.depth() == 20)
 
     def limit_file_size():
-        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         resource.setrlimit(resource.RLIMIT_FSIZE, (75, 75))
 
     with open(tmp_path / "out", "wb") as sink:
         node.run("consume", "--queue", "q", stdout=sink, preexec_fn=limit_file_size, code=1)
-    until(lambda: node.depth() == 13)
+        until(lambda: node.depth() == 13)
+        node.run("consume", "--queue", "q", "--count", 13, stdout=sink)
+    assert (tmp_path / "out").read_bytes() == b"123456789\n" * 20
 
 
 def test_ctrl_c_ends_a_consumer_whose_reader_is_stuck(node, until):

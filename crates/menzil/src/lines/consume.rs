@@ -12,6 +12,8 @@ use menzil_client::{
     ConnectOptions, Delivery, Event, Events, FieldValue, Subscription, SubscriptionOptions,
 };
 use menzil_ctl::AmqpTarget;
+use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::coop::unconstrained;
 
 use super::notices::{self, note};
@@ -69,6 +71,9 @@ struct Stream {
     options: SubscriptionOptions,
     /// What is left of `--count`, because a subscription's limit does not work on a stream.
     remaining: Option<u64>,
+    /// The offset after the last message that was printed.
+    next_offset: Option<i64>,
+    has_skipped: bool,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
@@ -76,7 +81,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let output = Output::new(arguments.format).map_err(|error| write_failure(&error))?;
     let mut options = SubscriptionOptions::new(&arguments.queue);
     options.prefetch = PREFETCH;
-    // A kill or a lost connection must not use up the attempts of unwritten messages.
+    // A kill or a lost connection must not use up the attempts of unwritten messages. The
+    // argument also makes a leader's crash cancel the consumer, so that lost acks are noticed.
     options.arguments.insert("x-menzil-nack-on-close", true);
     let stream = arguments.offset.clone().map(|start| {
         options.arguments.insert(OFFSET, start);
@@ -84,11 +90,16 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             broker: broker.clone(),
             options: options.clone(),
             remaining: arguments.count,
+            next_offset: None,
+            has_skipped: false,
         }
     });
     options.limit = arguments.count.filter(|_| stream.is_none());
     block_on(async {
         let mut signals = Signals::new()?;
+        // With a handler, a file size limit is a write error, not a kill in the middle of a line.
+        let _size_limit =
+            signal(SignalKind::from_raw(Signal::XFSZ.as_raw())).map_err(Failure::new)?;
         let subscription = tokio::select! {
             result = Subscription::connect(broker, options) => result.map_err(Failure::new)?,
             () = signals.next() => return Ok(()),
@@ -163,7 +174,11 @@ impl Printer {
             if let Some(stream) = &mut self.stream {
                 let headers = message.properties.headers.as_ref();
                 if let Some(FieldValue::I64(offset)) = headers.and_then(|all| all.get(OFFSET)) {
-                    (stream.options.arguments).insert(OFFSET, offset.saturating_add(1));
+                    // RabbitMQ also gives offsets to records that are not messages.
+                    if self.subscription.is_menzil() {
+                        stream.report_gap_before(offset);
+                    }
+                    stream.continue_at(offset.saturating_add(1));
                 }
                 stream.remaining = stream.remaining.map(|count| count.saturating_sub(1));
             }
@@ -195,15 +210,25 @@ impl Printer {
         self.has_lost_channel
     }
 
-    /// Fails if a run that ended by itself may have removed fewer messages than it printed.
+    /// Fails if a part of a stream was skipped, or if a run that ended by itself may have removed
+    /// fewer messages than it printed.
     async fn close(&self) -> Result<(), Failure> {
         let problem = match (self.subscription.close().await, self.may_have_duplicates) {
+            _ if self
+                .stream
+                .as_ref()
+                .is_some_and(|stream| stream.has_skipped) =>
+            {
+                return Err(Failure::new(
+                    "messages of the stream were skipped; read faster, or raise its retention limits",
+                ));
+            }
             // In a stream, an acknowledgement only grants credit.
             _ if self.stream.is_some() => return Ok(()),
             (Ok(()), false) => return Ok(()),
             (Err(error), false) => error.text,
             (_, true) => {
-                "acknowledgements were lost with the connection; expect duplicates".to_owned()
+                "acknowledgements may have been lost with the channel; expect duplicates".to_owned()
             }
         };
         if !self.is_interrupted {
@@ -211,6 +236,23 @@ impl Printer {
         }
         note(&format!("warning: {problem}"));
         Ok(())
+    }
+}
+
+impl Stream {
+    fn report_gap_before(&mut self, offset: i64) {
+        if let Some(first) = self.next_offset.filter(|next| *next < offset) {
+            self.has_skipped = true;
+            let last = offset - 1;
+            note(&format!(
+                "warning: skipped offsets {first} to {last}, which the stream did not deliver"
+            ));
+        }
+    }
+
+    fn continue_at(&mut self, offset: i64) {
+        self.next_offset = Some(offset);
+        self.options.arguments.insert(OFFSET, offset);
     }
 }
 
@@ -238,6 +280,7 @@ fn start_offset(text: &str) -> Result<FieldValue, &'static str> {
 
 fn write_failure(error: &io::Error) -> Failure {
     Failure::new(format!(
-        "cannot write to standard output: {error}; unwritten messages stay in the queue"
+        "cannot write to standard output: {error}; unwritten messages stay in the queue, unless \
+         it is auto-delete or, on RabbitMQ, their return exceeds its delivery limit"
     ))
 }

@@ -1,7 +1,7 @@
 //! Writes batches of lines for `consume`, and tells how many of them are complete.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -68,14 +68,24 @@ impl Output {
     pub(super) async fn write(&mut self) -> io::Result<()> {
         let (file, written) = (Arc::clone(&self.file), Arc::clone(&self.written));
         let (buffer, is_regular) = (std::mem::take(&mut self.buffer), self.is_regular);
+        let ends = self.ends.clone();
         let write = move || {
             if !is_regular {
                 return write_counted(&file, &buffer, &written);
             }
             let unsynced = AtomicUsize::new(0);
             let result = write_counted(&file, &buffer, &unsynced);
+            let bytes = unsynced.into_inner();
+            let whole = ends.into_iter().rfind(|end| *end <= bytes).unwrap_or(0);
+            if whole < bytes
+                && let Err(error) = remove_end(&file, (bytes - whole) as u64)
+            {
+                note(&format!(
+                    "warning: cannot remove a partial line from the output: {error}"
+                ));
+            }
             file.sync_data()?;
-            written.store(unsynced.into_inner(), Ordering::Relaxed);
+            written.store(whole, Ordering::Relaxed);
             result
         };
         tokio::task::spawn_blocking(write).await?
@@ -86,6 +96,17 @@ impl Output {
         let bytes = std::mem::take(&mut self.written).load(Ordering::Relaxed);
         self.ends.drain(..).take_while(|end| *end <= bytes).count()
     }
+}
+
+/// Removes the bytes that were written last, so that the next writer starts a line of its own.
+fn remove_end(mut file: &File, bytes: u64) -> io::Result<()> {
+    let end = file.stream_position()?;
+    if end != file.metadata()?.len() {
+        return Err(io::Error::other("it is not at the end of the file"));
+    }
+    let start = end.saturating_sub(bytes);
+    file.set_len(start)?;
+    file.seek(SeekFrom::Start(start)).map(drop)
 }
 
 fn write_counted(mut file: &File, bytes: &[u8], written: &AtomicUsize) -> io::Result<()> {
