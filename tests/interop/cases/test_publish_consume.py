@@ -59,6 +59,16 @@ def test_a_stream_is_resumed_after_the_last_printed_message(stream):
         assert ending(consumer)[0] == 0 and consumer.stdout.read() == numbered(3000, 3002)
 
 
+def test_a_stream_is_told_from_a_queue_without_an_offset(stream, until):
+    conn = stream.amqp()
+    with stream.spawn("consume", "--queue", "s", "--count", 5, "--format", "json") as consumer:
+        until(lambda: conn.call(1, "queue.declare", queue="s", passive=True).consumer_count == 1)
+        stream.publish(numbered(1, 20), "--queue", "s")
+        assert ending(consumer) == (0, "")
+        stream.publish(consumer.stdout.read(), "--queue", "q", "--format", "json")
+    assert stream.consume(5) == numbered(1, 5) and stream.depth() == 0
+
+
 def test_a_gap_in_a_stream_is_named_and_fails(node, until):
     limits = {"x-max-length-bytes": 20_000, "x-stream-max-segment-size-bytes": 2000}
     node.amqp().call(1, "queue.declare", queue="s", durable=True, arguments={"x-queue-type": "stream"} | limits)

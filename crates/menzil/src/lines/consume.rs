@@ -9,7 +9,7 @@ use clap::Args;
 use futures_util::FutureExt as _;
 use indicatif::ProgressBar;
 use menzil_client::{
-    ConnectOptions, Delivery, Event, Events, FieldValue, Subscription, SubscriptionOptions,
+    ConnectOptions, Delivery, Event, Events, FieldValue, Message, Subscription, SubscriptionOptions,
 };
 use menzil_ctl::AmqpTarget;
 use rustix::process::Signal;
@@ -62,6 +62,8 @@ struct Printer {
     has_lost_channel: bool,
     may_have_duplicates: bool,
     stream: Option<Stream>,
+    /// Without `--offset`, the first message shows whether the source is a stream.
+    possible_stream: Option<Stream>,
 }
 
 /// The progress in a stream. A subscription that reconnects would start at `--offset` again.
@@ -84,17 +86,22 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     // A kill or a lost connection must not use up the attempts of unwritten messages. The
     // argument also makes a leader's crash cancel the consumer, so that lost acks are noticed.
     options.arguments.insert("x-menzil-nack-on-close", true);
-    let stream = arguments.offset.clone().map(|start| {
-        options.arguments.insert(OFFSET, start);
-        Stream {
-            broker: broker.clone(),
-            options: options.clone(),
-            remaining: arguments.count,
-            next_offset: None,
-            has_skipped: false,
-        }
-    });
-    options.limit = arguments.count.filter(|_| stream.is_none());
+    if let Some(start) = &arguments.offset {
+        options.arguments.insert(OFFSET, start.clone());
+    }
+    let progress = Stream {
+        broker: broker.clone(),
+        options: options.clone(),
+        remaining: arguments.count,
+        next_offset: None,
+        has_skipped: false,
+    };
+    let (stream, possible_stream) = if arguments.offset.is_some() {
+        (Some(progress), None)
+    } else {
+        options.limit = arguments.count;
+        (None, Some(progress))
+    };
     block_on(async {
         let mut signals = Signals::new()?;
         // With a handler, a file size limit is a write error, not a kill in the middle of a line.
@@ -117,6 +124,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             has_lost_channel: false,
             may_have_duplicates: false,
             stream,
+            possible_stream,
         };
         let result = printer.print_all().await;
         let closed = printer.close().await;
@@ -155,7 +163,32 @@ impl Printer {
             _ = self.subscription.connected() => {}
             () = self.signals.next() => return self.is_interrupted = true,
         }
-        self.subscription = Subscription::start(stream.broker.clone(), stream.options.clone());
+        self.replace_subscription(Subscription::start(
+            stream.broker.clone(),
+            stream.options.clone(),
+        ));
+    }
+
+    /// Subscribes again at the first message, if it came from a stream. A message in a queue can
+    /// have an offset too, but Menzil then refuses the subscription.
+    async fn switch_to_stream(&mut self, first: &Message) -> bool {
+        if let Some(mut stream) = self.possible_stream.take()
+            && let Some(offset) = offset_of(first)
+            && self.subscription.is_menzil()
+        {
+            stream.continue_at(offset);
+            let connect = Subscription::connect(stream.broker.clone(), stream.options.clone());
+            if let Ok(subscription) = connect.await {
+                self.replace_subscription(subscription);
+                self.stream = Some(stream);
+                return true;
+            }
+        }
+        false
+    }
+
+    fn replace_subscription(&mut self, subscription: Subscription) {
+        self.subscription = subscription;
         self.events = self.subscription.events();
         let events = self.subscription.events();
         tokio::spawn(notices::report(events, ProgressBar::hidden()));
@@ -163,6 +196,9 @@ impl Printer {
 
     /// Prints `first` and the messages that have already arrived.
     async fn print(&mut self, first: Delivery) -> io::Result<()> {
+        if self.switch_to_stream(&first.message).await {
+            return Ok(());
+        }
         let (mut acknowledgers, mut next) = (Vec::new(), Some(first));
         while let Some(mut delivery) = next.take() {
             delivery.hold_until_close();
@@ -172,8 +208,7 @@ impl Printer {
             self.output.push(&message)?;
             acknowledgers.push(acknowledger);
             if let Some(stream) = &mut self.stream {
-                let headers = message.properties.headers.as_ref();
-                if let Some(FieldValue::I64(offset)) = headers.and_then(|all| all.get(OFFSET)) {
+                if let Some(offset) = offset_of(&message) {
                     // RabbitMQ also gives offsets to records that are not messages.
                     if self.subscription.is_menzil() {
                         stream.report_gap_before(offset);
@@ -254,6 +289,13 @@ impl Stream {
         self.next_offset = Some(offset);
         self.options.arguments.insert(OFFSET, offset);
     }
+}
+
+fn offset_of(message: &Message) -> Option<i64> {
+    let FieldValue::I64(offset) = message.properties.headers.as_ref()?.get(OFFSET)? else {
+        return None;
+    };
+    Some(offset)
 }
 
 fn is_loss(event: &Event) -> bool {
