@@ -155,6 +155,21 @@ def test_a_move_keeps_queues_messages_and_deliveries_on_every_node(scene):
     assert len(scene.entry.api("GET", "connections")) == 3
 
 
+def test_a_cancelled_consumer_returns_everything_without_an_attempt_after_a_crash(scene):
+    conn = scene.amqp(scene.entry)
+    conn.call(1, "queue.declare", queue=scene.name, durable=True, arguments={"x-delivery-limit": 0}, timeout=WAIT)
+    conn.publish(1, "", scene.name, b"kept", PERSISTENT)
+    await_confirms(conn, 1)
+    conn.call(1, "basic.consume", queue=scene.name, consumer_tag="c", timeout=WAIT)
+    conn.expect(1, "basic.deliver", timeout=WAIT)
+    scene.kill_leader()
+    conn.expect(1, "basic.deliver", timeout=WAIT)
+    conn.send(1, "basic.cancel", consumer_tag="c", nowait=True)
+    conn.send(1, "basic.nack", delivery_tag=0, multiple=True, requeue=True)
+    conn.close()
+    assert ready(scene.amqp(scene.third), scene.name) == 1
+
+
 def stalled_consume(scene, name, *words, **options):
     """`menzil consume` on a queue of 100 messages without a spare attempt. Its first line fills the pipe."""
     conn, entry = scene.amqp(scene.third), scene.entry

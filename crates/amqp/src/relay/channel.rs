@@ -206,7 +206,12 @@ impl Channel {
     fn on_method(&mut self, (method, bytes): (Option<Method<'_>>, &[u8]), order: u64) -> bool {
         match method {
             Some(Method::BasicAck(m)) => return self.settle(m.delivery_tag, m.multiple, order),
-            Some(Method::BasicNack(m)) => return self.settle(m.delivery_tag, m.multiple, order),
+            Some(Method::BasicNack(m)) => {
+                if m.requeue && m.multiple && m.delivery_tag == 0 && self.is_ending_after_crash() {
+                    self.deliveries.forget_stale();
+                }
+                return self.settle(m.delivery_tag, m.multiple, order);
+            }
             Some(Method::BasicReject(m)) => return self.settle(m.delivery_tag, false, order),
             Some(Method::ChannelClose(_)) => self.close_order = Some(order),
             Some(Method::ChannelFlow(flow)) if flow.active => self.flows += 1,
@@ -215,6 +220,20 @@ impl Channel {
             None => self.give_up(INVALID_INPUT),
         }
         true
+    }
+
+    /// Whether a client with stale deliveries has cancelled all its consumers. If it then returns
+    /// everything, the leader must know, or the close would count as a failed delivery.
+    fn is_ending_after_crash(&self) -> bool {
+        if !self.deliveries.has_stale() || self.transaction.is_some() {
+            return false;
+        }
+        let pending_cancels = self
+            .requests
+            .iter()
+            .filter(|(_, request)| matches!(request, Method::BasicCancel(_)))
+            .count();
+        self.settings.consumers().len() <= pending_cancels
     }
 
     /// Returns whether the leader gets the settlement.

@@ -53,7 +53,7 @@ impl Deliveries {
             return Settles::Stale;
         }
         if multiple {
-            self.set_stale_unsettled(0);
+            self.forget_stale();
         }
         let left = left_after(self.unsettled, self.last_tag.saturating_sub(tag), multiple);
         Settles::Current(std::mem::replace(&mut self.unsettled, left) - left)
@@ -71,6 +71,14 @@ impl Deliveries {
         } else {
             Settles::Current(std::mem::take(&mut self.unsettled))
         }
+    }
+
+    pub(super) fn has_stale(&self) -> bool {
+        self.stale_batches > 0
+    }
+
+    pub(super) fn forget_stale(&mut self) {
+        self.set_stale_unsettled(0);
     }
 
     fn set_stale_unsettled(&mut self, count: u64) {
