@@ -72,6 +72,21 @@ impl Endpoint {
         }
     }
 
+    /// Whether the link is attached or being attached.
+    pub fn has_link(&self, link: ChannelId) -> bool {
+        self.cx.place_of(link).is_some()
+    }
+
+    /// The largest message that can be delivered on a link. `None` unless the client receives on it.
+    pub fn message_bytes_max(&self, link: ChannelId) -> Option<u64> {
+        let (channel, handle) = self.cx.place_of(link)?;
+        let session = self.sessions.get(usize::from(channel))?.as_ref()?;
+        match session.slots.get(handle as usize)? {
+            Slot::Outgoing(outgoing) => Some(outgoing.message_bytes_max),
+            _ => None,
+        }
+    }
+
     /// Takes the result of a publish.
     #[inline]
     pub fn confirm(&mut self, link: ChannelId, after: u64, sequence: u64, accepted: bool) {

@@ -90,6 +90,13 @@ pub trait Effects {
         }
     }
 
+    /// The largest message that the AMQP 1.0 link on that channel takes. `None` if an effect has
+    /// ended the link, whose channel is then still open.
+    #[doc(hidden)]
+    fn link_message_bytes_max(&mut self, _link: ChannelKey) -> Option<u64> {
+        Some(u64::MAX)
+    }
+
     /// Like [`Effects::deliver`], for a message to an MQTT client.
     fn deliver_copy(&mut self, copy: &Copy<'_>) {
         self.effect(Effect::Session {

@@ -9,7 +9,7 @@ use super::ConsumerId;
 use super::deliveries::{Delivery, UnackedDeliveries};
 use super::get_timeouts::BasicGetAckTimeouts;
 use super::ids::AnnouncedMessageIds;
-use crate::api::Request;
+use crate::api::{ChannelKey, Effects, Request};
 use crate::memory::SlotIndex;
 use crate::mqtt::SessionTarget;
 use crate::routing::Route;
@@ -66,6 +66,8 @@ pub(crate) struct Channel {
 pub(crate) struct Amqp1LinkState {
     /// The last delivery tag that the link credit covers.
     pub(crate) tag_max: u64,
+    /// The receiver's `max-message-size`, if it has one.
+    pub(crate) message_bytes_max: Option<u64>,
     /// The queue that the link is attached to.
     pub(crate) queue: Option<(QueueId, Name)>,
     pub(crate) is_temporary: bool,
@@ -232,6 +234,25 @@ impl Channel {
     pub(crate) fn next_delivery_tag(&mut self) -> DeliveryTag {
         self.last_tag += 1;
         DeliveryTag(self.last_tag)
+    }
+
+    /// Whether this is an AMQP 1.0 link that a large message would end.
+    #[inline]
+    pub(crate) fn has_size_limit(&self) -> bool {
+        self.link
+            .as_ref()
+            .is_some_and(|link| link.message_bytes_max.is_some())
+    }
+
+    /// Withdraws the credit of an AMQP 1.0 link that an effect has ended. Its connection closes the
+    /// channel only later, and would discard the deliveries until then.
+    #[cold]
+    pub(crate) fn stop_ended_link(&mut self, key: ChannelKey, effects: &mut dyn Effects) {
+        if let Some(link) = &mut self.link
+            && effects.link_message_bytes_max(key).is_none()
+        {
+            link.tag_max = self.last_tag;
+        }
     }
 
     /// Whether the channel-wide prefetch limit allows another delivery.

@@ -257,6 +257,9 @@ impl Dispatcher<'_> {
             },
         });
         if consumer.no_ack {
+            if channel.has_size_limit() {
+                channel.stop_ended_link(to, cx.effects);
+            }
             queue.counters.acknowledged += 1;
             self.queues.counters.acknowledged += 1;
             queue.delivery_counters.no_ack += 1;

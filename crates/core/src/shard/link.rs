@@ -300,6 +300,8 @@ impl Shard {
         };
         (link.tag_max, link.drains) = (*last_tag + u64::from(credit), drains);
         link.echoes |= echoes;
+        let bytes_max = cx.effects.link_message_bytes_max(key);
+        link.message_bytes_max = bytes_max.filter(|bytes| *bytes < u64::MAX);
         let Some((id, _)) = link.queue else {
             self.clients.send_flow_state(
                 cx,

@@ -101,16 +101,19 @@ impl Shard {
         state.is_impersonator = is_impersonator;
         let cancel_notify = state.cancel_notify;
         let mut cx = Context { now, log, effects };
-        for channel in state.channels.clone() {
-            self.recheck_channel_permissions(
-                &mut cx,
-                ChannelKey {
-                    connection,
-                    channel,
-                },
-                cancel_notify,
-                may,
-            );
+        let channels = state.channels.clone();
+        let keys = channels.iter().map(|&channel| ChannelKey {
+            connection,
+            channel,
+        });
+        for key in keys.clone() {
+            self.recheck_channel_permissions(&mut cx, key, cancel_notify, may);
+        }
+        // A refusal ends all links of an AMQP 1.0 session.
+        for key in keys {
+            if let Some(channel) = self.clients.channel_mut(key) {
+                channel.stop_ended_link(key, cx.effects);
+            }
         }
         self.streams
             .recheck_stream_permissions(self.topology_index, &mut cx, connection, may);

@@ -187,6 +187,13 @@ impl Effects for EffectDispatcher<'_> {
         }
     }
 
+    fn link_message_bytes_max(&mut self, link: ChannelKey) -> Option<u64> {
+        match self.outbound(link.connection).and_then(|any| any.amqp1()) {
+            Some(endpoint) => endpoint.message_bytes_max(link.channel),
+            None => Some(u64::MAX),
+        }
+    }
+
     fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
         if !self.stamps_deliveries()
             && let Some(outbound) = self.outbound(run.to.connection).and_then(|any| any.amqp())

@@ -39,8 +39,9 @@ pub(super) enum Stage {
 #[derive(Default)]
 pub(super) struct Work {
     pub(super) scratch: Scratch,
-    /// It waits for a backend to decide on a permission.
-    pub(super) held: Option<Box<Held>>,
+    /// What waits for a backend to decide on a permission. No frame is read meanwhile, so these are
+    /// the requests of one frame.
+    pub(super) held: Vec<Held>,
     /// While an alarm has closed the windows: the bytes that the client has published since.
     pub(super) alarm_bytes: Option<u64>,
 }
@@ -146,8 +147,7 @@ impl FrameHandler for Connection {
 
     /// An effect may have ended a link or a session. That is completed even while input waits.
     fn check_outbound(&mut self) {
-        let is_free = matches!(self.framed.wait, None | Some(Wait::Room));
-        if is_free
+        if !matches!(self.framed.wait, Some(Wait::Auth(_)))
             && self.is_open()
             && self.state.end.is_none()
             && self.endpoint(|one| one.has_actions()) == Some(true)

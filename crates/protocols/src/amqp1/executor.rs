@@ -27,7 +27,7 @@ pub(super) struct Executor<'a> {
 
 /// What is tried again when its permission is known.
 pub(super) enum Held {
-    Command(Command),
+    Request(ChannelKey, Request),
     Transfer(ChannelKey, Option<u32>, Publish),
 }
 
@@ -70,20 +70,40 @@ impl<'a> Executor<'a> {
     /// no delivery comes between a frame and its actions.
     pub(super) fn run(&mut self, input: &mut &[u8]) -> Result<(), Stop> {
         self.batch.lock();
-        match self.work.held.take().map(|held| *held) {
-            Some(Held::Command(command)) => self.command(command)?,
-            Some(Held::Transfer(channel, delivery, publish)) => self.transfer(&Transfer {
-                channel,
-                delivery,
-                publish: publish.borrowed(),
-            })?,
-            None => {}
+        if !self.work.held.is_empty() && !self.guard.as_ref().is_some_and(|one| one.has_unknown()) {
+            self.retry_held()?;
         }
         let mut scratch = std::mem::take(&mut self.work.scratch);
         let result = self.frames(input, &mut scratch);
         scratch.trim();
         self.work.scratch = scratch;
         result
+    }
+
+    /// Discards what belongs to a link that has ended, because the client would get no outcome.
+    #[cold]
+    fn retry_held(&mut self) -> Result<(), Stop> {
+        let mut result = Ok(());
+        for held in std::mem::take(&mut self.work.held) {
+            let retried = match held {
+                Held::Request(channel, request) if self.has_link(channel) => {
+                    self.command(Command::Request { channel, request })
+                }
+                Held::Transfer(channel, delivery, publish) if self.has_link(channel) => self
+                    .transfer(&Transfer {
+                        channel,
+                        delivery,
+                        publish: publish.borrowed(),
+                    }),
+                _ => Ok(()),
+            };
+            result = result.and(retried);
+        }
+        result
+    }
+
+    fn has_link(&mut self, key: ChannelKey) -> bool {
+        self.endpoint(|one| Some(one.has_link(key.channel))) == Some(true)
     }
 
     fn frames(
@@ -122,7 +142,7 @@ impl<'a> Executor<'a> {
         self.batch.outbound(|outbound| work(outbound.amqp1()?))
     }
 
-    /// Does all that the endpoint asks for.
+    /// Does all that the endpoint asks for. The end of a link does not wait for what is held.
     fn act(&mut self) -> Result<(), Stop> {
         while let Some(action) = self.endpoint(Endpoint::next_action) {
             match (action, &mut *self.slot) {
@@ -147,17 +167,29 @@ impl<'a> Executor<'a> {
                 (Action::Close(fault), _) => return Err(Stop::Close(fault)),
             }
         }
-        Ok(())
+        if self.work.held.is_empty() {
+            Ok(())
+        } else {
+            Err(Stop::Wait(Wait::Permissions))
+        }
     }
 
     fn command(&mut self, command: Command) -> Result<(), Stop> {
         if let Command::Request { channel, request } = &command {
-            match self.permit((*channel, Some(request)), |shard, may| {
-                shard.permit(*channel, request, may)
-            }) {
-                Some(true) => {}
-                Some(false) => return Ok(()),
-                None => return Err(self.hold(Held::Command(command))),
+            let is_permitted = if !self.work.held.is_empty() && self.has_link(*channel) {
+                None
+            } else {
+                self.permit((*channel, Some(request)), |shard, may| {
+                    shard.permit(*channel, request, may)
+                })
+            };
+            if is_permitted.is_none() {
+                self.work
+                    .held
+                    .push(Held::Request(*channel, request.clone()));
+            }
+            if is_permitted != Some(true) {
+                return Ok(());
             }
         }
         let link = self.batch.link;
@@ -189,7 +221,9 @@ impl<'a> Executor<'a> {
                 Some(true) => {}
                 Some(false) => return Ok(()),
                 None => {
-                    return Err(self.hold(Held::Transfer(*channel, *delivery, publish.to_owned())));
+                    let held = Held::Transfer(*channel, *delivery, publish.to_owned());
+                    self.work.held.push(held);
+                    return Err(Stop::Wait(Wait::Permissions));
                 }
             }
         }
@@ -206,12 +240,6 @@ impl<'a> Executor<'a> {
             }
         }
         Ok(())
-    }
-
-    #[cold]
-    fn hold(&mut self, held: Held) -> Stop {
-        self.work.held = Some(Box::new(held));
-        Stop::Wait(Wait::Permissions)
     }
 
     /// See [`LazyBatch::permit`].

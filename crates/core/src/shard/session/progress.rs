@@ -225,6 +225,10 @@ impl Effects for HeldEffects<'_> {
         self.effects.deliver_run(run);
     }
 
+    fn link_message_bytes_max(&mut self, link: ChannelKey) -> Option<u64> {
+        self.effects.link_message_bytes_max(link)
+    }
+
     fn deliver_copy(&mut self, copy: &Copy<'_>) {
         let after = copy.after.max(self.after);
         self.effects.deliver_copy(&Copy { after, ..*copy });
