@@ -121,6 +121,7 @@ impl Leadership {
     }
 
     /// Notes that a transfer is about to end the leadership, so new clients wait for the next one.
+    /// Cancelling the transfer ends the pause.
     pub fn pause_admission(&self) {
         self.is_paused.store(true, Ordering::Release);
     }

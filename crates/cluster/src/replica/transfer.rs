@@ -144,7 +144,10 @@ impl<D: Disk> Replica<D> {
     /// See [`crate::Engine::cancel_transfer`].
     pub(crate) fn cancel_transfer(&mut self, shared: &mut Shared<D>) {
         match &mut self.lead {
-            Some(lead) if !lead.leadership.is_over() => lead.successor = None,
+            Some(lead) if !lead.leadership.is_over() => {
+                lead.successor = None;
+                lead.leadership.is_paused.store(false, Ordering::Release);
+            }
             Some(_) | None => self.demote(shared),
         }
     }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_cluster::{Leadership, NodeId};
 use menzil_core::Export;
-use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -89,9 +88,7 @@ impl Move {
             Some(Err(refusal)) => return self.give_up(cluster, &refusal).await,
             None => return,
         };
-        self.plan.leadership.pause_admission();
-        let _ = timeout(ADMISSION_PATIENCE, self.shard.admissions_ended()).await;
-        drop(self.finish_input(ConnectionHandle::can_move).await);
+        self.finish_input(ConnectionHandle::can_move).await;
         let own_copy = self.hand_off(node, cluster, successor).await;
         drop(self);
         if let Some(own_copy) = own_copy {
@@ -129,9 +126,9 @@ impl Move {
     }
 
     async fn transfer_without_handoff(&mut self, cluster: &Cluster) {
-        let _paused = self.finish_input(ConnectionHandle::can_resume).await;
+        self.finish_input(ConnectionHandle::can_resume).await;
         let record = |node: &Node, shard: &ShardDriver| {
-            shard.with_batch(node, |batch, _| batch.record_undelivered());
+            shard.with_batch(node, |batch, _| batch.prepare_transfer());
         };
         self.blocking(record).await;
         // The closed connections get no confirm once the leadership has ended.
@@ -139,14 +136,12 @@ impl Move {
         self.settle(cluster, true);
     }
 
-    /// Finishes the work that cannot follow. New HTTP requests wait while the guard is held.
-    async fn finish_input(
-        &self,
-        survives: fn(&ConnectionHandle) -> bool,
-    ) -> Option<OwnedRwLockWriteGuard<()>> {
-        let requests = timeout(CLOSE_PATIENCE, self.shard.pause_requests());
-        let (paused, ()) = tokio::join!(requests, self.close_connections(survives));
-        paused.ok()
+    /// Locks new clients out, which stops expiry, and finishes the work that cannot follow.
+    async fn finish_input(&self, survives: fn(&ConnectionHandle) -> bool) {
+        self.plan.leadership.pause_admission();
+        let _ = timeout(ADMISSION_PATIENCE, self.shard.admissions_ended()).await;
+        let requests = timeout(CLOSE_PATIENCE, self.shard.requests_ended());
+        let _ = tokio::join!(requests, self.close_connections(survives));
     }
 
     /// Closes the other connections in order, while this node can still execute their input.
@@ -332,8 +327,14 @@ impl Move {
 
 impl Drop for Move {
     fn drop(&mut self) {
-        if let Some(cluster) = self.node.cluster.as_ref().filter(|_| !self.is_settled) {
-            cluster.engine().cancel_transfer(&self.plan.leadership);
+        if let Some(cluster) = &self.node.cluster {
+            if !self.is_settled {
+                cluster.engine().cancel_transfer(&self.plan.leadership);
+            }
+            if self.plan.leadership.admits_clients() {
+                // Clients may have waited for a transfer that was cancelled.
+                cluster.notify();
+            }
         }
         self.node.moves.running.fetch_sub(1, Ordering::AcqRel);
     }

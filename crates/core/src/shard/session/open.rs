@@ -364,7 +364,7 @@ impl Shard {
         self.queues.reset_queue_timer(id);
     }
 
-    /// After a move, renews the sessions that would expire before a client that has waited for the
+    /// In a move, renews the sessions that would expire before a client that has waited for the
     /// new leader can log in.
     #[doc(hidden)]
     pub fn renew_due_sessions(&mut self, now: u64, log: &mut dyn Log) {

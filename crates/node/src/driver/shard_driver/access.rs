@@ -183,10 +183,11 @@ impl Batch<'_> {
         shard.interrupt_all(log);
     }
 
-    /// See [`Shard::record_undelivered`].
-    pub(crate) fn record_undelivered(&mut self) {
+    /// Journals what a successor needs that gets no handoff, and so starts as after a crash.
+    pub(crate) fn prepare_transfer(&mut self) {
         let mut touched = FlushList::new();
-        let (shard, _, log) = self.parts(&mut touched);
+        let (shard, outlet, log) = self.parts(&mut touched);
+        shard.renew_due_sessions(outlet.now_ms, log);
         shard.record_undelivered(log);
     }
 

@@ -58,9 +58,9 @@ impl ShardDriver {
         Some(admission)
     }
 
-    /// Waits for the changes of admitted HTTP requests, and admits none until the guard is dropped.
-    pub(crate) async fn pause_requests(&self) -> tokio::sync::OwnedRwLockWriteGuard<()> {
-        Arc::clone(&self.requests).write_owned().await
+    /// Waits for the changes of admitted HTTP requests.
+    pub(crate) async fn requests_ended(&self) {
+        drop(self.requests.write().await);
     }
 
     /// Completes when no [`Admission`] is held.
