@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
 
-/// The longest wait for all moves.
+/// The longest wait for the node to lead fewer virtual hosts than before.
 const MOVES_PATIENCE: Duration = Duration::from_secs(20);
 /// The longest wait while no move runs, because no successor has caught up or is elected.
 const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(3);
@@ -50,7 +50,9 @@ pub(super) async fn complete_drains(node: Arc<Node>) {
 }
 
 async fn wait(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
-    let (began, mut moved_at) = (Instant::now(), Instant::now());
+    let mut moved_at = Instant::now();
+    let mut progressed_at = moved_at;
+    let mut led_min = usize::MAX;
     let may_lead_next = || !node.moves.handoffs.lock().is_empty();
     while is_wanted() {
         if node.moves.running.load(Ordering::Acquire) > 0 {
@@ -58,7 +60,12 @@ async fn wait(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
         } else if !may_lead_next() && !cluster.engine().is_handing_over() {
             break;
         }
-        if began.elapsed() > MOVES_PATIENCE || moved_at.elapsed() > SUCCESSOR_PATIENCE {
+        let led = node.shards.all().filter(|one| !one.is_deleted()).count();
+        if led < led_min {
+            led_min = led;
+            progressed_at = Instant::now();
+        }
+        if progressed_at.elapsed() > MOVES_PATIENCE || moved_at.elapsed() > SUCCESSOR_PATIENCE {
             return log::warn("other nodes did not take over in time", &[]);
         }
         sleep(LOOK_EVERY).await;
