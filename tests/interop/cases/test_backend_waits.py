@@ -16,6 +16,7 @@ from test_refused_clients import session
 from tls_fixtures import pki  # noqa: F401
 
 import rawamqp
+import rawamqp1
 import rawmqtt
 from cluster import WAIT_SECONDS, Cluster
 
@@ -50,11 +51,11 @@ def gate(backend):  # noqa: F811
 
 
 @pytest.fixture
-def nodes(backend, tmp_path, monkeypatch):  # noqa: F811
+def nodes(backend, tmp_path, monkeypatch, request):  # noqa: F811
     config = tmp_path / "backend.toml"
     config.write_text(backend.settings)
     monkeypatch.setenv("MENZIL_CONFIG", str(config))
-    settings = PATIENT | {"cluster_node_timeout_ms": 5000}
+    settings = PATIENT | {"cluster_node_timeout_ms": 5000} | getattr(request, "param", {})
     with Cluster(3, [f"{key}={value}" for key, value in settings.items()], binary()) as cluster:
         yield cluster
 
@@ -186,3 +187,125 @@ def test_the_messages_behind_a_denied_backlog_need_no_check_after_connack(node, 
     device = server.mqtt("c", **ADA, **durable(5))
     gate.opened.clear()
     assert device.payloads(1) == [b"permitted"]
+
+
+def amqp1_session(place, vhost="/"):
+    conn = rawamqp1.Conn.open(place, **ADA, hostname=f"vhost:{vhost}")
+    conn.sock.settimeout(WAIT_SECONDS)
+    return conn.session()
+
+
+def send_slowly(sender):
+    return sender.send(rawamqp1.message(to="/exchanges/amq.topic/slow"))
+
+
+@pytest.mark.parametrize("waiting", ["message", "attach", "other session"])
+def test_an_amqp1_session_that_ends_during_a_lookup_takes_and_stores_nothing(nodes, gate, amqp, waiting):  # noqa: F811
+    leader = nodes.leader()
+    conn = amqp(leader)
+    for queue in ("denied", "permitted", "slow"):
+        declare(conn, 1, queue)
+    conn.call(1, "queue.bind", queue="slow", exchange="amq.topic", routing_key="#")
+    ended = amqp1_session(leader.address("amqp"))
+    other = ended.conn.session()
+    ended.receiver("/queues/permitted", snd_settle_mode=rawamqp1.SETTLED)
+    ended.receiver("/queues/denied")
+    if waiting == "attach":
+        ended.send("attach", name="slow", handle=2, role=True,
+                   source=rawamqp1.Composite("source", address="/queues/slow"))
+    else:
+        send_slowly((ended if waiting == "message" else other).sender(None))
+    gate.await_check()
+    gate.denied.add("denied")
+    leader.ctl("clear_auth_backend_cache")
+    ended.conn.expect("end")
+    put(conn, "permitted", b"1", b"2")
+    gate.opened.set()
+    other.sync()
+    assert get_all(conn, 1, "permitted") == [b"1", b"2"]
+    slow = conn.call(1, "queue.declare", queue="slow", passive=True)
+    assert (slow.message_count, slow.consumer_count) == (int(waiting == "other session"), 0)
+
+
+@pytest.mark.parametrize("has_backlog", [True, False])
+def test_a_settled_link_takes_nothing_behind_an_oversized_message(node, backend, gate, has_backlog):  # noqa: F811
+    server = node(backend.settings, **PATIENT)
+    conn = server.amqp()
+    channel = conn.channel()
+    declare(conn, channel, "q")
+    one = amqp1_session(conn.sock.getpeername())
+    link = one.receiver("/queues/q", 0, snd_settle_mode=rawamqp1.SETTLED, max_message_size=1000)
+    bodies = [b"first", b"." * 2000, b"1", b"2", b"3"]
+    if has_backlog:
+        put(conn, "q", *bodies)
+    link.grant(100)
+    if not has_backlog:
+        send_slowly(one.sender(None))
+        gate.await_check()
+        conn.send_bytes(b"".join(conn.publish_frames(channel, "", "q", body) for body in bodies))
+    link.expect("detach")
+    assert len(link.received()) == 1
+    assert get_all(conn, channel, "q") == bodies[2:]
+
+
+WITHOUT_HANDOFF = pytest.mark.parametrize(
+    "nodes", [{"cluster_keep_connections": "false", "cluster_node_timeout_ms": 1500, "stop_seconds": 10}],
+    indirect=True)
+
+
+@contextlib.contextmanager
+def delayed_transfer(nodes, gate, successor):
+    """The consumer of `q` is closed at once, and the transfer waits 3 seconds for another client."""
+    leader = nodes.leader()
+    busy, consumer = (amqp1_session(leader.address("amqp")) for _ in range(2))
+    consumer.receiver(consumer.declare("q", {"x-expires": 2500}, durable=True))
+    send_slowly(busy.sender(None))
+    gate.await_check()
+    with ThreadPoolExecutor() as pool:
+        pool.submit(leader.api, "POST", "cluster/transfers", {"vhost": "/", "node": successor.name})
+        consumer.conn.expect("close")
+        yield
+
+
+@WITHOUT_HANDOFF
+def test_nothing_expires_during_a_transfer_without_a_handoff(nodes, gate, amqp):  # noqa: F811
+    successor = nodes.followers()[0]
+    device = device_of(successor, **ADA, **session(2))
+    with delayed_transfer(nodes, gate, successor):
+        until(lambda: nodes.leader() is successor, "the transfer")
+        device_of(successor, present=True, **ADA, **session(2)).disconnect()
+        assert ready_count(amqp(successor), 1, "q") == 0
+    device.abort()
+
+
+@WITHOUT_HANDOFF
+def test_a_cancelled_transfer_admits_clients_again(nodes, gate, amqp):  # noqa: F811
+    leader = nodes.leader()
+    successor = nodes.followers()[0]
+    with delayed_transfer(nodes, gate, successor):
+        successor.kill()
+        assert ready_count(amqp(leader), 1, "q") == 0
+
+
+@pytest.mark.parametrize("nodes", [{"stop_seconds": 6}], indirect=True)
+def test_a_stop_waits_as_long_as_virtual_hosts_move(nodes, gate):
+    """Eight moves run at once and wait 3 seconds each, so these take more than 20 seconds."""
+    stopped, entry, _ = nodes
+    names = [f"v{number}" for number in range(64)]
+    for name in names:
+        entry.api("PUT", f"vhosts/{name}", {})
+    nodes.wait_until_replicated()
+    senders = []
+    for name in names:
+        if nodes.leader(name) is not stopped:
+            move(name, stopped)
+        one = amqp1_session(entry.address("amqp"), name)
+        senders.append(one.sender(None))
+        senders[-1].publish(b"transient", header={}, to=one.declare("q", durable=True))
+    for sender in senders:
+        send_slowly(sender)
+    stopped.process.terminate()
+    stopped.process.wait(WAIT_SECONDS)
+    gate.opened.set()
+    for name in names:
+        assert len(amqp1_session(entry.address("amqp"), name).receiver("/queues/q", 0).drain()) == 1
