@@ -287,6 +287,7 @@ def test_a_cancelled_transfer_admits_clients_again(nodes, gate, amqp):  # noqa: 
         assert ready_count(amqp(leader), 1, "q") == 0
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("nodes", [{"stop_seconds": 6}], indirect=True)
 def test_a_stop_waits_as_long_as_virtual_hosts_move(nodes, gate):
     """Eight moves run at once and wait 3 seconds each, so these take more than 20 seconds."""
