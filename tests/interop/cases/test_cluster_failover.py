@@ -197,6 +197,15 @@ def test_consume_returns_unwritten_messages_after_a_crash(scene, auto_delete):
     until(lambda: ready(conn, scene.name) == 99)
 
 
+def test_a_crash_does_not_cancel_consume_on_a_queue_that_expires(scene):
+    policy = {"pattern": f"^{scene.name}$", "definition": {"expires": 600_000}}
+    scene.entry.api("PUT", f"policies/%2F/{scene.name}", policy)
+    consumer, conn = stalled_consume(scene, scene.name), scene.amqp(scene.third)
+    consumer.send_signal(signal.SIGSTOP)
+    scene.kill_leader()
+    until(lambda: conn.call(1, "queue.declare", queue=scene.name, passive=True, timeout=WAIT).consumer_count == 1)
+
+
 def test_consume_with_a_count_fails_after_a_crash_but_not_after_a_move(scene):
     moved, crashed = (stalled_consume(scene, scene.name + end, "--count", "100") for end in "ab")
     scene.move(scene.third)

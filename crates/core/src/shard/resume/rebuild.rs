@@ -189,10 +189,12 @@ impl Shard {
         } else if (consumer.arguments.find(forwarding::ARGUMENT.as_bytes())).is_some() {
             forwarding::ARGUMENT
         } else if has_nack_on_close(&consumer.arguments)
-            && queue.is_some_and(|queue| !queue.definition.auto_delete)
+            && queue.is_some_and(|queue| {
+                !queue.definition.auto_delete && queue.settings.expires.is_none()
+            })
         {
-            // Nothing else tells it that acknowledgements may be lost. An auto-delete queue might
-            // not outlast the cancellation.
+            // Nothing else tells it that acknowledgements may be lost. A queue that is auto-delete
+            // or expires might not outlast the cancellation.
             NACK_ON_CLOSE
         } else {
             return Ok(());
