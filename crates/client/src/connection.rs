@@ -24,6 +24,7 @@ use crate::{Declaration, Error, ErrorKind};
 const BASIC_CLASS: u16 = 60;
 /// The class, the weight and the body size.
 const CONTENT_HEADER_BYTES: usize = 12;
+const PRECONDITION_FAILED: u16 = 406;
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Connection {
@@ -41,6 +42,8 @@ pub(crate) struct Connection {
     server_properties: Vec<u8>,
     /// A larger message is an error.
     pub(crate) body_bytes_max: usize,
+    /// A larger body is discarded as it arrives.
+    pub(crate) kept_body_bytes_max: usize,
 }
 
 impl Connection {
@@ -62,6 +65,45 @@ impl Connection {
             self.call(request).await?;
         }
         Ok(())
+    }
+
+    /// Opens a channel with `probe`, a subscription that only a stream accepts, or else with
+    /// `requests`. Returns whether the probe was accepted.
+    pub(crate) async fn open_channel_with_probe(
+        &mut self,
+        topology: &[Declaration],
+        probe: Option<&[Method<'_>]>,
+        requests: &[Method<'_>],
+    ) -> Result<bool, Error> {
+        if let Some(probe) = probe
+            && self.checks_stream_arguments()
+        {
+            match self.open_channel(topology, probe).await {
+                Err(error) if error.reply_code == Some(PRECONDITION_FAILED) => {}
+                result => return result.map(|()| true),
+            }
+        }
+        self.open_channel(topology, requests).await.map(|()| false)
+    }
+
+    /// Whether the broker is known to refuse `x-stream-offset` for a queue. Others may ignore it.
+    fn checks_stream_arguments(&self) -> bool {
+        let product = self.server_property(b"product");
+        let version = self.server_property(b"version");
+        self.is_menzil()
+            || (matches!(product, Some(Value::LongString(b"RabbitMQ")))
+                && matches!(version, Some(Value::LongString([b'4', b'.', ..]))))
+    }
+
+    /// The property `product` does not tell, because it is a setting.
+    pub(crate) fn is_menzil(&self) -> bool {
+        let platform = self.server_property(b"platform");
+        matches!(platform, Some(Value::LongString(b"Rust")))
+    }
+
+    /// Whether a part of a message has arrived.
+    pub(crate) fn is_receiving(&self) -> bool {
+        self.content.is_some()
     }
 
     /// Sends a request while no delivery or confirm can arrive, and waits for the reply.

@@ -38,6 +38,17 @@ impl Connector {
         requests: &[Method<'_>],
         report: impl Fn(Event),
     ) -> Result<Connection, Error> {
+        let (connection, _) = self.connect_with_probe(None, requests, report).await?;
+        Ok(connection)
+    }
+
+    /// As [`Connector::connect`], with the result of [`Connection::open_channel_with_probe`].
+    pub(crate) async fn connect_with_probe(
+        &mut self,
+        probe: Option<&[Method<'_>]>,
+        requests: &[Method<'_>],
+        report: impl Fn(Event),
+    ) -> Result<(Connection, bool), Error> {
         if let Some(connected_at) = self.connected_at {
             if connected_at.elapsed() > self.options.reconnect_delay_max {
                 self.delay = self.options.reconnect_delay_min;
@@ -51,7 +62,7 @@ impl Connector {
             let round = addresses.iter().cycle().skip(self.next_address);
             for (index, address) in round.take(addresses.len()).enumerate() {
                 self.next_address = (self.next_address + 1) % addresses.len();
-                let error = match attempt(address, &self.options, requests).await {
+                let error = match attempt(address, &self.options, probe, requests).await {
                     Ok(connection) => {
                         self.connected_at = Some(Instant::now());
                         let address = address.to_string();
@@ -90,9 +101,12 @@ impl Connector {
 async fn attempt(
     address: &Address,
     options: &ConnectOptions,
+    probe: Option<&[Method<'_>]>,
     requests: &[Method<'_>],
-) -> Result<Connection, Error> {
+) -> Result<(Connection, bool), Error> {
     let mut connection = Connection::open(address, options).await?;
-    connection.open_channel(&options.topology, requests).await?;
-    Ok(connection)
+    let is_accepted = connection
+        .open_channel_with_probe(&options.topology, probe, requests)
+        .await?;
+    Ok((connection, is_accepted))
 }

@@ -19,6 +19,7 @@ use crate::{ConnectOptions, Error};
 pub struct Channel {
     connection: Connection,
     method: Vec<u8>,
+    is_body_discarded: bool,
 }
 
 /// What a broker has sent.
@@ -94,7 +95,23 @@ impl Channel {
         connection.body_bytes_max = body_bytes_max;
         connection.open_channel(&options.topology, &[]).await?;
         let method = Vec::new();
-        Ok(Self { connection, method })
+        Ok(Self {
+            connection,
+            method,
+            is_body_discarded: false,
+        })
+    }
+
+    /// Makes a message with a larger body arrive with an empty one.
+    #[doc(hidden)]
+    pub fn discard_bodies_over(&mut self, bytes: usize) {
+        self.connection.kept_body_bytes_max = bytes;
+    }
+
+    /// Whether the body of the last received message was discarded.
+    #[doc(hidden)]
+    pub fn is_body_discarded(&self) -> bool {
+        self.is_body_discarded
     }
 
     /// Opens a channel in place of one that the broker has closed.
@@ -188,11 +205,14 @@ impl Channel {
                     multiple,
                     is_ack,
                 },
-                Incoming::Message(method, content) => Received::Message {
-                    method,
-                    properties: content.properties,
-                    body: content.body.into(),
-                },
+                Incoming::Message(method, content) => {
+                    self.is_body_discarded = content.is_body_discarded;
+                    Received::Message {
+                        method,
+                        properties: content.properties,
+                        body: content.body.into(),
+                    }
+                }
                 Incoming::Other(method) => Received::Other(method),
             }))
     }

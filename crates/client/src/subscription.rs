@@ -4,6 +4,7 @@
 mod delivery;
 mod driver;
 mod flow;
+mod stream;
 
 use std::sync::Arc;
 
@@ -58,6 +59,10 @@ pub struct SubscriptionOptions {
     pub limit: Option<u64>,
     /// Arguments of `basic.consume`, such as `x-priority`.
     pub arguments: Table,
+    /// If set, a stream is recognised, counted and resumed, and this function gets the description
+    /// of each possible gap. It must not use the subscription.
+    #[doc(hidden)]
+    pub on_stream_gap: Option<fn(&dyn std::fmt::Display)>,
 }
 
 impl SubscriptionOptions {
@@ -68,6 +73,7 @@ impl SubscriptionOptions {
             prefetch: 256,
             limit: None,
             arguments: Table::new(),
+            on_stream_gap: None,
         }
     }
 }
@@ -130,10 +136,18 @@ impl Subscription {
         self.shared.state.lock().take(&self.shared)
     }
 
-    /// Whether the latest connection was to Menzil, whose streams have consecutive offsets.
+    /// Whether it reads a stream. This needs `on_stream_gap`.
     #[doc(hidden)]
-    pub fn is_menzil(&self) -> bool {
-        self.shared.state.lock().is_menzil
+    pub fn is_stream(&self) -> bool {
+        let state = self.shared.state.lock();
+        state.position.as_ref().is_some_and(|one| one.is_stream)
+    }
+
+    /// Whether `on_stream_gap` has been called.
+    #[doc(hidden)]
+    pub fn has_stream_gap(&self) -> bool {
+        let state = self.shared.state.lock();
+        state.position.as_ref().is_some_and(|one| one.has_gap)
     }
 
     /// The events from now on.

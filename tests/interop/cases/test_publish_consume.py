@@ -69,6 +69,69 @@ def test_a_stream_is_told_from_a_queue_without_an_offset(stream, until):
     assert stream.consume(5) == numbered(1, 5) and stream.depth() == 0
 
 
+def consumer_count(node):
+    return node.amqp().call(1, "queue.declare", queue="s", passive=True).consumer_count
+
+
+@pytest.mark.parametrize(("kind", "length"), [("stream", 5), ("stream", 3000), ("classic", 5)])
+def test_a_replaced_stream_is_read_from_its_start_and_fails(stream, until, kind, length):
+    # The longer stream has an equal message at the same offset.
+    same = b'{"payload": "old", "properties": {"message_id": "same"}}'
+    conn = stream.amqp()
+    with stream.spawn("consume", "--queue", "s", "--count", 6) as consumer:
+        until(lambda: consumer_count(stream) == 1)
+        stream.publish(same, "--queue", "s", "--format", "json")
+        assert consumer.stdout.readline() == b"old\n"
+        consumer.send_signal(signal.SIGSTOP)
+        conn.call(1, "queue.delete", queue="s")
+        conn.call(1, "queue.declare", queue="s", durable=True, arguments={"x-queue-type": kind})
+        stream.publish(numbered(1, length), "--queue", "s")
+        stream.publish(same, "--queue", "s", "--format", "json")
+        consumer.send_signal(signal.SIGCONT)
+        code, errors = ending(consumer)
+        assert code == 1 and "was not found again" in errors and consumer.stdout.read() == numbered(1, 5)
+
+
+@pytest.mark.parametrize(("words", "expected"), [((), 1), (("--offset", 3000), 0)])
+def test_a_reconnect_before_the_first_message_fails_unless_the_start_is_fixed(stream, until, words, expected):
+    with stream.spawn("consume", "--queue", "s", "--count", 1, *words) as consumer:
+        until(lambda: consumer_count(stream) == 1)
+        stream.stop()
+        stream.start()
+        until(lambda: consumer_count(stream) == 1)
+        stream.publish(b"new\n", "--queue", "s")
+        code, errors = ending(consumer)
+        assert code == errors.count("before its first message") == expected and consumer.stdout.read() == b"new\n"
+
+
+def test_a_stream_is_counted_and_resumed_with_one_connection(stream, until):
+    api = stream.api()
+    api.put("users/one", {"password": "secret", "tags": ""})
+    api.put("permissions/%2F/one", {"configure": "", "write": "", "read": ".*"})
+    api.put("user-limits/one/max-connections", {"value": 1})
+    url = f"amqp://one:secret@{stream.host}:{stream.port}"
+    with running([binary(), "consume", "--url", url, "--queue", "s", "--count", "6"]) as consumer:
+        until(lambda: consumer_count(stream) == 1)
+        stream.publish(b"0\n", "--queue", "s")
+        assert consumer.stdout.readline() == b"0\n"
+        api.delete("connections/username/one")
+        stream.publish(numbered(1, 20), "--queue", "s")
+        assert ending(consumer)[0] == 0 and consumer.stdout.read() == numbered(1, 5)
+
+
+def test_received_messages_are_printed_although_retention_has_removed_them(node, until):
+    limits = {"x-queue-type": "stream", "x-max-length-bytes": 2000}
+    node.amqp().call(1, "queue.declare", queue="s", durable=True, arguments=limits)
+    with node.spawn("consume", "--queue", "s", "--count", 1) as consumer:
+        until(lambda: consumer_count(node) == 1)
+        consumer.send_signal(signal.SIGSTOP)
+        node.publish(b"0\n", "--queue", "s")
+        node.publish(numbered(1, 2000), "--queue", "s")
+        until(lambda: int(node.run("consume", "--queue", "s", "--offset", 0, "--count", 1).stdout) > 0)
+        consumer.send_signal(signal.SIGCONT)
+        assert ending(consumer) == (0, "") and consumer.stdout.read() == b"0\n"
+
+
 def test_a_gap_in_a_stream_is_named_and_fails(node, until):
     limits = {"x-max-length-bytes": 20_000, "x-stream-max-segment-size-bytes": 2000}
     node.amqp().call(1, "queue.declare", queue="s", durable=True, arguments={"x-queue-type": "stream"} | limits)

@@ -37,6 +37,7 @@ impl Connection {
                 blocked: None,
                 server_properties: Vec::new(),
                 body_bytes_max: BODY_BYTES_MAX,
+                kept_body_bytes_max: usize::MAX,
             };
             connection.socket.output.extend(b"AMQP\x00\x00\x09\x01");
             let start = connection.reply().await.map_err(with_port_advice)?;

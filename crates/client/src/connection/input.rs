@@ -29,8 +29,9 @@ pub(crate) enum Incoming<M = Box<Message>> {
 pub(crate) struct Content {
     method: Bytes,
     pub(crate) properties: Bytes,
-    /// Known from the header frame.
-    body_bytes: Option<usize>,
+    /// How much of the body has not arrived, which is known from the header frame.
+    missing_bytes: Option<usize>,
+    pub(crate) is_body_discarded: bool,
     pub(crate) body: Vec<u8>,
 }
 
@@ -146,7 +147,8 @@ impl Connection {
         self.content = Some(Content {
             method: Bytes::copy_from_slice(method),
             properties: Bytes::new(),
-            body_bytes: None,
+            missing_bytes: None,
+            is_body_discarded: false,
             body: Vec::new(),
         });
     }
@@ -154,14 +156,19 @@ impl Connection {
     fn on_content(&mut self, kind: u8, payload: &[u8]) -> Result<Option<Incoming<Content>>, Error> {
         let unexpected = || Error::protocol(format!("unexpected frame of type {kind}"));
         let content = self.content.as_mut().ok_or_else(unexpected)?;
-        match (kind, content.body_bytes) {
-            (frame::HEADER, None) => content.read_header(payload, self.body_bytes_max)?,
-            (frame::BODY, Some(all)) if content.body.len() + payload.len() <= all => {
-                content.body.extend_from_slice(payload);
+        match (kind, content.missing_bytes) {
+            (frame::HEADER, None) => {
+                content.read_header(payload, self.body_bytes_max, self.kept_body_bytes_max)?;
+            }
+            (frame::BODY, Some(missing)) if payload.len() <= missing => {
+                content.missing_bytes = Some(missing - payload.len());
+                if !content.is_body_discarded {
+                    content.body.extend_from_slice(payload);
+                }
             }
             _ => return Err(unexpected()),
         }
-        let complete = (self.content).take_if(|one| one.body_bytes == Some(one.body.len()));
+        let complete = self.content.take_if(|one| one.missing_bytes == Some(0));
         Ok(complete.map(|mut one| Incoming::Message(std::mem::take(&mut one.method), one)))
     }
 }
@@ -182,7 +189,12 @@ impl Content {
         Ok(message)
     }
 
-    fn read_header(&mut self, payload: &[u8], bytes_max: usize) -> Result<(), Error> {
+    fn read_header(
+        &mut self,
+        payload: &[u8],
+        bytes_max: usize,
+        kept_bytes_max: usize,
+    ) -> Result<(), Error> {
         let mut reader = Reader::new(payload);
         let _class_and_weight = reader.u32().map_err(truncated)?;
         let size = usize::try_from(reader.u64().map_err(truncated)?).ok();
@@ -192,8 +204,11 @@ impl Content {
             .ok_or_else(too_large)?;
         self.properties = Bytes::copy_from_slice(reader.rest());
         crate::properties::parse(&self.properties)?;
-        self.body.reserve_exact(size.min(BODY_BYTES_RESERVED));
-        self.body_bytes = Some(size);
+        self.is_body_discarded = size > kept_bytes_max;
+        if !self.is_body_discarded {
+            self.body.reserve_exact(size.min(BODY_BYTES_RESERVED));
+        }
+        self.missing_bytes = Some(size);
         Ok(())
     }
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_amqp_codec::methods::{BasicRecover, Method};
-use menzil_model::table::Value;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::flow::{Flow, Settlement};
+use super::stream::{OFFSET, Position, STREAM_ID};
 use crate::connection::{CLOSE_TIMEOUT, Connection, Incoming, within};
 use crate::connector::Connector;
 use crate::event::Subscribers;
@@ -38,7 +38,8 @@ pub(super) struct State {
     pub(super) generation: u64,
     /// How many more deliveries the application may take.
     pub(super) remaining: Option<u64>,
-    pub(super) is_menzil: bool,
+    is_menzil: bool,
+    pub(super) position: Option<Position>,
     pub(super) events: Subscribers,
     /// Why the first connection failed.
     pub(super) failure: Option<Error>,
@@ -71,6 +72,9 @@ struct Driver(Arc<Shared>);
 pub(super) fn spawn(connector: Connector, options: SubscriptionOptions) -> Arc<Shared> {
     let shared = Arc::new(Shared::default());
     shared.state.lock().remaining = options.limit;
+    shared.state.lock().position = options
+        .on_stream_gap
+        .map(|on_gap| Position::new(options.arguments.get(OFFSET), on_gap));
     tokio::spawn(Driver(Arc::clone(&shared)).run(connector, options));
     shared
 }
@@ -127,6 +131,10 @@ impl State {
             shared.wake_application.notify_waiters();
         }
         self.unsettled += 1;
+        if let Some(position) = &mut self.position {
+            // RabbitMQ also gives offsets to records that are not messages.
+            position.on_taken(&next.message, self.is_menzil);
+        }
         Some(Delivery {
             message: *next.message,
             redelivered: next.redelivered,
@@ -137,6 +145,38 @@ impl State {
                 requeues_on_drop: true,
             },
         })
+    }
+
+    fn on_subscribed(&mut self, connection: &Connection, is_stream: bool) {
+        self.is_menzil = connection.is_menzil();
+        self.phase = Phase::Connected;
+        if let Some(position) = &mut self.position
+            && self.remaining != Some(0)
+        {
+            position.on_subscribed(is_stream, self.generation == 0);
+        }
+    }
+
+    /// Acknowledges and removes the messages of a stream that the application has already taken.
+    fn skip_repeats(
+        &mut self,
+        arrived: &mut VecDeque<Buffered>,
+        connection: &Connection,
+        flow: &mut Flow<'_>,
+    ) -> Result<(), Error> {
+        let Some(position) = &mut self.position else {
+            return Ok(());
+        };
+        if let Some(id) = flow.stream_id.take() {
+            position.check_stream_id(id)?;
+        }
+        while let Some(next) = arrived.front()
+            && position.is_repeat(&next.message)?
+        {
+            self.settlements.push_back((next.tag, Settlement::Ack));
+            arrived.pop_front();
+        }
+        position.check_deadline(connection.is_receiving())
     }
 
     pub(super) fn stop_reason(&self) -> Error {
@@ -176,21 +216,45 @@ impl Driver {
     ) -> Result<(), Error> {
         let mut reusable: Option<Connection> = None;
         loop {
-            let flow = Flow::new(options, self.0.state.lock().remaining)?;
-            let requests = flow.requests();
-            let connection = if let Some(mut connection) = reusable.take() {
+            let remaining = self.0.state.lock().remaining;
+            let start = self.0.state.lock().position.as_ref().map(Position::start);
+            let must_be_stream = start.is_some() && options.arguments.get(OFFSET).is_some();
+            let may_be_stream = start.is_some() && remaining != Some(0);
+            let mut resumed = options.clone();
+            if let Some(start) = start {
+                resumed.arguments.insert(OFFSET, start);
+                resumed.arguments.insert(STREAM_ID, true);
+            }
+            let for_stream = Flow::new(&resumed, None)?.requests();
+            let for_queue = Flow::new(options, remaining)?.requests();
+            let requests = if must_be_stream {
+                &for_stream
+            } else {
+                &for_queue
+            };
+            let probe = (may_be_stream && !must_be_stream).then_some(for_stream.as_slice());
+            let (connection, is_accepted) = if let Some(mut connection) = reusable.take() {
                 let topology = &connector.options.topology;
-                if let Err(error) = connection.open_channel(topology, &requests).await {
-                    self.report(&Event::ConnectFailed { error });
-                    continue;
+                match connection
+                    .open_channel_with_probe(topology, probe, requests)
+                    .await
+                {
+                    Ok(is_accepted) => (connection, is_accepted),
+                    Err(error) => {
+                        self.report(&Event::ConnectFailed { error });
+                        continue;
+                    }
                 }
-                connection
             } else {
                 let report = |event| self.report(&event);
-                connector.connect(&requests, report).await?
+                connector
+                    .connect_with_probe(probe, requests, report)
+                    .await?
             };
-            self.0.state.lock().is_menzil = is_menzil(&connection);
-            self.0.state.lock().phase = Phase::Connected;
+            let is_stream = must_be_stream || is_accepted;
+            // Deliveries beyond the limit do not change a stream, so it needs no quota.
+            let flow = Flow::new(options, if is_stream { None } else { remaining })?;
+            self.0.state.lock().on_subscribed(&connection, is_stream);
             self.0.wake_application.notify_waiters();
             let opened_at = Instant::now();
             let (connection, flow) = slot.insert((connection, flow));
@@ -210,15 +274,19 @@ impl Driver {
                 return error;
             }
             let has_arrived = !arrived.is_empty();
-            {
+            let repeat_deadline = {
                 let mut state = self.0.state.lock();
+                if let Err(error) = state.skip_repeats(&mut arrived, connection, flow) {
+                    return error;
+                }
                 state.buffered.append(&mut arrived);
                 flow.send(&mut state.settlements, connection);
-            }
+                state.position.as_ref().and_then(|one| one.repeat_deadline)
+            };
             if has_arrived {
                 self.0.wake_application.notify_waiters();
             }
-            let deadline = flow.deadline();
+            let deadline = flow.deadline().or(repeat_deadline);
             let timer = async {
                 tokio::time::sleep_until(deadline?).await;
                 Some(())
@@ -242,6 +310,9 @@ impl Driver {
         let mut state = self.0.state.lock();
         let unknown = self.0.end_channel(&mut state);
         state.phase = Phase::Connecting;
+        if let Some(position) = &mut state.position {
+            position.repeat_deadline = None;
+        }
         state.last_loss = Some(error.clone());
         state.events.emit(|| {
             let error = error.clone();
@@ -256,6 +327,9 @@ impl Driver {
     async fn disconnect(&self, mut connection: Connection, mut flow: Flow<'_>) {
         let (generation, mut settlements) = {
             let mut state = self.0.state.lock();
+            if let Some(position) = &mut state.position {
+                position.on_close();
+            }
             let taken = (state.generation, std::mem::take(&mut state.settlements));
             self.0.end_channel(&mut state);
             taken
@@ -292,12 +366,6 @@ impl Drop for Driver {
         state.events.close();
         self.0.wake_application.notify_waiters();
     }
-}
-
-/// The property `product` does not tell, because it is a setting.
-fn is_menzil(connection: &Connection) -> bool {
-    let platform = connection.server_property(b"platform");
-    matches!(platform, Some(Value::LongString(b"Rust")))
 }
 
 /// Waits until the broker has passed the settlements on to the queue.

@@ -15,6 +15,7 @@ use menzil_amqp_codec::methods::{
 };
 use tokio::time::Instant;
 
+use super::stream::STREAM_ID;
 use crate::connection::Connection;
 use crate::{Error, SubscriptionOptions};
 
@@ -44,6 +45,8 @@ pub(super) struct Flow<'a> {
     tail_tag: u64,
     /// How many `basic.qos` requests have no reply yet.
     pub(super) qos_pending: u32,
+    /// The identity of a stream, from its first delivery until it is checked.
+    pub(super) stream_id: Option<Vec<u8>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,6 +79,7 @@ impl<'a> Flow<'a> {
             received: 0,
             tail_tag: 0,
             qos_pending: 0,
+            stream_id: None,
         })
     }
 
@@ -111,6 +115,8 @@ impl<'a> Flow<'a> {
         self.received += 1;
         if consumer_tag == TAIL {
             self.tail_tag = delivery_tag;
+        } else if consumer_tag.starts_with(STREAM_ID.as_bytes()) {
+            self.stream_id = Some(consumer_tag.to_vec());
         }
     }
 

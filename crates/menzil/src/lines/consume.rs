@@ -8,9 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use futures_util::FutureExt as _;
 use indicatif::ProgressBar;
-use menzil_client::{
-    ConnectOptions, Delivery, Event, Events, FieldValue, Message, Subscription, SubscriptionOptions,
-};
+use menzil_client::{Delivery, Event, Events, FieldValue, Subscription, SubscriptionOptions};
 use menzil_ctl::AmqpTarget;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,8 +23,6 @@ use crate::Failure;
 const PREFETCH: u16 = 1024;
 /// How long an interrupted run waits for a write that has begun.
 const GRACE: Duration = Duration::from_secs(2);
-/// Both a consumer's argument and a header of each message of a stream.
-const OFFSET: &str = "x-stream-offset";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -61,21 +57,6 @@ struct Printer {
     /// Whether a channel has ended, so that acknowledgements may be lost.
     has_lost_channel: bool,
     may_have_duplicates: bool,
-    stream: Option<Stream>,
-    /// Without `--offset`, the first message shows whether the source is a stream.
-    possible_stream: Option<Stream>,
-}
-
-/// The progress in a stream. A subscription that reconnects would start at `--offset` again.
-struct Stream {
-    broker: ConnectOptions,
-    /// Its offset follows the last message that was printed.
-    options: SubscriptionOptions,
-    /// What is left of `--count`, because a subscription's limit does not work on a stream.
-    remaining: Option<u64>,
-    /// The offset after the last message that was printed.
-    next_offset: Option<i64>,
-    has_skipped: bool,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
@@ -87,21 +68,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     // argument also makes a leader's crash cancel the consumer, so that lost acks are noticed.
     options.arguments.insert("x-menzil-nack-on-close", true);
     if let Some(start) = &arguments.offset {
-        options.arguments.insert(OFFSET, start.clone());
+        options.arguments.insert("x-stream-offset", start.clone());
     }
-    let progress = Stream {
-        broker: broker.clone(),
-        options: options.clone(),
-        remaining: arguments.count,
-        next_offset: None,
-        has_skipped: false,
-    };
-    let (stream, possible_stream) = if arguments.offset.is_some() {
-        (Some(progress), None)
-    } else {
-        options.limit = arguments.count;
-        (None, Some(progress))
-    };
+    options.limit = arguments.count;
+    options.on_stream_gap = Some(|gap| note(&format!("warning: {gap}")));
     block_on(async {
         let mut signals = Signals::new()?;
         // With a handler, a file size limit is a write error, not a kill in the middle of a line.
@@ -123,8 +93,6 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             is_interrupted: false,
             has_lost_channel: false,
             may_have_duplicates: false,
-            stream,
-            possible_stream,
         };
         let result = printer.print_all().await;
         let closed = printer.close().await;
@@ -134,15 +102,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
 
 impl Printer {
     async fn print_all(&mut self) -> Result<(), Failure> {
-        while !self.is_interrupted && !self.has_reached_count() {
+        while !self.is_interrupted {
             tokio::select! {
                 biased;
                 () = self.signals.next() => self.is_interrupted = true,
-                Some(event) = self.events.recv(), if self.stream.is_some() => {
-                    if is_loss(&event) {
-                        self.resume_stream().await;
-                    }
-                }
                 next = self.subscription.recv() => match next.map_err(Failure::new)? {
                     Some(first) => self.print(first).await.map_err(|error| write_failure(&error))?,
                     None => break,
@@ -152,72 +115,16 @@ impl Printer {
         Ok(())
     }
 
-    fn has_reached_count(&self) -> bool {
-        (self.stream.as_ref()).is_some_and(|stream| stream.remaining == Some(0))
-    }
-
-    /// Waits until the broker is back, and subscribes after the last message that was printed.
-    async fn resume_stream(&mut self) {
-        let Some(stream) = &self.stream else { return };
-        tokio::select! {
-            _ = self.subscription.connected() => {}
-            () = self.signals.next() => return self.is_interrupted = true,
-        }
-        self.replace_subscription(Subscription::start(
-            stream.broker.clone(),
-            stream.options.clone(),
-        ));
-    }
-
-    /// Subscribes again at the first message, if it came from a stream. A message in a queue can
-    /// have an offset too, but Menzil then refuses the subscription.
-    async fn switch_to_stream(&mut self, first: &Message) -> bool {
-        if let Some(mut stream) = self.possible_stream.take()
-            && let Some(offset) = offset_of(first)
-            && self.subscription.is_menzil()
-        {
-            stream.continue_at(offset);
-            let connect = Subscription::connect(stream.broker.clone(), stream.options.clone());
-            if let Ok(subscription) = connect.await {
-                self.replace_subscription(subscription);
-                self.stream = Some(stream);
-                return true;
-            }
-        }
-        false
-    }
-
-    fn replace_subscription(&mut self, subscription: Subscription) {
-        self.subscription = subscription;
-        self.events = self.subscription.events();
-        let events = self.subscription.events();
-        tokio::spawn(notices::report(events, ProgressBar::hidden()));
-    }
-
     /// Prints `first` and the messages that have already arrived.
     async fn print(&mut self, first: Delivery) -> io::Result<()> {
-        if self.switch_to_stream(&first.message).await {
-            return Ok(());
-        }
         let (mut acknowledgers, mut next) = (Vec::new(), Some(first));
         while let Some(mut delivery) = next.take() {
             delivery.hold_until_close();
-            self.may_have_duplicates |=
-                self.stream.is_none() && delivery.redelivered && self.has_lost_channel();
+            self.may_have_duplicates |= delivery.redelivered && self.has_lost_channel();
             let (message, acknowledger) = delivery.into_parts();
             self.output.push(&message)?;
             acknowledgers.push(acknowledger);
-            if let Some(stream) = &mut self.stream {
-                if let Some(offset) = offset_of(&message) {
-                    // RabbitMQ also gives offsets to records that are not messages.
-                    if self.subscription.is_menzil() {
-                        stream.report_gap_before(offset);
-                    }
-                    stream.continue_at(offset.saturating_add(1));
-                }
-                stream.remaining = stream.remaining.map(|count| count.saturating_sub(1));
-            }
-            if !self.output.is_full() && !self.has_reached_count() {
+            if !self.output.is_full() {
                 next = self.subscription.try_recv();
             }
         }
@@ -245,21 +152,17 @@ impl Printer {
         self.has_lost_channel
     }
 
-    /// Fails if a part of a stream was skipped, or if a run that ended by itself may have removed
-    /// fewer messages than it printed.
+    /// Fails if a part of a stream may be missing, or if a run that ended by itself may have
+    /// removed fewer messages than it printed.
     async fn close(&self) -> Result<(), Failure> {
         let problem = match (self.subscription.close().await, self.may_have_duplicates) {
-            _ if self
-                .stream
-                .as_ref()
-                .is_some_and(|stream| stream.has_skipped) =>
-            {
+            _ if self.subscription.has_stream_gap() => {
                 return Err(Failure::new(
-                    "messages of the stream were skipped; read faster, or raise its retention limits",
+                    "the output may lack messages of the stream; see the warnings above",
                 ));
             }
             // In a stream, an acknowledgement only grants credit.
-            _ if self.stream.is_some() => return Ok(()),
+            _ if self.subscription.is_stream() => return Ok(()),
             (Ok(()), false) => return Ok(()),
             (Err(error), false) => error.text,
             (_, true) => {
@@ -272,30 +175,6 @@ impl Printer {
         note(&format!("warning: {problem}"));
         Ok(())
     }
-}
-
-impl Stream {
-    fn report_gap_before(&mut self, offset: i64) {
-        if let Some(first) = self.next_offset.filter(|next| *next < offset) {
-            self.has_skipped = true;
-            let last = offset - 1;
-            note(&format!(
-                "warning: skipped offsets {first} to {last}, which the stream did not deliver"
-            ));
-        }
-    }
-
-    fn continue_at(&mut self, offset: i64) {
-        self.next_offset = Some(offset);
-        self.options.arguments.insert(OFFSET, offset);
-    }
-}
-
-fn offset_of(message: &Message) -> Option<i64> {
-    let FieldValue::I64(offset) = message.properties.headers.as_ref()?.get(OFFSET)? else {
-        return None;
-    };
-    Some(offset)
 }
 
 fn is_loss(event: &Event) -> bool {

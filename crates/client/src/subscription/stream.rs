@@ -1,0 +1,204 @@
+//! The position of a subscription in a stream.
+//!
+//! A new consumer starts at the last message that the application took, not after it. Receiving that
+//! message again shows that the stream is the same one, and that retention has not passed it. Menzil
+//! also sends the identity of the stream, which tells two streams with equal messages apart.
+//!
+//! Invariant: the application takes consecutive messages of one stream, or a gap is reported.
+
+use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
+
+use tokio::time::Instant;
+
+use crate::{Error, ErrorKind, FieldValue, Message};
+
+/// Both a consumer's argument and a header of each message of a stream.
+pub(super) const OFFSET: &str = "x-stream-offset";
+/// Asks Menzil for the identity of the stream, in the consumer tag of the first delivery.
+pub(super) const STREAM_ID: &str = "x-menzil-stream-id";
+/// How long the repeat of the last message may take to begin. A shorter stream sends nothing.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct Position {
+    /// Where a consumer starts while there is no last message.
+    start: FieldValue,
+    /// Whether `start` means a later message as time passes.
+    is_start_relative: bool,
+    last: Option<Taken>,
+    stream_id: Option<Vec<u8>>,
+    /// Set until the current consumer has repeated the last message.
+    pub(super) repeat_deadline: Option<Instant>,
+    pub(super) is_stream: bool,
+    pub(super) has_gap: bool,
+    on_gap: fn(&dyn fmt::Display),
+}
+
+struct Taken {
+    offset: i64,
+    message: Message,
+}
+
+#[derive(Clone, Copy)]
+enum Gap {
+    Offsets { first: i64, last: i64 },
+    BeforeFirstMessage,
+    LastMessageMissing,
+}
+
+impl Position {
+    pub(super) fn new(start: Option<FieldValue>, on_gap: fn(&dyn fmt::Display)) -> Self {
+        let start = start.unwrap_or_else(|| "next".into());
+        let now_seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let is_fixed = start == FieldValue::from("first")
+            || matches!(start, FieldValue::I64(_))
+            || matches!(start, FieldValue::Timestamp(seconds) if seconds <= now_seconds);
+        Self {
+            start,
+            is_start_relative: !is_fixed,
+            last: None,
+            stream_id: None,
+            repeat_deadline: None,
+            is_stream: false,
+            has_gap: false,
+            on_gap,
+        }
+    }
+
+    /// The `x-stream-offset` of the next consumer.
+    pub(super) fn start(&self) -> FieldValue {
+        match &self.last {
+            Some(last) => last.offset.into(),
+            None => self.start.clone(),
+        }
+    }
+
+    pub(super) fn on_subscribed(&mut self, is_stream: bool, is_first: bool) {
+        self.is_stream = is_stream;
+        match (is_stream, self.last.is_some()) {
+            (true, true) => self.repeat_deadline = Some(Instant::now() + REPEAT_TIMEOUT),
+            (true, false) if self.is_start_relative && !is_first => {
+                self.report(Gap::BeforeFirstMessage);
+            }
+            (false, true) => self.rewind(),
+            (_, false) => {}
+        }
+    }
+
+    /// Fails if the last message came from another stream.
+    pub(super) fn check_stream_id(&mut self, id: Vec<u8>) -> Result<(), Error> {
+        if self.last.is_some() && self.stream_id.as_ref().is_some_and(|known| *known != id) {
+            return Err(self.restart());
+        }
+        self.stream_id = Some(id);
+        Ok(())
+    }
+
+    /// Whether the application has already taken a message that arrives. An error ends the consumer.
+    pub(super) fn is_repeat(&mut self, message: &Message) -> Result<bool, Error> {
+        let (Some(_), Some(last)) = (self.repeat_deadline, &self.last) else {
+            return Ok(false);
+        };
+        match offset_of(message) {
+            Some(offset) if offset < last.offset => Ok(true),
+            Some(offset) if offset > last.offset => {
+                self.report(Gap::LastMessageMissing);
+                Ok(false)
+            }
+            Some(_) if is_same(message, &last.message) => {
+                self.repeat_deadline = None;
+                Ok(true)
+            }
+            Some(_) | None => Err(self.restart()),
+        }
+    }
+
+    /// Fails if the last message was not repeated in time.
+    pub(super) fn check_deadline(&mut self, is_receiving: bool) -> Result<(), Error> {
+        if self.repeat_deadline.is_some_and(|at| at <= Instant::now()) {
+            if !is_receiving {
+                return Err(self.restart());
+            }
+            self.repeat_deadline = Some(Instant::now() + REPEAT_TIMEOUT);
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_taken(&mut self, message: &Message, has_consecutive_offsets: bool) {
+        if self.is_stream
+            && let Some(offset) = offset_of(message)
+        {
+            let message = message.clone();
+            if let Some(previous) = self.last.replace(Taken { offset, message })
+                && has_consecutive_offsets
+                && previous.offset.saturating_add(1) < offset
+            {
+                self.report(Gap::Offsets {
+                    first: previous.offset + 1,
+                    last: offset - 1,
+                });
+            }
+        }
+    }
+
+    pub(super) fn on_close(&mut self) {
+        if self.repeat_deadline.is_some() {
+            self.report(Gap::LastMessageMissing);
+        }
+    }
+
+    fn restart(&mut self) -> Error {
+        self.rewind();
+        let text = "the stream will be read from its oldest message";
+        Error::new(ErrorKind::Cancelled, text)
+    }
+
+    /// The oldest message is the next one both in a new stream and after retention.
+    fn rewind(&mut self) {
+        self.report(Gap::LastMessageMissing);
+        self.last = None;
+        self.stream_id = None;
+        self.start = "first".into();
+        self.is_start_relative = false;
+    }
+
+    fn report(&mut self, gap: Gap) {
+        self.repeat_deadline = None;
+        self.has_gap = true;
+        (self.on_gap)(&gap);
+    }
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Offsets { first, last } => write!(
+                f,
+                "skipped offsets {first} to {last}, which the stream did not deliver; read faster, \
+                 or raise its retention limits"
+            ),
+            Self::BeforeFirstMessage => f.write_str(
+                "the subscription was interrupted before its first message, so messages may have \
+                 been skipped; start at an offset or a past time to avoid this",
+            ),
+            Self::LastMessageMissing => f.write_str(
+                "the last message that was read was not found again, so messages may have been \
+                 skipped; the stream may have been deleted, or shortened by retention",
+            ),
+        }
+    }
+}
+
+/// Headers are left out, because the broker adds some, which an upgrade can change.
+fn is_same(one: &Message, other: &Message) -> bool {
+    one.body == other.body
+        && one.properties.message_id == other.properties.message_id
+        && one.properties.timestamp == other.properties.timestamp
+}
+
+fn offset_of(message: &Message) -> Option<i64> {
+    let FieldValue::I64(offset) = message.properties.headers.as_ref()?.get(OFFSET)? else {
+        return None;
+    };
+    Some(offset)
+}
