@@ -10,7 +10,7 @@ use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use menzil_ctl::Client;
 
 use super::reconciliation::{Attempts, movable_queues};
-use super::shovel::{Address, Moving, Outcome, print_leftover_shovels};
+use super::shovel::{Address, Moving, Outcome, has_clients, print_leftover_shovels};
 use super::source::{Source, describe, key, number};
 use crate::lines::Signals;
 use crate::{Failure, print};
@@ -44,7 +44,7 @@ pub(super) fn move_all(
     let mut total = 0;
     for queue in movable_queues(&source) {
         total += number(queue.listed, "messages").unwrap_or(0);
-        if number(queue.listed, "consumers") > Some(0) {
+        if has_clients(queue.listed, target) {
             let name = describe(key(queue.listed));
             print(&format!(
                 "Clients use {name}, and may take some of its messages.\n"

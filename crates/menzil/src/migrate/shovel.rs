@@ -211,6 +211,22 @@ fn shovel_name(queue: &str) -> String {
     format!("migrate-{hash:08x}: {start}")
 }
 
+fn is_connected(status: &Value) -> bool {
+    text(status, "state") == "running" || number(status, "pending") > Some(0)
+}
+
+/// Whether a queue of the source has a consumer other than the shovel of an earlier run.
+pub(super) fn has_clients(listed: &Value, target: &Client) -> bool {
+    let (vhost, queue) = key(listed);
+    match number(listed, "consumers") {
+        None | Some(0) => false,
+        Some(1) => !target
+            .get(&["shovels", "vhost", vhost, &shovel_name(queue)])
+            .is_ok_and(|status| is_connected(&status)),
+        Some(_) => true,
+    }
+}
+
 /// Refuses to start a shovel that could lose messages. Returns the queue's delivery limit.
 fn check_quorum_queue(
     source: SourceQueue<'_>,
@@ -311,11 +327,9 @@ impl<'a> Moving<'a> {
             }
             status => status.unwrap_or_default(),
         };
-        let is_connected =
-            text(&earlier, "state") == "running" || number(&earlier, "pending") > Some(0);
         match &stored {
             // Another definition or creator would restart the shovel, which returns its messages.
-            Some(stored) if has_delivery_limit && is_connected => {
+            Some(stored) if has_delivery_limit && is_connected(&earlier) => {
                 check_address(stored, start)?;
                 check_imports(stored, &shovel)?;
             }
