@@ -24,8 +24,6 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most requests that [`End::call_all`] sends before it reads their replies.
 const CALLS_AT_ONCE: usize = 4096;
-/// The largest body that RabbitMQ or Menzil can be set to accept.
-const BODY_BYTES_MAX: u64 = 512 << 20;
 
 pub(crate) enum End {
     Local(Box<local::Local>),
@@ -45,12 +43,10 @@ pub(crate) struct Opener {
 }
 
 impl Opener {
-    /// The largest body that a remote end reads. It exceeds `message_bytes_max` as far as memory
-    /// allows, because a larger body ends the connection, which counts toward a delivery limit.
+    /// The largest body that a remote end keeps. It discards a larger one as it arrives, because
+    /// ending the connection would count toward a delivery limit.
     fn body_bytes_max(&self) -> usize {
-        let spare_bytes = BODY_BYTES_MAX.min(self.node.alarms.reading().memory_limit / 8);
-        let bytes = spare_bytes.max(self.node.settings.message_bytes_max.0);
-        bytes.try_into().unwrap_or(usize::MAX)
+        self.node.settings.message_bytes_max.as_usize()
     }
 }
 
@@ -61,6 +57,8 @@ pub(crate) enum Event {
         id: Option<MessageId>,
         /// The source says that it has the message only in memory.
         is_transient: bool,
+        /// The message exceeds `message_bytes_max`. It may be incomplete, and must not be sent.
+        is_too_large: bool,
         message: Publish,
     },
     Confirm {

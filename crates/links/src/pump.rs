@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_core::forwarding::{self, IDS_MAX, Identify, RESENT};
-use menzil_core::{Consume, Publish, Rejection, Request};
+use menzil_core::{Consume, Rejection, Request};
 use menzil_model::{DeliveryTag, Name, Table, Value};
 use tokio::time::{Instant, sleep};
 
@@ -47,7 +47,8 @@ const REPAIR_PAUSE: Duration = Duration::from_millis(10);
 const ACKS_AT_ONCE: u64 = 250;
 
 const TOO_LARGE: &str = "the next message exceeds message_bytes_max: raise that setting, but first \
-    remove any delivery limit of the source queue, which can discard the messages that a restart returns";
+    give the source queue a dead-letter exchange if it has a delivery limit, which can discard the \
+    messages that a restart returns";
 
 pub(crate) enum Ending {
     Stopped,
@@ -380,6 +381,7 @@ impl Pump {
                 is_redelivered,
                 id,
                 is_transient,
+                is_too_large,
                 mut message,
             } => {
                 if !std::mem::replace(&mut self.has_delivered, true) {
@@ -400,7 +402,7 @@ impl Pump {
                 };
                 let message = cx.spec.rewrite.apply(message, delivered, &self.peer);
                 match &message {
-                    Ok(message) if self.is_too_large(message) => self.window.close(),
+                    Ok(_) if is_too_large => self.window.close(),
                     Ok(_) => {}
                     Err(why) => self.report_drop(why),
                 }
@@ -419,12 +421,6 @@ impl Pump {
             }
             Event::Consuming | Event::Confirm { .. } | Event::Returned(_) => {}
         }
-    }
-
-    /// This node has already accepted the messages of a local source.
-    fn is_too_large(&self, message: &Publish) -> bool {
-        matches!(self.source, End::Amqp091(_) | End::Amqp10(_))
-            && message.borrowed().body_bytes() > self.cx.opener.node.settings.message_bytes_max.0
     }
 
     fn report_drop(&mut self, why: &'static str) {

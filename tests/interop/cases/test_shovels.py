@@ -202,6 +202,32 @@ def test_a_message_that_is_too_large_holds_up_a_shovel_without_disconnecting_it(
     assert (here.bodies("b"), there.bodies("a", 2)) == (taken, left)
 
 
+@pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
+def test_a_message_that_is_too_large_is_not_held_in_memory(node, protocol):
+    here, there = Site(node(message_bytes_max="64 KiB")), Site(node(message_bytes_max="128 MiB"))
+    there.declare("a")
+    here.shovel(**across(protocol, there.uri, pushes=False))
+    here.reaches(state="running")
+
+    def peak_kib():
+        with open(f"/proc/{here.server.process.pid}/status") as status:
+            return int(status.read().split("VmHWM:")[1].split()[0])
+
+    before = peak_kib()
+    there.publish("a", [b"x" * (64 << 20)])
+    assert "dead-letter exchange" in here.failure()
+    assert peak_kib() - before < 32 << 10
+
+
+def test_migrate_does_not_count_its_own_shovel_as_a_client(here, there):
+    for site in here, there:
+        site.declare("a")
+    here.shovel("migrate-00000061: a", src_uri=there.uri, src_queue="a", dest_queue="a", dest_import=True)
+    until(lambda: here.status("migrate-00000061: a")["state"] == "running")
+    source = f"http://guest:guest@127.0.0.1:{there.server.ports['http']}"
+    assert "Clients use" not in migrate("--from", source, "--data-dir", here.server.data, "--messages").stdout
+
+
 @pytest.mark.parametrize(("mode", "left"), [("on-confirm", 1), ("on-publish", 0), ("no-ack", 0)])
 def test_the_acknowledgement_mode_decides_when_the_source_forgets(here, mode, left):
     here.declare("a")

@@ -17,7 +17,8 @@ impl Remote {
     pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
         let mut options = uri.load_options().await?;
         options.name = Some(opener.title.clone());
-        let channel = Channel::open(&options, opener.body_bytes_max()).await?;
+        let mut channel = Channel::open(&options, usize::MAX).await?;
+        channel.discard_bodies_over(opener.body_bytes_max());
         Ok(Self { channel })
     }
 
@@ -100,7 +101,7 @@ impl Remote {
                     method,
                     properties,
                     body,
-                } => message(&method, properties, body)?,
+                } => message(&method, properties, body, self.channel.is_body_discarded())?,
                 Received::Other(method) => match raw::decode(&method)? {
                     Method::BasicConsumeOk(_) => Event::Consuming,
                     Method::QueueDeclareOk(reply) => Event::Length(reply.message_count),
@@ -135,7 +136,12 @@ impl Remote {
     }
 }
 
-fn message(method: &[u8], properties: Bytes, body: Bytes) -> Result<Event, Fault> {
+fn message(
+    method: &[u8],
+    properties: Bytes,
+    body: Bytes,
+    is_too_large: bool,
+) -> Result<Event, Fault> {
     let message = |exchange, key| Publish {
         exchange: Name::cut(exchange),
         routing_key: Name::cut(key),
@@ -153,8 +159,13 @@ fn message(method: &[u8], properties: Bytes, body: Bytes) -> Result<Event, Fault
             is_redelivered: one.redelivered,
             id: MessageId::of_tag(one.consumer_tag),
             is_transient: is_transient(one.consumer_tag),
+            is_too_large,
             message: message(one.exchange, one.routing_key),
         }),
+        // Without its body, a return could be matched with the wrong publish.
+        Method::BasicReturn(_) if is_too_large => {
+            Err("a returned message is too large: raise message_bytes_max".into())
+        }
         Method::BasicReturn(one) => Ok(Event::Returned(message(one.exchange, one.routing_key))),
         other => Err(format!("{} has no content", other.id()).into()),
     }

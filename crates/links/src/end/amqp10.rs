@@ -69,6 +69,8 @@ struct Receiver {
     settled: u64,
     /// The delivery that has not arrived in full.
     partial: Option<Vec<u8>>,
+    /// Its size so far, including the bytes that were discarded.
+    partial_bytes: usize,
     /// Its tag, if the broker sends identifiers.
     tag: Vec<u8>,
 }
@@ -381,18 +383,25 @@ impl Remote {
                     return Err("the broker aborted a delivery".into());
                 }
                 let partial = receiver.partial.get_or_insert_default();
-                if partial.len() + payload.len() > self.message_bytes_max {
-                    return Err("a message is too large: raise message_bytes_max".into());
+                receiver.partial_bytes = receiver.partial_bytes.saturating_add(payload.len());
+                let is_discarded = receiver.partial_bytes > self.message_bytes_max;
+                if is_discarded {
+                    *partial = Vec::new();
+                } else {
+                    partial.extend(payload);
                 }
-                partial.extend(payload);
                 if let Some(whole) = receiver.partial.take_if(|_| more != Value::Bool(true)) {
                     self.count += 1;
+                    receiver.partial_bytes = 0;
                     let message = publish_of(&to_basic(&whole, b""), None);
+                    let body_bytes_max = (self.message_bytes_max - ENVELOPE_BYTES_MAX) as u64;
                     events.push(Event::Delivery {
                         tag: self.count,
                         is_redelivered: !is_first_acquirer(&whole),
                         id: MessageId::of_tag(&receiver.tag),
                         is_transient: is_transient(&receiver.tag),
+                        is_too_large: is_discarded
+                            || message.borrowed().body_bytes() > body_bytes_max,
                         message,
                     });
                 }

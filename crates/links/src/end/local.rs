@@ -132,6 +132,8 @@ impl Local {
                 message,
             } => {
                 events.push(Event::Delivery {
+                    // This node has already accepted the message.
+                    is_too_large: false,
                     tag: delivery_tag.0,
                     is_redelivered: redelivered,
                     id: MessageId::of_tag(consumer_tag.as_bytes()),

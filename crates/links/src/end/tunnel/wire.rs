@@ -138,6 +138,7 @@ fn put_event(event: &Event, out: &mut Vec<u8>) {
             is_redelivered,
             id,
             is_transient,
+            is_too_large: _,
             message,
         } => {
             out.put(&[
@@ -178,6 +179,8 @@ fn event(tag: u8, reader: &mut Reader<'_>) -> Option<Event> {
         DELIVERY => Event::Delivery {
             is_redelivered: flag(reader)?,
             is_transient: flag(reader)?,
+            // A tunnel carries the events of a local end.
+            is_too_large: false,
             id: if flag(reader)? {
                 let (source, number) = (reader.u64().ok()?, reader.u64().ok()?);
                 Some(MessageId { source, number })
