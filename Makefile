@@ -95,7 +95,7 @@ console-test: quick
 # The optional features, which only the debug binary has.
 backends: debug
 	$(WIRE) --binary target/debug/menzil --skips none --only cases-auth_backends cases-log cases-expired_cas \
-	  cases-shared_queue_access cases-trace_owners
+	  cases-backend_waits cases-shared_queue_access cases-trace_owners
 
 # OTHER names running brokers to compare with, such as OTHER='LavinMQ=amqp://localhost:5673'.
 # BEFORE is a commit or a binary. The cluster comes last, because a missed target fails it.
