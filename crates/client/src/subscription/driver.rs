@@ -311,7 +311,7 @@ impl Driver {
         let unknown = self.0.end_channel(&mut state);
         state.phase = Phase::Connecting;
         if let Some(position) = &mut state.position {
-            position.repeat_deadline = None;
+            position.on_channel_lost();
         }
         state.last_loss = Some(error.clone());
         state.events.emit(|| {

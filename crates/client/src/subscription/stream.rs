@@ -17,7 +17,8 @@ use crate::{Error, ErrorKind, FieldValue, Message};
 pub(super) const OFFSET: &str = "x-stream-offset";
 /// Asks Menzil for the identity of the stream, in the consumer tag of the first delivery.
 pub(super) const STREAM_ID: &str = "x-menzil-stream-id";
-/// How long the repeat of the last message may take to begin. A shorter stream sends nothing.
+/// How long the repeat of the last message may take to begin. A new, shorter stream sends nothing,
+/// so the next consumer starts at the oldest message to learn the stream's identity.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Position {
@@ -27,8 +28,12 @@ pub(super) struct Position {
     is_start_relative: bool,
     last: Option<Taken>,
     stream_id: Option<Vec<u8>>,
-    /// Set until the current consumer has repeated the last message.
+    /// Set from a reconnect until the last message has been repeated.
+    awaits_repeat: bool,
     pub(super) repeat_deadline: Option<Instant>,
+    is_repeat_overdue: bool,
+    /// The offset that the application must take next, if it is known.
+    next_offset: Option<i64>,
     pub(super) is_stream: bool,
     pub(super) has_gap: bool,
     on_gap: fn(&dyn fmt::Display),
@@ -58,7 +63,10 @@ impl Position {
             is_start_relative: !is_fixed,
             last: None,
             stream_id: None,
+            awaits_repeat: false,
             repeat_deadline: None,
+            is_repeat_overdue: false,
+            next_offset: None,
             is_stream: false,
             has_gap: false,
             on_gap,
@@ -68,6 +76,7 @@ impl Position {
     /// The `x-stream-offset` of the next consumer.
     pub(super) fn start(&self) -> FieldValue {
         match &self.last {
+            Some(_) if self.is_repeat_overdue => "first".into(),
             Some(last) => last.offset.into(),
             None => self.start.clone(),
         }
@@ -76,9 +85,18 @@ impl Position {
     pub(super) fn on_subscribed(&mut self, is_stream: bool, is_first: bool) {
         self.is_stream = is_stream;
         match (is_stream, self.last.is_some()) {
-            (true, true) => self.repeat_deadline = Some(Instant::now() + REPEAT_TIMEOUT),
-            (true, false) if self.is_start_relative && !is_first => {
-                self.report(Gap::BeforeFirstMessage);
+            (true, true) => {
+                self.awaits_repeat = true;
+                if self.stream_id.is_some() && !self.is_repeat_overdue {
+                    self.repeat_deadline = Some(Instant::now() + REPEAT_TIMEOUT);
+                }
+            }
+            (true, false) if !is_first => {
+                if let FieldValue::I64(offset) = self.start {
+                    self.next_offset = Some(offset);
+                } else if self.is_start_relative {
+                    self.report(Gap::BeforeFirstMessage);
+                }
             }
             (false, true) => self.rewind(),
             (_, false) => {}
@@ -96,17 +114,21 @@ impl Position {
 
     /// Whether the application has already taken a message that arrives. An error ends the consumer.
     pub(super) fn is_repeat(&mut self, message: &Message) -> Result<bool, Error> {
-        let (Some(_), Some(last)) = (self.repeat_deadline, &self.last) else {
+        let (true, Some(last)) = (self.awaits_repeat, &self.last) else {
             return Ok(false);
         };
         match offset_of(message) {
             Some(offset) if offset < last.offset => Ok(true),
             Some(offset) if offset > last.offset => {
-                self.report(Gap::LastMessageMissing);
+                // In a stream with the same identity, `on_taken` finds a gap.
+                if self.stream_id.is_none() {
+                    self.report(Gap::LastMessageMissing);
+                }
+                self.end_wait();
                 Ok(false)
             }
             Some(_) if is_same(message, &last.message) => {
-                self.repeat_deadline = None;
+                self.end_wait();
                 Ok(true)
             }
             Some(_) | None => Err(self.restart()),
@@ -117,7 +139,9 @@ impl Position {
     pub(super) fn check_deadline(&mut self, is_receiving: bool) -> Result<(), Error> {
         if self.repeat_deadline.is_some_and(|at| at <= Instant::now()) {
             if !is_receiving {
-                return Err(self.restart());
+                self.is_repeat_overdue = true;
+                let text = "the stream will be searched for the last message that was read";
+                return Err(Error::new(ErrorKind::Cancelled, text));
             }
             self.repeat_deadline = Some(Instant::now() + REPEAT_TIMEOUT);
         }
@@ -129,20 +153,26 @@ impl Position {
             && let Some(offset) = offset_of(message)
         {
             let message = message.clone();
-            if let Some(previous) = self.last.replace(Taken { offset, message })
+            self.last = Some(Taken { offset, message });
+            if let Some(expected) = self.next_offset.replace(offset.saturating_add(1))
                 && has_consecutive_offsets
-                && previous.offset.saturating_add(1) < offset
+                && expected < offset
             {
                 self.report(Gap::Offsets {
-                    first: previous.offset + 1,
+                    first: expected,
                     last: offset - 1,
                 });
             }
         }
     }
 
+    pub(super) fn on_channel_lost(&mut self) {
+        self.awaits_repeat = false;
+        self.repeat_deadline = None;
+    }
+
     pub(super) fn on_close(&mut self) {
-        if self.repeat_deadline.is_some() {
+        if self.awaits_repeat {
             self.report(Gap::LastMessageMissing);
         }
     }
@@ -156,14 +186,21 @@ impl Position {
     /// The oldest message is the next one both in a new stream and after retention.
     fn rewind(&mut self) {
         self.report(Gap::LastMessageMissing);
+        self.end_wait();
         self.last = None;
+        self.next_offset = None;
         self.stream_id = None;
         self.start = "first".into();
         self.is_start_relative = false;
     }
 
-    fn report(&mut self, gap: Gap) {
+    fn end_wait(&mut self) {
+        self.awaits_repeat = false;
         self.repeat_deadline = None;
+        self.is_repeat_overdue = false;
+    }
+
+    fn report(&mut self, gap: Gap) {
         self.has_gap = true;
         (self.on_gap)(&gap);
     }
@@ -179,7 +216,7 @@ impl fmt::Display for Gap {
             ),
             Self::BeforeFirstMessage => f.write_str(
                 "the subscription was interrupted before its first message, so messages may have \
-                 been skipped; start at an offset or a past time to avoid this",
+                 been skipped; start at an offset to avoid this",
             ),
             Self::LastMessageMissing => f.write_str(
                 "the last message that was read was not found again, so messages may have been \
@@ -201,4 +238,50 @@ fn offset_of(message: &Message) -> Option<i64> {
         return None;
     };
     Some(offset)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(offset: i64) -> Message {
+        Message::new("", "s", "body").with_header(OFFSET, offset)
+    }
+
+    /// A subscription that has taken offset 9 and reconnected.
+    fn resumed() -> Position {
+        let mut position = Position::new(None, |_| {});
+        position.on_subscribed(true, true);
+        position.check_stream_id(vec![1]).unwrap();
+        position.on_taken(&message(9), true);
+        position.on_subscribed(true, false);
+        position
+    }
+
+    #[test]
+    fn a_late_repeat_is_no_gap_and_nothing_is_taken_twice() {
+        let mut position = resumed();
+        position.repeat_deadline = Some(Instant::now());
+        assert!(position.check_deadline(false).is_err());
+        position.on_channel_lost();
+        position.on_subscribed(true, false);
+        position.check_stream_id(vec![1]).unwrap();
+        for offset in 0..=10 {
+            assert_eq!(position.is_repeat(&message(offset)).unwrap(), offset < 10);
+        }
+        assert!(!position.has_gap);
+    }
+
+    #[test]
+    fn only_a_missing_offset_is_a_gap_after_a_reconnect() {
+        for offset in [10, 11] {
+            let mut unread = Position::new(Some(FieldValue::I64(10)), |_| {});
+            unread.on_subscribed(true, false);
+            for mut position in [resumed(), unread] {
+                assert!(!position.is_repeat(&message(offset)).unwrap());
+                position.on_taken(&message(offset), true);
+                assert_eq!(position.has_gap, offset == 11);
+            }
+        }
+    }
 }
