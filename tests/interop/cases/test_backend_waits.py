@@ -248,6 +248,28 @@ def test_a_settled_link_takes_nothing_behind_an_oversized_message(node, backend,
     assert get_all(conn, channel, "q") == bodies[2:]
 
 
+def test_a_settled_link_stores_no_offset_behind_an_oversized_message(node, backend, gate):  # noqa: F811
+    conn = node(backend.settings, **PATIENT).amqp()
+    declare(conn, conn.channel(), "s", arguments={"x-queue-type": "stream"})
+    put(conn, "s", b"first", b"." * 2000, b"next", b"last")
+    start = "rabbitmq:stream-offset-spec"
+    named = {"filters": {start: rawamqp1.Described(rawamqp1.Symbol(start), "first")},
+             "properties": rawamqp1.symbols({"x-stream-consumer-name": "c"}), "snd_settle_mode": rawamqp1.SETTLED}
+    one = amqp1_session(conn.sock.getpeername())
+    one.receiver("/queues/s", max_message_size=1000, **named).expect("detach")
+    assert one.receiver("/queues/s", **named).receive().body == b"next"
+
+
+def test_an_oversized_message_uses_no_attempt_of_the_messages_behind_it(node, backend, gate):  # noqa: F811
+    conn = node(backend.settings, **PATIENT).amqp()
+    channel = conn.channel()
+    declare(conn, channel, "q", arguments={"x-queue-type": "quorum", "x-delivery-limit": 0})
+    behind = [b"%d" % number for number in range(40)]
+    put(conn, "q", *[b"sent"] * 5, b"." * 2000, *behind)
+    amqp1_session(conn.sock.getpeername()).receiver("/queues/q", max_message_size=1000).expect("detach")
+    assert get_all(conn, channel, "q") == behind
+
+
 WITHOUT_HANDOFF = pytest.mark.parametrize(
     "nodes", [{"cluster_keep_connections": "false", "cluster_node_timeout_ms": 1500, "stop_seconds": 10}],
     indirect=True)

@@ -202,11 +202,11 @@ impl<'a> DeliveryTarget<'a> {
         }
         outcome.settled.pool.recycle(content);
         self.channel.delivery_counters.redelivered += u64::from(item.redelivered);
+        if self.channel.has_size_limit() {
+            self.channel
+                .stop_ended_link(self.consumer.channel, cx.effects);
+        }
         if self.consumer.no_ack {
-            if self.channel.has_size_limit() {
-                self.channel
-                    .stop_ended_link(self.consumer.channel, cx.effects);
-            }
             queue.delivery_counters.no_ack += 1;
             self.channel.delivery_counters.no_ack += 1;
             outcome.counters.manners.no_ack += 1;

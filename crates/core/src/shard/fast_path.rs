@@ -256,10 +256,10 @@ impl Dispatcher<'_> {
                 envelope: fast.route.number,
             },
         });
+        if channel.has_size_limit() {
+            channel.stop_ended_link(to, cx.effects);
+        }
         if consumer.no_ack {
-            if channel.has_size_limit() {
-                channel.stop_ended_link(to, cx.effects);
-            }
             queue.counters.acknowledged += 1;
             self.queues.counters.acknowledged += 1;
             queue.delivery_counters.no_ack += 1;

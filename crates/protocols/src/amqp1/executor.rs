@@ -95,7 +95,7 @@ impl<'a> Executor<'a> {
                         delivery,
                         publish: publish.borrowed(),
                     }),
-                _ => Ok(()),
+                Held::Request(..) | Held::Transfer(..) => Ok(()),
             };
             result = result.and(retried);
         }

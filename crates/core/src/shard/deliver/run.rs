@@ -39,7 +39,7 @@ impl DeliveryTarget<'_> {
             .min(self.channel.remaining_prefetch());
         if room < RUN_MESSAGES_MIN
             || self.consumer.ids.is_some()
-            || self.consumer.no_ack && self.channel.has_size_limit()
+            || self.channel.has_size_limit()
             || outcome.watch.observes_deliveries
                 && outcome
                     .watch

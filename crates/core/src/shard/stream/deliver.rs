@@ -368,10 +368,11 @@ impl StreamDispatcher<'_> {
             consumer.no_ack,
             self.queues.by_id.slot_of(&id)?,
         );
+        let channel_slot = consumer.channel_slot;
         let tag = self
             .clients
             .channels
-            .get_by_slot_mut(consumer.channel_slot, to)?
+            .get_by_slot_mut(channel_slot, to)?
             .next_delivery_tag();
         let (queue, offset) = (
             self.queues.by_id.get_by_slot_mut(slot, id)?,
@@ -421,6 +422,10 @@ impl StreamDispatcher<'_> {
         self.clients.charge_flow_credit(to.connection, message);
         if no_ack {
             self.queues.count_auto_acked_deliveries(id, 1);
+            let channel = self.clients.channels.get_by_slot_mut(channel_slot, to)?;
+            if channel.has_size_limit() {
+                channel.stop_ended_link(to, cx.effects);
+            }
             return Some(());
         }
         self.queues
