@@ -16,7 +16,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build dist deb check test lint lint-python unit debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-tiny soak-client soak-console bench-cluster bench-failover bench-streams bench-amqp1 bench-stomp bench-shovel bench-series cluster
+.PHONY: soak-backends soak-tiny soak-client soak-console bench-cluster bench-failover bench-streams bench-amqp1 bench-stomp bench-shovel bench-series cluster
 
 run: quick
 	$(QUICK) server
@@ -92,9 +92,11 @@ console-check: quick
 console-test: quick
 	JOBS=3 scripts/console test $(QUICK) --grep-invert @soak
 
-# The optional features, which only the debug binary has.
+# The optional features, which only the debug binary has. `make soak` runs the test that takes minutes.
+LONG_BACKEND_TEST := test_a_stop_waits_as_long_as_virtual_hosts_move
 backends: debug
-	$(WIRE) --binary target/debug/menzil --skips none --only cases-auth_backends cases-log cases-expired_cas \
+	PYTEST_ADDOPTS="-k 'not $(LONG_BACKEND_TEST)'" \
+	  $(WIRE) --binary target/debug/menzil --skips none --only cases-auth_backends cases-log cases-expired_cas \
 	  cases-backend_waits cases-shared_queue_access cases-trace_owners
 
 # OTHER names running brokers to compare with, such as OTHER='LavinMQ=amqp://localhost:5673'.
@@ -123,7 +125,7 @@ bench-documents:
 
 soak:
 	scripts/prerequisites test
-	scripts/stages soak-random soak-tiny soak-tests soak-console soak-client
+	scripts/stages soak-random soak-tiny soak-tests soak-console soak-client soak-backends
 
 soak-random:
 	scripts/soak
@@ -135,6 +137,9 @@ soak-tiny: build
 soak-tests: build
 	scripts/instructions --build release
 	scripts/soak-tests $(BIN)
+
+soak-backends: debug
+	$(WIRE) --binary target/debug/menzil --skips none --only cases-backend_waits --test $(LONG_BACKEND_TEST)
 
 soak-console: build
 	scripts/console test $(BIN) --grep @soak
