@@ -406,7 +406,7 @@ impl Pump {
                     Ok(_) => {}
                     Err(why) => self.report_drop(why),
                 }
-                self.window.push((tag, id), message.ok());
+                self.window.push(tag, id, message.ok());
             }
             Event::Consuming if matches!(self.destination, Destination::Up(_)) => {
                 cx.link.enter(State::Running);

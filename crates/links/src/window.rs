@@ -117,7 +117,7 @@ impl Window {
     }
 
     /// Adds a delivery. One without a message is only acknowledged.
-    pub(crate) fn push(&mut self, (tag, id): (u64, u64), mut message: Option<Publish>) {
+    pub(crate) fn push(&mut self, tag: u64, id: u64, mut message: Option<Publish>) {
         if self.end != u64::MAX
             && let Some(message) = &mut message
         {
@@ -357,7 +357,7 @@ mod tests {
             while window.ack_tag(false) < 50 {
                 while delivered < 50 && window.len() < 8 {
                     delivered += 1;
-                    window.push((delivered, 2 * delivered), Some(message(delivered)));
+                    window.push(delivered, 2 * delivered, Some(message(delivered)));
                 }
                 let (batch, ids) = window.take(random.usize(..4));
                 for (publish, id) in batch.into_iter().zip(ids) {
@@ -396,7 +396,7 @@ mod tests {
     #[test]
     fn a_return_that_matches_nothing_stands_for_all_in_flight() {
         let mut window = Window::new(8);
-        (1..=2).for_each(|tag| window.push((tag, 0), Some(message(tag))));
+        (1..=2).for_each(|tag| window.push(tag, 0, Some(message(tag))));
         assert_eq!(window.take(8).0.len(), 2);
         window.returned(&message(7), false);
         assert_eq!(window.confirm(2, true, true), 0);
@@ -405,7 +405,7 @@ mod tests {
     #[test]
     fn only_the_message_that_was_returned_is_dropped() {
         let mut window = Window::new(8);
-        (1..=3).for_each(|tag| window.push((tag, 0), Some(message(tag))));
+        (1..=3).for_each(|tag| window.push(tag, 0, Some(message(tag))));
         assert_eq!(window.take(8).0.len(), 3);
         window.returned(&message(2), true);
         assert_eq!((window.confirm(2, false, false), window.dropped), (0, 1));
@@ -422,8 +422,8 @@ mod tests {
     #[test]
     fn a_return_of_a_message_in_doubt_drops_no_other() {
         let mut window = Window::new(8);
-        (1..=2).for_each(|tag| window.push((tag, 0), Some(message(7))));
-        window.push((3, 0), Some(message(3)));
+        (1..=2).for_each(|tag| window.push(tag, 0, Some(message(7))));
+        window.push(3, 0, Some(message(3)));
         assert_eq!(window.take(8).0.len(), 3);
         // The destination has added a property to both equal messages, and a full queue refuses the third.
         let stamped = Publish {
@@ -444,7 +444,7 @@ mod tests {
     #[test]
     fn confirms_of_what_was_not_sent_complete_nothing() {
         let mut window = Window::new(8);
-        window.push((1, 0), Some(message(1)));
+        window.push(1, 0, Some(message(1)));
         for multiple in [false, true] {
             for sequence in [0, 1, u64::MAX] {
                 assert_eq!(window.confirm(sequence, multiple, true), 0);
