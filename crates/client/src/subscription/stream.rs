@@ -96,6 +96,9 @@ impl Position {
                     self.next_offset = Some(offset);
                 } else if self.is_start_relative {
                     self.report(Gap::BeforeFirstMessage);
+                } else {
+                    // Only retention can have moved this start, so the run does not fail.
+                    (self.on_gap)(&Gap::BeforeFirstMessage);
                 }
             }
             (false, true) => self.rewind(),
@@ -242,6 +245,8 @@ fn offset_of(message: &Message) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use super::*;
 
     fn message(offset: i64) -> Message {
@@ -270,6 +275,16 @@ mod tests {
             assert_eq!(position.is_repeat(&message(offset)).unwrap(), offset < 10);
         }
         assert!(!position.has_gap);
+    }
+
+    #[test]
+    fn a_reconnect_before_the_oldest_message_only_warns() {
+        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+        let mut position = Position::new(Some("first".into()), |_| {
+            HAS_WARNED.store(true, Ordering::Relaxed);
+        });
+        position.on_subscribed(true, false);
+        assert!(HAS_WARNED.load(Ordering::Relaxed) && !position.has_gap);
     }
 
     #[test]
