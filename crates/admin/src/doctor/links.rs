@@ -72,7 +72,7 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             (State::Failed, Some((why, _)), _) | (State::Running, _, Some(why)) => (
                 Kind::LinkFailing,
                 format!("{subject} moves no messages: {}.", why.trim_end_matches('.')),
-                "Correct its definition, or the broker that the error names. Its messages wait at the source.".to_owned(),
+                "Correct what the error names: a setting, its definition or the other broker. Its messages wait at the source.".to_owned(),
             ),
             (State::Running, ..) if status.is_limited_to_one_hop => (
                 Kind::LinkFailing,

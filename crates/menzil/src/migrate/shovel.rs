@@ -454,7 +454,8 @@ impl<'a> Moving<'a> {
             return Some(format!(
                 "shovel {:?} is not deleted and keeps running if it can, because its queue has a \
                  delivery limit and could discard returned messages; do not pause or delete it, \
-                 or restart the target, until a later run has emptied the queue and deleted it",
+                 or restart the target, until a later run has emptied the queue and deleted it; \
+                 if you must, first give the queue a dead-letter exchange on the source",
                 self.shovel
             ));
         }
