@@ -124,6 +124,21 @@ def test_a_closed_window_holds_one_session_and_splits_no_order(opened, session, 
     assert [receiver.receive().body for _ in range(2)] == [large, b"small"]
 
 
+@pytest.mark.menzil_only
+@pytest.mark.parametrize("has_backlog", [True, False])
+def test_settled_messages_wait_in_their_queue_for_the_window(opened, session, queue, has_backlog):
+    if has_backlog:
+        fill(session, queue)
+    narrow = opened().session(window=3)
+    receiver = narrow.receiver(queue, 100, snd_settle_mode=SETTLED)
+    if not has_backlog:
+        fill(session, queue)
+    for start in 0, 3, 6:
+        assert [receiver.receive().body for _ in range(3)] == NUMBERS[start:start + 3]
+        assert waiting(session, queue) == 7 - start
+        narrow.flow()
+
+
 def test_a_publisher_never_runs_out_of_credit_and_numbers_wrap(opened, queue):
     session = opened().session(next_outgoing_id=2**32 - 700)
     sender = session.sender(queue, initial_delivery_count=2**32 - 900)
