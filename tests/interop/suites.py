@@ -210,9 +210,9 @@ LONGEST = {"aio-pika", "aiormq", "kombu", "cases-outgoing_bridges", "cases-shove
 def all_suites(with_rust=False, whole=False):
     """In the order in which they run: ours first, since they say most about what is wrong."""
     scripts = HERE / "scripts"
-    found = [PytestSuite(f"cases-{path.stem.removeprefix('test_')}", 900, [f"cases/{path.name}"], listed=False,
+    found = [PytestSuite(f"cases-{path.stem.removeprefix('test_')}", 900, [path.relative_to(HERE)], listed=False,
                          needs=needs_of(path))
-             for path in sorted((HERE / "cases").glob("test_*.py"))]
+             for path in sorted((HERE / "cases").rglob("test_*.py"))]
     found += [ScriptSuite(path, [], 180, ["python"]) for path in sorted(scripts.glob("demo_*.py"))]
     php = (("php", "php-cli"), ("/usr/share/php/PhpAmqpLib/autoload.php", "php-amqplib"))
     bunny = (("ruby", "ruby"), ("/usr/lib/ruby/vendor_ruby/bunny.rb", "ruby-bunny"))
