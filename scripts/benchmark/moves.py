@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures how long another client waits for its confirms while a queue's messages are moved.
 
 The other client publishes one persistent message at a time in the same virtual host. Its waits are
@@ -7,22 +6,18 @@ are wall-clock times and need an idle machine. The exit code is 1 if the longest
 exceeds the longest idle one by more than the limit.
 """
 
-import argparse
 import contextlib
 import multiprocessing
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "interop"))
+import broker
+import rawamqp
 
-import broker  # noqa: E402
-import rawamqp  # noqa: E402
+from . import argument_parser
 
 IDLE_SECONDS = 5
 DELAY_MS_MAX = 20
@@ -60,8 +55,7 @@ def measure(node: Any, name: str, operation: Callable[[], object]) -> float:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binary", type=Path, required=True)
+    parser = argument_parser(__doc__, write=False)
     parser.add_argument("--messages", type=int, default=1_000_000)
     parser.add_argument("--bytes", type=int, default=200, help="of each body")
     options = parser.parse_args()
@@ -84,7 +78,3 @@ def main() -> int:
         measure(node, "export", lambda: menzil("messages", "export", "moved"))
         measure(node, "delete", lambda: menzil("messages", "delete", "moved", "--yes"))
     return moving - idle > DELAY_MS_MAX
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures how long deletions, reads of the topology and checkpoints hold a virtual host.
 
 Each row starts a new node on a copy of a prepared data directory and runs one operation. "Hold" is
@@ -7,13 +6,10 @@ whose messages are transient, so that the disk does not count. Both are wall-clo
 an idle machine. Under `chrt --fifo 1`, holds do not include preemption, but waits are longer.
 """
 
-import argparse
 import contextlib
 import multiprocessing
 import re
 import shutil
-import signal
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -21,12 +17,11 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT / "tests" / "interop"))
+import broker
+import management
+import rawamqp
 
-import broker  # noqa: E402
-import management  # noqa: E402
-import rawamqp  # noqa: E402
+from . import argument_parser
 
 SETTINGS = ["segment_bytes=4 MiB"]
 # The node's doctor examines every virtual host this often.
@@ -182,13 +177,11 @@ def measure(binary: Path, prepared: Path, operation: Callable[[Any], None]) -> t
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binary", type=Path, default=ROOT / "target/release/menzil", help="the Menzil to measure")
+    parser = argument_parser(__doc__, write=False)
     parser.add_argument("--bindings", type=int, default=100_000, help="the number of bindings (default: 100000)")
     parser.add_argument("--only", type=re.compile, default="", help="run the rows whose 'OPERATION SHAPE' matches")
     parser.add_argument("--prepared", type=Path, help="keep the prepared data directories here, and reuse them")
     arguments = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     print("| Operation | Shape | Hold | Wait |\n|---|---|--:|--:|")
     with tempfile.TemporaryDirectory() as temporary:
         for name, shape, operation in ROWS:
@@ -199,7 +192,3 @@ def main() -> None:
                 prepare(arguments.binary, declarations(shape, arguments.bindings), data)
             hold, wait = measure(arguments.binary, data, operation)
             print(f"| {name} | {shape} | {hold} | {wait} |", flush=True)
-
-
-if __name__ == "__main__":
-    main()
