@@ -270,15 +270,15 @@ impl World {
         all
     }
 
-    /// A check reads every queue and message, so a long test takes quadratic time. With
-    /// `SHORT_TESTS`, it follows each of the first 200 commands, and then every 25th.
+    /// A check reads every queue and message, so a long test takes quadratic time. Without
+    /// `LONG_TESTS`, it follows each of the first 200 commands, and then every 25th.
     fn check_after_command(&mut self) {
         if !self.checks_each {
             return;
         }
         self.commands += 1;
         let is_sampled = self.commands <= 200 || self.commands.is_multiple_of(25);
-        if is_sampled || std::env::var_os("SHORT_TESTS").is_none() {
+        if is_sampled || std::env::var_os("LONG_TESTS").is_some() {
             self.shard.check_invariants();
         }
     }

@@ -12,9 +12,9 @@ fn run_seed(settings: &Settings) -> menzil_sim::Report {
     }
 }
 
-/// All of `seeds`, or the first three with `SHORT_TESTS`.
+/// The first three of `seeds`, or all of them with `LONG_TESTS`.
 fn selected(seeds: Range<u64>) -> impl Iterator<Item = u64> {
-    seeds.take(std::env::var_os("SHORT_TESTS").map_or(usize::MAX, |_| 3))
+    seeds.take(std::env::var_os("LONG_TESTS").map_or(3, |_| usize::MAX))
 }
 
 fn run_seeds(seeds: Range<u64>, steps: u64) {

@@ -12,9 +12,10 @@ use super::cases::{Generator, INDEXED};
 use super::{documents, generated, ids, load, reference, rows, stored};
 use crate::stores::{name, on_both};
 
-/// `MENZIL_QUERY_SEEDS` seeds from `MENZIL_QUERY_SEED`. `SHORT_TESTS` divides the default by four.
+/// `MENZIL_QUERY_SEEDS` seeds from `MENZIL_QUERY_SEED`. Without `LONG_TESTS`, the default is
+/// divided by four.
 pub(super) fn seeds(default_count: u64) -> Range<u64> {
-    let default_count = default_count.div_ceil(env::var_os("SHORT_TESTS").map_or(1, |_| 4));
+    let default_count = default_count.div_ceil(env::var_os("LONG_TESTS").map_or(4, |_| 1));
     let number = |name| env::var(name).ok().map(|text| text.parse().unwrap());
     let first = number("MENZIL_QUERY_SEED").unwrap_or(0);
     first..first + number("MENZIL_QUERY_SEEDS").unwrap_or(default_count)
