@@ -397,11 +397,7 @@ mod tests {
     fn direct_reads_return_the_written_bytes() {
         // The build directory is on a real file system.
         let name = format!("direct-{}", std::process::id());
-        check_against_memory_model(
-            &std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
-                .join("../../target")
-                .join(&name),
-        );
+        check_against_memory_model(&std::env::current_exe().unwrap().with_file_name(&name));
         check_against_memory_model(&std::env::temp_dir().join(&name));
         // A memory file system exercises the fallback to buffered I/O.
         if std::path::Path::new("/dev/shm").is_dir() {
