@@ -6,17 +6,18 @@ therefore always free. Reach them with `Podman.run`, or from this process inside
 
 import contextlib
 import ctypes
+import functools
 import json
 import os
 import shutil
 import subprocess
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import install
+from support import polling
 
 IMAGE = "localhost/menzil:latest"
 WAIT_SECONDS = 300
@@ -60,16 +61,7 @@ echo ready
 read -r _
 """
 
-Result = TypeVar("Result")
-
-
-def until(condition: Callable[[], Result], what: str) -> Result:
-    """Polls until `condition` returns a true value, and returns that."""
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.2)
-    return result
+until = functools.partial(polling.until, limit=WAIT_SECONDS, pause=0.2)
 
 
 class Podman:

@@ -9,7 +9,7 @@ import pytest
 import broker
 import dist_files
 from dist_files import ARM64, ROOT, X86_64
-from test_install import check_features
+from support.build_features import check_features
 
 WIRE_SUITES = {
     "amqp": ["cases-frames", "cases-consumers", "cases-a01_topic_words", "cases-a19_transactions",

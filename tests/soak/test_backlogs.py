@@ -3,17 +3,9 @@
 import time
 
 import pytest
-from backlogs import (
-    MIB,
-    PERSISTENT,
-    assert_arrive,
-    consume,
-    cpu_seconds,
-    fill,
-    memory,
-    paged_bytes,
-    read_ratio,
-    transient_backlog,
+
+from support.backlogs import (
+    MIB, PERSISTENT, assert_arrive, consume, cpu_seconds, fill, memory, paged_bytes, read_ratio, transient_backlog,
 )
 from watched import Watched
 

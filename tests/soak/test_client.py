@@ -15,16 +15,10 @@ import pytest
 import broker
 import serve
 from postgres import Postgres
+from support.polling import until
 
 ROOT = Path(__file__).resolve().parents[2]
 BINARY = os.environ["INTEROP_BINARY"]
-
-
-def until(condition, seconds=300):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.5)
 
 
 class Service:
@@ -92,7 +86,7 @@ def test_every_order_gets_one_invoice(order_service, tmp_path, kind, seconds):
             return not node.api().get("queues/%2F/billing").get("messages", 1)
 
         time.sleep(10)  # RabbitMQ's statistics are up to 5 s old.
-        until(is_drained)
+        until(is_drained, limit=300, pause=0.5)
         orders, invoices = (database.psql(f"SELECT {column} ORDER BY 1")
                             for column in ("id FROM orders", "order_id FROM invoices"))
         [duplicates] = database.psql("SELECT sum(deliveries - 1) FROM menzil_inbox")
@@ -124,7 +118,7 @@ def test_memory_is_flat_while_the_outbox_takes_ten_million_messages(tmp_path):
                 assert peaks[-1] <= 1.2 * peaks[0]
                 began = time.monotonic()
                 node.start()
-                until(lambda: node.api().get("queues/%2F/lines")["messages"] >= 10**7, 900)
+                until(lambda: node.api().get("queues/%2F/lines")["messages"] >= 10**7, limit=900, pause=0.5)
                 print(f"sent in {time.monotonic() - began:.0f} s; peak {peak_mib(publish):.1f} MiB")
                 publish.stdin.close()
                 assert publish.wait() == 0

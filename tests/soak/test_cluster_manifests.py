@@ -10,12 +10,12 @@ import signal
 import subprocess
 
 import pytest
-from command_line import binary
-from unattended import start_together
 
 import install
 import management
 from cluster import WAIT_SECONDS, Cluster, group
+from command_line import binary
+from support.node_starts import start_together
 
 PACKAGING = install.ROOT / "packaging"
 SECRETS = {"username": "app", "password": "secret", "cluster-secret": "a-secret-of-this-test"}

@@ -4,7 +4,8 @@ import collections
 import subprocess
 
 from cluster import WAIT_SECONDS, Cluster, group
-from cluster_traffic import SMALL_FILES, Traffic, add_vhost, at_leader, publish, stored, until
+from support.cluster_traffic import SMALL_FILES, Traffic, add_vhost, at_leader, publish, stored
+from support.polling import until
 
 VHOSTS = [f"v{number}" for number in range(9)]
 

@@ -1,6 +1,6 @@
 """Every kind of damage to every file of a data directory, after a clean stop and after a kill."""
 
-from data_directory import HARMS, Image, sweep
+from support.data_directory import HARMS, Image, sweep
 
 
 def test_no_damaged_file_leads_to_a_silent_start_with_less(tmp_path):

@@ -6,13 +6,14 @@ import re
 import time
 
 import pytest
-from test_cluster_failover import PERSISTENT, WAIT, Scene, await_confirms, confirmed, delivered, numbered, ready
-from test_cluster_resumed_logins import SharedKeyIssuer, configured_cluster
-from tls_fixtures import until
 
 import management
 import rawamqp
 from cluster import Cluster
+from support.failover import (
+    PERSISTENT, WAIT, Scene, SharedKeyIssuer, await_confirms, configured_cluster, confirmed, delivered, numbered, ready,
+)
+from support.polling import until
 
 
 @contextlib.contextmanager

@@ -3,7 +3,7 @@
 import re
 import shutil
 
-from fault_run import fault_run
+from support.fault_run import fault_run
 
 
 def test_a_single_node_has_no_violations():

@@ -22,6 +22,7 @@ import dist_files
 import install
 from dist_files import ARM64, X86_64
 from podman import Podman
+from support.build_features import check_features
 
 ROOT = Path(__file__).resolve().parents[2]
 # Not target/, whose binary the other tests are using.
@@ -57,25 +58,6 @@ def check_restart(binary, ctl):
         assert "kept\t1" in subprocess.check_output([*ctl, "--data-dir", server.data, "list_queues"], text=True)
         with channel_of(server) as channel:
             assert channel.basic_get("kept", auto_ack=True)[2] == b"confirmed"
-
-
-def check_features(binary, settings):
-    """A build that lacks a feature does not start with its settings."""
-    with contextlib.closing(broker.Menzil(binary)) as server, broker.reserve_port(server.host) as unused:
-        address = f"{server.host}:{unused.getsockname()[1]}"
-        settings.write_text(f"""
-            auth_backends = ["ldap", "http"]
-            log_otlp_url = "http://{address}/v1/logs"
-            [ldap]
-            servers = ["ldap://{address}"]
-            user_dn_pattern = "cn=${{username}}"
-            [auth_http]
-            user_path = "http://{address}/user"
-            vhost_path = "http://{address}/vhost"
-            resource_path = "http://{address}/resource"
-        """)
-        server.settings = ["--config", settings]
-        server.fresh()
 
 
 def output_of(*command):

@@ -1,9 +1,8 @@
 """The directory and logins of tests/interop/cases/test_auth_backends.py, against RabbitMQ's LDAP plugin."""
 
-import ldap_directory
-from tls_fixtures import pki  # noqa: F401
-
 from serve import RabbitMq4
+from support import ldap_directory
+from tls_fixtures import pki  # noqa: F401
 
 
 def tag_queries(tag_of_group):

@@ -13,22 +13,12 @@ import time
 from queue import SimpleQueue
 
 import pytest
-from link_fixtures import (
-    COPIES,
-    Site,
-    Wire,
-    across,
-    deliveries_in,
-    ends,
-    federate_bindings,
-    first_copies,
-    numbers,
-    until,
-)
-from migration import migrate
-from mqtt_node import node  # noqa: F401
 
 import serve
+from mqtt_node import node  # noqa: F401
+from support.links import COPIES, Site, Wire, across, deliveries_in, ends, federate_bindings, first_copies, numbers
+from support.migration import migrate
+from support.polling import until
 
 SEED = int(os.environ.get("LINKS_SEED", str(random.SystemRandom().randrange(2**32))))
 COUNT = 20_000
@@ -82,10 +72,10 @@ def suffer(destination, wire, sites, what):
     faults = [wire.cut] * 4 + [lambda site=site: crash(site) for site in sites]
     chance.shuffle(faults)
     for fault, count in zip(faults, sorted(chance.sample(range(COUNT * 3 // 4), len(faults))), strict=True):
-        until(lambda count=count: (destination.length("b") or 0) > count, 120)
+        until(lambda count=count: (destination.length("b") or 0) > count, limit=120)
         fault()
     bodies = []
-    until(lambda: bodies.extend(destination.bodies("b")) or len(set(bodies)) == COUNT, 180)
+    until(lambda: bodies.extend(destination.bodies("b")) or len(set(bodies)) == COUNT, limit=180)
     assert first_copies(bodies) == numbers(0, COUNT), SEED
     print(f"\n{what}: {COUNT} messages, {len(faults)} faults, {len(bodies) - COUNT} duplicates")
     return len(bodies) - COUNT
@@ -241,10 +231,10 @@ def seconds_to_bind(down, up):
     with contextlib.closing(SlowWire(up)) as wire:
         federate_bindings(down, wire.uri, 1000, bind_nowait=True)
         started = time.monotonic()
-        until(lambda: time.sleep(0.2) or len(up.bound_keys("many")) == 1000, 300)
+        until(lambda: time.sleep(0.2) or len(up.bound_keys("many")) == 1000, limit=300)
         seconds = time.monotonic() - started
         clear(down)
-        until(lambda: up.bound_keys("many") == [], 300)
+        until(lambda: up.bound_keys("many") == [], limit=300)
     down.call("exchange.delete", exchange="many")
     return seconds
 
@@ -282,7 +272,7 @@ def test_a_thousand_idle_links_take_under_50_mib(node, menzil):
         {"vhost": "/", "component": "shovel", "name": f"s{number}", "value": {
             "src-uri": "amqp://", "src-queue": f"a{number}", "dest-uri": there.uri, "dest-queue": f"b{number}"}}
         for number in range(1000)]})
-    until(lambda: time.sleep(1) or [one["state"] for one in menzil.api.get("shovels")] == ["running"] * 1000, 120)
+    until(lambda: time.sleep(1) or [one["state"] for one in menzil.api.get("shovels")] == ["running"] * 1000, limit=120)
     mib = (menzil.server.resident_bytes() - before) / 2**20
     print(f"\n1,000 idle shovels with their source queues: {mib:.1f} MiB")
     assert mib < 50

@@ -8,11 +8,12 @@ import random
 import resource
 import time
 
-import broker as brokers
 import pytest
+
+import broker as brokers
 import rawamqp
 import rawmqtt
-from test_login_storms import ALL, amqp_code
+from support.logins import ALL, amqp_code
 
 
 def cpu_seconds(pid):

@@ -4,9 +4,8 @@ import json
 import os
 import subprocess
 
-from container import container, volume  # noqa: F401
-
 import install
+from support.container import container, volume  # noqa: F401
 
 PACKAGING = install.ROOT / "packaging"
 

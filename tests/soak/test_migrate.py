@@ -5,13 +5,13 @@ import socket
 import time
 
 import pytest
-from migration import BLOCKED, migrate, names, report
-from mqtt_node import node  # noqa: F401
 
 import broker
 import install
 import management
 import serve
+from mqtt_node import node  # noqa: F401
+from support.migration import BLOCKED, migrate, names, report
 
 ALL = {"configure": ".*", "write": ".*", "read": ".*"}
 ERLANG = "base asn1 crypto eldap inets mnesia os-mon public-key runtime-tools ssl syntax-tools tools xmerl"

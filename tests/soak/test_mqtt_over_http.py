@@ -4,10 +4,10 @@ import hmac
 import json
 import time
 
-from mqtt_node import node  # noqa: F401
-from test_cluster_management import SECRET, ask, bearer, done, encoded, files, until  # noqa: F401
-
 from cluster import Cluster
+from mqtt_node import node  # noqa: F401
+from support.cluster_api import SECRET, ask, bearer, done, encoded, files  # noqa: F401
+from support.polling import until
 
 TREE, SUBSCRIPTIONS = "mqtt/retained/%2F/tree", "mqtt/subscriptions/%2F"
 

@@ -1,10 +1,11 @@
 """The checks of test_mqtt_bridges.py and test_http_proxies.py, against mosquitto and RabbitMQ instead of Menzil."""
 
+import pytest
+
 import broker
 import install
-import neighbours
-import pytest
 import serve
+from support import neighbours
 
 MOSQUITTO_VERSION = "2.0.20"
 

@@ -2,7 +2,7 @@
 
 import os
 
-import fault_run
+from support import fault_run
 
 
 def test_every_confirmed_message_is_accounted_for():

@@ -3,7 +3,7 @@
 import pytest
 
 import serve
-from celery_worker import check_that_the_task_for_now_runs
+from support.celery_worker import check_that_the_task_for_now_runs
 
 
 @pytest.fixture(scope="module")

@@ -6,12 +6,12 @@ import re
 import time
 
 import pika
-from cluster_traffic import PERSISTENT, channel
-from command_line import binary
-from doctor_repairs import LINGER_SECONDS, WAIT_SECONDS, clears
 
 import broker
 from cluster import Cluster
+from command_line import binary
+from support.cluster_traffic import PERSISTENT, channel
+from support.doctor_repairs import LINGER_SECONDS, WAIT_SECONDS, clears
 
 
 def findings(api, kind):

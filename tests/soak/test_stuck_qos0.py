@@ -1,8 +1,9 @@
 """Stuck QoS 0 subscribers under a watermark of 100 MiB: 1 GB is published, and nobody else is slowed."""
 
 import pytest
+
 from mqtt_node import node  # noqa: F401
-from stuck_subscribers import flood
+from support.stuck_subscribers import flood
 
 COUNT = 100_000
 

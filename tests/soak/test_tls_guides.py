@@ -1,16 +1,16 @@
-"""The checks of tests/interop/cases/test_tls_certificates.py, against RabbitMQ and mosquitto."""
+"""The checks of tests/interop/cases/security/test_tls_certificates.py, against RabbitMQ and mosquitto."""
 
 import getpass
 import socket
 import subprocess
 
 import pytest
-import tls_guides
-from tls_fixtures import until
 
 import install
 from broker import free_port
 from serve import RabbitMq4
+from support import tls_guides
+from support.polling import until
 
 MOSQUITTO_VERSION = ""
 

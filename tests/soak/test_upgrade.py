@@ -7,14 +7,13 @@ import contextlib
 import os
 import sys
 
-from backup_fixtures import Directory, Servers, read, uploaded, write
-from series_fixtures import RULE, check, documents, fleet, with_times
-from test_cluster_documents import ask, eventually
-from test_cluster_series import ready, send, wait_for_equal_copies
-
 import install
 import rawamqp
 from cluster import Cluster
+from support.backups import Directory, Servers, read, uploaded, write
+from support.polling import until
+from support.replicated_documents import ask, ready, send, wait_for_equal_copies
+from support.series import RULE, check, documents, fleet, with_times
 
 
 def build(commit):
@@ -42,7 +41,7 @@ def test_series_begin_once_every_member_can_read_them():
             node.binary = type(node.binary)(os.environ["MENZIL_BINARY"])
             node.start()
             cluster.wait_until_replicated()
-        eventually(lambda: cluster[0].api().request("PUT", at, RULE).status < 400)
+        until(lambda: cluster[0].api().request("PUT", at, RULE).status < 400)
         docs = documents(ready(cluster))
         assert len(docs) == 300
         check(ready(cluster), with_times(docs))
@@ -79,7 +78,7 @@ def test_quorum_queues_get_priorities_once_every_member_can_read_them():
             node.binary = type(node.binary)(os.environ["MENZIL_BINARY"])
             node.start()
             cluster.wait_until_replicated()
-        eventually(lambda: cluster.leader().status()["feature_level"] == 3)
+        until(lambda: cluster.leader().status()["feature_level"] == 3)
         stage = "new"
         waiting += reversed(publish(0, None, 9))
         cluster.leader().kill()
@@ -122,7 +121,7 @@ def test_connections_are_kept_once_every_member_can_resume_them():
         old.stop()
         old.binary = type(old.binary)(new)
         old.start()
-        eventually(lambda: all(node.status()["feature_level"] == 3 for node in cluster))
+        until(lambda: all(node.status()["feature_level"] == 3 for node in cluster))
         cluster.wait_until_replicated()
         conns = connect()
         del conns[restart_leader(new)[0]]
@@ -148,7 +147,7 @@ def test_the_continuous_backup_begins_with_the_first_upgraded_member(tmp_path):
             with contextlib.ExitStack() as cleanup:
                 restored = Servers(cleanup).restore_cluster(store)
                 assert read(restored) == bodies
-                eventually(lambda api=restored.api(): len(documents(api)) == 100 * len(bodies))
+                until(lambda api=restored.api(): len(documents(api)) == 100 * len(bodies))
 
 
 def test_imports_begin_once_every_member_can_read_them():
@@ -180,7 +179,7 @@ def test_imports_begin_once_every_member_can_read_them():
             node.binary = type(node.binary)(os.environ["MENZIL_BINARY"])
             node.start()
             cluster.wait_until_replicated()
-        eventually(lambda: all(node.status()["feature_level"] == 3 for node in cluster))
+        until(lambda: all(node.status()["feature_level"] == 3 for node in cluster))
         cluster.leader().api().post("queues/%2F/imports/import", line)
         cluster.leader().kill()
         assert read(cluster.leader()) == bodies

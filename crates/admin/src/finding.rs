@@ -32,7 +32,7 @@ pub(crate) struct Finding {
 
 /// Findings of equal severity are listed in this order.
 // Each kind needs a test that carries out its fix, marked with `@clears("KIND")` from
-// tests/interop/cases/doctor_repairs.py.
+// tests/interop/cases/support/doctor_repairs.py.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]

@@ -11,12 +11,12 @@ import time
 import fake_clock
 import install
 import pytest
-from backup_status_fixtures import BackedUp, Standby
+from support.backup_status import BackedUp, Standby
 from command_line import binary
 from conftest import get_all, ready_count
-from doctor_repairs import clears
-from ingest_fixtures import postgres, postgres_server, put_rule, values  # noqa: F401
-from link_fixtures import Site
+from support.doctor_repairs import clears
+from support.ingest import postgres, postgres_server, put_rule, values  # noqa: F401
+from support.links import Site
 from management import message
 from watched import node, promtool  # noqa: F401
 
@@ -185,7 +185,7 @@ def test_every_alert_has_a_test_and_uses_series_that_the_server_exports(backed_u
     promtool("check", "config", MONITORING / "prometheus.yml")
     rules = (MONITORING / "alerts.yml").read_text()
     cases = install.HERE / "cases"
-    tests = (cases / "test_alerts.py").read_text() + (cases / "test_cluster_status.py").read_text()
+    tests = (cases / "test_alerts.py").read_text() + (cases / "clustering" / "test_cluster_status.py").read_text()
     alerts = re.findall(r"alert: (\w+)", rules)
     assert alerts and [one for one in alerts if f'"{one.removeprefix("MenzilCluster")}"' not in tests] == []
     put_rule(node, "readings", topic="t")

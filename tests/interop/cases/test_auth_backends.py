@@ -8,12 +8,11 @@ import select
 import socket
 import threading
 
-import ldap_directory
+from support import ldap_directory
 import pytest
 from mqtt_node import node, puback, user_entry  # noqa: F401
-from test_cluster_failover import Scene
-from test_cluster_resumed_logins import configured_cluster
-from test_login_storms import outcomes
+from support.failover import Scene, configured_cluster
+from support.logins import outcomes
 from tls_fixtures import complaint, dial, logs_in, may, pki  # noqa: F401
 from web_service import web_service
 

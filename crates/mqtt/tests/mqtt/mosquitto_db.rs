@@ -1,5 +1,5 @@
 //! Mosquitto's persistence file. The fuzzer's seeds were written by the versions in their names,
-//! after `fill` in `tests/interop/cases/test_mqtt_migration.py`.
+//! after `fill` in `tests/interop/cases/migration/test_mqtt_migration.py`.
 
 use menzil_core::mqtt_import::Stage;
 use menzil_mqtt::mosquitto_db::{Database, Error};

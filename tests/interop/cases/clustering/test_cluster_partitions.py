@@ -1,0 +1,138 @@
+"""What a cluster does behind a partial partition. Each case runs in network namespaces of its own."""
+
+import contextlib
+import functools
+import os
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import pika
+import pytest
+
+import install
+import rawamqp
+from cluster import WAIT_SECONDS, group
+from command_line import binary
+from faults import network
+from management import Api
+from support.cluster_traffic import add_vhost, channel, publish, stored
+from support.polling import until
+
+EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
+
+
+def in_namespaces(size):
+    """Runs the case in a new process, which routes between the nodes of the cluster that the case gets."""
+    def decorate(case):
+        def test():
+            if os.getpid() == 1 and __name__ == "__main__":
+                network.become_router()
+                with network.Hosts(size, [], Path(sys.argv[2]), clustered=True) as cluster:
+                    return case(cluster)
+            install.debian(("ip", "iproute2"), ("faketime", "faketime"), ("unshare", "util-linux"))
+            if subprocess.run([*network.UNSHARE, "ip", "link", "add", "type", "veth"]).returncode:
+                pytest.skip("needs user, PID and network namespaces")
+            command = [*network.UNSHARE, sys.executable, __file__, case.__name__, os.path.abspath(binary())]
+            environment = os.environ | {"PYTHONPATH": f"{install.HERE / 'cases'}:{install.HERE}"}
+            assert subprocess.run(command, env=environment, timeout=5 * WAIT_SECONDS).returncode == 0
+            return None
+
+        return test
+
+    return decorate
+
+
+def route(verb, some, others):
+    for one in some:
+        for other in others:
+            network.ip(f"rule {verb} from {one.host} to {other.host} blackhole")
+            network.ip(f"rule {verb} from {other.host} to {one.host} blackhole")
+
+
+cut, heal = functools.partial(route, "add"), functools.partial(route, "delete")
+
+
+def readiness(node):
+    return Api(*node.address("http"), None).request("GET", "health/checks/ready-to-serve-clients").status
+
+
+def runs_links(node):
+    return "menzil_link_up{" in Api(*node.address("metrics"), None).request("GET", "/metrics/per-object").body.decode()
+
+
+def serves(node, vhost):
+    try:
+        rawamqp.Conn.open(node.target(vhost), timeout=WAIT_SECONDS).abort()
+    except rawamqp.ConnectionClosed:
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def repeating(work):
+    """Keeps a group busy. An idle one would soon elect the node that reaches both others."""
+    def repeat():
+        while not is_done.wait(0.05):
+            with contextlib.suppress(pika.exceptions.AMQPError):
+                work()
+
+    is_done = threading.Event()
+    thread = threading.Thread(target=repeat, daemon=True)
+    thread.start()
+    yield
+    is_done.set()
+    thread.join()
+
+
+@in_namespaces(5)
+def test_k5_a_deleted_user_stops_behind_a_partition(cluster):
+    api = cluster[0].api()
+    api.put("users/ada", {"password": "secret", "tags": "policymaker"})
+    api.put("permissions/%2F/ada", EVERYTHING)
+    publish(cluster, "orders", [b"kept"])
+    api.as_user("ada", "secret").put("parameters/shovel/%2F/moves", {"value": {
+        "src-uri": "amqp://", "src-queue": "from", "dest-uri": "amqp://", "dest-queue": "to"}})
+    leader = cluster.leader()
+    until(lambda: runs_links(leader), "the shovel")
+    follower = next(node for node in cluster.followers() if node.name in group(leader.status())["members"])
+    minority = [leader, follower]
+    majority = [node for node in cluster if node not in minority]
+    conn = rawamqp.Conn.open(leader.target("/", "ada", "secret"))
+
+    cut(minority, majority)
+    until(lambda: majority[0].api().request("DELETE", "users/ada").status in (204, 404), "the deletion")
+    conn.expect_connection_close(320, timeout=60)
+    until(lambda: not any(map(runs_links, minority)), "the shovel to stop")
+    assert not any(serves(node, "/") for node in minority)
+
+    heal(minority, majority)
+    assert stored(cluster, "orders") == {b"kept"}
+
+
+@in_namespaces(3)
+def test_k9_a_node_that_is_cut_off_from_one_leader_is_not_ready(cluster):
+    add_vhost(cluster[0], "a")
+    cluster.wait_until_replicated()
+    first, leader = cluster.leader(None), cluster.leader("a")
+    (third,) = set(cluster) - {first, leader}
+    with channel(leader, "a") as busy, repeating(lambda: busy.basic_publish("", "nowhere", b"")):
+        cut([leader], [third])
+        until(lambda: readiness(third) == 503, "the readiness check to fail")
+        assert not serves(third, "a") and serves(third, "/")
+        assert readiness(first) == readiness(leader) == 200
+        heal([leader], [third])
+        until(lambda: readiness(third) == 200, "the readiness check to pass")
+
+        # K5: a leader without the current catalog gives its virtual host to a node that has it.
+        with repeating(lambda: first.api().put("global-parameters/busy", {"value": time.time()})):
+            cut([leader], [first])
+            until(lambda: group(third.status(), "a")["leader"] == third.name, "the hand-over")
+            assert serves(third, "a")
+        until(lambda: busy.connection.is_closed, "the old leader to close its client's connection")
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]]()

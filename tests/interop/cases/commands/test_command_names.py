@@ -1,0 +1,311 @@
+"""The program under the names of RabbitMQ's tools and of mosquitto. Exit codes are those of RabbitMQ 4.2.5."""
+
+import base64
+import contextlib
+import hashlib
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import tomllib
+
+import pytest
+
+import rawmqtt
+import rawstream
+from broker import reserve_port, speaks_amqp
+from command_line import linked_programs
+from mqtt_node import node  # noqa: F401
+
+
+class Shell:
+    def __init__(self, folder):
+        self.folder = folder
+        self.env = linked_programs(folder) | {"MENZIL_DATA_DIR": str(folder / "data")}
+
+    def run(self, line, code=0):
+        done = subprocess.run(shlex.split(line), env=self.env, cwd=self.folder, stdin=subprocess.DEVNULL,
+                              capture_output=True, text=True, timeout=120)
+        assert done.returncode == code, (line, done.stdout, done.stderr)
+        return done
+
+    def __call__(self, line, code=0):
+        """Standard output, or standard error of a command that is to fail."""
+        done = self.run(line, code)
+        return done.stderr if code else done.stdout
+
+    @contextlib.contextmanager
+    def server(self, line, ready):
+        """Runs a server until it logs `ready`, and stops it after the block."""
+        with subprocess.Popen(shlex.split(line), env=self.env, cwd=self.folder, stdout=subprocess.PIPE,
+                              stderr=subprocess.PIPE, text=True) as process:
+            try:
+                process.log = ""
+                while not re.search(ready, process.log, re.M):
+                    logged = process.stderr.readline()
+                    assert logged, process.log
+                    process.log += logged
+                process.listeners = dict(word.split("=", 1) for word in process.stdout.readline().split()[2:])
+                yield process
+            finally:
+                process.terminate()
+                process.communicate()
+
+
+@pytest.fixture
+def sh(tmp_path):
+    shell = Shell(tmp_path)
+    shell.env["MENZIL_SEGMENT_BYTES"] = "4 MiB"
+    return shell
+
+
+@pytest.fixture
+def server(sh, node):
+    one = node()
+    sh.env["MENZIL_DATA_DIR"] = str(one.data)
+    return one
+
+
+def only_amqp(sh, port=0):
+    sh.env |= {"MENZIL_AMQP": f"127.0.0.1:{port}", "MENZIL_MQTT": "off", "MENZIL_HTTP": "off", "MENZIL_METRICS": "off"}
+
+
+def test_clients_see_the_rabbitmq_release_and_its_feature_flags(sh, server):
+    api = server.api()
+    overview, properties = api.get("overview"), server.amqp().start.server_properties
+    assert properties["version"] == overview["rabbitmq_version"] == "4.3.0"
+    assert properties["product_version"] == overview["product_version"]
+    flags = {flag["name"]: flag["state"] for flag in api.get("feature-flags")}
+    assert {"quorum_queue", "rabbitmq_4.3.0"} <= flags.keys() and set(flags.values()) == {"enabled"}
+    assert "stream_queue" in flags
+    for name, status, code in ("rabbitmq_4.3.0", 204, 0), ("absent", 400, 64):
+        assert api.request("PUT", f"feature-flags/{name}/enable", {}).status == status
+        sh(f"rabbitmqctl enable_feature_flag {name}", code)
+    assert sh("rabbitmq-diagnostics -q server_version") == "4.3.0\n"
+
+
+def test_probes_and_hooks_succeed(sh, server):
+    for line in f"""rabbitmq-diagnostics -q ping
+            rabbitmq-diagnostics check_port_connectivity --quiet -t 10
+            rabbitmq-diagnostics -q -q check_local_alarms -n rabbit@127.0.0.1
+            rabbitmq-diagnostics --erlang-cookie -SECRET --longnames -n rabbit@localhost status
+            rabbitmq-diagnostics check_if_metadata_store_is_initialized_with_data
+            rabbitmq-queues check_if_node_is_quorum_critical
+            rabbitmq-queues rebalance all
+            rabbitmq-upgrade post_upgrade
+            rabbitmqctl node_health_check
+            rabbitmqctl await_online_nodes 1
+            rabbitmqctl wait --pid {server.process.pid}
+            rabbitmqctl wait -P {server.process.pid} --timeout 60
+            rabbitmqctl wait --timeout 60 /var/lib/rabbitmq/mnesia/rabbit@host.pid
+            rabbitmqctl list_users --table-headers
+            rabbitmq-upgrade await_online_quorum_plus_one -t 604800
+            rabbitmq-upgrade await_online_synchronized_mirror -t 604800
+            rabbitmq-upgrade drain -t 604800""".splitlines():
+        sh(line)
+    assert sh("rabbitmqctl eval 'rabbit_nodes:reached_target_cluster_size().'") == "true\n"
+    assert sh("rabbitmqctl eval 'rabbit:is_serving().'") == "false\n"
+    name = server.api().get("overview")["node"]
+    assert f"\nRunning Nodes\n\n{name}\n" in sh("rabbitmqctl cluster_status")
+    cluster = json.loads(sh("rabbitmqctl cluster_status --formatter json"))
+    assert (cluster["running_nodes"], cluster["partitions"]) == ([name], {})
+
+
+def test_the_probes_of_the_cluster_size_agree(sh, node):
+    server = node(cluster_size_hint=3)
+    sh.env["MENZIL_DATA_DIR"] = str(server.data)
+    assert server.api().request("GET", "health/checks/reached-target-cluster-size").status == 503
+    assert sh("rabbitmqctl eval 'rabbit_nodes:reached_target_cluster_size().'") == "false\n"
+    assert "3" in sh("rabbitmq-upgrade has_reached_target_cluster_size", 69)
+
+
+def test_short_flags_and_default_columns_are_those_of_rabbitmq(sh, node):
+    server = node(stream="127.0.0.1:0", virtual_hosts="/,other")
+    sh.env["MENZIL_DATA_DIR"] = str(server.data)
+    server.api().put("queues/%2F/q", {"durable": True})
+    sh("rabbitmqctl delete_queue q -e -u --force")
+    assert server.api().get("queues") == []
+    with contextlib.closing(rawstream.Client.open(server.place("stream"), vhost="other")):
+        assert re.fullmatch(r"node\tconn_name\n\S+@\S+\t.* -> .*\n", sh("rabbitmqctl -q list_stream_connections"))
+        assert sh("rabbitmqctl -q list_stream_connections -p /") == ""
+    assert sh("rabbitmq-plugins version") == "4.3.0\n"
+
+
+def test_cluster_commands_are_refused_and_delete_nothing(sh, server):
+    sh("rabbitmqctl add_vhost kept")
+    for verb in "reset", "force_reset":
+        assert "nothing was deleted" in sh(f"rabbitmqctl {verb}", 64)
+    sh("rabbitmqctl stop_app")
+    sh("rabbitmq-diagnostics check_in_service", 69)
+    assert "force_reset" in sh("rabbitmqctl -q help --list-commands")
+    assert "menzil cluster token" in sh("rabbitmqctl join_cluster --ram rabbit@other", 64)
+    sh("rabbitmqctl eval 'halt().'", 64)
+    sh("rabbitmqctl start_app")
+    server.amqp().close()
+    assert "kept" in sh("rabbitmqctl list_vhosts")
+    assert "1 of 2" in sh("rabbitmqctl await_online_nodes 2", 70)
+    sh("rabbitmqctl -n rabbit@192.0.2.1 ping", 69)
+
+
+def test_the_commands_of_ansible_modules_read_back_what_they_set(sh, server):
+    """tests/soak/test_ansible.py runs the modules themselves."""
+    def ctl(line):
+        return sh(f"rabbitmqctl -q -n rabbit {line}")
+
+    assert re.search("RabbitMQ version: (.*)", ctl("status"))[1] == "4.3.0"
+    assert json.loads(ctl("status --formatter json"))["rabbitmq_version"] == "4.3.0"
+    assert "quorum_queue\tenabled" in ctl("list_feature_flags").splitlines()
+    ctl("add_vhost shop")
+    ctl("trace_on -p shop")
+    assert "shop\ttrue" in ctl("list_vhosts name tracing").splitlines()
+    ctl("add_user ada ''")
+    ctl("clear_password ada")
+    ctl("set_user_tags ada monitoring")
+    assert {"user": "ada", "tags": ["monitoring"]} in json.loads(ctl("list_users --formatter json"))
+    assert json.loads(ctl("list_user_topic_permissions ada --formatter json")) == []
+    ctl("""set_policy -p shop p '^a\\.' '{"max-length": 5}' --priority 2 --apply-to queues""")
+    assert ctl("list_policies -p shop").splitlines()[1:] == ['shop\tp\t^a\\.\tqueues\t{"max-length":5}\t2']
+    assert ctl("-p shop list_vhost_limits") == "\n"
+    ctl("""-p shop set_vhost_limits '{"max-connections": -1, "max-queues": 5}'""")
+    assert json.loads(ctl("-p shop list_vhost_limits")) == {"max-connections": -1, "max-queues": 5}
+    assert ctl("list_user_limits --user ada") == "{}\n"
+    ctl("""set_user_limits ada '{"max-connections": 3}'""")
+    ctl("clear_user_limits ada max-channels")
+    assert json.loads(ctl("list_user_limits --user ada")) == {"max-connections": 3}
+    ctl("""set_global_parameter region '"north"'""")
+    assert 'region\t"north"' in ctl("list_global_parameters").splitlines()
+
+
+def test_commands_without_a_server(sh):
+    assert sh("rabbitmqctl version") == sh("rabbitmqctl --version") == "4.3.0\n"
+    sh("rabbitmqctl force_boot")
+    sh("rabbitmqctl nonsense", 64)
+    sh("rabbitmq-diagnostics -q ping", 69)
+    sh("rabbitmqctl wait -t 1 absent.pid", 75)
+    with subprocess.Popen(["true"]) as ended:
+        pass
+    assert "not running" in sh(f"rabbitmqctl wait --pid {ended.pid}", 69)
+    for flag, digest in ("", hashlib.sha256), ("--hashing-algorithm SHA512", hashlib.sha512):
+        _, line = sh(f"rabbitmqctl hash_password şifre {flag}").splitlines()
+        stored = base64.b64decode(line)
+        assert stored[4:] == digest(stored[:4] + "şifre".encode()).digest()
+    assert len({sh("rabbitmqctl -q hash_password a") for _ in range(3)}) > 1
+
+
+def test_plugins_are_recorded_without_a_server(sh):
+    file = sh.folder / "enabled_plugins"
+    assert sh("rabbitmq-plugins list -E -m") == 'Listing plugins with pattern ".*" ...\n'
+    file.write_text("[].")
+    sh("rabbitmq-plugins is_enabled rabbitmq_web_mqtt", 69)
+    done = sh.run("rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_web_mqtt")
+    assert re.search("restart.*rabbitmq_web_mqtt", done.stderr)
+    assert "inactive" in sh.run("rabbitmq-plugins -n rabbit enable --online rabbitmq_tracing").stderr
+    assert "unchanged" in sh("rabbitmq-plugins enable rabbitmq_management")
+    assert "rabbitmq_sharding" in sh("rabbitmq-plugins enable rabbitmq_mqtt rabbitmq_sharding", 70)
+    assert file.read_text() == "[rabbitmq_management,rabbitmq_tracing,rabbitmq_web_mqtt].\n"
+    assert sh("rabbitmq-plugins list -E -m -s") == "rabbitmq_management\nrabbitmq_tracing\nrabbitmq_web_mqtt\n"
+    assert re.fullmatch(r"\[E\*] rabbitmq_management +4.3.0\n\[E ] rabbitmq_tracing +4.3.0\n",
+                        sh("rabbitmq-plugins -q list -E 'manage|tracing'"))
+    sh("rabbitmq-plugins is_enabled rabbitmq_web_mqtt rabbitmq_consistent_hash_exchange")
+    sh("rabbitmq-plugins disable rabbitmq_tracing rabbitmq_sharding")
+    sh("rabbitmq-plugins is_enabled rabbitmq_tracing", 69)
+    sh("rabbitmq-plugins set rabbitmq_prometheus")
+    assert [one["name"] for one in json.loads(sh("rabbitmq-plugins list -E --formatter json"))["plugins"]] == [
+        "rabbitmq_prometheus"]
+    assert str(file) in sh("rabbitmq-plugins directories -s")
+    sh("rabbitmq-plugins enable", 64)
+    file.write_text("{rabbitmq_mqtt}")
+    assert str(file) in sh("rabbitmq-plugins enable rabbitmq_management", 65)
+    assert file.read_text() == "{rabbitmq_mqtt}"
+
+
+def test_enabling_a_plugin_in_the_image_keeps_the_management_api(sh):
+    (sh.folder / "defaults.toml").touch()
+    sh.env["MENZIL_DEFAULTS"] = "defaults.toml"
+    sh("rabbitmq-plugins enable --offline rabbitmq_mqtt")
+    assert (sh.folder / "enabled_plugins").read_text() == (
+        "[rabbitmq_management,rabbitmq_mqtt,rabbitmq_prometheus,rabbitmq_stream].\n")
+
+
+def listeners(sh):
+    """Those that the next start opens."""
+    settings = tomllib.loads(sh("rabbitmq-server --print-config"))
+    return {name for name in ("http", "mqtt", "stream", "metrics", "stomp", "stomp_ws") if settings[name] != "off"}
+
+
+def test_the_first_change_of_plugins_keeps_the_other_listeners(sh):
+    (sh.folder / "rabbitmq.conf").write_text("stream.listeners.tcp.1 = 127.0.0.1:5552\n")
+    before = listeners(sh)
+    assert before == {"http", "mqtt", "stream", "metrics"}
+    for line, expected in [("enable --offline rabbitmq_amqp1_0", before), ("disable rabbitmq_mqtt", before - {"mqtt"}),
+                           ("enable rabbitmq_stomp", before | {"stomp"}), ("set rabbitmq_management", {"http"})]:
+        sh(f"rabbitmq-plugins {line}")
+        assert listeners(sh) == expected, line
+        (sh.folder / "enabled_plugins").unlink()
+    assert re.search("restart.*open.*rabbitmq_web_stomp", sh.run("rabbitmq-plugins enable rabbitmq_web_stomp").stderr)
+    assert listeners(sh) >= before | {"stomp_ws"}
+
+
+def test_plugins_without_a_directory_for_the_file(sh):
+    sh.env["RABBITMQ_ENABLED_PLUGINS_FILE"] = str(sh.folder / "absent" / "enabled_plugins")
+    assert "rabbitmq_management" in sh("rabbitmq-plugins list -E -m").split()
+    assert "not recorded" in sh.run("rabbitmq-plugins enable rabbitmq_web_mqtt").stderr
+    assert not (sh.folder / "absent").exists()
+
+
+def test_rabbitmq_server_writes_its_pid_and_the_line_that_scripts_wait_for(sh):
+    only_amqp(sh)
+    pid_file = sh.folder / "run" / "pid"
+    sh.env["RABBITMQ_PID_FILE"] = str(pid_file)
+    with sh.server("rabbitmq-server", "Server startup complete") as process:
+        sh(f"rabbitmqctl wait {pid_file}")
+        sh("rabbitmq-server", 1)
+        assert pid_file.read_text() == str(process.pid)
+        sh(f"rabbitmqctl stop {pid_file}")
+        assert process.wait(60) == 0
+    assert not pid_file.exists()
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+def test_a_detached_server_outlives_its_command(sh, has_log):
+    logs = sh.folder / "logs"
+    if has_log:
+        logs.mkdir()
+    sh.env |= {"RABBITMQ_LOG_BASE": str(logs), "RABBITMQ_PID_FILE": "pid"}
+    with reserve_port("127.0.0.1") as reserved:
+        only_amqp(sh, reserved.getsockname()[1])
+        done = sh.run("rabbitmq-server -detached")
+        pid = int((sh.folder / "pid").read_text())
+        try:
+            assert "Server startup complete" in ((logs / "menzil.log").read_text() if has_log else done.stderr)
+            sh("rabbitmqctl set_log_level debug")
+            assert speaks_amqp(*reserved.getsockname(), timeout=60)
+            assert "did not start" in sh("rabbitmq-server -detached", 1)
+            sh("rabbitmqctl shutdown")
+        except BaseException:
+            os.kill(pid, signal.SIGKILL)
+            raise
+
+
+MOSQUITTO_READY = r" mosquitto version [\d.]+ running$"
+
+
+def test_mosquitto_without_a_file_opens_one_port_and_keeps_nothing(sh):
+    del sh.env["MENZIL_DATA_DIR"]
+    with sh.server("mosquitto -v -p 0", MOSQUITTO_READY) as process:
+        listeners = process.listeners
+        assert (listeners["amqp"], listeners["http"], listeners["metrics"]) == ("off",) * 3
+        host, port = listeners["mqtt"].split(":")
+        assert host == "127.0.0.1"
+        rawmqtt.Client.connect(host, int(port), "anonymous", 4).abort()
+    assert not os.path.exists(listeners["data"])
+
+
+def test_mosquitto_prefers_the_listener_of_its_file(sh):
+    (sh.folder / "mosquitto.conf").write_text("listener 18831 127.0.0.1\nallow_anonymous true\n")
+    done = sh.run("mosquitto -c mosquitto.conf -p 18832 --test-config")
+    assert "127.0.0.1:18831" in done.stdout and "18832" not in done.stdout and "-p is ignored" in done.stderr
+    (sh.folder / "mosquitto.conf").write_text("allow_anonymous true\n")
+    assert "127.0.0.1:18832" in sh("mosquitto -c mosquitto.conf -p 18832 --test-config")

@@ -1,0 +1,156 @@
+"""`menzil migrate --messages` succeeds only if the source is empty, and ends beside publishers."""
+
+import subprocess
+import time
+
+import pytest
+
+import rawmqtt
+from cluster import Cluster
+from command_line import binary
+from mqtt_node import node  # noqa: F401
+from support.message_actions import QUORUM, hold, numbers
+from support.migration import migrate
+from support.transfers import PIPES, brokers, limit  # noqa: F401
+
+
+def test_messages_that_reach_a_finished_or_new_queue_are_moved(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *numbers(5))
+    source.queue("finished", "a")
+    migrate(*words, "--apply")
+    limit(target, {"max-length": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: target.bodies("finished") and target.bodies("q") and len(target.api.get("shovels")) == 1)
+        source.put("finished", "b")
+        target.queue("new")
+        source.queue("new", "c")
+        target.api.delete("policies/%2F/limit")
+        assert "Messages moved: 8. Queues emptied: 3." in command.stdout.read()
+    assert (command.returncode, target.bodies("finished"), target.bodies("new")) == (0, ["a", "b"], ["c"])
+
+
+def test_unacknowledged_messages_and_delayed_retries_are_reported_as_remaining(brokers):
+    source, _, words = brokers
+    source.queue("q", *numbers(5), **QUORUM, **{"x-delayed-retry-type": "all", "x-delayed-retry-min": 900_000})
+    migrate(*words, "--apply")
+    with source.node.amqp() as conn:
+        conn.send(hold(conn, 2), "basic.reject", delivery_tag=1, requeue=True)
+        done = migrate(*words, "--messages", code=3)
+    assert "wait for a retry" in done.stdout and "Messages moved: 3. Queues emptied: 0." in done.stdout
+    assert "not moved: 2" in done.stderr and "discarded" not in done.stderr
+
+
+def test_delayed_messages_are_reported_as_remaining(brokers):
+    source, _, words = brokers
+    source.api.put("exchanges/%2F/later", {"type": "x-delayed-message", "arguments": {"x-delayed-type": "fanout"}})
+    source.queue("q")
+    source.api.post("bindings/%2F/e/later/q/q", {})
+    migrate(*words, "--apply")
+    migrate(*words, "--messages")
+    message = {"routing_key": "", "payload": "a", "payload_encoding": "string"}
+    source.api.post("exchanges/%2F/later/publish", message | {"properties": {"headers": {"x-delay": 900_000}}})
+    assert "not moved: 1" in migrate(*words, "--messages", code=3).stderr
+
+
+def test_a_migration_reaches_every_queue_and_ends_while_publishers_continue(brokers):
+    source, target, words = brokers
+    busy = [f"busy{number}" for number in range(16)]
+    for name in busy:
+        source.queue(name, **(QUORUM if name == "busy0" else {}))
+        source.api.post(f"bindings/%2F/e/amq.fanout/q/{name}", {})
+    source.queue("quiet", "a")
+    migrate(*words, "--apply")
+    sent = 0
+    with source.node.amqp() as conn, subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        channel = conn.channel()
+        conn.call(channel, "confirm.select")
+        while command.poll() is None:
+            assert sent < 3000, "the migration does not end"
+            conn.publish(channel, "amq.fanout", "", str(sent).encode())
+            conn.expect(channel, "basic.ack")
+            sent += 1
+            time.sleep(0.02)
+    assert (command.returncode, target.bodies("quiet")) == (3, ["a"])
+    migrate(*words, "--messages")
+    assert [target.bodies(name) for name in busy] == [numbers(sent)] * 16
+    assert target.api.get("parameters/shovel") == []
+
+
+def test_a_blocked_target_takes_no_message(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *numbers(5), **QUORUM)
+    migrate(*words, "--apply")
+    target.api.put("watermarks", {"memory_high_watermark": 0})
+    until(lambda: target.api.get("nodes")[0]["mem_alarm"])
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        assert any("low on memory" in line for line in command.stdout)
+        ready = source.api.get("queues/%2F/q")["messages_ready"]
+        target.api.put("watermarks", {"memory_high_watermark": 0.6})
+        command.communicate()
+    assert (ready, command.returncode, target.bodies("q")) == (5, 0, numbers(5))
+
+
+def test_an_alarm_is_named_instead_of_an_earlier_refusal(brokers, until):
+    source, target, words = brokers
+    source.queue("q", "long", **QUORUM)
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: any(one.get("reason") for one in target.api.get("shovels")))
+        command.kill()
+    target.api.put("watermarks", {"memory_high_watermark": 0})
+    until(lambda: target.api.get("shovels")[0].get("blocked"))
+    target.api.delete("policies/%2F/limit")
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        notice = next(line for line in command.stdout if line.startswith("Waiting for"))
+        command.kill()
+    assert "low on memory" in notice
+
+
+@pytest.mark.parametrize("arguments", [QUORUM, {}])
+def test_few_large_messages_are_taken_at_once(brokers, until, arguments):
+    source, target, words = brokers
+    source.queue("q", *["x" * (1 << 19)] * 12, **arguments)
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        [consumer] = until(lambda: source.api.get("consumers"))
+        target.api.delete("policies/%2F/limit")
+        command.communicate()
+    assert (consumer["prefetch_count"], command.returncode) == (8, 0)
+
+
+def test_the_backlog_of_an_mqtt_session_is_reported_as_remaining(brokers):
+    source, _, words = brokers
+    client = rawmqtt.Client.connect(source.node.host, source.node.mqtt_port, "device", clean=False)
+    client.subscribe(("t", 1))
+    client.disconnect()
+    source.api.post("mqtt/publish/%2F", {"topic": "t", "payload": "a", "qos": 1})
+    assert "device" in migrate(*words, "--apply").stdout
+    assert 'MQTT session "device"' in migrate(*words, "--messages", code=3).stdout
+
+
+def test_an_empty_queue_that_the_target_lacks_is_no_failure(brokers):
+    source, _, words = brokers
+    migrate(*words, "--apply")
+    source.queue("later")
+    assert "Messages moved: 0." in migrate(*words, "--messages").stdout
+
+
+def test_queues_with_similar_long_names_get_separate_shovels(brokers):
+    source, target, words = brokers
+    names = ["q" * 50 + end for end in ("Aa", "BB")]
+    for name in names:
+        source.queue(name, name)
+    migrate(*words, "--apply")
+    assert "Messages moved: 2. Queues emptied: 2." in migrate(*words, "--messages").stdout
+    assert [target.bodies(name) for name in names] == [[name] for name in names]
+
+
+def test_a_migration_between_nodes_of_one_cluster_is_refused():
+    with Cluster() as cluster:
+        cluster.leader()
+        apis = [one.api() for one in cluster.followers()]
+        source, target = (f"http://guest:guest@{api.host}:{api.port}" for api in apis)
+        assert "also the target" in migrate("--from", source, "--url", target, "--messages", code=2).stderr
