@@ -1,8 +1,8 @@
 //! Passes the shard's effects to the links that they are for.
 
 use menzil_core::{
-    Delivering, DeliveryContent, Effect, LinkOutput, LinkRequest, LinkWindow, Output, Refusal,
-    Reply, Request, Terminus, credit_bytes,
+    Delivering, DeliveryContent, Effect, LinkOutput, LinkRequest, Output, Refusal, Reply, Request,
+    Terminus, credit_bytes,
 };
 use menzil_model::ChannelId;
 
@@ -11,7 +11,6 @@ use crate::endpoint::Endpoint;
 use crate::fault::Fault;
 use crate::incoming::Target;
 use crate::management::Answer;
-use crate::outgoing::Outgoing;
 use crate::session::{Session, Slot};
 
 impl Endpoint {
@@ -80,21 +79,10 @@ impl Endpoint {
 
     /// The largest message that can be delivered on a link. `None` unless the client receives on it.
     pub fn message_bytes_max(&self, link: ChannelId) -> Option<u64> {
-        let (_, outgoing) = self.outgoing(link)?;
-        Some(outgoing.message_bytes_max)
-    }
-
-    /// The window of a link. `None` unless the client receives settled messages on it.
-    pub fn link_window(&self, link: ChannelId) -> Option<LinkWindow> {
-        let (session, outgoing) = self.outgoing(link)?;
-        outgoing.sends_settled.then(|| session.window.state())
-    }
-
-    fn outgoing(&self, link: ChannelId) -> Option<(&Session, &Outgoing)> {
         let (channel, handle) = self.cx.place_of(link)?;
         let session = self.sessions.get(usize::from(channel))?.as_ref()?;
         match session.slots.get(handle as usize)? {
-            Slot::Outgoing(outgoing) => Some((session, outgoing)),
+            Slot::Outgoing(outgoing) => Some(outgoing.message_bytes_max),
             _ => None,
         }
     }

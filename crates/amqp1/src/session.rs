@@ -168,12 +168,8 @@ impl Session {
     }
 
     pub(crate) fn flow(&mut self, cx: &mut Context, flow: &Flow) -> Result<(), Fault> {
-        let before = self.window.state();
         self.window.receive_flow(flow)?;
         self.send_blocked(cx);
-        if self.window.state() != before {
-            self.report_window(cx);
-        }
         match flow
             .handle
             .map(|handle| (handle, self.slots.get_mut(handle as usize)))
@@ -193,16 +189,6 @@ impl Session {
             _ => {}
         }
         Ok(())
-    }
-
-    fn report_window(&self, cx: &mut Context) {
-        for slot in &self.slots {
-            if let Slot::Outgoing(outgoing) = slot
-                && outgoing.sends_settled
-            {
-                cx.ask(outgoing.link.id, Request::Link(LinkRequest::WindowChanged));
-            }
-        }
     }
 
     /// Sends the queued deliveries that the client's window has room for.

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use menzil_amqp1_codec::{Value, code, write_list};
-use menzil_core::LinkWindow;
 use menzil_model::wire::Writer as _;
 use menzil_model::{ChannelId, DeliveryTag, Name};
 
@@ -23,9 +22,6 @@ const TAGGED_HEAD_BYTES: usize = 64;
 
 /// Up to this much, deliveries that wait for a window do not hold up the other sessions.
 pub(crate) const BLOCKED_BYTES_MAX: usize = 4 << 20;
-
-/// A client that announces a window of this many frames does not use it for flow control.
-const UNLIMITED_FRAMES: u32 = 1 << 30;
 
 /// See the module.
 #[derive(Debug, Default)]
@@ -142,15 +138,6 @@ impl Window {
     #[inline]
     pub(crate) fn is_clear(&self) -> bool {
         self.remote_incoming > 0 && self.blocked.is_empty()
-    }
-
-    /// What the window means for the session's settled links.
-    pub(crate) fn state(&self) -> LinkWindow {
-        match self.remote_incoming {
-            0 => LinkWindow::Closed,
-            UNLIMITED_FRAMES.. => LinkWindow::Unlimited,
-            _ => LinkWindow::Open,
-        }
     }
 
     /// Sends a message that fits into one frame, if the window [is clear](Window::is_clear).

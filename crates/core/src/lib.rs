@@ -58,7 +58,7 @@ pub use api::{
     Object, Outbox, Output, PAGED, Publish, PublishRef, QueueBind, QueueDeclare, Refusal,
     Rejection, Reply, Request, Right, SendBuffer, Subject, Warning, credit_bytes,
 };
-pub use api::{LinkOutput, LinkRequest, LinkWindow, QueueInfo, Terminus, forwarding};
+pub use api::{LinkOutput, LinkRequest, QueueInfo, Terminus, forwarding};
 #[doc(hidden)]
 pub use api::{ReplayRefusal, TargetName, TransferError, import};
 pub use deprecated::*;

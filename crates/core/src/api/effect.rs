@@ -8,7 +8,7 @@ use menzil_model::fact::{Chunks, Origin};
 use menzil_model::{ConnectionId, DeliveryTag, Message, Name, QueueId, Sequence};
 
 use super::command::{ChannelKey, PublishRef};
-use super::link::{LinkOutput, LinkWindow};
+use super::link::LinkOutput;
 use super::mqtt::{Copy, SessionOutput};
 use super::refusal::Refusal;
 use super::stream::StreamOutput;
@@ -95,12 +95,6 @@ pub trait Effects {
     #[doc(hidden)]
     fn link_message_bytes_max(&mut self, _link: ChannelKey) -> Option<u64> {
         Some(u64::MAX)
-    }
-
-    /// The window of the AMQP 1.0 link on that channel.
-    #[doc(hidden)]
-    fn link_window(&mut self, _link: ChannelKey) -> LinkWindow {
-        LinkWindow::Unlimited
     }
 
     /// Like [`Effects::deliver`], for a message to an MQTT client.

@@ -49,9 +49,6 @@ pub enum LinkRequest {
         /// Always reply with the link's state.
         echoes: bool,
     },
-    /// The link's [`LinkWindow`] has changed.
-    #[doc(hidden)]
-    WindowChanged,
     /// Adds headers to an unsettled message, if it is in a quorum queue.
     Annotate {
         /// The delivery of the message.
@@ -82,20 +79,6 @@ pub enum LinkRequest {
         /// The binding key.
         key: Name,
     },
-}
-
-/// Whether the window of its session holds back a link's deliveries. A settled message must wait
-/// in its queue, because it would be lost with a connection that still buffers it.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LinkWindow {
-    /// The link is unsettled, or the window is too large to fill.
-    #[default]
-    Unlimited,
-    /// The next delivery may close it.
-    Open,
-    /// No frame can be sent.
-    Closed,
 }
 
 /// The broker's end of a link.

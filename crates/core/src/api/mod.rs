@@ -31,7 +31,7 @@ pub use effect::{
 };
 pub(crate) use effect::{DELIVERY_OVERHEAD_BYTES, is_paged};
 pub(crate) use generated_name::generated_name;
-pub use link::{LinkOutput, LinkRequest, LinkWindow, QueueInfo, Terminus};
+pub use link::{LinkOutput, LinkRequest, QueueInfo, Terminus};
 pub use log::Log;
 pub use outbox::{Outbox, SendBuffer};
 pub use permission::{Right, Subject};

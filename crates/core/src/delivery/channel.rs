@@ -9,7 +9,7 @@ use super::ConsumerId;
 use super::deliveries::{Delivery, UnackedDeliveries};
 use super::get_timeouts::BasicGetAckTimeouts;
 use super::ids::AnnouncedMessageIds;
-use crate::api::{ChannelKey, Effects, LinkWindow, Request};
+use crate::api::{ChannelKey, Effects, Request};
 use crate::memory::SlotIndex;
 use crate::mqtt::SessionTarget;
 use crate::routing::Route;
@@ -68,7 +68,6 @@ pub(crate) struct Amqp1LinkState {
     pub(crate) tag_max: u64,
     /// The receiver's `max-message-size`, if it has one.
     pub(crate) message_bytes_max: Option<u64>,
-    pub(crate) window: LinkWindow,
     /// The queue that the link is attached to.
     pub(crate) queue: Option<(QueueId, Name)>,
     pub(crate) is_temporary: bool,
@@ -237,27 +236,22 @@ impl Channel {
         DeliveryTag(self.last_tag)
     }
 
-    /// Whether this is an AMQP 1.0 link that a delivery may end, or whose window it may close.
+    /// Whether this is an AMQP 1.0 link that a large message would end.
     #[inline]
-    pub(crate) fn may_stop_at_delivery(&self) -> bool {
-        self.link.as_ref().is_some_and(|link| {
-            link.message_bytes_max.is_some() || link.window != LinkWindow::Unlimited
-        })
+    pub(crate) fn has_size_limit(&self) -> bool {
+        self.link
+            .as_ref()
+            .is_some_and(|link| link.message_bytes_max.is_some())
     }
 
-    /// Stops the deliveries to an AMQP 1.0 link that an effect has ended, or whose window is closed.
-    #[inline(never)]
-    pub(crate) fn check_link(&mut self, key: ChannelKey, effects: &mut dyn Effects) {
-        let Some(link) = &mut self.link else {
-            return;
-        };
-        // The connection closes the channel only later, and would discard deliveries until then.
-        if effects.link_message_bytes_max(key).is_none() {
+    /// Withdraws the credit of an AMQP 1.0 link that an effect has ended. Its connection closes the
+    /// channel only later, and would discard the deliveries until then.
+    #[cold]
+    pub(crate) fn stop_ended_link(&mut self, key: ChannelKey, effects: &mut dyn Effects) {
+        if let Some(link) = &mut self.link
+            && effects.link_message_bytes_max(key).is_none()
+        {
             link.tag_max = self.last_tag;
-        }
-        // Direct replies have no queue to wait in.
-        if link.queue.is_some() {
-            link.window = effects.link_window(key);
         }
     }
 
@@ -270,11 +264,8 @@ impl Channel {
     #[inline]
     pub(crate) fn remaining_prefetch(&self) -> u64 {
         match self.prefetch_channel {
-            0 => match &self.link {
-                None => u64::MAX,
-                Some(link) if link.window == LinkWindow::Closed => 0,
-                Some(link) => link.tag_max.saturating_sub(self.last_tag),
-            },
+            0 => (self.link.as_ref())
+                .map_or(u64::MAX, |link| link.tag_max.saturating_sub(self.last_tag)),
             limit => limit.saturating_sub(self.consumer_unacked + self.reserved.len() as u64),
         }
     }

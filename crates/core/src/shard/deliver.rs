@@ -202,8 +202,9 @@ impl<'a> DeliveryTarget<'a> {
         }
         outcome.settled.pool.recycle(content);
         self.channel.delivery_counters.redelivered += u64::from(item.redelivered);
-        if self.channel.may_stop_at_delivery() {
-            self.channel.check_link(self.consumer.channel, cx.effects);
+        if self.channel.has_size_limit() {
+            self.channel
+                .stop_ended_link(self.consumer.channel, cx.effects);
         }
         if self.consumer.no_ack {
             queue.delivery_counters.no_ack += 1;

@@ -256,8 +256,8 @@ impl Dispatcher<'_> {
                 envelope: fast.route.number,
             },
         });
-        if channel.may_stop_at_delivery() {
-            channel.check_link(to, cx.effects);
+        if channel.has_size_limit() {
+            channel.stop_ended_link(to, cx.effects);
         }
         if consumer.no_ack {
             queue.counters.acknowledged += 1;

@@ -114,10 +114,6 @@ impl Shard {
                 headers,
             } => return self.annotate_delivery(cx, key, delivery_tag, &headers),
             LinkRequest::CheckTarget(_) => return Ok(()),
-            LinkRequest::WindowChanged => {
-                self.update_link_window(cx, key);
-                return Ok(());
-            }
             LinkRequest::Release => {
                 if let Some(link) = self.clients.link_mut(key) {
                     link.releases = true;
@@ -326,17 +322,7 @@ impl Shard {
         {
             self.links.waiting.entry(id).or_default().insert(key);
         }
-        self.update_link_window(cx, key);
-    }
-
-    /// Reads the window of a link, and lets its queue deliver.
-    fn update_link_window(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
-        if let Some(link) = self.clients.link_mut(key)
-            && let Some((id, _)) = link.queue
-        {
-            link.window = cx.effects.link_window(key);
-            self.queues.schedule_queue(id);
-        }
+        self.queues.schedule_queue(id);
     }
 
     /// Notifies the AMQP 1.0 links that wait on a queue, after it has delivered or been deleted.

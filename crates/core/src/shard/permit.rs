@@ -112,7 +112,7 @@ impl Shard {
         // A refusal ends all links of an AMQP 1.0 session.
         for key in keys {
             if let Some(channel) = self.clients.channel_mut(key) {
-                channel.check_link(key, cx.effects);
+                channel.stop_ended_link(key, cx.effects);
             }
         }
         self.streams
@@ -262,7 +262,6 @@ impl PermissionChecker<'_> {
             }
             LinkRequest::Credit { .. }
             | LinkRequest::Annotate { .. }
-            | LinkRequest::WindowChanged
             | LinkRequest::Release
             | LinkRequest::Hold
             | LinkRequest::Sync => Ok(()),

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use menzil_base::clock::system_ms;
 use menzil_base::fatal::stop_node;
 use menzil_core::{
-    ChannelKey, Copy, Delivering, DeliveryContent, DeliveryRun, Effect, Effects, LinkWindow,
-    Output, Reply, SessionOutput, ShardRules,
+    ChannelKey, Copy, Delivering, DeliveryContent, DeliveryRun, Effect, Effects, Output, Reply,
+    SessionOutput, ShardRules,
 };
 use menzil_model::{ChannelId, ConnectionId, Map};
 
@@ -192,12 +192,6 @@ impl Effects for EffectDispatcher<'_> {
             Some(endpoint) => endpoint.message_bytes_max(link.channel),
             None => Some(u64::MAX),
         }
-    }
-
-    fn link_window(&mut self, link: ChannelKey) -> LinkWindow {
-        self.outbound(link.connection)
-            .and_then(|any| any.amqp1()?.link_window(link.channel))
-            .unwrap_or_default()
     }
 
     fn deliver_run(&mut self, run: &DeliveryRun<'_>) {

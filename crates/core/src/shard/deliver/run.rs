@@ -39,7 +39,7 @@ impl DeliveryTarget<'_> {
             .min(self.channel.remaining_prefetch());
         if room < RUN_MESSAGES_MIN
             || self.consumer.ids.is_some()
-            || self.channel.may_stop_at_delivery()
+            || self.channel.has_size_limit()
             || outcome.watch.observes_deliveries
                 && outcome
                     .watch

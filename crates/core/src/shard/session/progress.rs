@@ -13,7 +13,7 @@ use menzil_model::{ConnectionId, QueueId};
 use super::super::Shard;
 use super::super::queues::Queues;
 use super::Sessions;
-use crate::api::{Body, ChannelKey, Delivering, DeliveryRun, Effect, Effects, LinkWindow, Log};
+use crate::api::{Body, ChannelKey, Delivering, DeliveryRun, Effect, Effects, Log};
 use crate::memory::SlotIndex;
 use crate::mqtt::{Copy, SessionOutput, TopicPublish, TopicRoute, Verdict};
 
@@ -227,10 +227,6 @@ impl Effects for HeldEffects<'_> {
 
     fn link_message_bytes_max(&mut self, link: ChannelKey) -> Option<u64> {
         self.effects.link_message_bytes_max(link)
-    }
-
-    fn link_window(&mut self, link: ChannelKey) -> LinkWindow {
-        self.effects.link_window(link)
     }
 
     fn deliver_copy(&mut self, copy: &Copy<'_>) {

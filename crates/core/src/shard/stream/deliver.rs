@@ -423,8 +423,8 @@ impl StreamDispatcher<'_> {
         if no_ack {
             self.queues.count_auto_acked_deliveries(id, 1);
             let channel = self.clients.channels.get_by_slot_mut(channel_slot, to)?;
-            if channel.may_stop_at_delivery() {
-                channel.check_link(to, cx.effects);
+            if channel.has_size_limit() {
+                channel.stop_ended_link(to, cx.effects);
             }
             return Some(());
         }
