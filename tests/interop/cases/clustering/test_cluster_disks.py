@@ -107,7 +107,7 @@ def readiness(node):
 
 
 @pytest.mark.parametrize("resource", ALARMS)
-def test_k6_a_leader_with_an_alarm_hands_over_and_is_named(resource):
+def test_a_leader_with_an_alarm_hands_over_and_is_named(resource):
     with Cluster(3) as cluster:
         publish(cluster, "q", [b"before"])
         alarmed = cluster.leader()
@@ -120,7 +120,7 @@ def test_k6_a_leader_with_an_alarm_hands_over_and_is_named(resource):
         assert stored(cluster, "q") == {b"before", b"after"}
 
 
-def test_k6_no_drain_placement_or_rebalance_chooses_a_node_with_an_alarm():
+def test_no_drain_placement_or_rebalance_chooses_a_node_with_an_alarm():
     with Cluster(3) as cluster:
         alarmed = cluster.followers()[0]
         with alarm(cluster, alarmed, "disk") as witness:
@@ -138,7 +138,7 @@ def test_k6_no_drain_placement_or_rebalance_chooses_a_node_with_an_alarm():
             assert "leading a virtual host" not in alarmed.log
 
 
-def test_k2_a_full_follower_recovers_once_the_backlog_is_gone(tmp_path):
+def test_a_full_follower_recovers_once_the_backlog_is_gone(tmp_path):
     with SmallDisks(tmp_path, [200, 200, 20]) as cluster:
         first, second, small = cluster
         publish(cluster, "q", bodies(24))
@@ -161,7 +161,7 @@ def test_k2_a_full_follower_recovers_once_the_backlog_is_gone(tmp_path):
         assert stored(cluster, "q") == {b"kept"}
 
 
-def test_k16_a_returning_node_drops_its_replica_or_says_what_it_needs(tmp_path):
+def test_a_returning_node_drops_its_replica_or_says_what_it_needs(tmp_path):
     with SmallDisks(tmp_path, [200, 200, 36], [*SMALL_DISKS, "cluster_log_bytes=64 KiB"]) as cluster:
         first, second, small = cluster
 
@@ -189,7 +189,7 @@ def test_k16_a_returning_node_drops_its_replica_or_says_what_it_needs(tmp_path):
         assert stored(cluster, "more") == set(bodies(20))
 
 
-def test_k10_the_log_for_an_absent_node_causes_no_alarm(tmp_path):
+def test_the_log_for_an_absent_node_causes_no_alarm(tmp_path):
     with SmallDisks(tmp_path, [64] * 3, [*SMALL_DISKS, "disk_free_limit=12MB"]) as cluster:
         away = cluster.followers()[0]
         away.kill()
@@ -205,7 +205,7 @@ def test_k10_the_log_for_an_absent_node_causes_no_alarm(tmp_path):
         cluster.wait_until_replicated()
 
 
-def test_k14_a_follower_that_is_seconds_behind_does_not_count():
+def test_a_follower_that_is_seconds_behind_does_not_count():
     with Cluster(3) as cluster:
         leader, (slow, third) = cluster.leader(), cluster.followers()
         with mqtt_node.Node.fault(slow, f"{mqtt_node.WRITES},fdatasync", "delay_enter=600s"):
@@ -215,7 +215,7 @@ def test_k14_a_follower_that_is_seconds_behind_does_not_count():
         leader.ctl("await_online_quorum_plus_one")
 
 
-def test_k14_a_restarted_node_is_ready_once_it_has_caught_up():
+def test_a_restarted_node_is_ready_once_it_has_caught_up():
     with Cluster(3, SMALL_FILES) as cluster:
         leader, away = cluster.leader(), cluster.followers()[0]
         away.kill()
@@ -232,7 +232,7 @@ def test_k14_a_restarted_node_is_ready_once_it_has_caught_up():
         assert away.name in group(leader.status())["online"]
 
 
-def test_k14_the_grace_period_of_the_manifest_outlasts_its_pre_stop_hook():
+def test_the_grace_period_of_the_manifest_outlasts_its_pre_stop_hook():
     text = MANIFEST.read_text()
     [grace], [wait] = re.findall(r"GracePeriodSeconds: (\d+)", text), re.findall(r'plus_one, --timeout, "(\d+)"', text)
     assert 600 <= int(wait) <= int(grace) - 60

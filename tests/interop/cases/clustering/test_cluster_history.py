@@ -18,7 +18,7 @@ def numbered(prefix, count):
 
 
 @pytest.mark.parametrize("is_term_repeated", [False, True], ids=["new term, shorter log", "same term, longer log"])
-def test_k7_a_node_stops_when_the_history_was_rolled_back(is_term_repeated):
+def test_a_node_stops_when_the_history_was_rolled_back(is_term_repeated):
     with Cluster(3) as cluster:
         publish(cluster, "q", [b"before"])
         old_leader, (copied, third) = cluster.leader(), cluster.followers()

@@ -88,7 +88,7 @@ def repeating(work):
 
 
 @in_namespaces(5)
-def test_k5_a_deleted_user_stops_behind_a_partition(cluster):
+def test_a_deleted_user_stops_behind_a_partition(cluster):
     api = cluster[0].api()
     api.put("users/ada", {"password": "secret", "tags": "policymaker"})
     api.put("permissions/%2F/ada", EVERYTHING)
@@ -113,7 +113,7 @@ def test_k5_a_deleted_user_stops_behind_a_partition(cluster):
 
 
 @in_namespaces(3)
-def test_k9_a_node_that_is_cut_off_from_one_leader_is_not_ready(cluster):
+def test_a_node_that_is_cut_off_from_one_leader_is_not_ready(cluster):
     add_vhost(cluster[0], "a")
     cluster.wait_until_replicated()
     first, leader = cluster.leader(None), cluster.leader("a")
@@ -126,7 +126,7 @@ def test_k9_a_node_that_is_cut_off_from_one_leader_is_not_ready(cluster):
         heal([leader], [third])
         until(lambda: readiness(third) == 200, "the readiness check to pass")
 
-        # K5: a leader without the current catalog gives its virtual host to a node that has it.
+        # A leader without the current catalog gives its virtual host to a node that has it.
         with repeating(lambda: first.api().put("global-parameters/busy", {"value": time.time()})):
             cut([leader], [first])
             until(lambda: group(third.status(), "a")["leader"] == third.name, "the hand-over")

@@ -1,4 +1,4 @@
-"""K4: one virtual host is recovered from its last replica, while the others keep running."""
+"""One virtual host is recovered from its last replica, while the others keep running."""
 
 import contextlib
 import shutil
@@ -23,7 +23,7 @@ def documents(node):
     return answer.json.get("rows")
 
 
-def test_k4_a_virtual_host_that_has_lost_two_replicas_is_recovered_alone():
+def test_a_virtual_host_that_has_lost_two_replicas_is_recovered_alone():
     with Cluster(5) as cluster:
         for name in "abcd":
             add_vhost(cluster[0], name)

@@ -63,7 +63,7 @@ def findings(answer, kind):
     return [one["text"] for one in answer["findings"] if one["kind"] == kind]
 
 
-def test_k13_user_limits_count_over_the_whole_cluster(cluster):
+def test_user_limits_count_over_the_whole_cluster(cluster):
     add_user(cluster, "limited")
     for name, value in ("max-connections", 2), ("max-channels", 3):
         cluster[0].api().put(f"user-limits/limited/{name}", {"value": value})
@@ -98,7 +98,7 @@ def link(cluster, name):
     return next((one for one in cluster.running()[0].api().get("shovels") if one["name"] == name), {})
 
 
-def test_k12_a_local_link_works_whichever_nodes_lead_its_ends(cluster):
+def test_a_local_link_works_whichever_nodes_lead_its_ends(cluster):
     api = add_user(cluster, "mover", "policymaker")
     shovel(api, "out", ("/", "first"), ("v", "second"))
     shovel(api, "back", ("v", "second"), ("/", "third"))
@@ -131,7 +131,7 @@ def test_k12_a_local_link_works_whichever_nodes_lead_its_ends(cluster):
         cluster.running()[0].api().delete(f"parameters/shovel/%2F/{name}")
 
 
-def test_k12_an_end_on_another_node_has_the_permissions_of_its_creator(cluster):
+def test_an_end_on_another_node_has_the_permissions_of_its_creator(cluster):
     api = add_user(cluster, "writer", "policymaker")
     cluster[0].api().put("topic-permissions/v/writer", {"exchange": "amq.topic", "write": "^own", "read": ""})
     api.put("parameters/shovel/%2F/topics", {"value": {
@@ -156,7 +156,7 @@ def test_federation_binds_on_a_local_upstream_that_another_node_leads(cluster):
     until(lambda: api.get(source) == [], "the link to remove its bindings")
 
 
-def test_k18_a_shovel_that_only_a_follower_has_is_a_finding(cluster, tmp_path):
+def test_a_shovel_that_only_a_follower_has_is_a_finding(cluster, tmp_path):
     config = tmp_path / "menzil.toml"
     config.write_text('[[shovels]]\nname="set"\nsrc-uri="amqp://"\nsrc-queue="in"\ndest-uri="amqp://"\ndest-queue="out"')
 
@@ -179,7 +179,7 @@ def test_k18_a_shovel_that_only_a_follower_has_is_a_finding(cluster, tmp_path):
     assert stored(cluster, "out") == {b"waits"}
 
 
-def test_k15_the_advised_start_refuses_an_empty_volume():
+def test_the_advised_start_refuses_an_empty_volume():
     with Cluster(0) as cluster:
         node = cluster.new_node()
         advice = node.run("cluster", "init", "--data-dir", node.data, "--cluster", node.cluster_address)
@@ -209,7 +209,7 @@ def small_disk(tmp_path):
     subprocess.run(["umount", "-l", tmp_path], check=False)
 
 
-def test_k9_a_leader_that_cannot_commit_refuses_logins_and_is_not_ready(small_disk):
+def test_a_leader_that_cannot_commit_refuses_logins_and_is_not_ready(small_disk):
     redis = broker.free_port()
     with Cluster(2, [*SMALL_FILES, "disk_free_limit=0", "journal_pending_bytes_max=1 MiB"]) as cluster:
         full = cluster.new_node([f"resp=127.0.0.1:{redis}"])

@@ -72,7 +72,7 @@ def change_digit(data):
 
 
 @pytest.mark.parametrize("harm", ["file", "directory", "file and inventory", "emptied", "wal", "damaged wal"])
-def test_n10_a_lost_file_stops_the_start_until_the_loss_is_accepted(node, harm):
+def test_a_lost_file_stops_the_start_until_the_loss_is_accepted(node, harm):
     own = filled(node)
     own.kill9() if "wal" in harm else own.stop()
     file, wal = own.data / FILE, own.data / f"{FILE}-wal"
@@ -108,7 +108,7 @@ def test_a_file_that_is_put_back_and_a_lost_inventory_cost_nothing(node, tmp_pat
 
 
 @pytest.mark.parametrize("harm", ["digit", "pages", "truncated"])
-def test_n14_damage_is_named_and_the_other_documents_are_kept(node, harm):
+def test_damage_is_named_and_the_other_documents_are_kept(node, harm):
     own = filled(node)
     own.stop()
     file = own.data / FILE
@@ -132,7 +132,7 @@ def test_n14_damage_is_named_and_the_other_documents_are_kept(node, harm):
 
 @clears("collection_damage")
 @pytest.mark.parametrize("harm", ["directory", "digit"])
-def test_n10_n14_damage_while_it_runs_fails_the_backup_and_is_a_finding(node, until, tmp_path, harm):
+def test_damage_while_it_runs_fails_the_backup_and_is_a_finding(node, until, tmp_path, harm):
     own = filled(node)
     own.stop()
     own.start()
@@ -154,7 +154,7 @@ def test_n10_n14_damage_while_it_runs_fails_the_backup_and_is_a_finding(node, un
     menzil("restore", tmp_path / "backup", "--data-dir", tmp_path / "restored")
 
 
-def test_n14_a_damaged_collection_can_be_deleted(node, until):
+def test_a_damaged_collection_can_be_deleted(node, until):
     own = node()
     put_rule(own, "a", topic="a")
     publish(own, "a", range(1000))
@@ -170,7 +170,7 @@ def test_n14_a_damaged_collection_can_be_deleted(node, until):
     own.crash()
 
 
-def test_n17_no_file_outlives_its_virtual_host(node, until):
+def test_no_file_outlives_its_virtual_host(node, until):
     own = node()
     own.api().put("vhosts/shop")
     put_rule(own, "c", "shop", exchange="amq.direct")
@@ -182,7 +182,7 @@ def test_n17_no_file_outlives_its_virtual_host(node, until):
 
 
 @pytest.mark.parametrize(("how", "restarts"), [("retention", False), ("deletion", True)])
-def test_n8_retention_and_deletion_work_on_a_full_disk_and_return_the_space(small_disk, until, how, restarts):
+def test_retention_and_deletion_work_on_a_full_disk_and_return_the_space(small_disk, until, how, restarts):
     def size():
         return sum(path.stat().st_size for path in own.data.glob("collections/*"))
 
@@ -224,7 +224,7 @@ def test_files_of_release_0_2_0_open_whole_and_are_protected(node, until, tmp_pa
     own.stop()
     own.data = data
     own.start()
-    assert not list(data.glob("collections/menzil_gone*")), "N17"
+    assert not list(data.glob("collections/menzil_gone*")), "a file outlived its virtual host"
     own.mqtt().publish("kept", b'{"n": 100}', 1)
     assert (values(own, "kept", "n"), values(own, "bulk", "n")) == (list(range(101)), list(range(300)))
     assert own.api().post("sql/%2F", {"query": "select * from kept limit 1"})["columns"] == [
@@ -242,7 +242,7 @@ def test_files_of_release_0_2_0_open_whole_and_are_protected(node, until, tmp_pa
     refusal(own)
 
 
-def test_n14_a_member_fetches_a_damaged_or_missing_file(tmp_path):
+def test_a_member_fetches_a_damaged_or_missing_file(tmp_path):
     with Cluster(3) as cluster:
         add_rule(cluster, "c")
         store(cluster, "c", range(5), padding=20)
@@ -263,7 +263,7 @@ def test_n14_a_member_fetches_a_damaged_or_missing_file(tmp_path):
         until(lambda: not findings(leader))
 
 
-def test_n10_documents_that_no_member_has_are_given_up_only_by_a_repair():
+def test_documents_that_no_member_has_are_given_up_only_by_a_repair():
     with Cluster(1, ["ingest_wait_seconds=1"]) as cluster:
         (only,) = cluster
         add_rule(cluster, "c")

@@ -43,7 +43,7 @@ def move(own, data):
     own.start()
 
 
-def test_n36_virtual_hosts_stay_apart_behind_a_transaction_pooler(node, postgres, until):
+def test_virtual_hosts_stay_apart_behind_a_transaction_pooler(node, postgres, until):
     with contextlib.closing(PgBouncer(postgres, "transaction")) as pooler:
         own = node(ingest_url=pooler.url, ingest_wait_seconds=30)
         for vhost in "ab":
@@ -68,7 +68,7 @@ def test_n36_virtual_hosts_stay_apart_behind_a_transaction_pooler(node, postgres
                                        text=True) == '"$user", public|0\n'
 
 
-def test_n36_a_statement_pooler_is_refused_by_name(node, postgres):
+def test_a_statement_pooler_is_refused_by_name(node, postgres):
     with contextlib.closing(PgBouncer(postgres, "statement")) as pooler:
         own = node(ingest="t:c", ingest_url=pooler.url, ingest_wait_seconds=3)
         own.mqtt().publish("t", b"1", 1)
@@ -76,7 +76,7 @@ def test_n36_a_statement_pooler_is_refused_by_name(node, postgres):
 
 
 @pytest.mark.parametrize("how", ["restore", "copy"])
-def test_n34_a_copy_changes_nothing_until_it_takes_over(node, postgres, until, tmp_path, how):
+def test_a_copy_changes_nothing_until_it_takes_over(node, postgres, until, tmp_path, how):
     live, copy = node(ingest_url=postgres.url), node(ingest_url=postgres.url)
     for vhost in "ab":
         add_vhost(live, vhost)
@@ -114,7 +114,7 @@ def test_only_an_administrator_takes_over(node):
     assert "SQLite" in api.request("PUT", "collections/%2F/_owner").json["reason"]
 
 
-def test_n35_a_locked_table_delays_only_its_collection(node, postgres, until):
+def test_a_locked_table_delays_only_its_collection(node, postgres, until):
     own = node(ingest="t:locked,t:other", ingest_url=postgres.url)
     assert find(own, "locked") == find(own, "other") == []
     with subprocess.Popen([postgres.programs / "psql", "-XAtq", postgres.url], stdin=subprocess.PIPE,
@@ -128,7 +128,7 @@ def test_n35_a_locked_table_delays_only_its_collection(node, postgres, until):
     until(lambda: own.api().request("POST", "collections/%2F/locked/count", {}).json == {"count": 3})
 
 
-def test_n37_connection_parameters_work_as_in_libpq_or_prevent_the_start(node, tmp_path, monkeypatch):
+def test_connection_parameters_work_as_in_libpq_or_prevent_the_start(node, tmp_path, monkeypatch):
     refused = "ingest_url=postgres://menzil@127.0.0.1:1/db?channel_binding=require"
     with subprocess.Popen([node().binary, "server", "--data-dir", tmp_path / "none", *NO_PORTS, "--set", refused],
                           stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as server:

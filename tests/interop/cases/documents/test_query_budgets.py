@@ -45,7 +45,7 @@ def refusal(api, target, body):
     return refused.json["reason"]
 
 
-def test_n11_one_function_call_is_limited(broker):
+def test_one_function_call_is_limited(broker):
     api = add_user(broker, "nobody")
     assert "ltrim would compare 1000000 with 80001 bytes" in refusal(api, SQL, costly.QUADRATIC_SQL)
     long, short = "printf('%.*c', 1000000, 'a')", "printf('%.*c', 999, 'a')"
@@ -67,7 +67,7 @@ def test_limited_functions_keep_their_results(broker):
     assert "malformed JSON" in refusal(broker.api(), SQL, {"query": "SELECT json_patch('{', '{}')"})
 
 
-def test_n21_one_regex_search_is_limited(broker):
+def test_one_regex_search_is_limited(broker):
     store(broker, costly.text_document(1_000_000))
     api, count = broker.api(), f"{COLLECTION}/count"
     assert "shorten the pattern" in refusal(api, count, costly.COSTLY_REGEX)
@@ -76,7 +76,7 @@ def test_n21_one_regex_search_is_limited(broker):
 
 
 @pytest.mark.parametrize("verb, turns", [("export", 2), ("count", 4)])
-def test_n22_a_query_ends_with_its_client(broker, running, verb, turns):
+def test_a_query_ends_with_its_client(broker, running, verb, turns):
     store(broker, costly.LONG_ARRAY)
     for connection in running(broker.api(), f"{COLLECTION}/{verb}", costly.COSTLY_FILTER, turns):
         connection.close()
@@ -94,7 +94,7 @@ def test_a_client_that_only_stops_sending_gets_its_result(broker):
     lambda api: api.delete("users/reader"),
     lambda api: api.put("permissions/%2F/reader", {"configure": "", "write": "", "read": "other"}),
 ], ids=["user", "permission"])
-def test_n22_a_query_ends_with_the_right_to_read(broker, running, change):
+def test_a_query_ends_with_the_right_to_read(broker, running, change):
     store(broker, costly.LONG_ARRAY)
     api = add_user(broker, "reader", "costly")
     export, = running(api, f"{COLLECTION}/export", costly.COSTLY_FILTER)
@@ -103,7 +103,7 @@ def test_n22_a_query_ends_with_the_right_to_read(broker, running, change):
     assert (answer(statement).status, answer(export).status) == (401, 401)
 
 
-def test_n11_a_statement_ends_with_its_virtual_host(broker, running):
+def test_a_statement_ends_with_its_virtual_host(broker, running):
     api = broker.api()
     api.put("vhosts/other")
     statement, = running(api, "sql/other", costly.ENDLESS_SQL)
@@ -111,7 +111,7 @@ def test_n11_a_statement_ends_with_its_virtual_host(broker, running):
     assert "virtual host was deleted" in answer(statement).json["reason"]
 
 
-def test_n26_the_copies_of_unwind_count(broker):
+def test_the_copies_of_unwind_count(broker):
     store(broker, costly.text_document(3_000_000))
     api, aggregate = broker.api(), f"{COLLECTION}/aggregate"
     assert "$unwind needs more than 64 MiB" in refusal(api, aggregate, costly.UNWINDS)
@@ -130,12 +130,12 @@ def test_large_queries_need_room_below_the_memory_watermark(broker, until):
     assert len(api.post(f"{COLLECTION}/find")) == 1
 
 
-def test_n27_one_user_cannot_take_all_readers(broker, running):
+def test_one_user_cannot_take_all_readers(broker, running):
     store(broker, {})
     statements = running(add_user(broker, "nobody"), SQL, costly.ENDLESS_SQL, 4)
     assert broker.api().post(f"{COLLECTION}/count") == {"count": 1}
     assert select.select([one.sock for one in statements], [], [], 0)[0] == []
 
 
-def test_n28_temporary_files_are_limited(broker):
+def test_temporary_files_are_limited(broker):
     assert "128 MiB of temporary files" in refusal(add_user(broker, "nobody"), SQL, costly.SPILLING_SQL)

@@ -23,7 +23,7 @@ def find(api, body):
 
 
 @pytest.mark.parametrize("padding", [0, 1000], ids=["one chunk", "streamed"])
-def test_t10_a_truncated_result_has_a_header(broker, padding):
+def test_a_truncated_result_has_a_header(broker, padding):
     api = broker.api()
     publish(broker, [{"n": n, "padding": "x" * padding} for n in range(1001)])
     assert (len(api.request("POST", f"{AT}/find", {}).body) > CHUNK_BYTES) == bool(padding)
@@ -36,7 +36,7 @@ def test_t10_a_truncated_result_has_a_header(broker, padding):
         assert "Menzil-Truncated" not in api.request("POST", f"{AT}/{verb}", body).headers
 
 
-def test_t10_a_follower_forwards_the_header():
+def test_a_follower_forwards_the_header():
     with Cluster(3) as cluster:
         add_rule(cluster, "readings")
         store(cluster, "readings", range(1001), padding=400)
@@ -52,7 +52,7 @@ def test_t10_a_follower_forwards_the_header():
         assert until(lambda: forwarded({"limit": 1000})) == (1000, None)
 
 
-def test_t10_the_command_says_that_more_documents_match(broker):
+def test_the_command_says_that_more_documents_match(broker):
     def run(*words):
         command = [binary(), "documents", "find", "readings", "--json", *words, "--data-dir", broker.data]
         done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120)
@@ -65,7 +65,7 @@ def test_t10_the_command_says_that_more_documents_match(broker):
     assert run("--limit", "1001") == (list(range(1001)), False)
 
 
-def test_t10_an_export_refuses_the_name_of_another_format(broker, tmp_path):
+def test_an_export_refuses_the_name_of_another_format(broker, tmp_path):
     publish(broker, [{"n": 1}])
     export = ["documents", "export", "readings", "--data-dir", broker.data, "--output"]
     for name in ["a.parquet", "a.XLSX", "a.csv.gz"]:

@@ -82,7 +82,7 @@ class Holdings:
 
 
 @pytest.mark.parametrize("begin", [begin_drain, begin_stop])
-def test_k3_a_single_node_keeps_what_its_clients_held(single, amqp, begin):
+def test_a_single_node_keeps_what_its_clients_held(single, amqp, begin):
     holdings = Holdings(amqp(single), single)
     begin(single)
     holdings.answer_close()
@@ -93,7 +93,7 @@ def test_k3_a_single_node_keeps_what_its_clients_held(single, amqp, begin):
 
 @pytest.mark.parametrize(("cluster", "role"), [("closing", "leader"), ("three", "entry")], indirect=["cluster"])
 @pytest.mark.parametrize("begin", [begin_drain, begin_stop])
-def test_k3_a_cluster_keeps_what_the_clients_of_another_node_held(cluster, amqp, begin, role):
+def test_a_cluster_keeps_what_the_clients_of_another_node_held(cluster, amqp, begin, role):
     leader, (entry, third) = cluster.leader(), cluster.followers()
     holdings = Holdings(amqp(entry), entry)
     node = leader if role == "leader" else entry
@@ -114,7 +114,7 @@ def test_a_client_that_leaves_by_itself_still_fails_its_deliveries(cluster, amqp
     assert get_all(amqp(third), 1, holdings.limited) == []
 
 
-def test_k8_only_the_drained_node_refuses_during_the_grace_period(cluster, amqp):
+def test_only_the_drained_node_refuses_during_the_grace_period(cluster, amqp):
     leader, entry = cluster.leader(), cluster.followers()[0]
     leader.api("PUT", "maintenance", {"close_connections": False})
     with pytest.raises(rawamqp.ConnectionClosed, match="maintenance"):
@@ -134,7 +134,7 @@ def redelivered_count(conn, queue, total):
 
 
 @pytest.mark.parametrize(("end", "taken"), [(Node.kill, 1), (begin_drain, 20)])
-def test_k17_only_what_may_have_been_delivered_is_flagged(cluster, amqp, end, taken):
+def test_only_what_may_have_been_delivered_is_flagged(cluster, amqp, end, taken):
     leader, queue = cluster.leader(), f"flags-{taken}"
     conn = amqp(leader)
     declare(conn, 1, queue)
@@ -146,7 +146,7 @@ def test_k17_only_what_may_have_been_delivered_is_flagged(cluster, amqp, end, ta
     assert redelivered_count(amqp(cluster.leader()), queue, 300) == taken
 
 
-def test_k17_a_rebalance_flags_only_what_was_delivered(amqp):
+def test_a_rebalance_flags_only_what_was_delivered(amqp):
     with Cluster(3, CLOSING) as cluster:
         first, vhosts = cluster.leader(), ["a", "b", "c"]
         for vhost in vhosts:
@@ -170,7 +170,7 @@ def test_k17_a_rebalance_flags_only_what_was_delivered(amqp):
             assert redelivered_count(amqp(cluster.leader(vhost), vhost=vhost), "q", 300) == 20
 
 
-def test_k18_a_crash_deletes_an_auto_delete_exchange_that_lost_its_last_binding(single, amqp):
+def test_a_crash_deletes_an_auto_delete_exchange_that_lost_its_last_binding(single, amqp):
     conn = amqp(single)
     declare(conn, 1, "exclusive", durable=False, exclusive=True)
     declare(conn, 1, "durable")
@@ -194,7 +194,7 @@ def change_leader(cluster):
     cluster.wait_until_replicated()
 
 
-def test_k1_peek_and_retained_payloads_show_their_own_messages_after_failovers(cluster, amqp):
+def test_peek_and_retained_payloads_show_their_own_messages_after_failovers(cluster, amqp):
     change_leader(cluster)
     for turn in range(2):
         leader, queue = cluster.leader(), f"own-{turn}"
@@ -214,7 +214,7 @@ def test_k1_peek_and_retained_payloads_show_their_own_messages_after_failovers(c
         assert f"turn{turn}" in str(leader.api("GET", "mqtt/retained/%2F", truncate=5))
 
 
-def test_k11_delayed_messages_are_listed_with_their_own_keys(cluster, amqp):
+def test_delayed_messages_are_listed_with_their_own_keys(cluster, amqp):
     change_leader(cluster)
     conn = amqp(cluster.leader())
     conn.call(1, "exchange.declare", exchange="later", type="fanout", durable=True, arguments={"x-delayed": True})
@@ -250,7 +250,7 @@ def hang_reader(fifo):
     return until(writer, f"a reader of {fifo}")
 
 
-def test_n38_process_one_exits_on_sigterm_before_it_is_ready(tmp_path):
+def test_process_one_exits_on_sigterm_before_it_is_ready(tmp_path):
     os.mkfifo(secret := tmp_path / "secret")
     words = ["--cluster", "127.0.0.1:25672", "--set", "cluster_peers=127.0.0.1:25672",
              "--set", f"cluster_secret_file={secret}"]
@@ -268,7 +268,7 @@ while server.recv(512):
 """
 
 
-def test_n38_the_exit_does_not_wait_for_a_name_lookup(tmp_path):
+def test_the_exit_does_not_wait_for_a_name_lookup(tmp_path):
     (resolver := tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\noptions timeout:30 attempts:5\n")
     (script := tmp_path / "name_server.py").write_text(SILENT_NAME_SERVER)
     asked = tmp_path / "asked"

@@ -125,7 +125,7 @@ def edge_with(node, lines):
     return lambda: {one["name"]: one for one in edge.api().get("mqtt/bridges")}
 
 
-def test_g45_g46_certificates_are_judged_as_by_mosquitto(node, tmp_path):
+def test_certificates_are_judged_as_by_mosquitto(node, tmp_path):
     for name in CERTIFICATES:
         issue(tmp_path, name)
     (tmp_path / "trusted").mkdir()
@@ -167,7 +167,7 @@ def test_g45_g46_certificates_are_judged_as_by_mosquitto(node, tmp_path):
         assert connected - {f"mosquitto{lenient}"} == accepted
 
 
-def test_g49_alpn_and_the_lowest_version_are_offered(node, tmp_path):
+def test_alpn_and_the_lowest_version_are_offered(node, tmp_path):
     for name in "ca", "v1":
         issue(tmp_path, name)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -79,7 +79,7 @@ def scripted(node, listen):
 
 
 @pytest.mark.parametrize("version", ["mqttv311", "mqttv50"])
-def test_g40_a_hub_without_persistence_gets_the_retained_messages_again(node, tmp_path, version):
+def test_a_hub_without_persistence_gets_the_retained_messages_again(node, tmp_path, version):
     with neighbours.mosquitto(tmp_path, neighbours.debian_mosquitto()) as (hub, process):
         edge = node(table("up", address=f"{hub[0]}:{hub[1]}", topic="# both 1", notification_topic="state",
                           bridge_protocol_version=version))
@@ -128,7 +128,7 @@ def test_a_resumed_session_gets_retained_messages_that_it_may_lack(scripted):
     assert retained_until_fence(present=True) == {"out/1", "both/1", "both/2"}
 
 
-def test_g42_a_mosquitto_with_limits_gets_all_that_it_can_take(node, tmp_path):
+def test_a_mosquitto_with_limits_gets_all_that_it_can_take(node, tmp_path):
     """It refuses the will twice, for its QoS and for its retain flag."""
     with contextlib.ExitStack() as stack:
         hubs = [stack.enter_context(neighbours.mosquitto(tmp_path / name, neighbours.debian_mosquitto(), *lines))[0]
@@ -153,7 +153,7 @@ def test_g42_a_mosquitto_with_limits_gets_all_that_it_can_take(node, tmp_path):
         until(lambda: "larger than the client accepts" in edge.logged())
 
 
-def test_g43_a_puback_for_qos_2_settles_the_message(scripted):
+def test_a_puback_for_qos_2_settles_the_message(scripted):
     """This is how RabbitMQ answers before MQTT 5.0."""
     edge, listener = scripted("t out 2", bridge_protocol_version="mqttv311")
     peer, writer = Peer(listener).answer(), edge.mqtt()
@@ -166,7 +166,7 @@ def test_g43_a_puback_for_qos_2_settles_the_message(scripted):
     assert edge.logged().count("it answers QoS 2 with PUBACK") == 1
 
 
-def test_g43_a_message_that_closes_the_connection_is_named_and_the_pause_is_kept(scripted):
+def test_a_message_that_closes_the_connection_is_named_and_the_pause_is_kept(scripted):
     edge, listener = scripted("t out 2", bridge_protocol_version="mqttv311", restart_timeout=[1, 2])
     edge.mqtt().publish("t", b"x", 2)
     peer = Peer(listener).answer()

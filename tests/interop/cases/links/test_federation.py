@@ -140,7 +140,7 @@ def test_the_exchange_type_of_an_upstream_drops_what_has_made_its_hops(up):
 
 
 @pytest.mark.parametrize("is_loop", [False, True])
-def test_g34_another_broker_with_the_default_name_is_not_a_loop(node, is_loop):
+def test_another_broker_with_the_default_name_is_not_a_loop(node, is_loop):
     """The chain is two -> one -> two. Its first link uses TCP, from another broker or from the same."""
     here = Site(node())
     first = here if is_loop else Site(node())

@@ -71,7 +71,7 @@ def offsets(site):
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_n1_a_shovel_stores_what_its_source_had_on_disk(here, protocol):
+def test_a_shovel_stores_what_its_source_had_on_disk(here, protocol):
     kinds = {"stream": STREAM, "quorum": QUORUM, "delayed": {}, "classic": {}}
     here.call("exchange.declare", exchange="later", type="x-delayed-message", durable=True,
               arguments={"x-delayed-type": "fanout"})
@@ -91,7 +91,7 @@ def test_n1_a_shovel_stores_what_its_source_had_on_disk(here, protocol):
     assert {kind: here.bodies(f"from-{kind}") for kind in kinds} == dict.fromkeys(kinds, BODIES) | {"classic": []}
 
 
-def test_n1_federation_stores_what_its_upstream_had_on_disk(here, there):
+def test_federation_stores_what_its_upstream_had_on_disk(here, there):
     here.declare("b", exchange="amq.fanout")
     here.federate("^amq.fanout$", "exchanges", up={"uri": there.uri, "queue_type": "quorum"})
     here.links_run()
@@ -103,7 +103,7 @@ def test_n1_federation_stores_what_its_upstream_had_on_disk(here, there):
     assert here.bodies("b") == BODIES
 
 
-def test_n1_dead_letters_and_their_replay_stay_on_disk(here):
+def test_dead_letters_and_their_replay_stay_on_disk(here):
     def to(queue):
         return {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue}
 
@@ -125,7 +125,7 @@ def test_n1_dead_letters_and_their_replay_stay_on_disk(here):
     assert [(one.body, one.props["delivery_mode"]) for one in here.take("full")] == [(body, 1) for body in BODIES]
 
 
-def test_n1_a_dead_letter_from_disk_waits_for_an_offline_subscriber(here):
+def test_a_dead_letter_from_disk_waits_for_an_offline_subscriber(here):
     client = here.server.mqtt("c", clean=False)
     client.subscribe(("t", 1))
     client.disconnect()
@@ -138,7 +138,7 @@ def test_n1_a_dead_letter_from_disk_waits_for_an_offline_subscriber(here):
 
 
 @pytest.mark.parametrize("arguments", [STREAM, {}], ids=["stream", "queue"])
-def test_n2_equal_messages_after_a_restore_are_not_duplicates(here, there, tmp_path, arguments):
+def test_equal_messages_after_a_restore_are_not_duplicates(here, there, tmp_path, arguments):
     bodies = [b"equal"] * 20
     with contextlib.closing(Wire(there)) as wire:
         here.declare("a", arguments)
@@ -161,7 +161,7 @@ def test_n2_equal_messages_after_a_restore_are_not_duplicates(here, there, tmp_p
 
 
 @pytest.mark.parametrize("repairs", [False, True])
-def test_n9_the_end_of_a_stream_stays_beyond_stored_offsets(here, repairs):
+def test_the_end_of_a_stream_stays_beyond_stored_offsets(here, repairs):
     here.declare("a", STREAM)
     here.shovel(src_queue="a", dest_queue="b", dest_publish_properties={"delivery_mode": 1})
     here.reaches(state="running")
@@ -186,7 +186,7 @@ def test_n9_the_end_of_a_stream_stays_beyond_stored_offsets(here, repairs):
 
 
 @pytest.mark.parametrize("level", [4, 5])
-def test_n7_no_client_replaces_the_session_of_a_bridge(node, level):
+def test_no_client_replaces_the_session_of_a_bridge(node, level):
     hub = node()
     edge = node(f'[[mqtt_bridges]]\nname = "up"\naddress = "127.0.0.1:{hub.mqtt_port}"\ntopic = "t out 1"\n'
                 'remote_clientid = "edge"\n')
@@ -204,7 +204,7 @@ def test_n7_no_client_replaces_the_session_of_a_bridge(node, level):
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_n20_a_reader_cannot_change_the_offset_of_a_link(here, protocol):
+def test_a_reader_cannot_change_the_offset_of_a_link(here, protocol):
     here.declare("a", STREAM)
     here.shovel(**ends(protocol, "src", here.uri, "a"), dest_queue="b")
     here.reaches(state="running")
@@ -226,7 +226,7 @@ def test_n20_a_reader_cannot_change_the_offset_of_a_link(here, protocol):
     assert here.bodies("b", 21) == [b"first", *BODIES]
 
 
-def test_n20_other_offsets_do_not_evict_that_of_a_link(here):
+def test_other_offsets_do_not_evict_that_of_a_link(here):
     login = reader(here)
     here.declare("a", STREAM)
     here.shovel(src_uri=here.uri.replace("guest:guest", "reader:pw"), src_queue="a", dest_queue="b")
@@ -245,7 +245,7 @@ def test_n20_other_offsets_do_not_evict_that_of_a_link(here):
     assert bodies == [*BODIES, b"last"]
 
 
-def test_n20_the_queue_of_a_link_needs_configure_permission(here):
+def test_the_queue_of_a_link_needs_configure_permission(here):
     here.shovel(src_exchange="amq.fanout", dest_queue="b")
     here.reaches(state="running")
     pause(here)
@@ -264,7 +264,7 @@ def test_n20_the_queue_of_a_link_needs_configure_permission(here):
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_n19_a_stream_publisher_does_not_choose_the_route(here, there, protocol):
+def test_a_stream_publisher_does_not_choose_the_route(here, there, protocol):
     here.declare("a", STREAM)
     for queue in "a", "secret":
         there.declare(queue, exchange=queue == "secret" and "amq.fanout")
@@ -278,7 +278,7 @@ def test_n19_a_stream_publisher_does_not_choose_the_route(here, there, protocol)
 
 
 @pytest.mark.parametrize("protocol", ["local", "amqp091"])
-def test_n18_a_shovel_waits_for_its_deleted_stream(here, protocol):
+def test_a_shovel_waits_for_its_deleted_stream(here, protocol):
     here.declare("a", STREAM)
     here.shovel(**ends(protocol, "src", here.uri, "a"), dest_queue="b", reconnect_delay=1)
     here.reaches(state="running")
@@ -291,7 +291,7 @@ def test_n18_a_shovel_waits_for_its_deleted_stream(here, protocol):
     assert here.bodies("b", len(BODIES)) == BODIES
 
 
-def test_n18_a_shovel_waits_for_its_deleted_destination_stream(here):
+def test_a_shovel_waits_for_its_deleted_destination_stream(here):
     here.declare("b", STREAM)
     here.shovel(src_queue="a", dest_queue="b", reconnect_delay=1)
     here.reaches(state="running")
@@ -303,7 +303,7 @@ def test_n18_a_shovel_waits_for_its_deleted_destination_stream(here):
 
 
 @pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
-def test_n15_headers_that_fit_no_frame_are_shortened(here, protocol):
+def test_headers_that_fit_no_frame_are_shortened(here, protocol):
     here.declare("a", STREAM)
     here.declare("b")
     application = {"large": "x" * 200_000, "small": "kept"}
@@ -321,7 +321,7 @@ def test_n15_headers_that_fit_no_frame_are_shortened(here, protocol):
 
 
 @pytest.mark.parametrize("cluster_name", [None, "east"])
-def test_n16_an_import_leaves_no_queue_of_an_old_link(node, there, cluster_name):
+def test_an_import_leaves_no_queue_of_an_old_link(node, there, cluster_name):
     def own_queues(site):
         return [one["name"] for one in site.api.get("queues") if one["name"].startswith(("shovel-", "federation: "))]
 

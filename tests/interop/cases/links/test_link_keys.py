@@ -227,12 +227,12 @@ def user(site, name, tags):
     return site.api.as_user(name, "pw")
 
 
-def test_p10_a_shovel_from_the_default_exchange_is_stored_but_cannot_run(here):
+def test_a_shovel_from_the_default_exchange_is_stored_but_cannot_run(here):
     assert put(here, "shovel", "s", EXCHANGES | {"src-exchange": ""}).status == 201
     assert "src-exchange: no queue can be bound to the default exchange" in here.failure()
 
 
-def test_p10_an_internal_shovel_is_deleted_only_by_force(here):
+def test_an_internal_shovel_is_deleted_only_by_force(here):
     def delete(*words):
         command = [binary(), "ctl", "--data-dir", here.server.data, "delete_shovel", "s", *words]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -13,7 +13,7 @@ from mqtt_node import node  # noqa: F401
 from support.ingest import put_rule, values
 
 
-def test_a2_bind_names_the_collections_that_miss_the_new_key(node):
+def test_bind_names_the_collections_that_miss_the_new_key(node):
     own = node()
     api = own.api()
     api.put("queues/%2F/billing")
@@ -27,7 +27,7 @@ def test_a2_bind_names_the_collections_that_miss_the_new_key(node):
     assert copied == {"destinations": ["billing"], "collections": ["created"]}
 
 
-def test_a3_top_does_not_show_unknown_totals_as_zero(until):
+def test_top_does_not_show_unknown_totals_as_zero(until):
     with Cluster(3, ["segment_bytes=1 MiB"]) as cluster:
         cluster.leader().api("PUT", "queues/%2F/orders", {"durable": True})
         survivor = cluster.leader()
@@ -44,7 +44,7 @@ def test_a3_top_does_not_show_unknown_totals_as_zero(until):
         survivor.run("doctor", "--data-dir", survivor.data, code=1)
 
 
-def test_a5_explain_names_the_collections_that_store_a_message(node, tmp_path):
+def test_explain_names_the_collections_that_store_a_message(node, tmp_path):
     own = node()
     put_rule(own, "orders", exchange="amq.topic", binding_key="order.*")
     put_rule(own, "readings", topic="sensors/#")
@@ -70,7 +70,7 @@ def formulas(text):
     return [cell for cell in cells if cell.lstrip(' "\t').startswith("=")]
 
 
-def test_a7_ctl_writes_no_formula(node):
+def test_ctl_writes_no_formula(node):
     ctl = Ctl(node())
     for name in "=1+1", "a;=1+1":
         ctl("declare", "queue", f"name={name}")
@@ -80,7 +80,7 @@ def test_a7_ctl_writes_no_formula(node):
     assert ctl("list_policies", "--formatter", "csv").endswith(',"-5"\n')
 
 
-def test_a7_an_export_has_no_formula(node):
+def test_an_export_has_no_formula(node):
     own = node(ingest="t:c")
     document = {"text": "a;=1+1", "tab": "a\t =1", "lines": "a\n=1", "list": ["a;=1"], "b;=1": -5}
     own.mqtt().publish("t", json.dumps(document).encode(), 1)
@@ -89,7 +89,7 @@ def test_a7_an_export_has_no_formula(node):
     assert (row["text"], row["b;'=1"], formulas(exported)) == ("a;'=1+1", "-5", [])
 
 
-def test_a9_the_manual_says_that_the_bridges_of_a_mosquitto_conf_connect(node, tmp_path):
+def test_the_manual_says_that_the_bridges_of_a_mosquitto_conf_connect(node, tmp_path):
     own = node()
     own.kill9()
     with socket.create_server(("127.0.0.1", 0)) as remote:

@@ -22,7 +22,7 @@ def bound_queue(conn, channel, queue, exchange, **binding):
 
 
 @pytest.mark.parametrize("own", [{}, {"x-empty-matches-any": False}])
-def test_d2_a_policy_makes_an_empty_binding_value_match_any(conn, channel, policies, name, own):
+def test_a_policy_makes_an_empty_binding_value_match_any(conn, channel, policies, name, own):
     exchange = name("x")
     conn.call(channel, "exchange.declare", exchange=exchange, type="headers", auto_delete=True, arguments=own)
     queue = bound_queue(conn, channel, name(), exchange, arguments={"region": ""})
@@ -43,7 +43,7 @@ def test_d2_a_policy_makes_an_empty_binding_value_match_any(conn, channel, polic
     assert routed() == []
 
 
-def test_d2_a_policy_caps_binding_weights(conn, channel, policies, name):
+def test_a_policy_caps_binding_weights(conn, channel, policies, name):
     exchange = name("x")
     conn.call(channel, "exchange.declare", exchange=exchange, type="x-consistent-hash", auto_delete=True)
     light, _ = (bound_queue(conn, channel, name(), exchange, routing_key=weight) for weight in ("20", "10000"))

@@ -20,7 +20,7 @@ def broker(node):
     one.kill9()
 
 
-def test_n5_consumers_share_a_decompressed_batch(broker):
+def test_consumers_share_a_decompressed_batch(broker):
     costly.fill_stream(broker, "s", [costly.large_gzip_batch()])
     before, conn = costly.peak_bytes(broker), costly.amqp(broker)
     channel = costly.start_consumers(conn, "s", 8)
@@ -28,7 +28,7 @@ def test_n5_consumers_share_a_decompressed_batch(broker):
     assert costly.peak_bytes(broker) - before < 64 << 20
 
 
-def test_n5_consumers_of_more_batches_than_fit_in_memory_all_continue(broker):
+def test_consumers_of_more_batches_than_fit_in_memory_all_continue(broker):
     costly.fill_stream(broker, "s", [costly.large_gzip_batch(1000)] * 5)
     conn = costly.amqp(broker)
     channels = [consume(conn, "s", 1000 * number + 1, prefetch=1) for number in range(5)]
@@ -36,14 +36,14 @@ def test_n5_consumers_of_more_batches_than_fit_in_memory_all_continue(broker):
         assert [take(conn, channel, 1)[0][0] for channel in channels] == [1000 * number + step for number in range(5)]
 
 
-def test_n6_the_declared_size_limits_zstandard(broker):
+def test_the_declared_size_limits_zstandard(broker):
     costly.fill_stream(broker, "s", [costly.understated_zstd_batch()] * 2)
     before, conn = costly.peak_bytes(broker), costly.amqp(broker)
     assert take(conn, consume(conn, "s", "first"), 2) == [(0, b"x"), (1, b"x")]
     assert costly.peak_bytes(broker) - before < 64 << 20
 
 
-def test_n23_costly_patterns_miss_a_long_channel_and_others_get_it(broker, until):
+def test_costly_patterns_miss_a_long_channel_and_others_get_it(broker, until):
     address = costly.resp_address(broker)
     greedy, modest, publisher = costly.subscribe_to_patterns(address, 0, 255), *map(rawresp.Client, [address] * 2)
     for client in greedy, modest:
@@ -54,7 +54,7 @@ def test_n23_costly_patterns_miss_a_long_channel_and_others_get_it(broker, until
 
 
 @pytest.mark.parametrize("protocol", ["redis", "mqtt"])
-def test_n23_others_publish_between_costly_publishes_of_one_read(broker, protocol):
+def test_others_publish_between_costly_publishes_of_one_read(broker, protocol):
     address = costly.resp_address(broker)
     subscribers = [costly.subscribe_to_patterns(address, number) for number in range(20)]
     observer, other = rawresp.Client(address), rawresp.Client(address)
@@ -73,7 +73,7 @@ def test_n23_others_publish_between_costly_publishes_of_one_read(broker, protoco
     assert subscribers[0].until_pong() == []
 
 
-def test_n24_costly_filters_do_not_delay_other_commands(broker):
+def test_costly_filters_do_not_delay_other_commands(broker):
     session = session_on(broker)
     address = session.declare("s", STREAM)
     for _ in range(2):
@@ -84,7 +84,7 @@ def test_n24_costly_filters_do_not_delay_other_commands(broker):
     assert last.received() == []
 
 
-def test_n24_readers_take_turns_within_and_between_streams(broker):
+def test_readers_take_turns_within_and_between_streams(broker):
     session = session_on(broker)
     busy, calm = session.declare("busy", STREAM), session.declare("calm", STREAM)
     costly.attach_filters(session, busy, 3)
@@ -98,7 +98,7 @@ def test_n24_readers_take_turns_within_and_between_streams(broker):
     assert final.receive().body == b"19"
 
 
-def test_n25_consumers_of_a_stream_cost_about_as_much_as_those_of_a_queue(broker):
+def test_consumers_of_a_stream_cost_about_as_much_as_those_of_a_queue(broker):
     conn, seconds = costly.amqp(broker), {}
     for queue, arguments in ("classic", {}), ("stream", STREAM):
         declare(conn, conn.channel(), queue, arguments=arguments)

@@ -38,7 +38,7 @@ def suspensions(api):
     return {one["object"]: one["severity"] for one in api.get("doctor")["findings"] if one["kind"] == "suspended"}
 
 
-def test_n3_a_set_redirects_an_upstream_only_with_its_own_rights(node):
+def test_a_set_redirects_an_upstream_only_with_its_own_rights(node):
     here = Site(node())
     api, target = here.api, "parameters/federation-upstream-set/%2F/mine"
     ada = user(api, **OWN)
@@ -70,7 +70,7 @@ def test_n3_a_set_redirects_an_upstream_only_with_its_own_rights(node):
     assert here.take("ada.in", 1, {"x-priority": 0})[0].body == b"jobs"
 
 
-def test_n4_a_bad_file_fails_only_its_link(node, tmp_path):
+def test_a_bad_file_fails_only_its_link(node, tmp_path):
     here = Site(node())
     os.mkfifo(tmp_path / "fifo")
     (tmp_path / "text").write_text("-----BEGIN private\n")
@@ -82,7 +82,7 @@ def test_n4_a_bad_file_fails_only_its_link(node, tmp_path):
         assert why in here.failure(file) and "private" not in here.failure(file)
 
 
-def test_n4_other_users_get_files_only_from_permitted_directories(node, pki, tmp_path):
+def test_other_users_get_files_only_from_permitted_directories(node, pki, tmp_path):
     there, permitted = Site(node(**pki.settings)), tmp_path / "permitted"
     user(there.api, "remote", "")
     permitted.mkdir()
@@ -114,7 +114,7 @@ def test_n4_other_users_get_files_only_from_permitted_directories(node, pki, tmp
 
 
 @pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
-def test_n13_a_link_of_a_policymaker_does_not_count_as_loopback(node, protocol):
+def test_a_link_of_a_policymaker_does_not_count_as_loopback(node, protocol):
     here = Site(node('loopback_users = ["guest", "local"]'))
     ada = user(here.api, **OWN)
     user(here.api, "local", "")
@@ -188,7 +188,7 @@ def test_a_link_stops_with_its_creator_until_it_is_adopted(node):
     until(lambda: not suspensions(api))
 
 
-def test_n12_a_rule_on_the_default_exchange_needs_the_queues(node):
+def test_a_rule_on_the_default_exchange_needs_the_queues(node):
     own = node()
     api, target = own.api(), "ingest-rules/%2F/r"
     ada = user(api, **OWN)
@@ -206,7 +206,7 @@ def test_n12_a_rule_on_the_default_exchange_needs_the_queues(node):
 
 
 @clears("suspended")
-def test_n32_a_rule_is_suspended_with_its_creators_rights(node):
+def test_a_rule_is_suspended_with_its_creators_rights(node):
     own = node(ingest="t:settings")
     api, target = own.api(), "ingest-rules/%2F/r"
     user(api).put(target, {"collection": "docs", "exchange": "amq.topic"})
@@ -241,7 +241,7 @@ def test_n32_a_rule_is_suspended_with_its_creators_rights(node):
     until(lambda: not suspensions(api))
 
 
-def test_n32_a_reload_with_topic_access_rules_suspends_a_topic_rule(node):
+def test_a_reload_with_topic_access_rules_suspends_a_topic_rule(node):
     own = node()
     user(own.api()).put("ingest-rules/%2F/r", {"collection": "docs", "topic": "t"})
     own.mqtt().publish("t", b"1", 1)
@@ -250,7 +250,7 @@ def test_n32_a_reload_with_topic_access_rules_suspends_a_topic_rule(node):
     assert values(own, "docs") == [1]
 
 
-def test_n30_n32_in_a_cluster():
+def test_the_rule_of_a_deleted_user_stays_suspended_after_a_failover():
     def ask(method, route, body=None, vhost="/"):
         return until(lambda: (answer := cluster.leader(vhost).api().request(method, route, body)).status != 503
                      and answer)
@@ -272,7 +272,7 @@ def test_n30_n32_in_a_cluster():
         assert "only in case" in ask("POST", "definitions", {"ingest_rules": [rule]}).json["reason"]
 
 
-def test_n29_a_capture_needs_and_follows_topic_permissions(node):
+def test_a_capture_needs_and_follows_topic_permissions(node):
     api, target = node().api(), "exchanges/%2F/amq.topic/capture"
     ada, limit = user(api), {"exchange": "amq.topic", "write": ".*", "read": r"^pub\."}
     api.put("topic-permissions/%2F/ada", limit)
@@ -289,7 +289,7 @@ def test_n29_a_capture_needs_and_follows_topic_permissions(node):
     until(lambda: not suspensions(api))
 
 
-def test_n29_a_policy_redirects_only_messages_that_its_user_may_read(node):
+def test_a_policy_redirects_only_messages_that_its_user_may_read(node):
     api = node().api()
     ada = user(api, **dict.fromkeys(ALL, r"^(ada\.|amq\.topic$)"))
     api.put("exchanges/%2F/ada.topics", {"type": "topic"})
@@ -317,7 +317,7 @@ def test_n29_a_policy_redirects_only_messages_that_its_user_may_read(node):
     operator.put("policies/%2F/p", {"pattern": ".*", "definition": {"dead-letter-exchange": "dlx"}})
 
 
-def test_n33_the_brokers_state_has_only_messages_that_the_user_may_read(node):
+def test_the_brokers_state_has_only_messages_that_the_user_may_read(node):
     own = node()
     api = own.api()
     for queue in "billing", "open":
@@ -347,7 +347,7 @@ def test_n33_the_brokers_state_has_only_messages_that_the_user_may_read(node):
     assert len(find(own, "_amqp", filter={"_kind": "qmsg"})) == 2
 
 
-def test_n30_no_rule_names_a_collection_in_another_case(node):
+def test_no_rule_names_a_collection_in_another_case(node):
     own = node()
     put_rule(own, "docs", topic="t")
     own.api().delete("ingest-rules/%2F/docs")
@@ -367,7 +367,7 @@ def cpu_ticks(server):
 
 
 @pytest.mark.parametrize("kind", ["rule", "shovel"])
-def test_n31_one_more_definition_costs_about_the_same_among_many(node, kind):
+def test_one_more_definition_costs_about_the_same_among_many(node, kind):
     own = node()
     api = own.api()
 

@@ -20,7 +20,7 @@ def gzip_batch(count, size, data):
     return struct.pack(">BHI", 0x90, count, size) + sized(data)
 
 
-def test_p4_an_empty_filter_value_counts_as_none(client, conn, stream):
+def test_an_empty_filter_value_counts_as_none(client, conn, stream):
     put(conn, stream, b"0", props={"headers": {"x-stream-filter-value": ""}})
     client.send(rawstream.PUBLISH, struct.pack(">BIQ", 0, 1, 1) + string("") + entry(b"1"), 2)
     assert client.outcomes() == {1: OK}
@@ -33,7 +33,7 @@ def test_p4_an_empty_filter_value_counts_as_none(client, conn, stream):
     assert take(conn, consume(conn, stream, "first", filter="apple"), 1) == [(3, b"3")]
 
 
-def test_p5_messages_that_are_apart_have_their_own_time(client, stream):
+def test_messages_that_are_apart_have_their_own_time(client, stream):
     client.publish([b"0"])
     time.sleep(0.15)  # The pause is the input: it must exceed the span of a chunk.
     client.publish([b"1"])
@@ -43,7 +43,7 @@ def test_p5_messages_that_are_apart_have_their_own_time(client, stream):
     assert client.resolve(stream, rawstream.at_time(second.time_ms)) == 1
 
 
-def test_p7_a_refused_id_is_never_confirmed_as_a_duplicate(clients, stream):
+def test_a_refused_id_is_never_confirmed_as_a_duplicate(clients, stream):
     client = clients()
     client.declare_publisher(stream, "billing")
 
@@ -64,12 +64,12 @@ def test_p7_a_refused_id_is_never_confirmed_as_a_duplicate(clients, stream):
     assert client.read_all(stream) == in_place(4)
 
 
-def test_p7_a_batch_may_have_20_mb_uncompressed(client, conn, stream):
+def test_a_batch_may_have_20_mb_uncompressed(client, conn, stream):
     assert client.publish_entries({1: sub_batch([bytes(100_000)] * 200 + [b"200"])}) == {OK}
     assert take(conn, consume(conn, stream, 200), 1) == in_place(200, 201)
 
 
-def test_p12_every_gzip_member_of_a_batch_is_read(client, conn, stream):
+def test_every_gzip_member_of_a_batch_is_read(client, conn, stream):
     records = [entry(body) for body in numbered(2)]
     members = b"".join(map(gzip.compress, records))
     assert client.publish_entries({1: gzip_batch(2, sum(map(len, records)), members)}) == {OK}
@@ -85,7 +85,7 @@ def log_in(place, platform):
     return client
 
 
-def test_g11_a_publish_frame_may_exceed_the_negotiated_size(client, stream):
+def test_a_publish_frame_may_exceed_the_negotiated_size(client, stream):
     place = client.sock.getpeername()
     large = log_in(place, "Python")
     large.call(rawstream.OPEN, string("/"))

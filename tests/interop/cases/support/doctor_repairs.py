@@ -154,7 +154,7 @@ def shop(run: Repair) -> list[str]:
 
 
 @clears("silent_loss")
-def a2_a_renamed_key_is_bound_to_every_queue(run: Repair) -> None:
+def a_renamed_key_is_bound_to_every_queue(run: Repair) -> None:
     queues, finding = shop(run), run.finding("silent_loss")
     assert re.findall(r"'(\w+)'[,)]", finding["fix"]) == queues, finding
     for queue in queues:
@@ -180,7 +180,7 @@ def a_hostile_key_is_bound(run: Repair) -> None:
 
 
 @clears("captured_messages")
-def a2_capture_bind_and_replay(run: Repair) -> None:
+def captured_messages_are_replayed_after_binding(run: Repair) -> None:
     """With the console's requests."""
     queues = shop(run)
     run.api.put(path("exchanges", run.vhost, "orders", "capture"))
@@ -198,7 +198,7 @@ def a2_capture_bind_and_replay(run: Repair) -> None:
 
 
 @clears("dead_letter_backlog")
-def a1_dead_letters_are_explained_and_replayed(run: Repair) -> None:
+def dead_letters_are_explained_and_replayed(run: Repair) -> None:
     run.channel.exchange_declare("payments.dlx", "fanout")
     run.queue("payments.dead", "payments.dlx")
     run.queue("payments", dead_letter_exchange="payments.dlx")
