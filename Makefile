@@ -1,154 +1,199 @@
-# `make run` builds and starts a broker. `make check` is the quick check, and `make test` is what CI runs.
-BIN := target/release/menzil
-QUICK := target/quick/menzil
+# `make help` lists the targets that have a description after ##.
+TARGET := $(or $(CARGO_TARGET_DIR),target)
+DEBUG := $(TARGET)/debug/menzil
+QUICK := $(TARGET)/quick/menzil
+BIN := $(TARGET)/release/menzil
 
 # Nothing stays in memory and everything on disk is small, so that small tests reach the code for large backlogs.
 TINY_SETTINGS := body_cache_bytes=0;index_page_entries=4;index_bytes_max=0;segment_bytes=65536
 TINY := $(addprefix --again ,$(subst ;, ,$(TINY_SETTINGS)))
 
-# Wire-level suites that run at once. Most of their time is spent waiting.
+# Wire suites that run at once. Most of their time is spent waiting.
 JOBS ?= 5
 WIRE := tests/interop/run --broker menzil --jobs $(JOBS)
+# `make soak` runs 100 rounds of each kill loop, and all of the clients' tests over TLS.
+SHORT_WIRE := SHORT_TESTS=1 MQTT_KILL9_ROUNDS=10 INGEST_KILL9_ROUNDS=5 $(WIRE)
 
-# Every debug build selects the same packages, features and profile, so that cargo compiles them once.
-export CARGO_PROFILE_DEV_DEBUG ?= 0
+# Every debug build selects the same packages and features, so that cargo compiles them once.
 TEST := cargo test --workspace --all-features --locked
+# `make soak` runs each property test's own number of cases with a random seed.
+SHORT_TEST := PROPTEST_CASES=32 PROPTEST_RNG_SEED=1 $(TEST) --no-fail-fast
 
-.PHONY: run quick build dist deb check test lint lint-python unit debug wire interop instructions conformance backends docs
-.PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-backends soak-tiny soak-client soak-console bench-cluster bench-failover bench-streams bench-amqp1 bench-stomp bench-shovel bench-series cluster
+.PHONY: run cluster quick build lto dist deb help test test-all check wire debug test-build test-clients
+.PHONY: unit wire-ordinary lint lint-python unit-system wire-system backends instructions conformance docs console-check console-test interop
+.PHONY: soak soak-random soak-tiny soak-tests soak-backends soak-console soak-client differential
+.PHONY: bench bench-streams bench-client bench-cluster bench-amqp1 bench-series bench-shovel bench-stomp bench-failover bench-documents
 
-run: quick
+## Build and run
+
+run: quick ## Build and start a broker
 	$(QUICK) server
 
-# Three nodes on loopback, with their data in ./cluster-data.
-cluster: quick
+cluster: quick ## Start three nodes on loopback, with their data in ./cluster-data
 	scripts/local-cluster $(QUICK)
 
-# With `nice`, because `make test` runs the Rust tests beside it.
-quick:
+# With `nice`, because `make test-all` runs tests beside it.
+quick: ## Build target/quick/menzil, in which only the path of a message is optimised
+	@scripts/prerequisites build
 	nice -n 10 cargo build --profile quick --locked -p menzil
 
-build:
+build: ## Build target/release/menzil, as `cargo install` does
+	@scripts/prerequisites build
 	cargo build --release --locked -p menzil
 
-# Every package of a release, in target/dist. PLATFORMS=host, or a name such as linux-aarch64, builds for one platform.
+lto: ## Build target/lto/menzil, for benchmarks and profiling
+	@scripts/prerequisites build
+	cargo build --profile lto --locked -p menzil
+
+# PLATFORMS=host, or a name such as linux-aarch64, builds for one platform.
 # PGO= leaves out profile-guided optimisation, which compiles this machine's platform twice.
 PGO ?= --pgo
-dist:
+dist: ## Build every package of a release in target/dist
 	packaging/compile $(PGO) $(PLATFORMS)
 	packaging/pack $(PLATFORMS)
 
-deb:
+deb: ## Build this machine's Debian package in target/debian
 	packaging/compile host
-	packaging/pack host --format deb --output $(or $(CARGO_TARGET_DIR),target)/debian
+	packaging/pack host --format deb --output $(TARGET)/debian
 
-check:
-	scripts/prerequisites check
-	scripts/stages lint-python lint unit
+help: ## Show this list
+	@awk -F ':.*## ' '/^## / { print gap substr($$0, 4); gap = "\n" } /^[a-z].*:.*## / { printf "  %-16s %s\n", $$1, $$2 }' Makefile
 
-# The stages of the two builds run side by side. `lint` takes the processor time that the others leave,
-# above all `interop`, which mostly waits.
-test:
-	scripts/prerequisites test
-	CARGO_INCREMENTAL=0 scripts/stages lint-python quick instructions conformance docs console-check interop console-test \
-	  + unit backends lint
+## Test
 
-lint:
-	nice -n 19 scripts/lint
+test: ## Run the Rust tests and the ordinary wire suites, without root
+	@scripts/prerequisites test
+	@scripts/stages test-build + test-clients then wire-ordinary + unit
+	@echo 'To run the linters and the system suites too, run `make test-all` as root.'
 
-lint-python:
-	scripts/lint-python
+# `quick` and `lint` take the processor time that the tests beside them leave.
+test-all: ## Run `make test`, the linters and the system suites, as root; CI runs this
+	@scripts/prerequisites test-all
+	@scripts/stages test + quick lint-python \
+	  then wire-system console-test + unit-system backends lint + console-check instructions conformance docs
 
-# `make soak` runs every seed, and each property test's own number of cases with a random seed.
-unit:
-	python3 tests/interop/install.py mqtt-sequences
-	SHORT_TESTS=1 PROPTEST_CASES=32 PROPTEST_RNG_SEED=1 $(TEST) --no-fail-fast
+check: ## Run the linters and the Rust tests
+	@scripts/prerequisites check
+	@scripts/stages lint-python lint unit
 
-debug:
+wire: debug ## Rebuild, and run one wire suite (ONLY=cases-NAME) or one subject (ONLY=mqtt/)
+	$(SHORT_WIRE) --binary $(DEBUG) --only $(or $(ONLY),$(error name a suite with ONLY=cases-NAME; `tests/interop/run --list` shows them))
+
+debug: ## Build target/debug/menzil, which the tests use
 	$(TEST) --test explain --no-run
 
-# The edit loop: `make wire ONLY=cases-NAME` rebuilds the debug binary and runs those suites.
-wire: debug
-	$(WIRE) --binary target/debug/menzil --only $(ONLY)
+test-build:
+	$(TEST) --no-run
 
-# `make soak` runs 100 rounds of each kill loop, and all of the clients' tests over TLS.
-interop: quick
-	SHORT_TESTS=1 MQTT_KILL9_ROUNDS=10 INGEST_KILL9_ROUNDS=5 $(WIRE) --binary $(QUICK)
+test-clients:
+	python3 tests/interop/install.py python
 
-instructions: quick
-	scripts/instructions --build quick
+## Stages of `make test`
 
-conformance: quick
+unit: ## The Rust tests
+	$(SHORT_TEST) --quiet
+
+wire-ordinary: debug ## The wire suites in tests/interop/suites/ordinary
+	$(SHORT_WIRE) --binary $(DEBUG) --tier ordinary --skips none
+
+## Further stages of `make test-all`
+
+lint: ## Formatting, Clippy, crate layers and licences
+	nice -n 19 scripts/lint
+
+lint-python: ## ruff and mypy
+	scripts/lint-python
+
+unit-system: ## The Rust tests that need PostgreSQL or downloaded data
+	python3 tests/interop/install.py mqtt-sequences
+	$(SHORT_TEST) --quiet --tests -- --ignored system::
+
+wire-system: quick ## All other wire suites
+	$(SHORT_WIRE) --binary $(QUICK) --tier system
+
+interop: wire-ordinary wire-system
+
+# Only the debug binary has the optional features. `make soak` runs the test that takes minutes.
+LONG_BACKEND_TEST := test_a_stop_waits_as_long_as_virtual_hosts_move
+backends: debug ## LDAP and HTTP authentication, and OTLP
+	PYTEST_ADDOPTS="-k 'not $(LONG_BACKEND_TEST)'" \
+	  $(WIRE) --binary $(DEBUG) --skips none --only cases-auth_backends cases-log cases-expired_cas \
+	  cases-backend_waits cases-shared_queue_access cases-trace_owners
+
+instructions: quick ## Instructions per message, against the baseline
+	scripts/instructions --build quick --binary $(QUICK)
+
+conformance: quick ## Eclipse Mosquitto's packet sequences
 	tests/conformance/sequences --binary $(QUICK)
 
-docs: quick
+docs: quick ## The manual's links and examples
 	scripts/check-docs links
 	scripts/check-docs examples --binary $(QUICK)
 
-console-check: quick
+console-check: quick ## The console's linters, and that its bundle is current
 	scripts/console check $(QUICK)
 
-console-test: quick
+console-test: quick ## The console in a browser
 	JOBS=3 scripts/console test $(QUICK) --grep-invert @soak
 
-# The optional features, which only the debug binary has. `make soak` runs the test that takes minutes.
-LONG_BACKEND_TEST := test_a_stop_waits_as_long_as_virtual_hosts_move
-backends: debug
-	PYTEST_ADDOPTS="-k 'not $(LONG_BACKEND_TEST)'" \
-	  $(WIRE) --binary target/debug/menzil --skips none --only cases-auth_backends cases-log cases-expired_cas \
-	  cases-backend_waits cases-shared_queue_access cases-trace_owners
+## Long tests
+
+soak: ## Run the six stages below, as root
+	@scripts/prerequisites soak
+	@scripts/stages soak-random soak-tiny soak-tests soak-console soak-client soak-backends
+
+soak-random: ## Random seeds, fuzzing and long kill loops
+	scripts/soak
+
+soak-tiny: build ## The wire suites with tiny storage settings
+	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
+	$(WIRE) --binary $(BIN) $(TINY)
+
+soak-tests: build ## The full-size tests in tests/soak
+	scripts/instructions --build release --binary $(BIN)
+	scripts/soak-tests $(BIN)
+
+soak-console: build ## The console's long tests
+	scripts/console test $(BIN) --grep @soak
+
+soak-client: ## The client library against RabbitMQ
+	CLIENT_BROKER=rabbitmq $(TEST) --test client -- --test-threads=2
+
+soak-backends: debug ## A stop that moves many virtual hosts
+	$(WIRE) --binary $(DEBUG) --skips none --only cases-backend_waits --test $(LONG_BACKEND_TEST)
+
+differential: build ## Compare the answers with those of RabbitMQ and mosquitto
+	scripts/differential
+	tests/differential/mqtt/differential --binary $(BIN)
+	tests/differential/stomp/differential --binary $(BIN)
+
+## Benchmarks
 
 # OTHER names running brokers to compare with, such as OTHER='LavinMQ=amqp://localhost:5673'.
 # BEFORE is a commit or a binary. The cluster comes last, because a missed target fails it.
 BEFORE ?= 9576dd49
-bench: build
+bench: lto ## Measure Menzil and its peers, and rewrite the figures in the manual
 	scripts/bench --before $(BEFORE) $(foreach broker,$(OTHER),--other '$(broker)')
 	$(MAKE) bench-documents bench-amqp1 bench-stomp bench-shovel bench-series
 	$(MAKE) bench-cluster
 
-bench-streams: build
+bench-streams: lto ## Streams
 	scripts/bench streams --before $(BEFORE)
 
-bench-client: quick
+bench-client: quick ## The client library
 	scripts/bench client
 
-bench-cluster bench-amqp1 bench-series bench-shovel bench-stomp: build
-	scripts/bench $(@:bench-%=%) --write
-
-bench-failover: build
+bench-failover: lto ## Changes of leader
 	scripts/bench failover
 
-bench-documents:
-	cargo build --release --locked -p menzil -p menzil-documents --bins --example bare_insert
-	scripts/bench documents --build release --write
+bench-documents: ## Collections
+	cargo build --profile lto --locked -p menzil -p menzil-documents --bins --example bare_insert
+	scripts/bench documents --build lto --write
 
-soak:
-	scripts/prerequisites test
-	scripts/stages soak-random soak-tiny soak-tests soak-console soak-client soak-backends
-
-soak-random:
-	scripts/soak
-
-soak-tiny: build
-	MENZIL_TEST_SETTINGS="$(TINY_SETTINGS)" $(TEST) --test process
-	$(WIRE) --binary $(BIN) $(TINY)
-
-soak-tests: build
-	scripts/instructions --build release
-	scripts/soak-tests $(BIN)
-
-soak-backends: debug
-	$(WIRE) --binary target/debug/menzil --skips none --only cases-backend_waits --test $(LONG_BACKEND_TEST)
-
-soak-console: build
-	scripts/console test $(BIN) --grep @soak
-
-# The client library's tests, against RabbitMQ instead of Menzil.
-soak-client:
-	CLIENT_BROKER=rabbitmq $(TEST) --test client -- --test-threads=2
-
-differential: build
-	scripts/differential
-	tests/differential/mqtt/differential --binary $(BIN)
-	tests/differential/stomp/differential --binary $(BIN)
+bench-cluster: ## A cluster
+bench-amqp1: ## AMQP 1.0
+bench-series: ## Series
+bench-shovel: ## Shovels
+bench-stomp: ## STOMP
+bench-cluster bench-amqp1 bench-series bench-shovel bench-stomp: lto
+	scripts/bench $(@:bench-%=%) --write

@@ -42,6 +42,12 @@ def _quiet(command, what, **options):
     return done.stdout
 
 
+def _system_only(what):
+    """Fails an ordinary suite also on a machine that has the program."""
+    if os.environ.get("INTEROP_TIER") == "ordinary":
+        raise Missing(f"`make test` must not need {what}: move the test to a suite that is not in suites/ordinary")
+
+
 def _once(name, *sources):
     """(stamp path, digest, whether the step is still to be done)."""
     digest = hashlib.sha256(b"".join(pathlib.Path(source).read_bytes() for source in sources)).hexdigest()
@@ -69,7 +75,8 @@ def python(name="venv", requirements=HERE / "requirements.txt"):
         if needed:
             shutil.rmtree(venv, ignore_errors=True)
             _quiet([sys.executable, "-m", "venv", venv], "a Python venv")
-            _quiet([venv / "bin" / "pip", "install", "-q", "--disable-pip-version-check", "-r", requirements],
+            _quiet([venv / "bin" / "pip", "install", "-q", "--disable-pip-version-check", "--no-cache-dir",
+                    "--no-compile", "-r", requirements],
                    f"the Python packages of {requirements.name}")
             stamp.write_text(digest)
     return venv / "bin" / "python"
@@ -121,6 +128,7 @@ def crate(name, version):
 
 def npm(name="npm", source=HERE / "scripts" / "node"):
     """The folder whose node_modules holds pinned packages; by default the Node clients."""
+    _system_only("Node.js")
     folder = STORE / name
     if not shutil.which("npm"):
         raise Missing("npm is not installed (Debian package npm or nodejs)")
@@ -137,6 +145,7 @@ def npm(name="npm", source=HERE / "scripts" / "node"):
 
 def unpacked(*packages):
     """The root of Debian packages that are unpacked and not installed, for that would start a server."""
+    _system_only(packages[0])
     folder, what = STORE / packages[0], f"Debian package {packages[0]}"
     with _Lock(), tempfile.TemporaryDirectory(dir=STORE) as scratch:
         if not folder.exists():
@@ -151,6 +160,7 @@ def unpacked(*packages):
 
 def promtool():
     """The machine's or Debian's, where it has a package of its own since Debian 13."""
+    _system_only("promtool")
     found = shutil.which("promtool") or next(STORE.glob("*/usr/bin/promtool"), None)
     try:
         return found or unpacked("promtool") / "usr/bin/promtool"
@@ -196,6 +206,7 @@ def mqtt_sequences():
 
 def conda(package, version):
     """The prefix of a conda-forge package, installed with micromamba."""
+    _system_only(package)
     prefix, stamp = STORE / "conda" / f"{package}-{version}", STORE / f"{package}-{version}.stamp"
     with _Lock():
         if not stamp.exists():
@@ -218,6 +229,8 @@ def _mirror(what):
 
 def debian(*needs):
     """Debian packages by (a file or program that proves it is there, package)."""
+    for _, package in needs:
+        _system_only(package)
     absent = [package for proof, package in needs
               if not (os.path.exists(proof) if proof.startswith("/") else shutil.which(proof))]
     if not absent:
@@ -234,6 +247,7 @@ def debian(*needs):
 
 def postgresql():
     """The directory with the programs of Debian's PostgreSQL server. Installing it creates no cluster."""
+    _system_only("PostgreSQL")
     versions = pathlib.Path("/usr/lib/postgresql")
     if not any(versions.glob("*/bin/initdb")):
         debian(("pg_createcluster", "postgresql-common"))

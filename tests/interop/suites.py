@@ -15,6 +15,7 @@ import time
 import broker as brokers
 import client_tls
 import install
+import tiers
 
 HERE = pathlib.Path(__file__).resolve().parent
 # conn_refused is left out: it asks no broker anything.
@@ -38,6 +39,8 @@ class Suite:
 
     def __init__(self, name, seconds):
         self.name, self.seconds = name, seconds
+        self.subject = None
+        self.cpu_seconds = 0.0
 
     def prepare(self):
         """Installs what is needed; raises install.Missing."""
@@ -52,7 +55,8 @@ class Suite:
         environment = dict(os.environ, AMQP_URL=broker.uri, AMQP_ADDR=broker.uri, AMQP_HOST=broker.host,
                            AMQP_PORT=str(broker.port), AMQP_USER=broker.user, AMQP_PASSWORD=broker.password,
                            RABBITMQ_HOST=broker.host, RABBITMQ_5672_TCP=str(broker.port), INTEROP_BROKER=broker.name,
-                           PYTHONPATH=str(HERE), PYTHONDONTWRITEBYTECODE="1", PYTHONUNBUFFERED="1")
+                           PYTHONPATH=str(HERE), PYTHONPYCACHEPREFIX=str(install.STORE / "pycache"), PYTHONUNBUFFERED="1")
+        environment.pop("PYTHONDONTWRITEBYTECODE", None)
         environment.pop("MENZIL_CONTROL", None)
         if broker.can_kill:
             environment["MENZIL_CONTROL"] = str(server.path)
@@ -73,7 +77,7 @@ class Suite:
             deadline = time.monotonic() + self.seconds
             try:
                 while (code := process.poll()) is None and time.monotonic() < deadline and not INTERRUPTED.wait(0.05):
-                    pass
+                    self.cpu_seconds = tiers.cpu_seconds(process.pid)
             finally:
                 brokers.end_group(process, signal.SIGKILL, 10)
             output.seek(0)
@@ -189,9 +193,9 @@ class CargoSuite(Suite):
 PROGRAMS = [
     ("faketime", "faketime", "faketime"),
     ("mosquitto_pub", "mosquitto-clients", "mosquitto_[ps]ub"),
-    ("openssl", "openssl", "openssl"),
+    ("openssl", "openssl", r"openssl|support\.authorities"),
     ("redis-cli", "redis-tools", "redis-cli"),
-    ("strace", "strace", r"strace|\.fault\b|killed_behind_a_slow_disk"),
+    ("strace", "strace", r"strace|\.fault\b|killed_behind_a_slow_disk|\bslow_disk\b"),
 ]
 
 
@@ -213,6 +217,8 @@ def all_suites(with_rust=False, whole=False):
     found = [PytestSuite(f"cases-{path.stem.removeprefix('test_')}", 900, [path.relative_to(HERE)], listed=False,
                          needs=needs_of(path))
              for path in sorted((HERE / "cases").rglob("test_*.py"))]
+    for suite in found:
+        suite.subject = f"{suite.arguments[0].parent.name}/"
     found += [ScriptSuite(path, [], 180, ["python"]) for path in sorted(scripts.glob("demo_*.py"))]
     php = (("php", "php-cli"), ("/usr/share/php/PhpAmqpLib/autoload.php", "php-amqplib"))
     bunny = (("ruby", "ruby"), ("/usr/lib/ruby/vendor_ruby/bunny.rb", "ruby-bunny"))

@@ -22,7 +22,7 @@ SHARED_VARIABLES = re.compile(r"AMQP_(PORT|URL)|(MQTT|MQTT_WS|HTTP)_PORT|INTEROP
 
 
 def uses_shared_broker(item):
-    if item.path.parent.name != "cases":
+    if "cases" not in item.path.parts[-3:-1]:
         return True
     return bool(SHARED_FIXTURES.intersection(item.fixturenames) or SHARED_VARIABLES.search(item.path.read_text()))
 

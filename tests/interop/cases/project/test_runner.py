@@ -1,9 +1,11 @@
 """The test runners fail when a permission or a data set is missing."""
 
 import os
+import shutil
 import subprocess
 import sys
 
+import pytest
 import install
 from command_line import binary
 
@@ -32,3 +34,37 @@ def test_a_run_in_which_nothing_passed_fails():
 def test_the_packet_sequences_fail_without_their_data(tmp_path):
     done = run("conformance/sequences", MENZIL_TEST_SEQUENCES=str(tmp_path))
     assert done.returncode == 1 and "0 sequences" in done.stdout
+
+
+def test_every_file_of_cases_is_a_suite_of_exactly_one_tier():
+    listed = [name for tier in ("ordinary", "system")
+              for name in run("interop/run", "--list", "--tier", tier).stdout.split()]
+    files = (install.HERE / "cases").rglob("test_*.py")
+    assert sorted(listed) == sorted(set(run("interop/run", "--list").stdout.split()))
+    assert {path.stem.replace("test_", "cases-", 1) for path in files} < set(listed)
+
+
+def test_an_ordinary_suite_may_not_ask_for_a_package_even_if_it_is_installed(monkeypatch):
+    monkeypatch.setenv("INTEROP_TIER", "ordinary")
+    with pytest.raises(install.Missing, match="must not need bash"):
+        install.debian(("bash", "bash"))
+
+
+def test_missing_tools_are_named_with_their_commands(tmp_path):
+    for program in "bash", "cut", "dirname", "sed":
+        (tmp_path / program).symlink_to(shutil.which(program))
+    done = subprocess.run([install.ROOT / "scripts/prerequisites", "test"], env={"PATH": str(tmp_path)},
+                          capture_output=True, text=True)
+    assert done.returncode == 1 and "rustup default" in done.stderr
+    assert "apt-get install build-essential python3 python3-venv" in done.stderr
+
+
+@pytest.mark.parametrize("failing", ["first", "beside", "last", "none"])
+def test_all_stages_run_and_any_failure_fails_the_whole(tmp_path, failing):
+    (tmp_path / "scripts").mkdir()
+    stages = shutil.copy(install.ROOT / "scripts/stages", tmp_path / "scripts")
+    (tmp_path / "Makefile").write_text(
+        f"first beside last:\n\t@echo '2 passed, 0 failed, 1 skipped'\n\t@test $@ != {failing}\n")
+    done = subprocess.run([stages, "first", "+", "beside", "then", "last"], capture_output=True, text=True)
+    assert (done.returncode == 0) == (failing == "none")
+    assert done.stdout.endswith("Wire tests: 6 passed, 0 failed, 3 skipped\n")

@@ -1,13 +1,11 @@
-"""The Redis bus, with redis-cli, redis-py, paho-mqtt and raw sockets."""
+"""The Redis bus, with redis-py, paho-mqtt and raw sockets."""
 
-import subprocess
 
 import paho.mqtt.client as paho
 import pytest
 import redis
 
 from conftest import get_all
-from mqtt_fixtures import durable
 from mqtt_node import node  # noqa: F401
 from rawresp import Client, Error, Push, request
 from support.revocation import restore, revoke
@@ -15,7 +13,8 @@ from test_blocked_publishers import alarm, metric
 from test_catalog import add_ada
 from test_mqtt_access import OF_GUEST, rule
 from test_mqtt_paho import Client as Paho
-from tls_fixtures import ANY_PORT, pki  # noqa: F401
+from tls_fixtures import ANY_PORT
+from support.redis_bus import bus, connect, transact  # noqa: F401
 
 # Requests, and the bytes that Redis 7.0 answers them with.
 DIALOGUES = [
@@ -59,18 +58,6 @@ GLOBS = [
     ("plain", ["plain"], ["plain/x"]),
     ("*a" * 12 + "b", ["a" * 12 + "b"], ["a" * 5000]),
 ]
-
-
-@pytest.fixture
-def bus(node):
-    return lambda file="", **settings: node(file, resp=ANY_PORT, **settings)
-
-
-def connect(menzil, user=None, password="pw"):
-    client = Client(menzil.place("resp"))
-    if user:
-        assert client.call("AUTH", user, password) == "OK"
-    return client
 
 
 def fails(reply, start):
@@ -148,25 +135,6 @@ def test_redis_py_exchanges_messages_with_mqtt_and_amqp(bus, protocol):
     device.close()
 
 
-@pytest.mark.parametrize("version", ["-2", "-3"])
-def test_redis_cli_subscribes_and_publishes(bus, version):
-    host, port = bus().place("resp")
-    cli = ["redis-cli", "-h", host, "-p", str(port), version]
-    with subprocess.Popen([*cli, "SUBSCRIBE", "a/b"], stdout=subprocess.PIPE, text=True) as subscriber:
-        try:
-            assert [subscriber.stdout.readline() for _ in range(3)] == ["subscribe\n", "a/b\n", "1\n"]
-            login = ["--user", "guest", "--pass", "guest", "--no-auth-warning"]
-            assert subprocess.check_output([*cli, *login, "PUBLISH", "a/b", "hi"], text=True, timeout=60) == "1\n"
-            assert [subscriber.stdout.readline() for _ in range(3)] == ["message\n", "a/b\n", "hi\n"]
-        finally:
-            subscriber.kill()
-
-
-def test_redis_py_connects_with_tls(node, pki):
-    menzil = node(resp_tls=ANY_PORT, **pki.settings)
-    assert redis.Redis("localhost", menzil.place("resp-tls")[1], ssl=True, ssl_ca_certs=str(pki.ca)).ping()
-
-
 def test_only_resp3_allows_other_commands_while_subscribed(bus):
     client = connect(bus())
     client.call("SUBSCRIBE", "a")
@@ -195,26 +163,6 @@ def test_subscriptions_that_share_a_filter_end_separately(bus):
         subscriber.call("PUNSUBSCRIBE", ended)
         patterns.remove(ended)
     assert publisher.call("PUBLISH", "a/b", "x") == 0
-
-
-def test_the_reply_to_publish_waits_for_the_journal_and_keeps_its_place(bus):
-    menzil = bus()
-    session = menzil.mqtt("offline", **durable(5))
-    session.subscribe(("kept", 1))
-    session.disconnect()
-    client = connect(menzil)
-    with menzil.killed_behind_a_slow_disk():
-        client.sock.sendall(b"PUBLISH kept 1\r\nPUBLISH nowhere 2\r\nPING\r\nPUBLISH kept 3\r\nQUIT\r\n")
-        assert [client.read() for _ in range(5)] == [1, 0, "PONG", 1, "OK"]
-    assert [one["client_id"] for one in menzil.api().get("mqtt/sessions")] == ["offline"]
-    assert menzil.mqtt("offline", **durable(5)).payloads(2) == [b"1", b"3"]
-
-
-def transact(client, *commands):
-    """The replies to the commands, and the reply to EXEC."""
-    client.sock.sendall(b"".join(request(*words) for words in (["MULTI"], *commands, ["EXEC"])))
-    assert client.read() == "OK"
-    return [client.read() for _ in commands], client.read()
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -259,22 +207,6 @@ def test_exec_checks_permissions_again(bus):
     menzil.api().put("topic-permissions/%2F/ada", {"exchange": "amq.topic", "write": "^open", "read": ".*"})
     assert fails(client.call("EXEC"), "EXECABORT Transaction discarded because of: NOPERM")
     assert watcher.until_pong() == []
-
-
-def test_exec_waits_for_the_journal_and_pushes_follow_its_array(bus):
-    menzil = bus()
-    session = menzil.mqtt("offline", **durable(5))
-    session.subscribe(("kept", 1))
-    session.disconnect()
-    client = connect(menzil)
-    client.call("HELLO", "3")
-    client.call("SUBSCRIBE", "kept", "own")
-    client.read()
-    with menzil.killed_behind_a_slow_disk():
-        commands = ["PUBLISH", "own", "0"], ["PUBLISH", "kept", "1"], ["PING"], ["PUBLISH", "kept", "2"]
-        assert transact(client, *commands)[1] == [1, 2, "PONG", 2]
-        assert [client.read()[2] for _ in range(3)] == [b"0", b"1", b"2"]
-    assert menzil.mqtt("offline", **durable(5)).payloads(2) == [b"1", b"2"]
 
 
 def test_an_alarm_delays_the_whole_transaction(bus, until):
