@@ -9,7 +9,7 @@
 use menzil_mqtt::codec::{Decoded, ReasonCode, Rules, Version, Violation, decode, decode_connect};
 use serde_json::Value;
 
-use crate::sequence_files;
+use super::sequence_files;
 
 /// The result of decoding the client's bytes in one sequence.
 #[derive(Debug, PartialEq)]
@@ -152,6 +152,7 @@ const NEEDS_SESSION: &[&str] = &[
 ];
 
 #[test]
+#[ignore = "needs Mosquitto's packet sequences; `make test-all` runs it"]
 fn codec_accepts_or_rejects_each_sequence_as_expected() {
     let (mut count, mut refused, mut rest, mut wrong) = (0, 0, Vec::new(), Vec::new());
     for file in sequence_files::all() {

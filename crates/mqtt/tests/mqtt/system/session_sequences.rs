@@ -7,8 +7,8 @@ use std::sync::Arc;
 use menzil_mqtt::MqttConfig;
 use serde_json::Value;
 
+use super::sequence_files::{self, missing_byte};
 use crate::broker::Broker;
-use crate::sequence_files::{self, missing_byte};
 
 fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b' ').collect();
@@ -179,6 +179,7 @@ fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "needs Mosquitto's packet sequences; `make test-all` runs it"]
 fn session_matches_mosquitto_on_all_sequences() {
     let (mut played, mut wrong) = (0, Vec::new());
     for file in sequence_files::all() {
