@@ -2,10 +2,10 @@
 
 use menzil_documents::document::{DOCUMENT_BYTES_MAX, Row, Source};
 use menzil_documents::query::create_index;
-use menzil_documents::sink::{Retention, Sink};
+use menzil_documents::sink::{Retention, Sink, Store};
 use serde_json::{Value, json};
 
-use crate::stores::{append, name, on_both, stored};
+use crate::stores::{append, name, stored, test_on_both_sinks};
 
 /// A payload, and its document without the fields that the broker adds.
 const CASES: &[(&[u8], &str)] = &[
@@ -156,8 +156,8 @@ fn a_payload_that_is_too_large_is_truncated_and_marked() {
     assert_eq!(binary["payload_bytes"], 512 << 20);
 }
 
-#[test]
-fn both_sinks_store_documents_at_the_limits() {
+test_on_both_sinks!(both_sinks_store_documents_at_the_limits);
+fn both_sinks_store_documents_at_the_limits(store: &Store) {
     let mut random = fastrand::Rng::with_seed(18);
     let payloads = [
         // PostgreSQL cannot compress this to fit in a row of an index.
@@ -172,20 +172,22 @@ fn both_sinks_store_documents_at_the_limits() {
         "[1.7976931348623157e308,5e-324]".to_owned(),
         format!("0.{}", "1".repeat(20_000)),
     ];
-    on_both(|store| assert_stored_unchanged(&*store.sink("/"), &payloads));
+    assert_stored_unchanged(&*store.sink("/"), &payloads);
 }
 
-#[test]
-fn both_sinks_store_mutated_payloads() {
+test_on_both_sinks!(both_sinks_store_mutated_payloads);
+fn both_sinks_store_mutated_payloads(store: &Store) {
     let seed = std::env::var("SEED").map_or(18, |seed| seed.parse().unwrap());
-    println!("repeat with: SEED={seed} cargo test -p menzil-documents mutated");
+    println!(
+        "repeat with: SEED={seed} cargo test -p menzil-documents mutated -- --include-ignored"
+    );
     let mut random = fastrand::Rng::with_seed(seed);
     let mut payloads: Vec<_> = CASES.iter().map(|case| case.0.to_vec()).collect();
     payloads.extend((0..10_000).map(|_| mutated(&mut random)));
     for payload in &payloads {
         assert_keeps_meaning(payload);
     }
-    on_both(|store| assert_stored_unchanged(&*store.sink("/"), &payloads));
+    assert_stored_unchanged(&*store.sink("/"), &payloads);
 }
 
 /// Compares the document with what `serde_json` reads, unless a rule changes the payload.

@@ -9,7 +9,7 @@ use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::time;
 use tempfile::TempDir;
 
-use crate::stores::{name, on_both, soon};
+use crate::stores::{name, soon, test_on_both_sinks};
 
 const START: i64 = 1_798_329_600_000;
 const DAY: i64 = 86_400_000;
@@ -114,27 +114,25 @@ fn opened(store: &Store) -> std::sync::Arc<dyn Sink> {
     sink
 }
 
-#[test]
-fn each_reading_counts_once_while_earlier_documents_are_filled_in() {
-    on_both(|store| {
-        let (sink, name, mut fleet) = (opened(store), name("c"), Fleet::new(1));
-        let series = Series::new(sink.database().unwrap(), &name);
-        let (rows, from, to) = fleet.batch(3000);
-        sink.append(&name, &rows, from, to).unwrap();
-        series.configure(&settings()).unwrap();
-        for until in (700..6000).step_by(700) {
-            let (rows, from, to) = fleet.batch(200);
-            series.append(&rows, from, to).unwrap();
-            series.fill(until).unwrap();
-        }
+test_on_both_sinks!(each_reading_counts_once_while_earlier_documents_are_filled_in);
+fn each_reading_counts_once_while_earlier_documents_are_filled_in(store: &Store) {
+    let (sink, name, mut fleet) = (opened(store), name("c"), Fleet::new(1));
+    let series = Series::new(sink.database().unwrap(), &name);
+    let (rows, from, to) = fleet.batch(3000);
+    sink.append(&name, &rows, from, to).unwrap();
+    series.configure(&settings()).unwrap();
+    for until in (700..6000).step_by(700) {
         let (rows, from, to) = fleet.batch(200);
-        let (state, _) = series.append(&rows, from, to).unwrap();
-        assert_eq!(
-            state.counted_id, to.last_id,
-            "counted in the same transaction"
-        );
-        fleet.check(series);
-    });
+        series.append(&rows, from, to).unwrap();
+        series.fill(until).unwrap();
+    }
+    let (rows, from, to) = fleet.batch(200);
+    let (state, _) = series.append(&rows, from, to).unwrap();
+    assert_eq!(
+        state.counted_id, to.last_id,
+        "counted in the same transaction"
+    );
+    fleet.check(series);
 }
 
 #[test]

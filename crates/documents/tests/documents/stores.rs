@@ -21,13 +21,35 @@ use tempfile::TempDir;
 /// PostgreSQL refuses to run as root, so root runs it as this user.
 const NOBODY: u32 = 65534;
 
-/// Runs a test on an empty SQLite store, then on an empty PostgreSQL store.
-pub(crate) fn on_both(test: impl Fn(&Store)) {
+/// Declares the tests `NAME::sqlite` and `NAME::system::postgres`, which call the function `NAME`
+/// with an empty store.
+macro_rules! test_on_both_sinks {
+    ($name:ident) => {
+        mod $name {
+            #[test]
+            fn sqlite() {
+                crate::stores::on_sqlite(super::$name);
+            }
+
+            mod system {
+                #[test]
+                #[ignore = "needs PostgreSQL; `make test-all` runs it"]
+                fn postgres() {
+                    crate::stores::on_postgres(super::super::$name);
+                }
+            }
+        }
+    };
+}
+pub(crate) use test_on_both_sinks;
+
+pub(crate) fn on_sqlite(test: fn(&Store)) {
     let directory = TempDir::new().unwrap();
-    println!("on SQLite");
     test(&Store::sqlite(directory.path()));
+}
+
+pub(crate) fn on_postgres(test: fn(&Store)) {
     let server = Postgres::shared();
-    println!("on PostgreSQL");
     test(&server.store());
 }
 

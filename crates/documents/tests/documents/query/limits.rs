@@ -5,10 +5,11 @@ use std::time::Instant;
 
 use menzil_documents::Error;
 use menzil_documents::query::{Documents, Query, create_index};
+use menzil_documents::sink::Store;
 use serde_json::{Value, json};
 
 use super::{collect, generated, ids, load, parse, rows, stored};
-use crate::stores::{append, name, on_both};
+use crate::stores::{append, name, test_on_both_sinks};
 
 #[track_caller]
 pub(super) fn assert_invalid<T>(result: Result<T, Error>, words: &str) {
@@ -145,8 +146,8 @@ fn the_fields_of_a_group_key_sort_in_the_order_that_they_are_written() {
     assert_eq!(result, [json!({"_id": {"z": 2, "a": 1}})]);
 }
 
-#[test]
-fn any_text_can_be_a_key_or_a_value() {
+test_on_both_sinks!(any_text_can_be_a_key_or_a_value);
+fn any_text_can_be_a_key_or_a_value(store: &Store) {
     let texts = [
         "'",
         "\"",
@@ -169,33 +170,31 @@ fn any_text_can_be_a_key_or_a_value() {
     ];
     let payloads = texts.iter().map(|text| (1, json!({"in": {*text: text}})));
     let rows = rows(payloads);
-    on_both(|store| {
-        let sink = store.sink("/");
-        load(&*sink, "c", &rows);
-        for (id, text) in (1..).zip(texts) {
-            let path = format!("in.{text}");
-            for _with_index in 0..2 {
-                let filter = json!({&path: {"$in": [text, format!("{text}x")]}});
-                let body = json!({"filter": filter, "projection": {"_id": 1}}).to_string();
-                assert_eq!(
-                    ids(&stored(&*sink, "c", "find", &body).unwrap()),
-                    [id],
-                    "{path}"
-                );
-                let body = json!({"filter": {&path: {"$lt": format!("{text}\0")}}}).to_string();
-                assert_eq!(
-                    stored(&*sink, "c", "count", &body).unwrap(),
-                    [json!({"count": 1})]
-                );
-                create_index(&*sink, &name("c"), &path).unwrap();
-            }
+    let sink = store.sink("/");
+    load(&*sink, "c", &rows);
+    for (id, text) in (1..).zip(texts) {
+        let path = format!("in.{text}");
+        for _with_index in 0..2 {
+            let filter = json!({&path: {"$in": [text, format!("{text}x")]}});
+            let body = json!({"filter": filter, "projection": {"_id": 1}}).to_string();
+            assert_eq!(
+                ids(&stored(&*sink, "c", "find", &body).unwrap()),
+                [id],
+                "{path}"
+            );
+            let body = json!({"filter": {&path: {"$lt": format!("{text}\0")}}}).to_string();
+            assert_eq!(
+                stored(&*sink, "c", "count", &body).unwrap(),
+                [json!({"count": 1})]
+            );
+            create_index(&*sink, &name("c"), &path).unwrap();
         }
-        assert_invalid(create_index(&*sink, &name("c"), "a\0"), "NUL");
-    });
+    }
+    assert_invalid(create_index(&*sink, &name("c"), "a\0"), "NUL");
 }
 
-#[test]
-fn an_index_accepts_every_document() {
+test_on_both_sinks!(an_index_accepts_every_document);
+fn an_index_accepts_every_document(store: &Store) {
     let mut rng = fastrand::Rng::with_seed(1);
     let text: String = (0..20_000).map(|_| rng.char('\u{10000}'..)).collect();
     let values = [json!(text), json!([text]), json!({"b": text})].map(|it| it.to_string());
@@ -204,24 +203,22 @@ fn an_index_accepts_every_document() {
         .map(String::as_str)
         .chain(["1e999", "-1e-999", "1e308"]);
     let payloads: Vec<_> = values.map(|value| format!("{{\"a\": {value}}}")).collect();
-    on_both(|store| {
-        let sink = store.sink("/");
-        sink.open_collection(&name("c")).unwrap();
-        assert_eq!(create_index(&*sink, &name("c"), "a"), Ok(true));
-        assert_eq!(create_index(&*sink, &name("c"), "a"), Ok(false));
-        assert_eq!(create_index(&*sink, &name("c"), "_id"), Ok(false));
-        append(&*sink, "c", &payloads);
-        let body = json!({"filter": {"a": text}}).to_string();
-        assert_eq!(ids(&stored(&*sink, "c", "find", &body).unwrap()), [1, 2]);
-        assert!(matches!(
-            stored(&*sink, "other", "count", ""),
-            Err(Error::NotFound(_))
-        ));
-    });
+    let sink = store.sink("/");
+    sink.open_collection(&name("c")).unwrap();
+    assert_eq!(create_index(&*sink, &name("c"), "a"), Ok(true));
+    assert_eq!(create_index(&*sink, &name("c"), "a"), Ok(false));
+    assert_eq!(create_index(&*sink, &name("c"), "_id"), Ok(false));
+    append(&*sink, "c", &payloads);
+    let body = json!({"filter": {"a": text}}).to_string();
+    assert_eq!(ids(&stored(&*sink, "c", "find", &body).unwrap()), [1, 2]);
+    assert!(matches!(
+        stored(&*sink, "other", "count", ""),
+        Err(Error::NotFound(_))
+    ));
 }
 
-#[test]
-fn the_largest_filters_run() {
+test_on_both_sinks!(the_largest_filters_run);
+fn the_largest_filters_run(store: &Store) {
     let wide: Vec<_> = (0..3000).map(|n| json!({"a": n})).collect();
     let deep = (0..14).fold(
         json!({"a": 2999}),
@@ -237,22 +234,20 @@ fn the_largest_filters_run() {
         json!({&long: null, &indexed: null, "a": 2999}),
         deep,
     ];
-    on_both(|store| {
-        let sink = store.sink("/");
-        append(&*sink, "c", &[r#"{"a": -1}"#, r#"{"a": 2999}"#]);
-        assert_invalid(create_index(&*sink, &name("c"), &long), "8 parts");
-        for path in ["a", &indexed] {
-            create_index(&*sink, &name("c"), path).unwrap();
-        }
-        for filter in &filters {
-            let body = json!({"filter": filter}).to_string();
-            assert_eq!(ids(&stored(&*sink, "c", "find", &body).unwrap()), [2]);
-            assert_eq!(
-                stored(&*sink, "c", "count", &body).unwrap(),
-                [json!({"count": 1})]
-            );
-        }
-    });
+    let sink = store.sink("/");
+    append(&*sink, "c", &[r#"{"a": -1}"#, r#"{"a": 2999}"#]);
+    assert_invalid(create_index(&*sink, &name("c"), &long), "8 parts");
+    for path in ["a", &indexed] {
+        create_index(&*sink, &name("c"), path).unwrap();
+    }
+    for filter in &filters {
+        let body = json!({"filter": filter}).to_string();
+        assert_eq!(ids(&stored(&*sink, "c", "find", &body).unwrap()), [2]);
+        assert_eq!(
+            stored(&*sink, "c", "count", &body).unwrap(),
+            [json!({"count": 1})]
+        );
+    }
 }
 
 #[test]
@@ -283,14 +278,12 @@ fn memory_is_limited() {
     assert_invalid(run(json!(vec![deepen; 32])), "nested");
 }
 
-#[test]
-fn a_query_ends_at_its_deadline() {
-    on_both(|store| {
-        let sink = store.sink("/");
-        append(&*sink, "c", &["{}"]);
-        let (query, now) = (Query::find("", Some(10)).unwrap(), Some(Instant::now()));
-        let mut each = |_: &str| ControlFlow::Continue(());
-        let result = query.run(Documents::Stored(&*sink, &name("c")), now, &mut each);
-        assert_invalid(result, "time limit");
-    });
+test_on_both_sinks!(a_query_ends_at_its_deadline);
+fn a_query_ends_at_its_deadline(store: &Store) {
+    let sink = store.sink("/");
+    append(&*sink, "c", &["{}"]);
+    let (query, now) = (Query::find("", Some(10)).unwrap(), Some(Instant::now()));
+    let mut each = |_: &str| ControlFlow::Continue(());
+    let result = query.run(Documents::Stored(&*sink, &name("c")), now, &mut each);
+    assert_invalid(result, "time limit");
 }

@@ -3,12 +3,13 @@
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
+use menzil_documents::sink::Store;
 use serde_json::{Value, json};
 
 use super::cases::{Case, Generator};
 use super::properties::{difference, load_twice, seeded_rows, seeds};
 use super::{documents, reference, stored};
-use crate::stores::{name, on_both};
+use crate::stores::{name, on_postgres, on_sqlite};
 
 const CASES_PER_SEED: u64 = 250;
 const ORACLE: &str = concat!(
@@ -72,51 +73,56 @@ fn round_tiny_sums(case: &Case, groups: &mut [Value]) {
 #[test]
 #[ignore = "installs MongoDB; `make soak` runs it"]
 fn both_sinks_agree_with_mongodb() {
-    on_both(|store| {
-        let (sink, mut oracle, mut differences) = (store.sink("/"), Oracle::start(), 0);
-        for seed in seeds(40) {
-            let mut generator = Generator::new(seed, true);
-            let rows = seeded_rows(&mut generator);
-            let collections = load_twice(&*sink, seed, &rows);
-            oracle.ask("load", &json!(documents(&rows)).to_string());
-            for collection in collections
-                .iter()
-                .cycle()
-                .take(CASES_PER_SEED.try_into().unwrap())
+    println!("on SQLite");
+    on_sqlite(compare);
+    println!("on PostgreSQL");
+    on_postgres(compare);
+}
+
+fn compare(store: &Store) {
+    let (sink, mut oracle, mut differences) = (store.sink("/"), Oracle::start(), 0);
+    for seed in seeds(40) {
+        let mut generator = Generator::new(seed, true);
+        let rows = seeded_rows(&mut generator);
+        let collections = load_twice(&*sink, seed, &rows);
+        oracle.ask("load", &json!(documents(&rows)).to_string());
+        for collection in collections
+            .iter()
+            .cycle()
+            .take(CASES_PER_SEED.try_into().unwrap())
+        {
+            let case = generator.case();
+            let (kind, body) = (case.kind, case.body());
+            let mut expected = oracle.ask(kind, &body);
+            // MongoDB returns groups in any order.
+            if case
+                .stages
+                .last()
+                .is_some_and(|(name, _)| matches!(*name, "$group" | "$bucket"))
             {
-                let case = generator.case();
-                let (kind, body) = (case.kind, case.body());
-                let mut expected = oracle.ask(kind, &body);
-                // MongoDB returns groups in any order.
-                if case
-                    .stages
-                    .last()
-                    .is_some_and(|(name, _)| matches!(*name, "$group" | "$bucket"))
-                {
-                    expected.sort_by(|a, b| reference::compare(&a["_id"], &b["_id"]));
-                    // It also returns the values of `$addToSet` in any order.
-                    let sets = expected
-                        .iter_mut()
-                        .filter_map(|it| it.get_mut("set")?.as_array_mut());
-                    sets.for_each(|set| set.sort_by(reference::compare));
-                }
-                let mut actual = stored(&*sink, collection, kind, &body).unwrap();
-                for result in [&mut actual, &mut expected] {
-                    round_tiny_sums(&case, result);
-                }
-                if let Some(difference) = difference(&actual, &expected) {
-                    println!("MENZIL_QUERY_SEED={seed}: {kind} {body}\n{difference}\n");
-                    differences += 1;
-                }
+                expected.sort_by(|a, b| reference::compare(&a["_id"], &b["_id"]));
+                // It also returns the values of `$addToSet` in any order.
+                let sets = expected
+                    .iter_mut()
+                    .filter_map(|it| it.get_mut("set")?.as_array_mut());
+                sets.for_each(|set| set.sort_by(reference::compare));
             }
-            for collection in &collections {
-                sink.drop_collection(&name(collection)).unwrap();
+            let mut actual = stored(&*sink, collection, kind, &body).unwrap();
+            for result in [&mut actual, &mut expected] {
+                round_tiny_sums(&case, result);
+            }
+            if let Some(difference) = difference(&actual, &expected) {
+                println!("MENZIL_QUERY_SEED={seed}: {kind} {body}\n{difference}\n");
+                differences += 1;
             }
         }
-        println!(
-            "{differences} of {} queries differ",
-            seeds(40).map(|_| CASES_PER_SEED).sum::<u64>()
-        );
-        assert_eq!(differences, 0);
-    });
+        for collection in &collections {
+            sink.drop_collection(&name(collection)).unwrap();
+        }
+    }
+    println!(
+        "{differences} of {} queries differ",
+        seeds(40).map(|_| CASES_PER_SEED).sum::<u64>()
+    );
+    assert_eq!(differences, 0);
 }

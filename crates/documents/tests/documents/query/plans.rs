@@ -1,5 +1,7 @@
 //! How much work the databases do for a query, by their own account, and how results are paged.
 
+mod system;
+
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -16,7 +18,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{ids, load, parse, rows, stored};
-use crate::stores::{Postgres, append, name, on_both};
+use crate::stores::{append, name, test_on_both_sinks};
 
 const DOCUMENTS: u64 = 12_000;
 
@@ -106,19 +108,6 @@ fn explain_sqlite(db: &rusqlite::Connection, sql: &str) -> Explained {
     // A scan takes at least three instructions for each row.
     let steps = statement.get_status(rusqlite::StatementStatus::VmStep);
     (plan, u64::try_from(steps).unwrap() / 3)
-}
-
-fn explain_postgres(server: &Postgres, database: &str, sql: &str) -> Explained {
-    // As in the sink's own connections.
-    let settings = "SET search_path = menzil; SET enable_seqscan = off";
-    let explain = format!("{settings}; EXPLAIN (ANALYZE, COSTS OFF) {sql}");
-    let plan = server.psql(database, &explain);
-    let counts = ["rows=", "Filter: "]
-        .iter()
-        .flat_map(|label| plan.split(label).skip(1));
-    let counts = counts.filter_map(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-    let rows = counts.sum();
-    (plan, rows)
 }
 
 /// The second half of the documents has one site, so a scan in the order of ids finds it late.
@@ -374,23 +363,6 @@ fn an_index_of_the_topic_serves_sql_in_sqlite() {
 }
 
 #[test]
-fn an_index_of_the_topic_serves_sql_in_postgres() {
-    let server = Postgres::shared();
-    let database = server.database("");
-    let store = Store::postgres(&server.url(&database)).unwrap();
-    let explain = "EXPLAIN SELECT doc FROM menzil.c WHERE topic = '7'";
-    let has_index = || server.psql(&database, explain).contains("_topic_");
-    let drop_it = || {
-        let index = server.psql(
-            &database,
-            "SELECT indexname FROM pg_indexes WHERE indexname ~ '^_topic_'",
-        );
-        server.psql(&database, &format!("DROP INDEX menzil.{index}"));
-    };
-    check_topic_index(&*store.sink("/"), &has_index, &drop_it);
-}
-
-#[test]
 fn sqlite_uses_indexes() {
     let directory = TempDir::new().unwrap();
     let sink = Recorder::new(&Store::sqlite(directory.path()));
@@ -406,36 +378,20 @@ fn sqlite_uses_indexes() {
     check_plans(&sink, &|sql| explain_sqlite(&db, sql));
 }
 
-#[test]
-fn postgres_uses_indexes_with_and_without_statistics() {
-    let server = Postgres::shared();
-    let database = server.database("");
-    let store = Store::postgres(&server.url(&database)).unwrap();
-    let sink = Recorder::new(&store);
-    fill(&sink);
-    check_plans(&sink, &|sql| explain_postgres(&server, &database, sql));
-    server.psql(&database, "ANALYZE");
-    check_plans(&sink, &|sql| explain_postgres(&server, &database, sql));
-    fill_readings(&sink);
-    check_reading_plans(&sink, &|sql| explain_postgres(&server, &database, sql));
+test_on_both_sinks!(count_reads_only_the_documents_that_sql_cannot_decide);
+fn count_reads_only_the_documents_that_sql_cannot_decide(store: &Store) {
+    let sink = Recorder::new(store);
+    let payloads = (0..500)
+        .map(|n| json!({"a": n}))
+        .chain([json!({"a": [0, 100]})]);
+    load(&sink, "c", &rows(payloads.map(|payload| (1, payload))));
+    let count = stored(&sink, "c", "count", r#"{"filter": {"a": {"$gte": 100}}}"#);
+    assert_eq!(count.unwrap(), [json!({"count": 401})]);
+    assert!(sink.take().iter().map(|(_, bytes)| bytes).sum::<usize>() < 100);
 }
 
-#[test]
-fn count_reads_only_the_documents_that_sql_cannot_decide() {
-    on_both(|store| {
-        let sink = Recorder::new(store);
-        let payloads = (0..500)
-            .map(|n| json!({"a": n}))
-            .chain([json!({"a": [0, 100]})]);
-        load(&sink, "c", &rows(payloads.map(|payload| (1, payload))));
-        let count = stored(&sink, "c", "count", r#"{"filter": {"a": {"$gte": 100}}}"#);
-        assert_eq!(count.unwrap(), [json!({"count": 401})]);
-        assert!(sink.take().iter().map(|(_, bytes)| bytes).sum::<usize>() < 100);
-    });
-}
-
-#[test]
-fn pages_join_in_every_order() {
+test_on_both_sinks!(pages_join_in_every_order);
+fn pages_join_in_every_order(store: &Store) {
     let time = |id: u64| id * 7 % 5;
     let rows = rows((1..=2500).map(|id| (time(id), json!({"a": id % 2, "n": -id.cast_signed()}))));
     let all: Vec<u64> = (1..=2500).collect();
@@ -454,42 +410,38 @@ fn pages_join_in_every_order() {
             sorted(&|id| (!time(id), !id)),
         ),
     ];
-    on_both(|store| {
-        let sink = store.sink("/");
-        load(&*sink, "c", &rows);
-        for path in ["a", "n"] {
-            create_index(&*sink, &name("c"), path).unwrap();
+    let sink = store.sink("/");
+    load(&*sink, "c", &rows);
+    for path in ["a", "n"] {
+        create_index(&*sink, &name("c"), path).unwrap();
+    }
+    for filter in ["{}", r#"{"a": {"$in": [0, 1]}}"#, r#"{"n": {"$lt": 0}}"#] {
+        for (sort, expected) in &cases {
+            let body = format!(r#"{{"filter": {filter}, "sort": {sort}}}"#);
+            assert!(
+                ids(&stored(&*sink, "c", "find", &body).unwrap()) == *expected,
+                "{body}"
+            );
         }
-        for filter in ["{}", r#"{"a": {"$in": [0, 1]}}"#, r#"{"n": {"$lt": 0}}"#] {
-            for (sort, expected) in &cases {
-                let body = format!(r#"{{"filter": {filter}, "sort": {sort}}}"#);
-                assert!(
-                    ids(&stored(&*sink, "c", "find", &body).unwrap()) == *expected,
-                    "{body}"
-                );
-            }
-        }
-    });
+    }
 }
 
-#[test]
-fn a_scan_is_paged_by_size_and_ends_where_the_collection_ended() {
+test_on_both_sinks!(a_scan_is_paged_by_size_and_ends_where_the_collection_ended);
+fn a_scan_is_paged_by_size_and_ends_where_the_collection_ended(store: &Store) {
     let payload = json!({"text": "x".repeat(300_000)});
-    on_both(|store| {
-        let sink = Recorder::new(store);
-        load(&sink, "c", &rows((0..30).map(|_| (1, payload.clone()))));
-        let mut seen = Vec::new();
-        let mut each = |text: &str| {
-            assert!(sink.statements.try_lock().is_ok(), "a statement is running");
-            append(&sink, "c", &["{}"]);
-            seen.push(serde_json::from_str::<Value>(text).unwrap());
-            ControlFlow::Continue(())
-        };
-        let query = parse("find", "").unwrap();
-        query
-            .run(Documents::Stored(&sink, &name("c")), None, &mut each)
-            .unwrap();
-        assert_eq!(ids(&seen), (1..=30).collect::<Vec<_>>());
-        assert!(sink.take().iter().all(|(_, bytes)| *bytes < 3 << 20));
-    });
+    let sink = Recorder::new(store);
+    load(&sink, "c", &rows((0..30).map(|_| (1, payload.clone()))));
+    let mut seen = Vec::new();
+    let mut each = |text: &str| {
+        assert!(sink.statements.try_lock().is_ok(), "a statement is running");
+        append(&sink, "c", &["{}"]);
+        seen.push(serde_json::from_str::<Value>(text).unwrap());
+        ControlFlow::Continue(())
+    };
+    let query = parse("find", "").unwrap();
+    query
+        .run(Documents::Stored(&sink, &name("c")), None, &mut each)
+        .unwrap();
+    assert_eq!(ids(&seen), (1..=30).collect::<Vec<_>>());
+    assert!(sink.take().iter().all(|(_, bytes)| *bytes < 3 << 20));
 }

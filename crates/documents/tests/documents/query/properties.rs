@@ -5,12 +5,12 @@ use std::ops::Range;
 
 use menzil_documents::document::Row;
 use menzil_documents::query::create_index;
-use menzil_documents::sink::Sink;
+use menzil_documents::sink::{Sink, Store};
 use serde_json::{Value, json};
 
 use super::cases::{Generator, INDEXED};
 use super::{documents, generated, ids, load, reference, rows, stored};
-use crate::stores::{name, on_both};
+use crate::stores::{name, test_on_both_sinks};
 
 /// `MENZIL_QUERY_SEEDS` seeds from `MENZIL_QUERY_SEED`. Without `LONG_TESTS`, the default is
 /// divided by four.
@@ -82,7 +82,7 @@ fn check_cases(seed: u64, count: u32, sink: Option<&dyn Sink>) {
             assert!(
                 problem.is_none(),
                 "{} {body}\n{}\nrepeat with MENZIL_QUERY_SEED={seed} MENZIL_QUERY_SEEDS=1 cargo \
-                 test -p menzil-documents --test documents query::properties",
+                 test -p menzil-documents --test documents query::properties -- --include-ignored",
                 case.kind,
                 problem.unwrap_or_default(),
             );
@@ -95,37 +95,35 @@ fn generated_documents_agree_with_the_reference() {
     seeds(20).for_each(|seed| check_cases(seed, 150, None));
 }
 
-#[test]
-fn stored_documents_agree_with_the_reference() {
-    on_both(|store| seeds(6).for_each(|seed| check_cases(seed, 120, Some(&*store.sink("/")))));
+test_on_both_sinks!(stored_documents_agree_with_the_reference);
+fn stored_documents_agree_with_the_reference(store: &Store) {
+    seeds(6).for_each(|seed| check_cases(seed, 120, Some(&*store.sink("/"))));
 }
 
-#[test]
-fn sorts_that_follow_an_index_agree_with_the_reference() {
-    on_both(|store| {
-        let sink = store.sink("/");
-        for seed in seeds(2) {
-            let mut generator = Generator::new(seed, false);
-            let rows = rows((0..200).map(|number| {
-                let mut payload = generator.payload();
-                if number == 100 {
-                    payload["s"] = json!("rare");
-                }
-                (generator.received_at(), payload)
-            }));
-            let (documents, [_, indexed]) = (documents(&rows), load_twice(&*sink, seed, &rows));
-            for _ in 0..100 {
-                let case = generator.indexed_case();
-                let actual = stored(&*sink, &indexed, case.kind, &case.body()).unwrap();
-                let problem = difference(&actual, &reference::run(&case, &documents));
-                assert_eq!(problem, None, "MENZIL_QUERY_SEED={seed}: {}", case.body());
+test_on_both_sinks!(sorts_that_follow_an_index_agree_with_the_reference);
+fn sorts_that_follow_an_index_agree_with_the_reference(store: &Store) {
+    let sink = store.sink("/");
+    for seed in seeds(2) {
+        let mut generator = Generator::new(seed, false);
+        let rows = rows((0..200).map(|number| {
+            let mut payload = generator.payload();
+            if number == 100 {
+                payload["s"] = json!("rare");
             }
+            (generator.received_at(), payload)
+        }));
+        let (documents, [_, indexed]) = (documents(&rows), load_twice(&*sink, seed, &rows));
+        for _ in 0..100 {
+            let case = generator.indexed_case();
+            let actual = stored(&*sink, &indexed, case.kind, &case.body()).unwrap();
+            let problem = difference(&actual, &reference::run(&case, &documents));
+            assert_eq!(problem, None, "MENZIL_QUERY_SEED={seed}: {}", case.body());
         }
-    });
+    }
 }
 
-#[test]
-fn every_float_is_found_by_equality_and_by_range() {
+test_on_both_sinks!(every_float_is_found_by_equality_and_by_range);
+fn every_float_is_found_by_equality_and_by_range(store: &Store) {
     let mut rng = fastrand::Rng::with_seed(1);
     let mut floats = vec![
         f64::MAX,
@@ -147,18 +145,16 @@ fn every_float_is_found_by_equality_and_by_range() {
     );
     floats.sort_by(f64::total_cmp);
     let rows = rows(floats.iter().map(|float| (1, json!({"a": float}))));
-    on_both(|store| {
-        let sink = store.sink("/");
-        for collection in load_twice(&*sink, 0, &rows) {
-            for (id, float) in (1..).zip(&floats) {
-                let ask = |kind, test: Value| {
-                    let body = json!({"filter": {"a": test}}).to_string();
-                    stored(&*sink, &collection, kind, &body).unwrap()
-                };
-                assert_eq!(ids(&ask("find", json!(float))), [id], "{float:e}");
-                let below = ask("count", json!({"$lt": float}));
-                assert_eq!(below, [json!({"count": id - 1})], "{float:e}");
-            }
+    let sink = store.sink("/");
+    for collection in load_twice(&*sink, 0, &rows) {
+        for (id, float) in (1..).zip(&floats) {
+            let ask = |kind, test: Value| {
+                let body = json!({"filter": {"a": test}}).to_string();
+                stored(&*sink, &collection, kind, &body).unwrap()
+            };
+            assert_eq!(ids(&ask("find", json!(float))), [id], "{float:e}");
+            let below = ask("count", json!({"$lt": float}));
+            assert_eq!(below, [json!({"count": id - 1})], "{float:e}");
         }
-    });
+    }
 }

@@ -2,12 +2,13 @@
 
 use menzil_documents::document::{Row, Source};
 use menzil_documents::query::{Documents, Query, create_index};
+use menzil_documents::sink::Store;
 use serde_json::{Value, json};
 
 use super::limits::assert_invalid;
 use super::properties::difference;
 use super::{collect, generated, ids, load, rows, stored};
-use crate::stores::{name, on_both};
+use crate::stores::{name, test_on_both_sinks};
 
 /// 2026-12-27T06:00:00Z.
 const SIX: u64 = 1_798_351_200_000;
@@ -20,27 +21,25 @@ fn check(documents: &[Value], pipeline: &Value, expected: &[Value]) {
     assert_eq!(difference(&actual, expected), None, "{body}");
 }
 
-/// Checks the ids that filters find, and their number, on both sinks, without and with indexes.
-fn check_filters(rows: &[Row], indexes: &[&str], cases: &[(Value, &[u64])]) {
-    on_both(|store| {
-        let sink = store.sink("/");
-        load(&*sink, "c", rows);
-        for _with_indexes in 0..2 {
-            for (filter, expected) in cases {
-                let body = json!({"filter": filter}).to_string();
-                assert_eq!(
-                    ids(&stored(&*sink, "c", "find", &body).unwrap()),
-                    *expected,
-                    "{body}"
-                );
-                let count = stored(&*sink, "c", "count", &body).unwrap();
-                assert_eq!(count, [json!({"count": expected.len()})], "{body}");
-            }
-            for path in indexes {
-                create_index(&*sink, &name("c"), path).unwrap();
-            }
+/// Checks the ids that filters find, and their number, without and with indexes.
+fn check_filters(store: &Store, rows: &[Row], indexes: &[&str], cases: &[(Value, &[u64])]) {
+    let sink = store.sink("/");
+    load(&*sink, "c", rows);
+    for _with_indexes in 0..2 {
+        for (filter, expected) in cases {
+            let body = json!({"filter": filter}).to_string();
+            assert_eq!(
+                ids(&stored(&*sink, "c", "find", &body).unwrap()),
+                *expected,
+                "{body}"
+            );
+            let count = stored(&*sink, "c", "count", &body).unwrap();
+            assert_eq!(count, [json!({"count": expected.len()})], "{body}");
         }
-    });
+        for path in indexes {
+            create_index(&*sink, &name("c"), path).unwrap();
+        }
+    }
 }
 
 fn topics(all: &[&str]) -> Vec<Row> {
@@ -133,8 +132,8 @@ fn days_follow_daylight_saving() {
     }
 }
 
-#[test]
-fn time_fields_are_compared_with_iso_strings_and_dates() {
+test_on_both_sinks!(time_fields_are_compared_with_iso_strings_and_dates);
+fn time_fields_are_compared_with_iso_strings_and_dates(store: &Store) {
     let (six, seven) = ("2026-12-27T06:00:00Z", "2026-12-27T10:00:00+03:00");
     let times = [
         json!(SIX - 1),
@@ -173,11 +172,11 @@ fn time_fields_are_compared_with_iso_strings_and_dates() {
         (json!({"_time": {"$lt": seven, "$regex": "^2026"}}), &[4]),
         (json!({"$expr": {"$gt": ["$_time", six]}}), &[3, 4]),
     ];
-    check_filters(&rows, &["_time"], &cases);
+    check_filters(store, &rows, &["_time"], &cases);
 }
 
-#[test]
-fn topics_are_matched_by_a_filter_and_grouped_by_a_level() {
+test_on_both_sinks!(topics_are_matched_by_a_filter_and_grouped_by_a_level);
+fn topics_are_matched_by_a_filter_and_grouped_by_a_level(store: &Store) {
     let rows = topics(&[
         "site/s1",
         "site/s1/a",
@@ -200,7 +199,7 @@ fn topics_are_matched_by_a_filter_and_grouped_by_a_level() {
             &[3, 5, 6],
         ),
     ];
-    check_filters(&rows, &["_topic"], &cases);
+    check_filters(store, &rows, &["_topic"], &cases);
     let site = json!({"$arrayElemAt": [{"$split": ["$_topic", "/"]}, 1]});
     let count = |site, count| json!({"_id": site, "n": count});
     check(
@@ -210,8 +209,8 @@ fn topics_are_matched_by_a_filter_and_grouped_by_a_level() {
     );
 }
 
-#[test]
-fn the_prefix_of_a_pattern_loses_no_match() {
+test_on_both_sinks!(the_prefix_of_a_pattern_loses_no_match);
+fn the_prefix_of_a_pattern_loses_no_match(store: &Store) {
     let long = "é".repeat(300);
     let all = [
         "a",
@@ -251,11 +250,11 @@ fn the_prefix_of_a_pattern_loses_no_match() {
         .iter()
         .map(|(it, ids)| (it.clone(), &ids[..]))
         .collect();
-    check_filters(&topics(&all), &["_topic"], &cases);
+    check_filters(store, &topics(&all), &["_topic"], &cases);
 }
 
-#[test]
-fn unusual_keys_and_numbers_in_strings_are_filtered_and_averaged() {
+test_on_both_sinks!(unusual_keys_and_numbers_in_strings_are_filtered_and_averaged);
+fn unusual_keys_and_numbers_in_strings_are_filtered_and_averaged(store: &Store) {
     let payloads = [
         json!({"Air": {"PM2.5": 5, "PM10": 9}, "": {"Power": 120}}),
         json!({"Probe": {"Temperature": "69.8"}}),
@@ -271,18 +270,18 @@ fn unusual_keys_and_numbers_in_strings_are_filtered_and_averaged() {
         (json!({"$expr": {"$gt": [dust, 4]}}), &[1]),
         (json!({"$expr": {"$gt": [heat, 69]}}), &[2]),
     ];
-    check_filters(&rows((1..).zip(payloads)), &[], &cases);
+    check_filters(store, &rows((1..).zip(payloads)), &[], &cases);
 }
 
-#[test]
-fn an_expression_fails_only_where_the_filter_depends_on_it() {
+test_on_both_sinks!(an_expression_fails_only_where_the_filter_depends_on_it);
+fn an_expression_fails_only_where_the_filter_depends_on_it(store: &Store) {
     let rows = rows((1..).zip([json!({"a": "error"}), json!({"a": 4})]));
     let double = json!({"$gt": [{"$multiply": ["$a", 2]}, 7]});
     let cases: [(Value, &[u64]); 2] = [
         (json!({"$expr": double, "a": {"$gte": 0}}), &[2]),
         (json!({"$or": [{"$expr": double}, {"a": "error"}]}), &[1, 2]),
     ];
-    check_filters(&rows, &["a"], &cases);
+    check_filters(store, &rows, &["a"], &cases);
     let body = json!({"filter": {"$expr": double}}).to_string();
     assert_invalid(
         generated(&super::documents(&rows), "find", &body),
@@ -313,8 +312,8 @@ fn numbers_are_rounded_and_kept_exact_as_in_mongodb() {
     }
 }
 
-#[test]
-fn near_sorts_by_distance() {
+test_on_both_sinks!(near_sorts_by_distance);
+fn near_sorts_by_distance(store: &Store) {
     let position = |lon: f64| json!({"at": [lon, 40], "lon": lon, "lat": 40});
     let rows = rows((1..).zip([30.02, 30.5, 29.99, 30.0].map(position)));
     let centre = json!({"type": "Point", "coordinates": [30, 40]});
@@ -329,7 +328,7 @@ fn near_sorts_by_distance() {
         (json!({"at": ring(1, 853)}), &[3]),
         (ring(0, 2000), &[4, 3, 1]),
     ];
-    check_filters(&rows, &["lat"], &cases);
+    check_filters(store, &rows, &["lat"], &cases);
     let find = |body: Value| generated(&super::documents(&rows), "find", &body.to_string());
     let sorted = find(json!({"filter": ring(0, 2000), "sort": {"_id": 1}}));
     assert_eq!(ids(&sorted.unwrap()), [1, 3, 4]);
@@ -338,8 +337,8 @@ fn near_sorts_by_distance() {
     assert_invalid(generated(&[], "aggregate", &body), "use find");
 }
 
-#[test]
-fn polygons_have_edges_and_holes_and_may_cross_longitude_180() {
+test_on_both_sinks!(polygons_have_edges_and_holes_and_may_cross_longitude_180);
+fn polygons_have_edges_and_holes_and_may_cross_longitude_180(store: &Store) {
     let points = [
         (0, 0.0),
         (5, 5.0),
@@ -373,7 +372,7 @@ fn polygons_have_edges_and_holes_and_may_cross_longitude_180() {
         (within("Polygon", json!([outline, hole])), &[1, 3, 4, 5]),
         (within("MultiPolygon", json!([[hole], [far]])), &[2, 6]),
     ];
-    check_filters(&rows, &["lat"], &cases);
+    check_filters(store, &rows, &["lat"], &cases);
 }
 
 #[test]
@@ -486,21 +485,19 @@ fn groups_hold_only_what_their_accumulators_keep() {
     assert_invalid(run(grow.collect()), "16 MiB");
 }
 
-#[test]
-fn a_result_is_cut_only_if_more_documents_match() {
-    on_both(|store| {
-        let sink = store.sink("/");
-        load(&*sink, "c", &rows((1..=5).map(|n| (n, json!({"n": n})))));
-        for (body, is_cut) in [
-            ("", Some(true)),
-            (r#"{"skip": 1, "sort": {"n": -1}}"#, Some(true)),
-            (r#"{"skip": 2}"#, Some(false)),
-            (r#"{"filter": {"n": {"$gt": 2}}}"#, Some(false)),
-            (r#"{"limit": 3}"#, None),
-        ] {
-            let rest = Query::beyond_limit(body, 3).unwrap();
-            let rest = rest.map(|it| collect(&it, Documents::Stored(&*sink, &name("c"))));
-            assert_eq!(rest.map(|it| !it.unwrap().is_empty()), is_cut, "{body}");
-        }
-    });
+test_on_both_sinks!(a_result_is_cut_only_if_more_documents_match);
+fn a_result_is_cut_only_if_more_documents_match(store: &Store) {
+    let sink = store.sink("/");
+    load(&*sink, "c", &rows((1..=5).map(|n| (n, json!({"n": n})))));
+    for (body, is_cut) in [
+        ("", Some(true)),
+        (r#"{"skip": 1, "sort": {"n": -1}}"#, Some(true)),
+        (r#"{"skip": 2}"#, Some(false)),
+        (r#"{"filter": {"n": {"$gt": 2}}}"#, Some(false)),
+        (r#"{"limit": 3}"#, None),
+    ] {
+        let rest = Query::beyond_limit(body, 3).unwrap();
+        let rest = rest.map(|it| collect(&it, Documents::Stored(&*sink, &name("c"))));
+        assert_eq!(rest.map(|it| !it.unwrap().is_empty()), is_cut, "{body}");
+    }
 }
