@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::consumer_subscription::{assert_empty, event, next, numbered, publish, subscribe};
-use crate::harness::{Broker, PATIENCE, is_menzil, soon};
+use crate::harness::{Broker, Menzil, PATIENCE, is_menzil, soon};
 
 type Answer = oneshot::Sender<Result<(), HandlerError>>;
 
@@ -122,10 +122,7 @@ fn only_death(headers: &Table) -> Table {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn menzil_replays_a_dead_letter_and_the_next_death_is_counted() {
-    if !is_menzil() {
-        return;
-    }
-    let broker = Broker::new();
+    let broker = Broker::from(Menzil::spawn(&[]));
     let options = broker.options().declare(Queue::new("q"));
     let (consumer, mut calls) = consume(&options, one_at_a_time(SHORT)).await;
     let mut events = consumer.events();

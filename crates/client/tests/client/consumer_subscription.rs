@@ -7,7 +7,7 @@ use menzil_client::{
     ConnectOptions, Delivery, ErrorKind, Event, Events, Message, Publisher, PublisherOptions,
     Queue, Subscription, SubscriptionOptions,
 };
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::harness::{Broker, PATIENCE, options_for, soon};
 use crate::publisher::wire::{CHANNEL_CLOSE, Listener, Peer, ack, close, frame};
@@ -184,7 +184,7 @@ async fn deliveries_of_a_lost_connection_are_stale() {
     bodies.sort_by(|a, b| a.0.cmp(&b.0));
     assert!(bodies.iter().map(|one| &one.0).eq(&["0", "1", "2"]));
 
-    broker.ask(&json!(["freeze"]));
+    broker.freeze();
     bodies.pop().unwrap().1.ack().unwrap();
     broker.kill();
     let error = subscription.close().await.unwrap_err();

@@ -1,72 +1,47 @@
-//! Private servers that a test can kill, through `tests/interop/serve.py`.
+//! Private servers that a test can kill.
 
-use std::io::{BufRead, BufReader, Write};
+mod external;
+mod menzil;
+
 use std::ops::Deref;
-use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::{LazyLock, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use menzil_client::ConnectOptions;
 use serde_json::{Value, json};
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+pub(crate) use self::external::Server;
+pub(crate) use self::menzil::{Menzil, menzil_command};
 
 /// How long a test waits for something that must happen.
 pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
 
-/// Its methods block the thread, so tests run on a multi-threaded runtime.
-pub(crate) struct Server {
-    process: Mutex<(Child, BufReader<ChildStdout>)>,
-    pub(crate) port: u16,
-}
-
+/// Menzil or RabbitMQ. It stops when it is dropped.
 pub(crate) struct Broker {
-    server: Server,
+    control: Box<dyn Control>,
+    pub(crate) port: u16,
     pub(crate) url: String,
 }
 
-impl Server {
-    pub(crate) fn spawn(arguments: &[&str]) -> Self {
-        let mut child = Command::new("python3")
-            .args(["-B", &format!("{ROOT}/tests/interop/serve.py")])
-            .args(arguments)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut output = BufReader::new(child.stdout.take().unwrap());
-        let port = serde_json::from_value(answer(&mut output)).unwrap();
-        let process = Mutex::new((child, output));
-        Self { process, port }
-    }
-
+/// Controls a server. The methods block the thread, so tests run on a multi-threaded runtime.
+pub(crate) trait Control: Send + Sync {
     /// Sends SIGKILL.
-    pub(crate) fn kill(&self) {
-        self.ask(&json!(["kill"]));
-    }
+    fn kill(&self);
 
     /// Starts a killed server on its data and its port.
-    pub(crate) fn start(&self) {
-        self.ask(&json!(["start"]));
-    }
+    fn start(&self);
 
-    pub(crate) fn ask(&self, command: &Value) -> Value {
-        let (child, output) = &mut *self.process.lock().unwrap();
-        writeln!(child.stdin.as_mut().unwrap(), "{command}").unwrap();
-        answer(output)
-    }
-}
+    /// Sends SIGSTOP, and waits until the server has stopped.
+    fn freeze(&self);
 
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.process.clear_poison();
-        self.process.get_mut().unwrap().0.wait().unwrap();
-    }
-}
+    /// Sends SIGCONT.
+    fn thaw(&self);
 
-fn answer(output: &mut impl BufRead) -> Value {
-    let line = output.lines().next().expect("serve.py failed").unwrap();
-    serde_json::from_str(&line).unwrap()
+    /// Sets a broker's memory threshold. Zero raises the alarm that blocks publishers.
+    fn set_watermark(&self, fraction: f64);
+
+    /// Calls a broker's management API, such as `("PUT", "queues/%2F/orders", json!({}))`.
+    fn api(&self, method: &str, target: &str, body: &Value) -> Value;
 }
 
 impl Broker {
@@ -74,36 +49,36 @@ impl Broker {
         Self::with(&[], &[])
     }
 
-    /// One broker for the tests that neither stop it nor share names. Bodies may have 1 MiB.
-    pub(crate) fn shared() -> &'static Self {
-        static SHARED: LazyLock<Broker> = LazyLock::new(|| {
-            Broker::with(
+    /// The broker of the running tests that neither stop it nor share names. Bodies may have 1 MiB.
+    pub(crate) fn shared() -> Arc<Self> {
+        static SHARED: Mutex<Weak<Broker>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock().unwrap();
+        let broker = shared.upgrade().unwrap_or_else(|| {
+            Arc::new(Self::with(
                 &["message_bytes_max=1048576"],
                 &["max_message_size=1048576"],
-            )
+            ))
         });
-        &SHARED
+        *shared = Arc::downgrade(&broker);
+        broker
     }
 
     /// With `KEY=VALUE` settings for either broker.
-    pub(crate) fn with(menzil: &[&str], rabbitmq: &[&str]) -> Self {
-        let binary = menzil_binary();
-        let server = Server::spawn(&if is_menzil() {
-            [&["menzil", &binary], menzil].concat()
-        } else {
-            [&["rabbitmq"], rabbitmq].concat()
-        });
-        let url = format!("amqp://guest:guest@127.0.0.1:{}", server.port);
-        Self { server, url }
+    fn with(menzil: &[&str], rabbitmq: &[&str]) -> Self {
+        if is_menzil() {
+            return Menzil::spawn(menzil).into();
+        }
+        let server = Server::spawn(&[&["rabbitmq"], rabbitmq].concat());
+        Self::on_port(server.port, Box::new(server))
+    }
+
+    fn on_port(port: u16, control: Box<dyn Control>) -> Self {
+        let url = format!("amqp://guest:guest@127.0.0.1:{port}");
+        Self { control, port, url }
     }
 
     pub(crate) fn options(&self) -> ConnectOptions {
         options_for(&self.url)
-    }
-
-    /// Calls the management API, such as `("PUT", "queues/%2F/orders", json!({}))`.
-    pub(crate) fn api(&self, method: &str, target: &str, body: &Value) -> Value {
-        self.ask(&json!(["api", method, target, body]))
     }
 
     /// Removes and returns the ready messages of a queue, as the management API shows them.
@@ -127,16 +102,18 @@ impl Broker {
     }
 }
 
-impl Deref for Broker {
-    type Target = Server;
-
-    fn deref(&self) -> &Server {
-        &self.server
+impl From<Menzil> for Broker {
+    fn from(menzil: Menzil) -> Self {
+        Self::on_port(menzil.port(), Box::new(menzil))
     }
 }
 
-pub(crate) fn menzil_binary() -> String {
-    std::env::var("INTEROP_BINARY").unwrap_or_else(|_| format!("{ROOT}/target/debug/menzil"))
+impl Deref for Broker {
+    type Target = dyn Control;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.control
+    }
 }
 
 pub(crate) fn is_menzil() -> bool {

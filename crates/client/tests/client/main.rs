@@ -4,12 +4,12 @@
 mod consumer;
 mod consumer_subscription;
 mod harness;
-#[cfg(all(feature = "sqlite", feature = "postgres"))]
+#[cfg(feature = "sqlite")]
 mod inbox;
-#[cfg(feature = "postgres")]
-mod outbox_postgres;
-#[cfg(all(feature = "sqlite", feature = "postgres"))]
+#[cfg(any(feature = "sqlite", feature = "postgres"))]
 mod outbox_properties;
 #[cfg(feature = "sqlite")]
 mod outbox_sqlite;
 mod publisher;
+#[cfg(feature = "postgres")]
+mod system;

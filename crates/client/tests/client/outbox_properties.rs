@@ -1,13 +1,26 @@
-//! Messages pass through both outboxes unchanged.
+//! Checks that messages pass through an outbox unchanged.
 
-use menzil_client::outbox::{PostgresOutbox, RelayOptions, SqliteOutbox};
-use menzil_client::{
-    FieldValue, Message, Publisher, PublisherOptions, Queue, Subscription, SubscriptionOptions,
-    Table,
-};
+use menzil_client::outbox::Relay;
+use menzil_client::{FieldValue, Message, Subscription, SubscriptionOptions, Table};
 
-use crate::harness::{Broker, Server, soon};
-use crate::outbox_postgres::connect;
+use crate::harness::{Broker, soon};
+
+/// A message to `orders` with every property, and an unroutable one that is not mandatory.
+pub(crate) fn messages() -> [Message; 2] {
+    let mut unroutable = Message::new("", "nowhere", "");
+    unroutable.mandatory = false;
+    [message(), unroutable]
+}
+
+/// Runs the relay of an outbox that holds [`messages`], and checks what arrives.
+pub(crate) async fn assert_relayed(broker: &Broker, relay: &Relay) {
+    assert_eq!(soon(relay.run_until_empty()).await.unwrap().confirmed, 2);
+    let subscription = Subscription::start(broker.options(), SubscriptionOptions::new("orders"));
+    let delivery = soon(subscription.recv()).await.unwrap().unwrap();
+    assert_eq!(delivery.message.properties, message().properties);
+    assert_eq!(delivery.message.body, message().body);
+    delivery.ack().unwrap();
+}
 
 fn message() -> Message {
     let mut message = Message::new("", "orders", (0..=255).collect::<Vec<u8>>())
@@ -31,48 +44,4 @@ fn message() -> Message {
     properties.app_id = Some("shop".into());
     properties.cluster_id = Some("".into());
     message
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_properties_and_the_mandatory_flag_survive() {
-    let (broker, postgres) = (Broker::new(), Server::spawn(&["postgres"]));
-    let options = broker.options().declare(Queue::new("orders"));
-    let publisher = Publisher::start(options.clone(), PublisherOptions::default());
-    let mut unroutable = Message::new("", "nowhere", "");
-    unroutable.mandatory = false;
-
-    let (directory, port) = (tempfile::tempdir().unwrap(), postgres.port);
-    let file = SqliteOutbox::open(directory.path().join("outbox"))
-        .await
-        .unwrap();
-    let (table, mut client) = (
-        PostgresOutbox::new("outbox").unwrap(),
-        connect(port).await.unwrap(),
-    );
-    table.create_table(&mut client).await.unwrap();
-    for message in [message(), unroutable] {
-        file.add(message.clone()).await.unwrap();
-        table.add(&client, None, message).await.unwrap();
-    }
-    let relays = [
-        file.relay(publisher.clone(), RelayOptions::default(), drop)
-            .unwrap(),
-        table.relay(
-            move || connect(port),
-            publisher,
-            RelayOptions::default(),
-            drop,
-        ),
-    ];
-    let subscription = Subscription::start(options, SubscriptionOptions::new("orders"));
-    for relay in relays {
-        assert_eq!(soon(relay.run_until_empty()).await.unwrap().confirmed, 2);
-        let delivery = soon(subscription.recv()).await.unwrap().unwrap();
-        let found = &delivery.message;
-        assert_eq!(
-            (&found.properties, &found.body),
-            (&message().properties, &message().body)
-        );
-        delivery.ack().unwrap();
-    }
 }

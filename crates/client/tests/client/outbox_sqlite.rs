@@ -12,6 +12,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::harness::{Broker, PATIENCE, soon, until};
+use crate::outbox_properties;
 
 async fn new_outbox() -> (TempDir, SqliteOutbox) {
     let directory = tempfile::tempdir().unwrap();
@@ -225,4 +226,22 @@ async fn files_in_use_foreign_files_and_unknown_formats_are_refused_by_name() {
         assert_refused(&path, "not a Menzil outbox").await;
         assert_eq!(std::fs::read(&path).unwrap(), before);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_properties_and_the_mandatory_flag_survive() {
+    let broker = Broker::new();
+    let directory = tempfile::tempdir().unwrap();
+    let outbox = SqliteOutbox::open(directory.path().join("outbox"))
+        .await
+        .unwrap();
+    for message in outbox_properties::messages() {
+        outbox.add(message).await.unwrap();
+    }
+    let options = broker.options().declare(Queue::new("orders"));
+    let publisher = Publisher::start(options, PublisherOptions::default());
+    let relay = outbox
+        .relay(publisher, RelayOptions::default(), drop)
+        .unwrap();
+    outbox_properties::assert_relayed(&broker, &relay).await;
 }

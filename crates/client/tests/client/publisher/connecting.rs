@@ -1,13 +1,11 @@
 //! Logins, several addresses and TLS.
 
-use std::process::Command;
-
 use menzil_client::{Error, ErrorKind, Event, Failure, Publisher, Queue};
 use serde_json::json;
 
 use super::wire::Listener;
 use super::{assert_stored, attempts, connect, errors, patient, send, with_topology};
-use crate::harness::{Broker, is_menzil, menzil_binary, options_for, soon};
+use crate::harness::{Broker, Menzil, menzil_command, options_for, soon};
 
 async fn refusal(url: &str) -> Error {
     soon(Publisher::connect(options_for(url), patient()))
@@ -47,7 +45,8 @@ async fn a_refused_login_fails_at_once_without_the_password() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_conflicting_declaration_fails_at_once() {
-    let options = Broker::shared().options().declare(Queue::new("conflict"));
+    let broker = Broker::shared();
+    let options = broker.options().declare(Queue::new("conflict"));
     let options = options.declare(Queue::new("conflict").with_argument("x-max-length", 1));
     let error = soon(Publisher::start(options, patient()).stopped()).await;
     assert_eq!(error.reply_code, Some(406));
@@ -85,18 +84,15 @@ async fn the_next_address_is_tried_when_one_fails() {
     assert!(
         matches!(events.recv().await, Some(Event::Connected { address, .. }) if address == direct)
     );
-    assert_stored(broker, "addresses", &["a"]);
+    assert_stored(&broker, "addresses", &["a"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tls_verifies_both_sides() {
-    if !is_menzil() {
-        return;
-    }
     let folder = tempfile::tempdir().unwrap();
     let [own, other] = ["own", "other"].map(|name| {
         let path = format!("{}/{name}", folder.path().display());
-        let made = Command::new(menzil_binary())
+        let made = menzil_command()
             .args(["tls", "dev", "--dir", &path])
             .output();
         assert!(made.unwrap().status.success());
@@ -111,9 +107,9 @@ async fn tls_verifies_both_sides() {
         &format!("tls_key={own}/server.key"),
         &format!("tls_client_ca={own}/ca.pem"),
     ];
-    let broker = Broker::with(&settings, &[]);
-    let address = broker.ask(&json!(["address", "amqp-tls"]));
-    let address = address.as_str().unwrap();
+    let menzil = Menzil::spawn(&settings);
+    let address = menzil.address("amqp-tls");
+    let broker = Broker::from(menzil);
     let trusting = format!("amqps://{address}?cacertfile={own}/ca.pem");
     let certified = |by: &str| {
         format!(

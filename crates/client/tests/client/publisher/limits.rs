@@ -39,7 +39,7 @@ async fn nothing_is_sent_on_a_blocked_connection() {
     let broker = Broker::new();
     let publisher = connect(with_topology(broker.options(), "x"), patient()).await;
     let events = publisher.events();
-    broker.ask(&json!(["watermark", 0]));
+    broker.set_watermark(0.0);
     let (mut ids, mut sent) = provoke_block(&publisher).await;
     sent.extend(send(&publisher, "x", &["last"]).await);
     ids.push("last".to_owned());
@@ -47,7 +47,7 @@ async fn nothing_is_sent_on_a_blocked_connection() {
     assert!(publisher.snapshot().blocked.unwrap().contains("memory"));
     assert_eq!(open(&publisher).last().unwrap(), "last Waiting 0");
 
-    broker.ask(&json!(["watermark", 0.9]));
+    broker.set_watermark(0.9);
     assert_eq!(attempts(sent).await, vec![1; ids.len()]);
     finish(&publisher, events, &["blocked", "unblocked"]).await;
     assert_eq!(assert_stored(&broker, "x", &ids), ids);
@@ -59,10 +59,10 @@ async fn heartbeats_detect_a_frozen_broker() {
     let options = options_for(&format!("{}?heartbeat=1", broker.url));
     let publisher = Publisher::start(with_topology(options, "x"), patient());
     soon(publisher.connected()).await.unwrap();
-    broker.ask(&json!(["freeze"]));
+    broker.freeze();
     let sent = send(&publisher, "x", &["a"]).await;
     until(|| !publisher.snapshot().is_connected).await;
-    broker.ask(&json!(["thaw"]));
+    broker.thaw();
     attempts(sent).await;
     assert_stored(&broker, "x", &["a"]);
 }
@@ -227,7 +227,7 @@ async fn open_messages_are_still_sent_after_a_close_or_a_drop() {
         assert_eq!(attempts(sent).await, [1, 1]);
         expect_events(&mut events, &["connected"]).await;
         assert_eq!(soon(events.recv()).await, None);
-        assert_stored(broker, name, &["a", "b"]);
+        assert_stored(&broker, name, &["a", "b"]);
     }
 }
 

@@ -16,7 +16,7 @@ async fn the_broker_is_frozen_before_a_publish_and_then_killed() {
     let publisher = connect(with_topology(broker.options(), "x"), patient()).await;
     let mut events = publisher.events();
     assert_eq!(attempts(send(&publisher, "x", &["a"]).await).await, [1]);
-    broker.ask(&json!(["freeze"]));
+    broker.freeze();
     let mut sent = send(&publisher, "x", &["b", "c"]).await;
     until(|| publisher.counts().pending == 2).await;
     assert_eq!(open(&publisher), ["b Pending 2", "c Pending 3"]);
@@ -94,7 +94,7 @@ async fn the_connection_is_cut_at_every_byte_of_a_confirm() {
         sequence = 2;
     }
     finish(&publisher, events, &[]).await;
-    assert_eq!(assert_stored(broker, name, &ids).len(), 2 * ACK_BYTES + 1);
+    assert_eq!(assert_stored(&broker, name, &ids).len(), 2 * ACK_BYTES + 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,7 +157,7 @@ async fn two_reconnects_in_a_row_keep_the_order() {
     assert_eq!(attempts(sent).await, [1, 3, 2, 1]);
     finish(&publisher, events, &["connected", "b 1->1", "c 2->2"]).await;
     assert_eq!(publisher.counts().republished, 3);
-    let copies = assert_stored(broker, name, &["a", "b", "c", "d"]);
+    let copies = assert_stored(&broker, name, &["a", "b", "c", "d"]);
     assert_eq!(copies, ["a", "b", "b", "c", "b", "c", "d"]);
 }
 

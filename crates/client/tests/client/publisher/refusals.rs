@@ -14,12 +14,14 @@ use super::{
 use crate::harness::{Broker, options_for, soon, until};
 
 /// A publisher to a queue that is full with the message `a`.
-async fn fill(name: &str, retries: u32) -> Publisher {
+async fn fill(broker: &Broker, name: &str, retries: u32) -> Publisher {
     let queue = Queue::new(name)
         .with_argument("x-max-length", 1)
         .with_argument("x-overflow", "reject-publish")
         .with_argument("x-deduplication", true);
-    let options = (Broker::shared().options().declare(queue))
+    let options = broker
+        .options()
+        .declare(queue)
         .declare(Exchange::new(name, "direct"))
         .declare(Binding::new(name, name, "key"));
     let mut limits = patient();
@@ -31,7 +33,8 @@ async fn fill(name: &str, retries: u32) -> Publisher {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_is_rejected_after_its_retries() {
-    let publisher = fill("full", 2).await;
+    let broker = Broker::shared();
+    let publisher = fill(&broker, "full", 2).await;
     let events = publisher.events();
     let error = errors(send(&publisher, "full", &["b"]).await)
         .await
@@ -43,18 +46,19 @@ async fn a_message_is_rejected_after_its_retries() {
     assert_eq!(*error.message, message("full", "b"));
     finish(&publisher, events, &["b 2->3", "b 3->4"]).await;
     assert_eq!(publisher.counts().rejected, 1);
-    assert_eq!(Broker::shared().drain_bodies("full"), ["a"]);
+    assert_eq!(broker.drain_bodies("full"), ["a"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_nacked_message_is_confirmed_once_the_queue_has_room() {
-    let publisher = fill("room", u32::MAX).await;
+    let broker = Broker::shared();
+    let publisher = fill(&broker, "room", u32::MAX).await;
     let sent = send(&publisher, "room", &["b"]).await;
     until(|| publisher.counts().republished > 0 && open(&publisher)[0].starts_with("b Waiting"))
         .await;
-    let mut stored = Broker::shared().drain_bodies("room");
+    let mut stored = broker.drain_bodies("room");
     assert!(attempts(sent).await[0] > 2);
-    stored.extend(Broker::shared().drain_bodies("room"));
+    stored.extend(broker.drain_bodies("room"));
     assert_eq!(stored, ["a", "b"]);
 }
 
@@ -78,7 +82,7 @@ async fn an_unroutable_message_is_returned_alone() {
     );
     assert_eq!(attempts(sent).await, [1, 1, 1]);
     finish(&publisher, events, &["returned b 312"]).await;
-    assert_eq!(assert_stored(broker, name, &["a", "d"]).len(), 2);
+    assert_eq!(assert_stored(&broker, name, &["a", "d"]).len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -152,7 +156,7 @@ async fn a_deleted_queue_returns_messages_until_it_is_declared_again() {
     proxy.proxy(broker.port).await.relay();
     assert_eq!(attempts(send(&publisher, name, &["b"]).await).await, [1]);
     finish(&publisher, events, &["connected"]).await;
-    assert_stored(broker, name, &["b"]);
+    assert_stored(&broker, name, &["b"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,7 +192,7 @@ async fn a_deleted_exchange_is_declared_again_only_if_it_is_in_the_topology() {
         "b 2->2",
     ];
     finish(&owner, owner_events, &expected).await;
-    assert_eq!(assert_stored(broker, name, &["a", "b"]).len(), 2);
+    assert_eq!(assert_stored(&broker, name, &["a", "b"]).len(), 2);
 }
 
 /// A way to spoil a message, and the reply code if it is the broker that refuses it.
@@ -251,7 +255,7 @@ async fn publish_with_faults(name: &str, fault_of: impl Fn(usize) -> Option<Faul
         );
         good.extend(found.is_none().then(|| format!("{index:03}")));
     }
-    let all = assert_stored(broker, name, &good);
+    let all = assert_stored(&broker, name, &good);
     for body in good {
         assert!(
             all.iter().filter(|one| **one == body).count() <= 4,

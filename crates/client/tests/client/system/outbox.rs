@@ -5,24 +5,19 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use menzil_client::outbox::{OutboxCounts, PostgresOutbox, Relay, RelayEvent, RelayOptions};
-use menzil_client::tokio_postgres::{self, Client, NoTls};
+use menzil_client::tokio_postgres::Client;
 use menzil_client::{ErrorKind, Message, Publisher, PublisherOptions, Queue};
 use serde_json::json;
 
-use crate::harness::{Broker, PATIENCE, Server, soon, until};
+use super::connect;
+use crate::harness::{Broker, Control, PATIENCE, Server, soon, until};
+use crate::outbox_properties;
 
 struct Setup {
     broker: Broker,
     postgres: Server,
     outbox: PostgresOutbox,
     client: Client,
-}
-
-pub(crate) async fn connect(port: u16) -> Result<Client, tokio_postgres::Error> {
-    let url = format!("postgresql://menzil@127.0.0.1:{port}/postgres");
-    let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;
-    tokio::spawn(connection);
-    Ok(client)
 }
 
 async fn wait_for(client: &Client, condition: &str) {
@@ -87,6 +82,7 @@ impl Setup {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn only_commits_are_published_and_a_late_one_keeps_its_place() {
     let setup = Setup::new(&[]).await;
     let (outbox, port) = (&setup.outbox, setup.postgres.port);
@@ -128,6 +124,7 @@ async fn only_commits_are_published_and_a_late_one_keeps_its_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn a_bad_message_fails_alone_and_can_be_retried_or_discarded() {
     let setup = Setup::new(&[]).await;
     let (outbox, client) = (&setup.outbox, &setup.client);
@@ -171,6 +168,7 @@ async fn a_bad_message_fails_alone_and_can_be_retried_or_discarded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn stuck_keys_starve_no_others_and_their_backlog_is_not_scanned() {
     const BACKLOG: i64 = 100_000;
     let setup = Setup::new(&["autovacuum=off"]).await;
@@ -202,6 +200,7 @@ async fn stuck_keys_starve_no_others_and_their_backlog_is_not_scanned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn a_lease_makes_its_rows_durable_and_outlives_postgres() {
     let mut setup = Setup::new(&["synchronous_commit=off", "wal_writer_delay=10s"]).await;
     setup.broker.kill();
@@ -229,6 +228,7 @@ async fn a_lease_makes_its_rows_durable_and_outlives_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn another_relay_takes_over_from_a_frozen_one() {
     let setup = Setup::new(&[]).await;
     setup.broker.kill();
@@ -253,6 +253,7 @@ async fn another_relay_takes_over_from_a_frozen_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn a_batch_is_limited_in_bytes() {
     let setup = Setup::new(&[]).await;
     setup.broker.kill();
@@ -287,6 +288,7 @@ async fn write(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn three_relays_keep_the_order_of_keys_through_nacks_and_kills() {
     const KEYS: i32 = 6;
     let setup = Setup::new(&[]).await;
@@ -328,9 +330,9 @@ async fn three_relays_keep_the_order_of_keys_through_nacks_and_kills() {
         let (relay, publisher) = std::mem::replace(&mut relays[round % 3], start());
         drop(relay);
         drop(publisher.close(Duration::ZERO).await);
-        if let Some(server) = [&setup.postgres, &setup.broker]
-            .get(round / 2)
-            .filter(|_| round % 2 == 1)
+        let servers: [&dyn Control; 2] = [&setup.postgres, &*setup.broker];
+        if round % 2 == 1
+            && let Some(server) = servers.get(round / 2)
         {
             server.kill();
             server.start();
@@ -371,6 +373,7 @@ async fn three_relays_keep_the_order_of_keys_through_nacks_and_kills() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn names_are_quoted_and_foreign_tables_are_refused() {
     let mut setup = Setup::new(&[]).await;
     let port = setup.postgres.port;
@@ -407,4 +410,19 @@ async fn names_are_quoted_and_foreign_tables_are_refused() {
         let (relay, _) = setup.relay(setup.publisher(), PATIENCE);
         assert_eq!(soon(relay.stopped()).await, Err(error));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; `make test-all` runs it"]
+async fn all_properties_and_the_mandatory_flag_survive() {
+    let setup = Setup::new(&[]).await;
+    for message in outbox_properties::messages() {
+        setup
+            .outbox
+            .add(&setup.client, None, message)
+            .await
+            .unwrap();
+    }
+    let (relay, _events) = setup.relay(setup.publisher(), PATIENCE);
+    outbox_properties::assert_relayed(&setup.broker, &relay).await;
 }
