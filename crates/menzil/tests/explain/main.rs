@@ -1,4 +1,7 @@
 //! `menzil explain route` with definitions from a file: what it prints, and how it ends.
+//!
+//! This is a separate, small program, because the Makefile builds it to get the debug binary with
+//! the same features as the tests.
 
 #![expect(clippy::unwrap_used, reason = "a test may fail where it stands")]
 

@@ -15,6 +15,7 @@ use menzil_amqp::methods::{
 };
 use menzil_model::Properties;
 use menzil_model::wire::Writer as _;
+use rustix::process::{Pid, Signal, kill_process};
 
 /// Longer than anything takes on a machine that is busy with something else.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
@@ -93,17 +94,13 @@ impl Server {
         }
     }
 
-    pub(crate) fn signal(&self, signal: &str) {
-        let status = Command::new("/bin/kill")
-            .args([signal, &self.child.id().to_string()])
-            .status()
-            .unwrap();
-        assert!(status.success());
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
     /// Asks it to stop and waits for that. Returns what it logged.
     pub(crate) fn stop(mut self) -> (ExitStatus, String) {
-        self.signal("-TERM");
+        self.signal(Signal::TERM);
         self.wait()
     }
 

@@ -4,6 +4,7 @@ use crate::common::{Client, PATIENCE, Server, menzil, run, text};
 use menzil_amqp::methods::{
     ConnectionCloseOk, ConnectionUpdateSecret, ConnectionUpdateSecretOk, Method, QueueBind,
 };
+use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -211,7 +212,7 @@ fn a_clean_stop_tells_clients_and_waits_for_their_answer() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::start(dir.path(), &[]);
     let mut client = Client::open(server.port);
-    server.signal("-TERM");
+    server.signal(Signal::TERM);
     let came = client.next().unwrap();
     let Method::ConnectionClose(close) = came.method() else {
         panic!("{came:?}");
@@ -232,7 +233,7 @@ fn a_client_that_does_not_answer_holds_the_stop_up_for_a_bounded_time() {
     let dir = tempfile::tempdir().unwrap();
     let mut server = Server::start(dir.path(), &["--set", "stop_seconds=1"]);
     let _silent = Client::open(server.port);
-    server.signal("-INT");
+    server.signal(Signal::INT);
     let (status, log) = server.wait();
     assert_eq!(status.code(), Some(0));
     assert!(
@@ -251,10 +252,10 @@ fn a_second_signal_ends_the_stop_and_the_journal_is_closed_all_the_same() {
     // Without the second signal the test would wait longer than it has patience.
     let mut server = Server::start(dir.path(), &["--set", "stop_seconds=3600"]);
     let mut silent = Client::open(server.port);
-    server.signal("-INT");
+    server.signal(Signal::INT);
     let came = silent.next().unwrap();
     assert!(matches!(came.method(), Method::ConnectionClose(_)));
-    server.signal("-TERM");
+    server.signal(Signal::TERM);
     let (status, log) = server.wait();
     assert_eq!(status.code(), Some(0));
     assert!(

@@ -1,20 +1,14 @@
-//! The binary as a process, over real sockets and a real disk.
+//! The binary as a process, over real sockets and a real disk, and the released Rust items.
+#![cfg(test)]
 
-#[cfg(test)]
+mod bench;
 mod common;
-#[cfg(test)]
 mod damage;
-#[cfg(test)]
 mod definitions;
-#[cfg(test)]
 mod delays;
-#[cfg(test)]
 mod kill;
-#[cfg(test)]
 mod lifecycle;
-#[cfg(test)]
+mod released;
 mod space;
-#[cfg(test)]
 mod terminal;
-#[cfg(test)]
 mod traffic;

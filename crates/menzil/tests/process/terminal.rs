@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
+use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 
@@ -48,18 +49,14 @@ fn asking(program: &File) -> Child {
 fn a_terminal_shows_again_what_is_typed_after_the_password_prompt_was_interrupted() {
     let (_person, program) = terminal();
     assert!(!is_silent(&program));
-    for signal in ["-INT", "-TERM"] {
+    for signal in [Signal::INT, Signal::TERM] {
         let mut child = asking(&program);
-        let sent = Command::new("/bin/kill")
-            .args([signal, &child.id().to_string()])
-            .status()
-            .unwrap();
-        assert!(sent.success());
+        kill_process(Pid::from_child(&child), signal).unwrap();
         wait_until(|| child.try_wait().unwrap().is_some());
         let output = child.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(130), "{}", text(&output.stderr));
         assert_eq!(text(&output.stdout), "");
-        assert!(!is_silent(&program), "{signal}");
+        assert!(!is_silent(&program), "{signal:?}");
     }
 }
 

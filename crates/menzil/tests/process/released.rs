@@ -1,4 +1,4 @@
-//! The public Rust items of each release still exist. The test is that this program compiles.
+//! The public Rust items of each release still exist. The test is that this module compiles.
 #![expect(deprecated, reason = "renamed items keep their released names")]
 #![expect(unused_imports, reason = "that they resolve is the test")]
 #![expect(elided_lifetimes_in_paths, reason = "the lists name no lifetimes")]
@@ -19,7 +19,7 @@ macro_rules! variants {
     ($path:path [$($parameter:ident)*] $($name:ident)*) => {
         const _: () = {
             use $path as Item;
-            let _ = |item: &Item<$(crate::$parameter),*>| [$(matches!(item, Item::$name { .. })),*];
+            let _ = |item: &Item<$(super::$parameter),*>| [$(matches!(item, Item::$name { .. })),*];
         };
     };
 }
@@ -28,7 +28,7 @@ macro_rules! fields {
     ($path:path [$($parameter:ident)*] $($name:ident)*) => {
         const _: () = {
             use $path as Item;
-            let _ = |item: &Item<$(crate::$parameter),*>| { $(let _ = &item.$name;)* };
+            let _ = |item: &Item<$(super::$parameter),*>| { $(let _ = &item.$name;)* };
         };
     };
 }
@@ -43,7 +43,7 @@ macro_rules! methods {
     ($path:path [$parameter:ident] $($name:ident)*) => {
         const _: fn() = || {
             use $path as Item;
-            $(let _ = Item::<crate::$parameter>::$name;)*
+            $(let _ = Item::<super::$parameter>::$name;)*
         };
     };
 }

@@ -1,12 +1,12 @@
 //! `menzil bench amqp` against a real server: every scenario with small counts. What is asked is
 //! that all messages come, in order, and that nothing is left behind; never how fast.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
-
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Output, Stdio};
+
+use crate::common::menzil;
 
 /// A server on a free port and a folder of its own. Killed when it is dropped.
 struct Server {
@@ -22,27 +22,26 @@ impl Server {
 
     fn start_with(arguments: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let mut child = menzil()
-            .args([
-                "server",
-                "--amqp",
-                "127.0.0.1:0",
-                "--mqtt",
-                "off",
-                "--metrics=off",
-                "--stream=127.0.0.1:0",
-                "--http",
-                "off",
-                "--set",
-                "segment_bytes=4 MiB",
-            ])
-            .arg("--data-dir")
-            .arg(folder.path().join("data"))
-            .args(arguments)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
+        let mut child = menzil(&[
+            "server",
+            "--amqp",
+            "127.0.0.1:0",
+            "--mqtt",
+            "off",
+            "--metrics=off",
+            "--stream=127.0.0.1:0",
+            "--http",
+            "off",
+            "--set",
+            "segment_bytes=4 MiB",
+        ])
+        .arg("--data-dir")
+        .arg(folder.path().join("data"))
+        .args(arguments)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
         let mut ready = String::new();
         let stdout = child.stdout.take().unwrap();
         BufReader::new(stdout).read_line(&mut ready).unwrap();
@@ -68,8 +67,7 @@ impl Server {
     }
 
     fn bench_output(&self, words: &str) -> Output {
-        menzil()
-            .args(["bench", "amqp", "--json", "--quiet", "--uri"])
+        menzil(&["bench", "amqp", "--json", "--quiet", "--uri"])
             .arg(format!("amqp://127.0.0.1:{}", self.port))
             .args(["--pid", &self.child.id().to_string()])
             .args(words.split_whitespace())
@@ -79,8 +77,7 @@ impl Server {
 
     /// Names of the queues and exchanges that runs left.
     fn leftovers(&self) -> Vec<String> {
-        let output = menzil()
-            .args(["stats", "--json", "--data-dir"])
+        let output = menzil(&["stats", "--json", "--data-dir"])
             .arg(self.data_dir())
             .output()
             .unwrap();
@@ -95,12 +92,6 @@ impl Drop for Server {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-fn menzil() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_menzil"));
-    command.env_clear();
-    command
 }
 
 fn count(row: &Value, field: &str) -> u64 {
@@ -224,8 +215,7 @@ fn idle_and_churning_things_are_counted_and_gone_afterwards() {
 
 #[test]
 fn the_bare_machine_is_measured_through_an_echo_of_its_own() {
-    let output = menzil()
-        .args(["bench", "loopback", "--json", "--quiet", "--bandwidth"])
+    let output = menzil(&["bench", "loopback", "--json", "--quiet", "--bandwidth"])
         .args(["--seconds", "1", "--warmup", "0.1", "--pin", "0,0"])
         .output()
         .unwrap();
@@ -238,7 +228,7 @@ fn the_bare_machine_is_measured_through_an_echo_of_its_own() {
     assert!(count(&rows[0], "broker_resident_bytes") > 0, "{rows:?}");
     assert!(count(&rows[1], "delivered") > 0, "{rows:?}");
 
-    let output = menzil().args(["bench", "loopback", "--serve"]).output();
+    let output = menzil(&["bench", "loopback", "--serve"]).output();
     let output = output.unwrap();
     assert_eq!(output.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&output.stderr).contains("leave it out"));
