@@ -17,7 +17,7 @@ use crate::support::{Records, World, arguments, key, name, references_of};
 
 const LARGE: &str = "a body that takes several chunks";
 
-/// Runs the same `cases` every time. `PROPTEST_CASES` and `PROPTEST_RNG_SEED` take precedence.
+/// Runs the same `cases` every time, unless `PROPTEST_CASES` or `PROPTEST_RNG_SEED` is a number.
 pub(crate) fn seeded(cases: u32) -> Config {
     Config {
         cases,
