@@ -141,6 +141,7 @@ impl Slots {
         self.cached_from = self.cached_from.min(index);
         self.cached_bytes += slot.data.as_ref().map_or(0, |_| slot.bytes);
         self.slots.push_back(slot);
+        debug_assert_eq!(self.last_index(), index, "the log has a gap");
         Ok(())
     }
 
@@ -160,6 +161,10 @@ impl Slots {
             }
             self.cached_from += 1;
         }
+        debug_assert!(
+            self.cached_from <= self.last_index() || self.cached_bytes == 0,
+            "bytes are counted for an empty cache"
+        );
     }
 
     /// Forgets the entries up to that index.

@@ -33,6 +33,10 @@ impl<D: Disk> Replica<D> {
             self.advance_leader(shared);
             false
         };
+        debug_assert!(
+            (before..=self.committed.max(before)).contains(&self.applied.point.index),
+            "only committed entries are applied, in order"
+        );
         if let Some(lead) = self
             .lead
             .as_mut()

@@ -145,6 +145,7 @@ impl Drop for Step<'_> {
             stop_node("replication failed: this is a bug, please report it");
         }
         let mut state = self.inbox.state.lock();
+        debug_assert!(state.is_stepping, "two steps have overlapped");
         state.is_stepping = false;
         let is_woken = state.is_woken;
         drop(state);

@@ -336,7 +336,8 @@ impl Drop for Move {
                 cluster.notify();
             }
         }
-        self.node.moves.running.fetch_sub(1, Ordering::AcqRel);
+        let running = self.node.moves.running.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(running > 0, "a move has ended that was not counted");
     }
 }
 
