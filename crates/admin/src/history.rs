@@ -166,7 +166,7 @@ pub(crate) async fn sample_loop(
     survey: Arc<Survey>,
 ) {
     let (mut stopping, bytes_max) = (node.stopping.subscribe(), node.settings.history_bytes_max.0);
-    loop {
+    while let Some(sampling) = node.due_round().await {
         let second =
             node.clock.by_calendar(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
         let (own, history, doctor) = (Arc::clone(&node), Arc::clone(&history), Arc::clone(&doctor));
@@ -187,11 +187,10 @@ pub(crate) async fn sample_loop(
             });
         };
         let _ = tokio::task::spawn_blocking(sample).await;
-        let next = node
-            .clock
-            .instant((second + STEP_SECONDS) * 1000 + node.clock.lead_ms());
+        drop(sampling);
+        let next_ms = (second + STEP_SECONDS) * 1000 + node.clock.lead_ms();
         tokio::select! {
-            () = tokio::time::sleep_until(next.into()) => {}
+            _ = node.clock.sleep_until(next_ms) => {}
             _ = stopping.wait_for(|stopping| *stopping) => return,
         }
     }

@@ -1,10 +1,18 @@
-//! The process clock: wall time read once, plus the monotonic time elapsed since.
+//! A node's clock: wall time read once, plus the monotonic time elapsed since.
 //!
 //! Invariant: it never goes back, and a step of the system clock moves no timer. If startup finds
 //! the system clock set back, this clock continues from its stored value, ahead of the calendar.
+//! In a test it can follow a [`ManualTime`] instead.
+
+mod manual;
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};
+
+pub use manual::{ManualTime, Round};
+
+/// The delay of a timer that is not meant to fire.
+const NEVER: Duration = Duration::from_hours(365 * 24);
 
 /// Milliseconds since 1970 that never go back while the process lives.
 #[derive(Clone, Copy, Debug)]
@@ -12,6 +20,7 @@ pub struct Clock {
     started: Instant,
     started_ms: u64,
     lead_ms: u64,
+    manual: Option<&'static ManualTime>,
 }
 
 impl Clock {
@@ -21,7 +30,21 @@ impl Clock {
             started: Instant::now(),
             started_ms: system_ms(),
             lead_ms: 0,
+            manual: None,
         }
+    }
+
+    /// Starts a clock that follows a test's time.
+    pub fn manual(time: &'static ManualTime) -> Self {
+        Self {
+            started_ms: time.now_ms(),
+            manual: Some(time),
+            ..Self::start()
+        }
+    }
+
+    pub fn is_manual(&self) -> bool {
+        self.manual.is_some()
     }
 
     /// Makes now that time, if it is a later one.
@@ -54,16 +77,67 @@ impl Clock {
 
     /// Milliseconds since the start.
     pub fn uptime_ms(&self) -> u64 {
-        millis(self.started.elapsed())
+        match self.manual {
+            None => millis(self.started.elapsed()),
+            Some(time) => time.now_ms() - self.by_calendar(self.started_ms),
+        }
+    }
+
+    /// The time that has passed since `at_ms`.
+    pub fn since(&self, at_ms: u64) -> Duration {
+        Duration::from_millis(self.now_ms().saturating_sub(at_ms))
     }
 
     /// The instant of a time of this clock; one long past is the start.
+    ///
+    /// For a manual clock it is either past or far ahead, so the caller must ask again when it is
+    /// woken, as connections do. Other tasks use [`Clock::sleep_until`].
     pub fn instant(&self, at_ms: u64) -> Instant {
+        if let Some(time) = self.manual {
+            return if time.fires(self.by_calendar(at_ms)) {
+                self.started
+            } else {
+                self.started + NEVER
+            };
+        }
         let since = Duration::from_millis(at_ms.saturating_sub(self.started_ms));
-        // Beyond what an instant can say is as good as never: a year.
         self.started
             .checked_add(since)
-            .unwrap_or_else(|| self.started + Duration::from_hours(365 * 24))
+            .unwrap_or_else(|| self.started + NEVER)
+    }
+
+    /// Waits until `pause` has passed on this clock.
+    pub async fn sleep(&self, pause: Duration) -> Round {
+        match self.manual {
+            None => tokio::time::sleep(pause).await,
+            Some(time) => {
+                time.sleep_until(time.now_ms().saturating_add(millis(pause)))
+                    .await
+            }
+        }
+        self.begin_round()
+    }
+
+    /// Waits until this clock reaches `at_ms`.
+    pub async fn sleep_until(&self, at_ms: u64) -> Round {
+        match self.manual {
+            None => tokio::time::sleep_until(self.instant(at_ms).into()).await,
+            Some(time) => time.sleep_until(self.by_calendar(at_ms)).await,
+        }
+        self.begin_round()
+    }
+
+    /// Begins timed work that is already due. It waits only while a test holds the timers.
+    pub async fn due_round(&self) -> Round {
+        if let Some(time) = self.manual {
+            time.sleep_until(0).await;
+        }
+        self.begin_round()
+    }
+
+    /// Begins work that a test can wait for, but cannot hold.
+    pub fn begin_round(&self) -> Round {
+        Round::begin(self.manual)
     }
 }
 

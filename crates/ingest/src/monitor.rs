@@ -32,7 +32,7 @@ struct Monitor {
 /// Runs until the server stops.
 pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
     let (node, mut monitor) = (&ingest.node, Monitor::default());
-    while node.sleep(PAUSE).await {
+    while let Some(_round) = node.next_round(PAUSE).await {
         let mut has_more = ingest.store.has_listed_files();
         while has_more {
             let own = Arc::clone(&ingest);
@@ -46,7 +46,7 @@ pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
 /// Reads all files from time to time, until the server stops.
 pub(crate) async fn check(ingest: Arc<Ingest>) -> Option<()> {
     let (node, mut pause) = (&ingest.node, FIRST_CHECK_AFTER);
-    while node.sleep(pause).await {
+    while let Some(_round) = node.next_round(pause).await {
         let began = Instant::now();
         for vhost in node.vhost_names() {
             if let Some(file) = ingest.file(&vhost) {

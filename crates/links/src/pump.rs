@@ -14,7 +14,7 @@ use menzil_base::log;
 use menzil_core::forwarding::{self, IDS_MAX, Identify, RESENT};
 use menzil_core::{Consume, Rejection, Request};
 use menzil_model::{DeliveryTag, Name, Table, Value};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::end::{End, Event, Fault};
 use crate::federation::{Bound, binding};
@@ -108,9 +108,12 @@ impl Destination {
 }
 
 async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Fault> {
-    if !pause.is_zero() {
-        sleep(pause).await;
-    }
+    let clock = &cx.opener.node.clock;
+    let _round = if pause.is_zero() {
+        clock.begin_round()
+    } else {
+        clock.sleep(pause).await
+    };
     let (mut end, _) = cx.open(Side::Destination).await?;
     let queue = cx.spec.destination.queue.as_ref();
     if let Some(queue) = queue {
@@ -176,6 +179,7 @@ impl Pump {
         destination: End,
         remaining: Option<u64>,
     ) -> Result<Self, Fault> {
+        let _round = cx.opener.node.clock.begin_round();
         let spec = &cx.spec;
         let (mut source, uri) = cx.open(Side::Source).await?;
         let mut peer = Peer {

@@ -97,16 +97,19 @@ impl Links {
     pub async fn run(self: Arc<Self>) {
         crate::end::serve_tunnels(&self.node);
         tokio::spawn(Arc::clone(&self).exchange_reports());
+        let clock = &self.node.clock;
         loop {
-            let (started, is_used) = (Instant::now(), self.is_used());
+            let started_ms = clock.now_ms();
+            let is_used = self.is_used();
             if is_used {
+                let _round = clock.begin_round();
                 self.refresh().await;
             }
-            let pause = POLL.max(POLL_SHARE * started.elapsed());
+            let pause = POLL.max(POLL_SHARE * clock.since(started_ms));
             let changed = async {
                 tokio::select! {
                     () = self.node.catalog_changed.notified() => {}
-                    () = tokio::time::sleep(pause), if is_used => {}
+                    _ = clock.sleep(pause), if is_used => {}
                 }
             };
             if self.node.until_stopped(changed).await.is_none() {

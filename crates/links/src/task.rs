@@ -218,6 +218,7 @@ pub(crate) async fn run(
 /// Returns whether the link has reached the end of its lifetime.
 async fn work(cx: &Arc<Context>) -> bool {
     let (link, delay) = (&cx.link, cx.spec.options.reconnect_delay);
+    let clock = &cx.opener.node.clock;
     log_warnings(link, &cx.spec);
     let mut backoff = Backoff::new(delay);
     let mut remaining = match cx.spec.lifetime.messages {
@@ -232,7 +233,8 @@ async fn work(cx: &Arc<Context>) -> bool {
             ending = cx.interrupted() => Err(ending),
             pump = Box::pin(Pump::connect(cx, remaining)) => pump.map_err(Ending::Failed),
         };
-        let (started, before) = (Instant::now(), link.status.lock().forwarded);
+        let started_ms = clock.now_ms();
+        let before = link.status.lock().forwarded;
         let mut ending = match connected {
             Ok(pump) => {
                 connections_left = connections_left.map(|count| count.saturating_sub(1));
@@ -242,7 +244,7 @@ async fn work(cx: &Arc<Context>) -> bool {
             }
             Err(ending) => ending,
         };
-        if started.elapsed() > delay || link.status.lock().forwarded > before {
+        if clock.since(started_ms) > delay || link.status.lock().forwarded > before {
             backoff.reset();
         }
         if let Ending::Failed(why) = &ending {
@@ -258,7 +260,7 @@ async fn work(cx: &Arc<Context>) -> bool {
             }
             ending = tokio::select! {
                 ending = cx.interrupted() => ending,
-                () = sleep(backoff.pause()), if !delay.is_zero() && !is_exhausted => continue,
+                _ = clock.sleep(backoff.pause()), if !delay.is_zero() && !is_exhausted => continue,
             };
         }
         match ending {

@@ -99,7 +99,7 @@ impl Discards {
         loop {
             self.added.notified().await;
             while self.write_due(clock.uptime_ms(), LINES_PER_SECOND_MAX) {
-                tokio::time::sleep(Duration::from_secs(1)).await;
+                clock.sleep(Duration::from_secs(1)).await;
             }
         }
     }

@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::meters::Metrics;
-use menzil_base::clock::Clock;
+use menzil_base::clock::{Clock, Round};
 use menzil_base::config::Settings;
 use menzil_base::tls::Tls;
 use menzil_core::Command;
@@ -167,7 +167,8 @@ impl Node {
         let mut links = self.connections.lock();
         links.remove(&link.id);
         if let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_own_tunnel(link)) {
-            cluster.own_tunnels.fetch_sub(1, Ordering::Relaxed);
+            let tunnels = cluster.own_tunnels.fetch_sub(1, Ordering::Relaxed);
+            debug_assert!(tunnels > 0, "a tunnel has closed that was not counted");
         }
         (self.bytes_in).fetch_add(link.bytes_in.load(Ordering::Relaxed), Ordering::Relaxed);
         (self.bytes_out).fetch_add(link.bytes_out.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -347,7 +348,7 @@ impl Node {
     }
 
     /// Makes every connection's task check its state again.
-    pub(crate) fn wake_connections(&self) {
+    pub fn wake_connections(&self) {
         for link in self.connections.lock().values() {
             link.wake.notify_one();
         }
@@ -438,7 +439,23 @@ impl Node {
         }
     }
 
-    /// Sleeps. Returns false if the server begins to stop first.
+    /// Waits on the node's clock for the next round of a periodic task. Returns `None` if the server
+    /// begins to stop first.
+    pub async fn next_round(&self, pause: Duration) -> Option<Round> {
+        self.until_stopped(self.clock.sleep(pause)).await
+    }
+
+    /// As [`Clock::due_round`]. Returns `None` if the server stops while a test holds the timers.
+    pub async fn due_round(&self) -> Option<Round> {
+        tokio::select! {
+            biased;
+            round = self.clock.due_round() => Some(round),
+            () = self.stopped() => None,
+        }
+    }
+
+    /// Sleeps in real time, for a caller that polls the disk or another node. Returns false if the
+    /// server begins to stop first.
     pub async fn sleep(&self, time: Duration) -> bool {
         self.until_stopped(tokio::time::sleep(time)).await.is_some()
     }

@@ -64,7 +64,7 @@ impl Maintenance {
         }
     }
 
-    pub(crate) fn begin_stop(&self) {
+    pub fn begin_stop(&self) {
         self.is_stopping.store(true, Ordering::Release);
     }
 

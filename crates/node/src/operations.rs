@@ -34,7 +34,7 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     recovery::serve(node, cluster);
     let node = Arc::clone(node);
     cluster.runtime.spawn(async move {
-        while node.sleep(UPKEEP_EVERY).await {
+        while let Some(_round) = node.next_round(UPKEEP_EVERY).await {
             if is_upkeep_due(&node) {
                 let node = Arc::clone(&node);
                 let _ = tokio::task::spawn_blocking(move || upkeep(&node)).await;

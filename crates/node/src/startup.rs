@@ -53,7 +53,7 @@ pub struct Startup {
     pub member: Option<(Arc<menzil_peers::Peers>, tokio::runtime::Handle)>,
     /// A member may lead a virtual host, and review its sessions, before it has listeners.
     pub topic_rules: Option<Arc<TopicRules>>,
-    clock: Clock,
+    pub clock: Clock,
     backends: Backends,
     tls: Tls,
 }

@@ -2,7 +2,8 @@
 //!
 //! Usually it equals the system time, which every journal batch records. While the two differ, the
 //! catalog holds the node's time. It is a time and not an offset: a stale offset would be added to
-//! a corrected system clock and expire everything.
+//! a corrected system clock and expire everything. A manual clock is not stored, because its time
+//! outlives the node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +20,9 @@ use crate::driver::recovery::Recovery;
 /// Keeps the clock from going back before the recovered time. If no state depends on time, it may
 /// go back, which lets a clock that once ran far ahead return to the system time.
 pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seconds: u32) {
+    if clock.is_manual() {
+        return;
+    }
     let last_ms = noted(&recovery.catalog).unwrap_or_else(|| u64::from(last_batch_seconds) * 1000);
     if !(clock.now_ms()..LATEST_MS).contains(&last_ms) || !recovery.depends_on_time() {
         return;
@@ -34,7 +38,7 @@ pub(crate) fn resume(clock: &mut Clock, recovery: &mut Recovery, last_batch_seco
 
 /// Keeps the stored time up to date until the server stops.
 pub(crate) async fn renew_loop(node: Arc<Node>) {
-    while node.sleep(Duration::from_millis(GRAIN_MS)).await {
+    while let Some(_round) = node.next_round(Duration::from_millis(GRAIN_MS)).await {
         if is_due(&node) {
             let node = Arc::clone(&node);
             let _ = tokio::task::spawn_blocking(move || renew(&node)).await;
@@ -61,7 +65,7 @@ pub(crate) fn renew(node: &Node) {
 
 fn is_due(node: &Node) -> bool {
     // In a cluster every entry has its group's time.
-    if node.cluster.is_some() {
+    if node.cluster.is_some() || node.clock.is_manual() {
         return false;
     }
     let now_ms = node.clock.now_ms();

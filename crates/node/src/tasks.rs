@@ -87,7 +87,7 @@ async fn watch_tls(node: Arc<Node>) {
         return;
     }
     let mut last_failure = None;
-    while node.sleep(every).await {
+    while let Some(_round) = node.next_round(every).await {
         let node = Arc::clone(&node);
         let refreshed = tokio::task::spawn_blocking(move || node.tls.refresh()).await;
         let failure = refreshed.ok().and_then(Result::err);

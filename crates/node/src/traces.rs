@@ -131,13 +131,17 @@ fn review_all(node: &Node) {
 pub(crate) async fn maintain(node: Arc<Node>) {
     let mut exporter = export::Exporter::default();
     let mut reviewing: Option<JoinHandle<()>> = None;
-    while node.sleep(MAINTENANCE_INTERVAL).await {
+    while let Some(_round) = node.next_round(MAINTENANCE_INTERVAL).await {
         let shards: Vec<_> = (node.shards.all().filter(|shard| shard.has_stories())).collect();
         let bytes_max = RECORD_BYTES_MAX.min(NODE_BYTES_MAX / shards.len().max(1));
         // A review may wait for a quorum, which must not delay the limits.
         if !shards.is_empty() && reviewing.as_ref().is_none_or(JoinHandle::is_finished) {
             let node = Arc::clone(&node);
-            reviewing = Some(tokio::task::spawn_blocking(move || review_all(&node)));
+            let round = node.clock.begin_round();
+            reviewing = Some(tokio::task::spawn_blocking(move || {
+                review_all(&node);
+                drop(round);
+            }));
         }
         for shard in shards {
             exporter.add(&shard.name, shard.take_exported_steps());

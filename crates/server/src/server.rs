@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use menzil_admin::definitions::{self, Parsed, at_start};
 use menzil_admin::http::{self, Admin};
+use menzil_base::clock::{Clock, ManualTime};
 use menzil_base::config::{Anonymous, Protocol, Settings, Sources};
 use menzil_base::host::is_loopback;
 use menzil_base::log;
@@ -89,6 +90,29 @@ impl Server {
         settings: Settings,
         standing_by: &dyn Fn(Option<SocketAddr>),
     ) -> Result<Self, StartError> {
+        Self::open(settings, standing_by, None)
+    }
+
+    /// As [`Server::start`], with timers that a test controls (ADR 0049).
+    #[doc(hidden)]
+    pub fn start_with_time(
+        settings: Settings,
+        time: &'static ManualTime,
+    ) -> Result<Self, StartError> {
+        Self::open(settings, &|_| (), Some(time))
+    }
+
+    /// The node, through which a test inspects and stops the server.
+    #[doc(hidden)]
+    pub fn node(&self) -> &Arc<Node> {
+        &self.node
+    }
+
+    fn open(
+        settings: Settings,
+        standing_by: &dyn Fn(Option<SocketAddr>),
+        time: Option<&'static ManualTime>,
+    ) -> Result<Self, StartError> {
         let mut startup = Startup::new(settings).map_err(StartError)?;
         let archive = backup::open(&startup.settings).map_err(StartError)?;
         let settings = &startup.settings;
@@ -134,6 +158,9 @@ impl Server {
         let of_cluster = definitions.take_if(|_| peers.is_some());
         startup.member = peers.map(|peers| (peers, runtime.handle().clone()));
         startup.topic_rules = listeners.shared_rules();
+        if let Some(time) = time {
+            startup.clock = Clock::manual(time);
+        }
         let opened = startup.open(|settings, users, recovered| match &mut definitions {
             Some(parsed) => at_start::check(settings, users, parsed, recovered),
             None => Ok(()),

@@ -24,7 +24,7 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
     leaders::serve(&node, cluster);
     let mut is_due = setting.is_some() || at_start::names_cluster(&node.settings);
     let mut pause = PAUSE_MIN;
-    while node.sleep(pause).await {
+    while let Some(_round) = node.next_round(pause).await {
         let is_interrupted = node.catalog.read().import.iter().next().is_some()
             && cluster.catalog_leader() == Ok(cluster.me());
         if !(is_due || is_interrupted) || cluster.check_catalog(node.clock.uptime_ms()).is_err() {

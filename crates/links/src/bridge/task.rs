@@ -7,7 +7,7 @@ use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::sessions::bridges::Bridges;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::Bridge;
 use super::handshake::Handshake;
@@ -74,6 +74,7 @@ async fn keep_connected(
         next = (next + 1) % bridge.addresses.len();
         uri.clone_into(&mut link.status.lock().destination_uri);
         let mut stop = Box::pin(interrupted(link, order, None));
+        let round = node.clock.begin_round();
         let connected = tokio::select! {
             biased;
             ending = &mut stop => Err(ending),
@@ -82,6 +83,7 @@ async fn keep_connected(
                 done.map_err(|fault| Ending::Failed(fault.text))
             }
         };
+        drop(round);
         let mut ending = match connected {
             Ok((transport, limits)) => {
                 let mut leave = Box::pin(async {
@@ -90,13 +92,14 @@ async fn keep_connected(
                         () = primary_is_back(bridge), if !is_primary && !bridge.is_round_robin => Ending::Restarted,
                     }
                 });
-                let (started, forwarded) = (Instant::now(), link.status.lock().forwarded);
+                let started_ms = node.clock.now_ms();
+                let forwarded = link.status.lock().forwarded;
                 let relay = Relay::new(&mut local, link, transport, &limits);
                 let (ending, is_refused) = Box::pin(relay.run(&mut leave)).await;
                 // A destination that was only full is worth another try soon. Other progress does
                 // not count, because it may be the same messages on every connection.
                 let has_progress = is_refused && link.status.lock().forwarded > forwarded;
-                if has_progress || started.elapsed() > SAMPLE_PERIOD {
+                if has_progress || node.clock.since(started_ms) > SAMPLE_PERIOD {
                     backoff.reset();
                 }
                 ending
@@ -113,7 +116,7 @@ async fn keep_connected(
             let pause = backoff.pause().max(bridge.pause_min);
             ending = tokio::select! {
                 ending = &mut stop => ending,
-                () = sleep(pause), if bridge.reconnects => continue,
+                _ = node.clock.sleep(pause), if bridge.reconnects => continue,
             };
         }
         if matches!(ending, Ending::Stopped) {

@@ -134,7 +134,7 @@ const TOTAL_EVERY: Duration = Duration::from_secs(10);
 /// Takes readings, and lets throttled connections continue, until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
     let mut uncommitted = Uncommitted::default();
-    while node.sleep(CHECK_INTERVAL).await {
+    while let Some(_round) = node.next_round(CHECK_INTERVAL).await {
         let own = Arc::clone(&node);
         let round = tokio::task::spawn_blocking(move || {
             adjust(&own);

@@ -30,7 +30,7 @@ enum Symptom {
 pub(super) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
     let mut seen: BTreeMap<GroupId, (Symptom, u32)> = BTreeMap::new();
-    while node.sleep(SAMPLE_EVERY).await {
+    while let Some(_round) = node.next_round(SAMPLE_EVERY).await {
         let (catalog, view) = (node.catalog.read(), cluster.view());
         let groups = catalog.groups.iter().map(|(_, group)| GroupId(group.id));
         let counted = groups.chain([GroupId::CATALOG]).filter_map(|group| {

@@ -26,7 +26,7 @@ pub(super) async fn watch(node: Arc<Node>) {
         let is_fit = !own.maintenance.is_draining() && own.cluster.as_ref().is_some_and(is_current);
         std::future::ready(is_fit)
     });
-    while node.sleep(CHECK_EVERY).await {
+    while let Some(_round) = node.next_round(CHECK_EVERY).await {
         let Err(why) = cluster.check_catalog(node.clock.uptime_ms()) else {
             continue;
         };

@@ -28,7 +28,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
         std::future::ready(usages.collect::<Vec<_>>())
     };
     cluster.peers.answer(SERVICE, answer);
-    while node.sleep(REFRESH_EVERY).await {
+    while let Some(_round) = node.next_round(REFRESH_EVERY).await {
         let usages = ask(&node, &connected_users_with_limits(&node)).await;
         let taken = &mut *node.connection_counts.0.lock();
         taken.elsewhere.extend(usages);

@@ -45,7 +45,7 @@ pub(super) async fn run(node: Arc<Node>) {
         let cluster = own.cluster.as_ref().filter(|_| is_serving);
         std::future::ready(cluster.map_or_else(Vec::new, |cluster| listeners(&own, cluster)))
     });
-    while node.sleep(ROUND).await {
+    while let Some(_round) = node.next_round(ROUND).await {
         if node.maintenance.closes_connections() && is_gradual(&node) {
             node.until_stopped(disconnect(&node, cluster)).await;
         }

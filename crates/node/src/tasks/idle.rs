@@ -7,7 +7,7 @@ use crate::driver::Node;
 
 /// Runs until the server stops.
 pub(super) async fn compact_loop(node: Arc<Node>) {
-    while node.sleep(INTERVAL).await {
+    while let Some(_round) = node.next_round(INTERVAL).await {
         let node = Arc::clone(&node);
         let _ = tokio::task::spawn_blocking(move || compact_idle_clients(&node)).await;
     }

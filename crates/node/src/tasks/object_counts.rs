@@ -20,7 +20,7 @@ pub(super) async fn watch(node: Arc<Node>) {
     cluster.peers.answer(SERVICE, move |_, (): ()| {
         std::future::ready((own.queues.here(), own.exchanges.here()))
     });
-    while node.sleep(REFRESH_EVERY).await {
+    while let Some(_round) = node.next_round(REFRESH_EVERY).await {
         if !node.has_feature_level(2) {
             continue;
         }

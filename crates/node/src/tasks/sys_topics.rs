@@ -17,7 +17,7 @@ pub(crate) async fn system_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     }
     let mut tree = Tree::default();
     tree.renew(&node, &shard);
-    while node.sleep(interval).await {
+    while let Some(_round) = node.next_round(interval).await {
         tree.renew(&node, &shard);
     }
 }

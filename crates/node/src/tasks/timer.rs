@@ -19,17 +19,19 @@ const LOG_LINES_MAX: usize = 8;
 pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let mut stopping = node.stopping.subscribe();
     let mut logged_ms = 0;
-    loop {
+    while let Some(round) = node.due_round().await {
         let due_ms = run_due_work(&node, &shard, &mut logged_ms);
         // With much work due, the next slice follows at once, so let other tasks run first.
         tokio::task::yield_now().await;
+        drop(round);
         let sleep = async {
             if due_ms == u64::MAX {
                 std::future::pending::<()>().await;
             }
             let offset_ms = (shard.marks.leadership()).map_or(0, |one| one.clock_offset_ms);
-            let due = node.clock.instant(due_ms.saturating_sub_signed(offset_ms));
-            tokio::time::sleep_until(due.into()).await;
+            node.clock
+                .sleep_until(due_ms.saturating_sub_signed(offset_ms))
+                .await;
         };
         tokio::select! {
             () = sleep => {}

@@ -1,0 +1,94 @@
+//! Time that a test controls (ADR 0049).
+//!
+//! Invariant: a change wakes every timer that it makes due before the call returns.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+/// The time of one node in a test. It stands still until it is advanced.
+#[derive(Debug)]
+pub struct ManualTime {
+    state: watch::Sender<State>,
+    rounds: AtomicUsize,
+}
+
+#[derive(Debug)]
+struct State {
+    now_ms: u64,
+    is_held: bool,
+}
+
+/// The work that follows a timer. A test waits until this is dropped, so keep it across the awaits
+/// of that work, and drop it before waiting for the next timer or event.
+#[derive(Debug)]
+pub struct Round(Option<&'static ManualTime>);
+
+impl ManualTime {
+    /// It is never freed, so that a [`super::Clock`] can refer to it and be `Copy`.
+    pub fn starting_at(now_ms: u64) -> &'static Self {
+        Box::leak(Box::new(Self {
+            state: watch::Sender::new(State {
+                now_ms,
+                is_held: false,
+            }),
+            rounds: AtomicUsize::new(0),
+        }))
+    }
+
+    /// Moves the time forward in one step.
+    pub fn advance(&self, time: Duration) {
+        self.state
+            .send_modify(|state| state.now_ms += super::millis(time));
+    }
+
+    /// While the timers are held, none of them fires, even if it is due.
+    pub fn set_held(&self, is_held: bool) {
+        self.state.send_modify(|state| state.is_held = is_held);
+    }
+
+    /// Whether a [`Round`] is in progress.
+    pub fn has_rounds(&self) -> bool {
+        self.rounds.load(Ordering::SeqCst) > 0
+    }
+
+    #[cold]
+    pub(super) fn now_ms(&self) -> u64 {
+        self.state.borrow().now_ms
+    }
+
+    #[cold]
+    pub(super) fn fires(&self, due_ms: u64) -> bool {
+        self.state.borrow().fires(due_ms)
+    }
+
+    pub(super) async fn sleep_until(&self, due_ms: u64) {
+        let mut changes = self.state.subscribe();
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = changes.wait_for(|state| state.fires(due_ms)).await;
+    }
+}
+
+impl State {
+    fn fires(&self, due_ms: u64) -> bool {
+        !self.is_held && due_ms <= self.now_ms
+    }
+}
+
+impl Round {
+    pub(super) fn begin(time: Option<&'static ManualTime>) -> Self {
+        if let Some(time) = time {
+            time.rounds.fetch_add(1, Ordering::SeqCst);
+        }
+        Self(time)
+    }
+}
+
+impl Drop for Round {
+    fn drop(&mut self) {
+        if let Some(time) = self.0 {
+            time.rounds.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+}
