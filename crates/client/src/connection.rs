@@ -38,6 +38,8 @@ pub(crate) struct Connection {
     content: Option<Content>,
     /// The broker's reason, while it blocks publishers.
     pub(crate) blocked: Option<String>,
+    /// The tag of the last consumer that `open_channel` has started.
+    pub(crate) consumer_tag: Vec<u8>,
     /// An encoded table.
     server_properties: Vec<u8>,
     /// A larger message is an error.
@@ -62,7 +64,10 @@ impl Connection {
             self.call(&declaration.method()?).await?;
         }
         for request in requests {
-            self.call(request).await?;
+            let reply = self.call(request).await?;
+            if let Method::BasicConsumeOk(started) = Incoming::method(&reply)? {
+                self.consumer_tag = started.consumer_tag.to_vec();
+            }
         }
         Ok(())
     }
@@ -99,11 +104,6 @@ impl Connection {
     pub(crate) fn is_menzil(&self) -> bool {
         let platform = self.server_property(b"platform");
         matches!(platform, Some(Value::LongString(b"Rust")))
-    }
-
-    /// Whether a part of a message has arrived.
-    pub(crate) fn is_receiving(&self) -> bool {
-        self.content.is_some()
     }
 
     /// Sends a request while no delivery or confirm can arrive, and waits for the reply.

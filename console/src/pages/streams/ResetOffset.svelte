@@ -42,7 +42,7 @@
 
   /** Sends the offset that was shown, because the end of the stream moves. */
   async function reset(): Promise<void> {
-    const done = await api.post(PATH, target, { offset: plan?.resume_offset });
+    const done = await api.post(PATH, target, { offset: plan?.resume_offset, stream_id: plan?.stream_id });
     toast(`${offset.name} resumes at offset ${count(done.resume_offset)}, and ${effectOf(done)}.`);
     onclose();
   }

@@ -15,6 +15,7 @@ export class Tail {
   skipped = $state(0);
   error = $state('');
   #next: number | undefined;
+  #streamId: string | undefined;
   #isBusy = $state(false);
 
   /** Whenever `end` moves, reads up to `newest` messages before it. */
@@ -35,8 +36,15 @@ export class Tail {
   async #read(earliest: number, count: number, request: Request): Promise<void> {
     this.#isBusy = true;
     try {
-      const start = Math.max(earliest, this.#next ?? 0);
-      const page = await request(start, count);
+      let start = Math.max(earliest, this.#next ?? 0);
+      let page = await request(start, count);
+      if (this.#streamId && this.#streamId !== page.stream_id) {
+        this.messages = [];
+        this.#next = undefined;
+        start = earliest;
+        page = await request(start, count);
+      }
+      this.#streamId = page.stream_id;
       this.skipped += start - (this.#next ?? start);
       this.messages = [...page.messages.toReversed(), ...this.messages].slice(0, KEPT_MAX);
       [this.#next, this.error] = [page.next_offset, ''];

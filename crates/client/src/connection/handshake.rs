@@ -35,6 +35,7 @@ impl Connection {
                 channel: 0,
                 content: None,
                 blocked: None,
+                consumer_tag: Vec::new(),
                 server_properties: Vec::new(),
                 body_bytes_max: BODY_BYTES_MAX,
                 kept_body_bytes_max: usize::MAX,

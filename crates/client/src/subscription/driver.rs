@@ -147,36 +147,31 @@ impl State {
         })
     }
 
-    fn on_subscribed(&mut self, connection: &Connection, is_stream: bool) {
+    fn on_subscribed(&mut self, connection: &Connection, is_stream: bool) -> Result<(), Error> {
         self.is_menzil = connection.is_menzil();
         self.phase = Phase::Connected;
         if let Some(position) = &mut self.position
             && self.remaining != Some(0)
         {
-            position.on_subscribed(is_stream, self.generation == 0);
+            if is_stream {
+                position.on_stream_consumer(&connection.consumer_tag)?;
+            } else {
+                position.on_queue_consumer();
+            }
         }
+        Ok(())
     }
 
-    /// Acknowledges and removes the messages of a stream that the application has already taken.
-    fn skip_repeats(
-        &mut self,
-        arrived: &mut VecDeque<Buffered>,
-        connection: &Connection,
-        flow: &mut Flow<'_>,
-    ) -> Result<(), Error> {
-        let Some(position) = &mut self.position else {
-            return Ok(());
-        };
-        if let Some(id) = flow.stream_id.take() {
-            position.check_stream_id(id)?;
-        }
-        while let Some(next) = arrived.front()
+    /// Acknowledges and removes the message of a stream that the application has already taken.
+    fn skip_repeat(&mut self, arrived: &mut VecDeque<Buffered>) -> Result<(), Error> {
+        if let Some(position) = &mut self.position
+            && let Some(next) = arrived.front()
             && position.is_repeat(&next.message)?
         {
             self.settlements.push_back((next.tag, Settlement::Ack));
             arrived.pop_front();
         }
-        position.check_deadline(connection.is_receiving())
+        Ok(())
     }
 
     pub(super) fn stop_reason(&self) -> Error {
@@ -202,6 +197,9 @@ impl Driver {
             }
             () = self.0.close.notified() => {}
         }
+        if let Some(position) = &mut self.0.state.lock().position {
+            position.on_close();
+        }
         if let Some((connection, flow)) = slot {
             self.disconnect(connection, flow).await;
         }
@@ -225,7 +223,7 @@ impl Driver {
                 resumed.arguments.insert(OFFSET, start);
                 resumed.arguments.insert(STREAM_ID, true);
             }
-            let for_stream = Flow::new(&resumed, None)?.requests();
+            let for_stream = Flow::for_stream(&resumed, b"")?.requests();
             let for_queue = Flow::new(options, remaining)?.requests();
             let requests = if must_be_stream {
                 &for_stream
@@ -252,13 +250,19 @@ impl Driver {
                     .await?
             };
             let is_stream = must_be_stream || is_accepted;
-            // Deliveries beyond the limit do not change a stream, so it needs no quota.
-            let flow = Flow::new(options, if is_stream { None } else { remaining })?;
-            self.0.state.lock().on_subscribed(&connection, is_stream);
+            let flow = if is_stream {
+                Flow::for_stream(options, &connection.consumer_tag)?
+            } else {
+                Flow::new(options, remaining)?
+            };
+            let subscribed = self.0.state.lock().on_subscribed(&connection, is_stream);
             self.0.wake_application.notify_waiters();
             let opened_at = Instant::now();
             let (connection, flow) = slot.insert((connection, flow));
-            let error = self.serve(connection, flow).await;
+            let error = match subscribed {
+                Ok(()) => self.serve(connection, flow).await,
+                Err(error) => error,
+            };
             self.lose_channel(&error);
             // An exclusive queue lives only as long as its connection.
             let is_reusable =
@@ -274,19 +278,18 @@ impl Driver {
                 return error;
             }
             let has_arrived = !arrived.is_empty();
-            let repeat_deadline = {
+            {
                 let mut state = self.0.state.lock();
-                if let Err(error) = state.skip_repeats(&mut arrived, connection, flow) {
+                if let Err(error) = state.skip_repeat(&mut arrived) {
                     return error;
                 }
                 state.buffered.append(&mut arrived);
                 flow.send(&mut state.settlements, connection);
-                state.position.as_ref().and_then(|one| one.repeat_deadline)
-            };
+            }
             if has_arrived {
                 self.0.wake_application.notify_waiters();
             }
-            let deadline = flow.deadline().or(repeat_deadline);
+            let deadline = flow.deadline();
             let timer = async {
                 tokio::time::sleep_until(deadline?).await;
                 Some(())
@@ -310,9 +313,6 @@ impl Driver {
         let mut state = self.0.state.lock();
         let unknown = self.0.end_channel(&mut state);
         state.phase = Phase::Connecting;
-        if let Some(position) = &mut state.position {
-            position.on_channel_lost();
-        }
         state.last_loss = Some(error.clone());
         state.events.emit(|| {
             let error = error.clone();
@@ -327,9 +327,6 @@ impl Driver {
     async fn disconnect(&self, mut connection: Connection, mut flow: Flow<'_>) {
         let (generation, mut settlements) = {
             let mut state = self.0.state.lock();
-            if let Some(position) = &mut state.position {
-                position.on_close();
-            }
             let taken = (state.generation, std::mem::take(&mut state.settlements));
             self.0.end_channel(&mut state);
             taken

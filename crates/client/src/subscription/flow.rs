@@ -15,7 +15,6 @@ use menzil_amqp_codec::methods::{
 };
 use tokio::time::Instant;
 
-use super::stream::STREAM_ID;
 use crate::connection::Connection;
 use crate::{Error, SubscriptionOptions};
 
@@ -45,8 +44,8 @@ pub(super) struct Flow<'a> {
     tail_tag: u64,
     /// How many `basic.qos` requests have no reply yet.
     pub(super) qos_pending: u32,
-    /// The identity of a stream, from its first delivery until it is checked.
-    pub(super) stream_id: Option<Vec<u8>>,
+    /// The tag that the broker generates for the only consumer of a stream.
+    stream_tag: Option<Vec<u8>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -79,13 +78,23 @@ impl<'a> Flow<'a> {
             received: 0,
             tail_tag: 0,
             qos_pending: 0,
-            stream_id: None,
+            stream_tag: None,
+        })
+    }
+
+    /// Deliveries beyond a limit do not change a stream, so it needs no quota. The tag is empty
+    /// until the broker has generated it.
+    pub(super) fn for_stream(options: &'a SubscriptionOptions, tag: &[u8]) -> Result<Self, Error> {
+        Ok(Self {
+            stream_tag: Some(tag.to_vec()),
+            ..Self::new(options, None)?
         })
     }
 
     /// The requests that start the current consumer.
     pub(super) fn requests(&self) -> Vec<Method<'a>> {
         let (consumer_tag, prefetch_count) = match self.stage {
+            _ if self.stream_tag.is_some() => (b"".as_slice(), self.prefetch),
             Stage::Bulk | Stage::Draining(_) => (BULK, self.prefetch),
             Stage::Switching | Stage::Tail => (TAIL, 1),
             Stage::Cancelled => return Vec::new(),
@@ -115,8 +124,6 @@ impl<'a> Flow<'a> {
         self.received += 1;
         if consumer_tag == TAIL {
             self.tail_tag = delivery_tag;
-        } else if consumer_tag.starts_with(STREAM_ID.as_bytes()) {
-            self.stream_id = Some(consumer_tag.to_vec());
         }
     }
 
@@ -182,11 +189,12 @@ impl<'a> Flow<'a> {
 
     /// Stops deliveries.
     pub(super) fn cancel(&mut self, connection: &mut Connection) {
-        match std::mem::replace(&mut self.stage, Stage::Cancelled) {
-            Stage::Bulk | Stage::Draining(_) => connection.send(&cancel(BULK)),
-            Stage::Switching | Stage::Tail => connection.send(&cancel(TAIL)),
-            Stage::Cancelled => {}
-        }
+        let tag = match std::mem::replace(&mut self.stage, Stage::Cancelled) {
+            Stage::Bulk | Stage::Draining(_) => BULK,
+            Stage::Switching | Stage::Tail => TAIL,
+            Stage::Cancelled => return,
+        };
+        connection.send(&cancel(self.stream_tag.as_deref().unwrap_or(tag)));
     }
 }
 

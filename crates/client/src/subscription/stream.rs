@@ -1,42 +1,42 @@
 //! The position of a subscription in a stream.
 //!
-//! A new consumer starts at the last message that the application took, not after it. Receiving that
-//! message again shows that the stream is the same one, and that retention has not passed it. Menzil
-//! also sends the identity of the stream, which tells two streams with equal messages apart.
+//! Menzil states the stream's identity, the consumer's start and the stream's end in the consumer
+//! tag. A new consumer also starts at the last message that the application took, not after it.
+//! Comparing that message detects a restored stream, and is the only check on other brokers.
 //!
-//! Invariant: the application takes consecutive messages of one stream, or a gap is reported.
+//! Invariant: the only message that is withheld from the application is that repeat.
 
 use std::fmt;
-use std::time::{Duration, UNIX_EPOCH};
-
-use tokio::time::Instant;
 
 use crate::{Error, ErrorKind, FieldValue, Message};
 
 /// Both a consumer's argument and a header of each message of a stream.
 pub(super) const OFFSET: &str = "x-stream-offset";
-/// Asks Menzil for the identity of the stream, in the consumer tag of the first delivery.
+/// Asks Menzil to generate a consumer tag that is a [`PositionTag`].
 pub(super) const STREAM_ID: &str = "x-menzil-stream-id";
-/// How long the repeat of the last message may take to begin. A new, shorter stream sends nothing,
-/// so the next consumer starts at the oldest message to learn the stream's identity.
-const REPEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Position {
-    /// Where a consumer starts while there is no last message.
+    /// Where a consumer starts while no offset is known.
     start: FieldValue,
-    /// Whether `start` means a later message as time passes.
-    is_start_relative: bool,
-    last: Option<Taken>,
-    stream_id: Option<Vec<u8>>,
-    /// Set from a reconnect until the last message has been repeated.
-    awaits_repeat: bool,
-    pub(super) repeat_deadline: Option<Instant>,
-    is_repeat_overdue: bool,
-    /// The offset that the application must take next, if it is known.
-    next_offset: Option<i64>,
+    progress: Progress,
     pub(super) is_stream: bool,
     pub(super) has_gap: bool,
     on_gap: fn(&dyn fmt::Display),
+}
+
+/// What is known of one stream.
+#[derive(Default)]
+struct Progress {
+    stream_id: Option<u64>,
+    /// The stream has reached at least this end offset.
+    end: i64,
+    /// The offset that the application must take next.
+    next_offset: Option<i64>,
+    last: Option<Taken>,
+    /// Set from a reconnect until a message arrives.
+    awaits_repeat: bool,
+    /// Whether only the repeat can show that the stream is the same.
+    needs_repeat: bool,
 }
 
 struct Taken {
@@ -44,29 +44,26 @@ struct Taken {
     message: Message,
 }
 
+/// The consumer tag `x-menzil-stream-id:IDENTITY:START:END:RANDOM`.
+#[derive(Clone, Copy)]
+struct PositionTag {
+    stream_id: u64,
+    start: i64,
+    end: i64,
+}
+
 #[derive(Clone, Copy)]
 enum Gap {
     Offsets { first: i64, last: i64 },
-    BeforeFirstMessage,
-    LastMessageMissing,
+    Replaced,
+    Unverified,
 }
 
 impl Position {
     pub(super) fn new(start: Option<FieldValue>, on_gap: fn(&dyn fmt::Display)) -> Self {
-        let start = start.unwrap_or_else(|| "next".into());
-        let now_seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let is_fixed = start == FieldValue::from("first")
-            || matches!(start, FieldValue::I64(_))
-            || matches!(start, FieldValue::Timestamp(seconds) if seconds <= now_seconds);
         Self {
-            start,
-            is_start_relative: !is_fixed,
-            last: None,
-            stream_id: None,
-            awaits_repeat: false,
-            repeat_deadline: None,
-            is_repeat_overdue: false,
-            next_offset: None,
+            start: start.unwrap_or_else(|| "next".into()),
+            progress: Progress::default(),
             is_stream: false,
             has_gap: false,
             on_gap,
@@ -75,137 +72,124 @@ impl Position {
 
     /// The `x-stream-offset` of the next consumer.
     pub(super) fn start(&self) -> FieldValue {
-        match &self.last {
-            Some(_) if self.is_repeat_overdue => "first".into(),
-            Some(last) => last.offset.into(),
-            None => self.start.clone(),
+        match (&self.progress.last, self.progress.next_offset) {
+            (Some(last), _) => last.offset.into(),
+            (None, Some(offset)) => offset.into(),
+            (None, None) => self.start.clone(),
         }
     }
 
-    pub(super) fn on_subscribed(&mut self, is_stream: bool, is_first: bool) {
-        self.is_stream = is_stream;
-        match (is_stream, self.last.is_some()) {
-            (true, true) => {
-                self.awaits_repeat = true;
-                if self.stream_id.is_some() && !self.is_repeat_overdue {
-                    self.repeat_deadline = Some(Instant::now() + REPEAT_TIMEOUT);
-                }
-            }
-            (true, false) if !is_first => {
-                if let FieldValue::I64(offset) = self.start {
-                    self.next_offset = Some(offset);
-                } else if self.is_start_relative {
-                    self.report(Gap::BeforeFirstMessage);
-                } else {
-                    // Only retention can have moved this start, so the run does not fail.
-                    (self.on_gap)(&Gap::BeforeFirstMessage);
-                }
-            }
-            (false, true) => self.rewind(),
-            (_, false) => {}
+    /// The consumer reads a queue. A stream that replaces the queue is read from its start.
+    pub(super) fn on_queue_consumer(&mut self) {
+        if self.is_stream {
+            self.report(Gap::Replaced);
         }
+        self.rewind();
     }
 
-    /// Fails if the last message came from another stream.
-    pub(super) fn check_stream_id(&mut self, id: Vec<u8>) -> Result<(), Error> {
-        if self.last.is_some() && self.stream_id.as_ref().is_some_and(|known| *known != id) {
-            return Err(self.restart());
+    /// The consumer reads a stream. An error ends it.
+    pub(super) fn on_stream_consumer(&mut self, consumer_tag: &[u8]) -> Result<(), Error> {
+        let is_resumed = std::mem::replace(&mut self.is_stream, true);
+        let mut is_identified = false;
+        if let Some(tag) = PositionTag::parse(consumer_tag) {
+            let known = self.progress.stream_id.replace(tag.stream_id);
+            if known.is_some_and(|id| id != tag.stream_id) || tag.end < self.progress.end {
+                return Err(self.restart());
+            }
+            is_identified = known.is_some();
+            self.progress.end = tag.end;
+            self.skip_to(tag.start);
         }
-        self.stream_id = Some(id);
+        self.progress.awaits_repeat = self.progress.last.is_some();
+        if is_resumed && !is_identified {
+            if self.progress.awaits_repeat {
+                self.progress.needs_repeat = true;
+            } else {
+                self.report(Gap::Unverified);
+            }
+        }
         Ok(())
     }
 
     /// Whether the application has already taken a message that arrives. An error ends the consumer.
     pub(super) fn is_repeat(&mut self, message: &Message) -> Result<bool, Error> {
-        let (true, Some(last)) = (self.awaits_repeat, &self.last) else {
+        let awaits_repeat = std::mem::take(&mut self.progress.awaits_repeat);
+        let needs_repeat = std::mem::take(&mut self.progress.needs_repeat);
+        let (true, Some(last)) = (awaits_repeat, &self.progress.last) else {
             return Ok(false);
         };
         match offset_of(message) {
-            Some(offset) if offset < last.offset => Ok(true),
+            Some(offset) if offset == last.offset && is_same(message, &last.message) => Ok(true),
             Some(offset) if offset > last.offset => {
-                // In a stream with the same identity, `on_taken` finds a gap.
-                if self.stream_id.is_none() {
-                    self.report(Gap::LastMessageMissing);
+                if needs_repeat {
+                    self.report(Gap::Unverified);
                 }
-                self.end_wait();
                 Ok(false)
-            }
-            Some(_) if is_same(message, &last.message) => {
-                self.end_wait();
-                Ok(true)
             }
             Some(_) | None => Err(self.restart()),
         }
-    }
-
-    /// Fails if the last message was not repeated in time.
-    pub(super) fn check_deadline(&mut self, is_receiving: bool) -> Result<(), Error> {
-        if self.repeat_deadline.is_some_and(|at| at <= Instant::now()) {
-            if !is_receiving {
-                self.is_repeat_overdue = true;
-                let text = "the stream will be searched for the last message that was read";
-                return Err(Error::new(ErrorKind::Cancelled, text));
-            }
-            self.repeat_deadline = Some(Instant::now() + REPEAT_TIMEOUT);
-        }
-        Ok(())
     }
 
     pub(super) fn on_taken(&mut self, message: &Message, has_consecutive_offsets: bool) {
         if self.is_stream
             && let Some(offset) = offset_of(message)
         {
-            let message = message.clone();
-            self.last = Some(Taken { offset, message });
-            if let Some(expected) = self.next_offset.replace(offset.saturating_add(1))
-                && has_consecutive_offsets
-                && expected < offset
-            {
-                self.report(Gap::Offsets {
-                    first: expected,
-                    last: offset - 1,
-                });
+            if has_consecutive_offsets {
+                self.skip_to(offset);
             }
+            let message = message.clone();
+            let next = offset.saturating_add(1);
+            self.progress.last = Some(Taken { offset, message });
+            self.progress.next_offset = Some(next);
+            self.progress.end = self.progress.end.max(next);
         }
     }
 
-    pub(super) fn on_channel_lost(&mut self) {
-        self.awaits_repeat = false;
-        self.repeat_deadline = None;
+    pub(super) fn on_close(&mut self) {
+        if self.progress.needs_repeat {
+            self.report(Gap::Unverified);
+        }
     }
 
-    pub(super) fn on_close(&mut self) {
-        if self.awaits_repeat {
-            self.report(Gap::LastMessageMissing);
+    /// Reports the offsets before this one that the application has not taken.
+    fn skip_to(&mut self, offset: i64) {
+        let first = *self.progress.next_offset.get_or_insert(offset);
+        if first < offset {
+            self.progress.next_offset = Some(offset);
+            let last = offset - 1;
+            self.report(Gap::Offsets { first, last });
         }
     }
 
     fn restart(&mut self) -> Error {
+        self.report(Gap::Replaced);
         self.rewind();
         let text = "the stream will be read from its oldest message";
         Error::new(ErrorKind::Cancelled, text)
     }
 
-    /// The oldest message is the next one both in a new stream and after retention.
+    /// Forgets the stream, so that the next consumer does not count as resumed.
     fn rewind(&mut self) {
-        self.report(Gap::LastMessageMissing);
-        self.end_wait();
-        self.last = None;
-        self.next_offset = None;
-        self.stream_id = None;
         self.start = "first".into();
-        self.is_start_relative = false;
-    }
-
-    fn end_wait(&mut self) {
-        self.awaits_repeat = false;
-        self.repeat_deadline = None;
-        self.is_repeat_overdue = false;
+        self.progress = Progress::default();
+        self.is_stream = false;
     }
 
     fn report(&mut self, gap: Gap) {
         self.has_gap = true;
         (self.on_gap)(&gap);
+    }
+}
+
+impl PositionTag {
+    fn parse(consumer_tag: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(consumer_tag).ok()?.strip_prefix(STREAM_ID)?;
+        let mut parts = text.strip_prefix(':')?.split(':');
+        Some(Self {
+            stream_id: u64::from_str_radix(parts.next()?, 16).ok()?,
+            start: parts.next()?.parse().ok()?,
+            end: parts.next()?.parse().ok()?,
+        })
     }
 }
 
@@ -217,13 +201,13 @@ impl fmt::Display for Gap {
                 "skipped offsets {first} to {last}, which the stream did not deliver; read faster, \
                  or raise its retention limits"
             ),
-            Self::BeforeFirstMessage => f.write_str(
-                "the subscription was interrupted before its first message, so messages may have \
-                 been skipped; start at an offset to avoid this",
+            Self::Replaced => f.write_str(
+                "the stream was replaced or restored, so messages may have been skipped; reading \
+                 continues at the oldest message",
             ),
-            Self::LastMessageMissing => f.write_str(
-                "the last message that was read was not found again, so messages may have been \
-                 skipped; the stream may have been deleted, or shortened by retention",
+            Self::Unverified => f.write_str(
+                "the position in the stream could not be verified after a reconnect, so messages \
+                 may have been skipped",
             ),
         }
     }
@@ -245,58 +229,56 @@ fn offset_of(message: &Message) -> Option<i64> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
-
     use super::*;
 
-    fn message(offset: i64) -> Message {
-        Message::new("", "s", "body").with_header(OFFSET, offset)
+    const PLAIN_TAG: &[u8] = b"amq.ctag-1";
+
+    fn message(offset: i64, body: &'static str) -> Message {
+        Message::new("", "s", body).with_header(OFFSET, offset)
     }
 
-    /// A subscription that has taken offset 9 and reconnected.
-    fn resumed() -> Position {
+    fn tag(start: i64, end: i64) -> Vec<u8> {
+        format!("{STREAM_ID}:1f:{start}:{end}:x").into_bytes()
+    }
+
+    fn after_offset_9(consumer_tag: &[u8]) -> Position {
         let mut position = Position::new(None, |_| {});
-        position.on_subscribed(true, true);
-        position.check_stream_id(vec![1]).unwrap();
-        position.on_taken(&message(9), true);
-        position.on_subscribed(true, false);
+        position.on_stream_consumer(consumer_tag).unwrap();
+        position.on_taken(&message(9, "old"), true);
         position
     }
 
     #[test]
-    fn a_late_repeat_is_no_gap_and_nothing_is_taken_twice() {
-        let mut position = resumed();
-        position.repeat_deadline = Some(Instant::now());
-        assert!(position.check_deadline(false).is_err());
-        position.on_channel_lost();
-        position.on_subscribed(true, false);
-        position.check_stream_id(vec![1]).unwrap();
-        for offset in 0..=10 {
-            assert_eq!(position.is_repeat(&message(offset)).unwrap(), offset < 10);
-        }
-        assert!(!position.has_gap);
-    }
-
-    #[test]
-    fn a_reconnect_before_the_oldest_message_only_warns() {
-        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
-        let mut position = Position::new(Some("first".into()), |_| {
-            HAS_WARNED.store(true, Ordering::Relaxed);
-        });
-        position.on_subscribed(true, false);
-        assert!(HAS_WARNED.load(Ordering::Relaxed) && !position.has_gap);
-    }
-
-    #[test]
     fn only_a_missing_offset_is_a_gap_after_a_reconnect() {
-        for offset in [10, 11] {
-            let mut unread = Position::new(Some(FieldValue::I64(10)), |_| {});
-            unread.on_subscribed(true, false);
-            for mut position in [resumed(), unread] {
-                assert!(!position.is_repeat(&message(offset)).unwrap());
-                position.on_taken(&message(offset), true);
-                assert_eq!(position.has_gap, offset == 11);
+        for start in [9, 10, 11] {
+            let mut position = after_offset_9(&tag(9, 9));
+            position.on_stream_consumer(&tag(start, 11)).unwrap();
+            position.on_close();
+            assert_eq!(position.has_gap, start == 11);
+        }
+    }
+
+    #[test]
+    fn without_an_identity_only_the_repeat_verifies_the_position() {
+        for offset in [None, Some(9), Some(10)] {
+            let mut position = after_offset_9(PLAIN_TAG);
+            position.on_stream_consumer(PLAIN_TAG).unwrap();
+            if let Some(offset) = offset {
+                let is_repeat = position.is_repeat(&message(offset, "old")).unwrap();
+                assert_eq!(is_repeat, offset == 9);
             }
+            position.on_close();
+            assert_eq!(position.has_gap, offset != Some(9));
+        }
+    }
+
+    #[test]
+    fn another_message_in_place_of_the_repeat_restarts_the_stream() {
+        for other in [message(9, "new"), message(3, "old")] {
+            let mut position = after_offset_9(PLAIN_TAG);
+            position.on_stream_consumer(PLAIN_TAG).unwrap();
+            assert!(position.is_repeat(&other).is_err() && position.has_gap);
+            assert_eq!(position.start(), FieldValue::from("first"));
         }
     }
 }

@@ -76,11 +76,6 @@ impl Shard {
             return Ok(());
         };
         let (id, name) = self.find_accessible_queue(key, queue)?;
-        let tag = if consumer_tag.is_empty() {
-            generated_name("amq.ctag-", consume.entropy)
-        } else {
-            consumer_tag
-        };
         let prefetch = channel.prefetch_next;
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Ok(());
@@ -122,6 +117,12 @@ impl Shard {
             &arguments,
             &Object::Queue(name),
         );
+        let (tag, tag_index) = if consumer_tag.is_empty() {
+            self.position_tag(cx, id, &arguments, reading.as_ref(), consume.entropy)
+                .unwrap_or_else(|| (generated_name("amq.ctag-", consume.entropy), 0))
+        } else {
+            (consumer_tag, 0)
+        };
         let link = forwarding::link_of_consumer(&arguments);
         let reader = reading.as_ref().and_then(|one| one.name.as_ref());
         let ids = link
@@ -176,7 +177,7 @@ impl Shard {
             self.advance_delivery_watermark(cx, id, head);
         }
         let offset_index = self.commit_offset(cx.log, id, consumer_id).unwrap_or(0);
-        let after = self.topology_index.max(offset_index);
+        let after = self.topology_index.max(offset_index).max(tag_index);
         cx.send_reply(key, nowait, after, Reply::ConsumeOk { consumer_tag: tag });
         self.queues.schedule_queue(id);
         Ok(())

@@ -189,15 +189,31 @@ impl ForwardedIdsSnapshot {
 }
 
 impl Shard {
-    /// Begins a new epoch (hash seed) for message identifiers, unless no shovel or federation link
-    /// has ever read from this shard. Call it at each start, before anything is published. The
-    /// shard's identity is recorded again to obtain a current journal index.
+    /// Begins a new epoch (hash seed) for message identifiers, unless the shard has no identity
+    /// yet. Call it at each start, before anything is published. The identity is recorded again to
+    /// obtain a current journal index.
     pub(super) fn begin_message_id_epoch(&mut self, cx: &mut Context<'_>) {
         if let Some(identity) = self.forwarded.identity {
             let after = self.journal_and_apply(cx, Fact::Identity(identity), true);
             let seed = hash_with_seed(after, &cx.now.to_be_bytes()) & !TRANSIENT_BIT;
             self.journal_and_apply(cx, RestartEpoch { after, seed }.to_journal_record(), true);
         }
+    }
+
+    /// Tells a queue from all others, also in a virtual host that was created again. The shard's
+    /// first call is a topology change, whose commit the caller must wait for.
+    pub(super) fn queue_identity(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: QueueId,
+        entropy: u128,
+    ) -> u64 {
+        let random = hash_with_seed(cx.now, &entropy.to_be_bytes());
+        if self.forwarded.identity.is_none() {
+            self.journal_and_apply(cx, Fact::Identity(random), true);
+        }
+        let identity = self.forwarded.identity.unwrap_or(random);
+        hash_with_seed(identity, &queue.0.to_be_bytes())
     }
 
     /// Creates the generator of message identifiers for a new consumer of a shovel or federation
@@ -211,11 +227,7 @@ impl Shard {
         entropy: u128,
     ) -> MessageIdGenerator {
         let random = hash_with_seed(cx.now, &entropy.to_be_bytes());
-        if self.forwarded.identity.is_none() {
-            self.journal_and_apply(cx, Fact::Identity(random), true);
-        }
-        let identity = self.forwarded.identity.unwrap_or(random);
-        let source = hash_with_seed(identity, &queue.0.to_be_bytes());
+        let source = self.queue_identity(cx, queue, entropy);
         MessageIdGenerator {
             source: reader.map_or(source, |name| hash_with_seed(source, name.as_bytes())),
             transient_seed: *self.forwarded.transient_seed.get_or_insert(random),

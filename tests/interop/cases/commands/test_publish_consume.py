@@ -2,6 +2,7 @@
 
 import os
 import resource
+import shutil
 import signal
 import subprocess
 
@@ -74,6 +75,12 @@ def consumer_count(node):
     return node.amqp().call(1, "queue.declare", queue="s", passive=True).consumer_count
 
 
+def wait_for_consumer(node, until):
+    """The later commit shows that `basic.consume-ok` has been sent."""
+    until(lambda: consumer_count(node) == 1)
+    node.amqp("later").close()
+
+
 @pytest.mark.parametrize(("kind", "length"), [("stream", 5), ("stream", 3000), ("classic", 5)])
 def test_a_replaced_stream_is_read_from_its_start_and_fails(stream, until, kind, length):
     # The longer stream has an equal message at the same offset.
@@ -90,19 +97,59 @@ def test_a_replaced_stream_is_read_from_its_start_and_fails(stream, until, kind,
         stream.publish(same, "--queue", "s", "--format", "json")
         consumer.send_signal(signal.SIGCONT)
         code, errors = ending(consumer)
-        assert code == 1 and "was not found again" in errors and consumer.stdout.read() == numbered(1, 5)
+        assert code == errors.count("skipped") == 1 and "was replaced" in errors
+        assert consumer.stdout.read() == numbered(1, 5)
 
 
-@pytest.mark.parametrize(("words", "expected"), [((), 1), (("--offset", 3000), 0)])
-def test_a_reconnect_before_the_first_message_fails_unless_the_start_is_fixed(stream, until, words, expected):
-    with stream.spawn("consume", "--queue", "s", "--count", 1, *words) as consumer:
-        until(lambda: consumer_count(stream) == 1)
-        stream.stop()
-        stream.start()
-        until(lambda: consumer_count(stream) == 1)
-        stream.publish(b"new\n", "--queue", "s")
+def test_a_virtual_host_that_is_replaced_before_the_first_message_is_noticed(node, until):
+    api = node.api()
+    words = "--url", f"amqp://guest:guest@{node.host}:{node.port}/v", "--queue", "s"
+
+    def create(last):
+        api.put("vhosts/v")
+        api.put("queues/v/s", {"durable": True, "arguments": {"x-queue-type": "stream"}})
+        subprocess.run([binary(), "publish", *words], input=numbered(0, last), check=True, timeout=120)
+
+    create(9)
+    with running([binary(), "consume", *words, "--offset", "10", "--count", "5"]) as consumer:
+        until(lambda: api.get("consumers/v"))
+        # This commit follows the one that `basic.consume-ok` waits for.
+        api.put("queues/v/later", {"durable": True})
+        consumer.send_signal(signal.SIGSTOP)
+        api.delete("vhosts/v")
+        create(29)
+        consumer.send_signal(signal.SIGCONT)
         code, errors = ending(consumer)
-        assert code == errors.count("before its first message") == expected and consumer.stdout.read() == b"new\n"
+        assert code == 1 and "was replaced" in errors and consumer.stdout.read() == numbered(0, 4)
+
+
+@pytest.mark.parametrize("added", [1, 9])
+def test_a_restored_stream_is_read_from_its_start_and_fails(stream, tmp_path, added):
+    with stream.spawn("consume", "--queue", "s", "--offset", "last", "--count", 5) as consumer:
+        assert consumer.stdout.readline() == b"2999\n"
+        menzil("backup", "--data-dir", stream.data, tmp_path / "backup")
+        stream.publish(b"lost\n" * 2, "--queue", "s")
+        assert consumer.stdout.readline() == consumer.stdout.readline() == b"lost\n"
+        consumer.send_signal(signal.SIGSTOP)
+        stream.stop()
+        shutil.rmtree(stream.data)
+        menzil("restore", "--data-dir", stream.data, tmp_path / "backup")
+        stream.start()
+        stream.publish(b"new\n" * added, "--queue", "s")
+        consumer.send_signal(signal.SIGCONT)
+        code, errors = ending(consumer)
+        assert code == 1 and "or restored" in errors and consumer.stdout.read() == numbered(0, 1)
+
+
+def test_a_reconnect_before_the_first_message_skips_nothing(stream, until):
+    with stream.spawn("consume", "--queue", "s", "--count", 1) as consumer:
+        wait_for_consumer(stream, until)
+        consumer.send_signal(signal.SIGSTOP)
+        stream.kill9()
+        stream.start()
+        stream.publish(b"new\n", "--queue", "s")
+        consumer.send_signal(signal.SIGCONT)
+        assert ending(consumer)[0] == 0 and consumer.stdout.read() == b"new\n"
 
 
 def test_a_stream_is_counted_and_resumed_with_one_connection(stream, until):

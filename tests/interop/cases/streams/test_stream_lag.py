@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import signal
 import subprocess
 import time
 
@@ -115,6 +116,46 @@ def test_the_command_asks_before_a_reset(conn, api, stream):
     assert "skipped: 0, repeated: 8" in run(*words, "2h", "--yes").stdout
 
 
+def replace(conn, api, stream, count):
+    api.delete(f"queues/%2F/{stream}")
+    api.put(f"queues/%2F/{stream}", {"durable": True, "arguments": STREAM})
+    put(conn, stream, *numbered(count))
+
+
+def test_a_confirmed_reset_does_not_apply_to_another_stream(conn, api, stream):
+    put(conn, stream, *numbered(3))
+    store(api, stream, audit=1)
+    words = command("ctl", "reset_offset", "--stream", stream, "--reference", "audit", "--resume-at", "next")
+    keyboard, terminal = pty.openpty()
+    with subprocess.Popen(words, stdin=terminal, stderr=subprocess.PIPE) as asking:
+        try:
+            assert asking.stderr.read(7) == b"Resumes"
+            replace(conn, api, stream, 10)
+            store(api, stream, audit=0)
+            os.write(keyboard, b"y\n")
+            assert asking.wait(60) != 0 and b"has been replaced" in asking.stderr.read()
+        finally:
+            os.close(keyboard)
+            os.close(terminal)
+    assert lags(api, stream, "lag") == {"audit": (9,)}
+
+
+def test_the_tail_does_not_keep_its_offset_in_another_stream(conn, api, stream):
+    put(conn, stream, b"old")
+    words = command("ctl", "tail_stream", stream)
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as tail:
+        try:
+            assert "from offset 1" in tail.stdout.readline()
+            put(conn, stream, b"last")
+            assert "last" in tail.stdout.readline()
+            tail.send_signal(signal.SIGSTOP)
+            replace(conn, api, stream, 5)
+            tail.send_signal(signal.SIGCONT)
+            assert "recreated" in tail.stdout.readline() and tail.stdout.readline().startswith("0\t")
+        finally:
+            tail.kill()
+
+
 def test_a_search_is_bounded_and_continues(client, conn, api, stream):
     for start in range(0, 25_000, 5000):
         client.publish_entries({start: rawstream.sub_batch(numbered(start, start + 5000))})
@@ -181,9 +222,11 @@ def test_a_reset_through_a_follower_survives_a_failover():
         put(conn, "events", *numbered(10))
         conn.close()
         store(api, "events", audit=6)
-        assert reset(api, "events", "audit", {"to": "first"}).json["repeated"] == 7
+        done = reset(api, "events", "audit", {"to": "first"}).json
+        assert done["repeated"] == 7
         leader.kill()
         cluster.leader()
+        assert api.get("queues/%2F/events/stream/messages")["stream_id"] == done["stream_id"]
         [row] = api.get("stream/offsets")
         assert (row["name"], row["lag"], row["connected"]) == ("audit", 10, False) and row["lag_seconds"] is not None
         assert api.get("overview")["queue_totals"]["messages_in_streams"] == 10

@@ -106,6 +106,7 @@ pub(super) const OFFSET: &[Field] = &[body("offset", Value)];
 pub(super) const OFFSET_RESET: &[Field] = &[
     query("dry_run", DryRun),
     body("offset", Unrecorded),
+    body("stream_id", Unrecorded),
     body("time", Unrecorded),
     body("to", Unrecorded),
     response("resume_offset"),

@@ -44,6 +44,20 @@ impl Shard {
 }
 
 impl Queues {
+    /// The offset after a new consumer's stored one, or else the one that its arguments select.
+    pub(super) fn consumer_start(
+        &self,
+        settings: &ShardSettings,
+        id: QueueId,
+        arguments: &StreamConsumerArguments,
+    ) -> u64 {
+        let name = arguments.name.as_ref();
+        match name.and_then(|name| self.stream(id)?.1.consumers.get(name)) {
+            Some(last) => last.wrapping_add(1),
+            None => self.resolve_start_offset(settings, id, arguments.start),
+        }
+    }
+
     /// Checks a `basic.consume` for a stream.
     pub(in crate::shard) fn check_stream_consumer(
         &self,
@@ -88,10 +102,7 @@ impl Streams {
             .name
             .as_ref()
             .and_then(|name| stream.consumers.get(name));
-        let next = stored.map_or_else(
-            || queues.resolve_start_offset(settings, id, arguments.start),
-            |last| last.wrapping_add(1),
-        );
+        let next = queues.consumer_start(settings, id, &arguments);
         let progress = arguments.name.map(|name| ConsumerOffsetTracker {
             name,
             unacked: BTreeSet::new(),

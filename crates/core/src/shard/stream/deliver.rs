@@ -24,9 +24,6 @@ use crate::stream::{
     StreamFilter, StreamMessages, StreamOutput, Streams, Subscription, properties_with_offset,
 };
 
-/// With this consumer argument, the consumer tag of a channel's first delivery identifies the
-/// stream, so that a client can tell it from an earlier stream of the same name.
-const STREAM_ID: &str = "x-menzil-stream-id";
 /// The protocol counts the entries of a chunk in 16 bits.
 const CHUNK_ENTRIES_MAX: u64 = 65_535;
 
@@ -403,9 +400,6 @@ impl StreamDispatcher<'_> {
             if tag.0 % SYNC_PERIOD == 1 {
                 delivering.after = delivering.after.max(stream.index);
             }
-        } else if tag.0 == 1 && consumer.arguments.find(STREAM_ID.as_bytes()).is_some() {
-            message_id = Name::cut(format!("{STREAM_ID}:{}", id.0).as_bytes());
-            delivering.consumer_tag = &message_id;
         }
         cx.effects.deliver(&delivering);
         if self.watch.observes_deliveries {

@@ -4,6 +4,7 @@ mod commit;
 mod consume;
 mod declare;
 mod deliver;
+mod identity;
 mod invariants;
 mod offsets;
 mod publish;

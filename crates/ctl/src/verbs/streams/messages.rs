@@ -9,7 +9,7 @@ use super::offsets::Position;
 use super::table;
 use crate::client::path;
 use crate::commands::messages::conditions::Conditions;
-use crate::error::Error;
+use crate::error::{Error, Exit};
 use crate::output::{field, items, warning};
 use crate::verbs::Context;
 
@@ -58,10 +58,14 @@ impl Search {
     /// Searches up to where the stream ended at the first request.
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         let (mut start, mut found, mut first_end) = (self.from, Vec::new(), None);
+        let mut seen = SeenStream::default();
         let unsearched = loop {
             let wanted = usize::from(self.count).saturating_sub(found.len());
             let count = wanted.min(PAGE_MESSAGES_MAX);
             let page = request_page(context, &self.stream, &self.filter, &start, count)?;
+            if seen.is_replaced_in(&page) {
+                return Err(Exit::Data.because("the stream was recreated; search it again"));
+            }
             found.extend_from_slice(items(field(&page, "messages")));
             let next = number(&page, "next_offset");
             let end = *first_end.get_or_insert_with(|| number(&page, "end_offset"));
@@ -96,6 +100,7 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
         0,
     )?;
     let mut next = number(&page, "next_offset");
+    let mut seen = SeenStream::of(&page);
     let named = context.named("stream", stream);
     context
         .output
@@ -110,6 +115,11 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
             &Position::Offset(next),
             PAGE_MESSAGES_MAX,
         )?;
+        if seen.is_replaced_in(&page) {
+            warning("Warning: the stream was recreated; following it from its start");
+            next = 0;
+            continue;
+        }
         for message in items(field(&page, "messages")) {
             let cells = columns.iter().map(|name| field(message, name).clone());
             if context.output.record(message, cells.collect()).is_err() {
@@ -125,12 +135,33 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
             ));
         }
         next = reached;
-        if next > end {
-            warning("Warning: the stream was recreated; following it from its start");
-            next = 0;
-        } else if next == end || scanned == 0 {
+        if next == end || scanned == 0 {
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+}
+
+/// The stream that the previous page came from.
+#[derive(Default)]
+struct SeenStream {
+    /// Release 0.3.0 sends none.
+    id: Option<String>,
+    end: u64,
+}
+
+impl SeenStream {
+    fn of(page: &Value) -> Self {
+        Self {
+            id: field(page, "stream_id").as_str().map(str::to_owned),
+            end: number(page, "end_offset"),
+        }
+    }
+
+    /// Remembers the page's stream, and returns whether it is another one.
+    fn is_replaced_in(&mut self, page: &Value) -> bool {
+        let previous = std::mem::replace(self, Self::of(page));
+        self.end < previous.end
+            || matches!((&self.id, &previous.id), (Some(new), Some(old)) if new != old)
     }
 }
 

@@ -90,7 +90,12 @@ impl Reset {
             warn(&plan);
             confirm(&format!("{} Reset the offset?", summary(&plan)), false)?;
             // `last` and `next` may have moved since the question.
-            body = json!({"offset": field(&plan, "resume_offset")});
+            let offset = field(&plan, "resume_offset");
+            body = match plan.get("stream_id") {
+                Some(id) => json!({"offset": offset, "stream_id": id}),
+                // Release 0.3.0 refuses the field.
+                None => json!({"offset": offset}),
+            };
         }
         let done = reset(&body, false)?;
         if self.yes {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use menzil_base::entropy::entropy;
 use menzil_core::{StreamAction, StreamError, StreamOutcome, StreamPublish, Subject};
 use menzil_model::{ConnectionId, Name, QueueId};
 
@@ -56,6 +57,14 @@ impl Batch<'_> {
     ) -> Option<u64> {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.truncate_stream(outlet.now_ms, (name, before), log, &mut outlet)
+    }
+
+    /// See [`menzil_core::Shard::stream_identity`]. It has the same form as in a consumer tag.
+    #[doc(hidden)]
+    pub fn stream_identity(&mut self, name: &[u8], touched: &mut FlushList) -> Option<String> {
+        let (shard, mut outlet, log) = self.parts(touched);
+        let identity = shard.stream_identity(outlet.now_ms, name, entropy(), log, &mut outlet)?;
+        Some(format!("{identity:016x}"))
     }
 
     /// See [`menzil_core::Shard::store_offset`].

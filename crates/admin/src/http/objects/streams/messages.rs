@@ -2,6 +2,7 @@
 
 use menzil_base::log::timestamp;
 use menzil_core::{Right, StartOffset};
+use menzil_node::driver::shard_driver::FlushList;
 use menzil_node::peek::stream_messages;
 
 use super::offsets::named_start;
@@ -25,6 +26,8 @@ struct StreamPage {
     next_offset: u64,
     /// The offset that the next published message gets. A search is complete when it gets there.
     end_offset: u64,
+    /// Tells the stream from earlier and later ones of its name, which have other offsets.
+    stream_id: String,
 }
 
 #[derive(Serialize)]
@@ -99,6 +102,7 @@ fn start_of(query: &Query) -> Result<StartOffset, ApiError> {
 
 fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, ApiError> {
     let (shard, filter) = (&change.shard, &search.filter);
+    let stream_id = identity(change, name)?;
     let is_search = search.count > 0 && !filter.is_empty();
     let scanned_max = if is_search { SCANNED_MAX } else { search.count };
     let found = stream_messages(&change.node, shard, name.name(), search.start, scanned_max);
@@ -125,10 +129,24 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
         }
     }
     let stream = shard.inspect(|shard| shard.view_queue(name.as_bytes())?.stream);
+    if identity(change, name)? != stream_id {
+        return Err(no_stream(shard, name));
+    }
     Ok(StreamPage {
         messages,
         scanned,
         next_offset,
         end_offset: stream.ok_or_else(|| no_stream(shard, name))?.next_offset,
+        stream_id,
     })
+}
+
+fn identity(change: &Change, name: &Short) -> Result<String, ApiError> {
+    let mut touched = FlushList::new();
+    let identity = change
+        .shard
+        .batch(&change.node)
+        .stream_identity(name.as_bytes(), &mut touched);
+    change.node.flush(&mut touched);
+    identity.ok_or_else(|| no_stream(&change.shard, name))
 }

@@ -92,7 +92,7 @@ fn all(request: &ReadRequest) -> Vec<StreamOffset> {
     items
 }
 
-/// Where a consumer is to resume. Give exactly one field.
+/// Where a consumer is to resume. Give exactly one of `to`, `offset` and `time`.
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
@@ -103,6 +103,8 @@ pub(crate) struct ResumePosition {
     offset: Option<u64>,
     /// At the first message from this time on, in milliseconds since 1970.
     time: Option<u64>,
+    /// The `stream_id` of a dry run. The reset is refused if the stream has been replaced since.
+    stream_id: Option<String>,
 }
 
 impl ResumePosition {
@@ -131,6 +133,8 @@ pub(super) fn named_start(word: &str) -> Option<StartOffset> {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct OffsetReset {
+    /// Tells the stream from earlier and later ones of its name.
+    stream_id: String,
     /// The offset of the first message that the consumer gets when it next starts.
     resume_offset: u64,
     /// Retained messages that it has not processed, and will not get.
@@ -159,9 +163,16 @@ pub(crate) async fn reset(
     let done = commit(&change, |batch, touched| {
         let id = batch.shard().stream_id(name.as_bytes());
         let id = id.ok_or_else(|| no_stream(&change.shard, &name))?;
+        let stream_id = batch.stream_identity(name.as_bytes(), touched);
+        let stream_id = stream_id.ok_or_else(ApiError::not_found)?;
+        if body.stream_id.as_ref().is_some_and(|id| *id != stream_id) {
+            return Err(ApiError::bad_request(
+                "stream_id: the stream has been replaced, so nothing was reset; choose the position again",
+            ));
+        }
         let stored = batch.shard().stored_offset(id, &consumer);
         let next = stored.ok_or_else(|| no_offset(&consumer))?.wrapping_add(1);
-        let reset = plan(batch.shard(), &name, (&consumer, next), start)?;
+        let reset = plan(batch.shard(), &name, stream_id, &consumer, next, start)?;
         // The offset before 0 is stored as the largest one.
         let offset = Some(reset.resume_offset.wrapping_sub(1));
         if !is_dry_run && !batch.store_offset(id, consumer.clone(), offset, touched) {
@@ -189,7 +200,9 @@ pub(crate) async fn reset(
 fn plan(
     shard: &Shard,
     stream: &Short,
-    (consumer, next): (&Name, u64),
+    stream_id: String,
+    consumer: &Name,
+    next: u64,
     start: StartOffset,
 ) -> Result<OffsetReset, ApiError> {
     let view = shard.view_stream(stream.as_bytes());
@@ -213,6 +226,7 @@ fn plan(
     ];
     let warnings = warnings.into_iter().filter(|(applies, _)| *applies);
     Ok(OffsetReset {
+        stream_id,
         resume_offset,
         skipped: resume_offset.saturating_sub(before.resume_offset),
         repeated,
