@@ -3,6 +3,9 @@
 //! Any thread may add to it while holding any lock; one task publishes in order. Invariant: adding
 //! never waits. What does not fit is dropped and counted.
 
+#[doc(hidden)]
+pub mod recent;
+
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};

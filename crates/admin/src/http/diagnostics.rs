@@ -1,6 +1,7 @@
 //! Health checks, statistics, metrics and troubleshooting.
 
 pub(crate) mod doctor;
+pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod live;

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use super::lists::{add_field, fetch};
 use super::{Context, parse_pattern};
-use crate::error::{Error, Exit};
+use crate::client::path;
+use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items, text, warning};
 
 const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
@@ -127,7 +128,6 @@ fn follow_log(context: &Context, period: &Period) -> Result<(), Error> {
     })
 }
 
-/// Reads through a queue of its own, which is bound to the event exchange.
 fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<(), Error> {
     let client = &context.client;
     let exchanges = fetch(context, &["exchanges"], &[], &["name", "vhost"])?;
@@ -137,6 +137,41 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
         Exit::Unavailable.because("the server publishes no events; set event_virtual_host")
     })?;
     let vhost = &text(field(exchange, "vhost"));
+    let Some(mut page) = client.get(&["events", vhost]).found()? else {
+        return follow_event_queue(context, period, pattern, vhost);
+    };
+    let route = path(&["events", vhost]);
+    period.follow(context, || {
+        let target = format!("{route}?after={}", text(field(&page, "next")));
+        page = client.send(client.request("GET", &target), &[])?;
+        if field(&page, "has_gap") == true {
+            warning(
+                "menzil: warning: events may have been skipped, because they were read too late, \
+                 the server restarted or the leader changed",
+            );
+        }
+        Ok(event_lines(field(&page, "events"), "headers", pattern))
+    })
+}
+
+fn event_lines(events: &Value, headers_field: &str, pattern: &Regex) -> Vec<String> {
+    let lines = items(events).iter().filter_map(|message| {
+        let kind = text(field(message, "routing_key")).replace('.', "_");
+        let mut event = field(message, headers_field).clone();
+        add_field(&mut event, "event", kind.as_str().into());
+        pattern.is_match(&kind).then(|| event.to_string())
+    });
+    lines.collect()
+}
+
+/// Release 0.3.0 has no route for events, so this binds a queue to the event exchange.
+fn follow_event_queue(
+    context: &Context,
+    period: &Period,
+    pattern: &Regex,
+    vhost: &str,
+) -> Result<(), Error> {
+    let client = &context.client;
     let queue = &format!("ctl.events.{:016x}", RandomState::new().hash_one(0_u8));
     let arguments = json!({
         "x-queue-type": "classic",
@@ -150,13 +185,7 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
     let get = json!({"count": EVENTS_PER_POLL, "ackmode": "ack_requeue_false", "encoding": "auto"});
     let outcome = period.follow(context, || {
         let messages = client.post(&["queues", vhost, queue, "get"], &get)?;
-        let events = items(&messages).iter().filter_map(|message| {
-            let kind = text(field(message, "routing_key")).replace('.', "_");
-            let mut event = field(message, "properties.headers").clone();
-            add_field(&mut event, "event", kind.as_str().into());
-            pattern.is_match(&kind).then(|| event.to_string())
-        });
-        Ok(events.collect())
+        Ok(event_lines(&messages, "properties.headers", pattern))
     });
     let deleted = client.delete(&["queues", vhost, queue]);
     outcome.and(deleted)

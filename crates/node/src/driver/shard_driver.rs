@@ -67,6 +67,9 @@ pub struct ShardDriver {
     pub(crate) clients: Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, Output)>>>,
     pub(crate) bridges:
         Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, menzil_core::SessionOutput)>>>,
+    /// Empty unless this is the `event_virtual_host`.
+    #[doc(hidden)]
+    pub recent_events: Mutex<crate::events::recent::RecentEvents>,
     /// Traffic received from MQTT clients.
     pub mqtt_received: Mutex<Traffic>,
     /// Traffic sent to MQTT clients.
@@ -117,6 +120,7 @@ impl ShardDriver {
             latencies: Mutex::default(),
             clients: Mutex::default(),
             bridges: Mutex::default(),
+            recent_events: Mutex::default(),
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
             subscriber_share: crate::subscriber_memory::ShardShare::default(),

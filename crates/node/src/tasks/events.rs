@@ -33,6 +33,12 @@ pub(super) async fn announce_loop(node: Arc<Node>) {
 
 fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
     let shard = node.shards.get(virtual_host.as_bytes());
+    if let Some(shard) = &shard {
+        let mut recent = shard.recent_events.lock();
+        for event in notices.iter().filter(|one| one.kind == NoticeKind::Event) {
+            recent.push(node.clock.now_ms(), event);
+        }
+    }
     let mut batch = shard.as_ref().map(|shard| shard.batch(node));
     let mut touched = FlushList::new();
     for notice in notices {

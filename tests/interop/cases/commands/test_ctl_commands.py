@@ -3,6 +3,7 @@
 import contextlib
 import http.server
 import json
+import select
 import socket
 import subprocess
 import threading
@@ -270,19 +271,34 @@ def test_a_renamed_log_file_is_replaced(node, tmp_path, until):
     assert "log level set" not in old.read_text()
 
 
-def test_events_are_printed(ctl, until):
+def test_events_are_printed_without_a_binding(ctl, until):
     api = ctl.node.api()
     ctl("consume_event_stream", "-d", 0)
-    assert not api.get("exchanges/%2F/amq.rabbitmq.event/bindings/source")
-    with following(ctl, "consume_event_stream", "--pattern", "^exchange_") as events:
+
+    def has_printed():
+        api.put("exchanges/%2F/watched", {"type": "direct"})
+        api.delete("exchanges/%2F/watched")
+        return select.select([events.stdout], [], [], 0)[0]
+
+    with following(ctl, "consume_event_stream", "--pattern", "^exchange_deleted") as events:
         try:
-            until(lambda: api.get("exchanges/%2F/amq.rabbitmq.event/bindings/source"))
-            api.put("queues/%2F/unwatched", {"durable": True})
-            api.put("exchanges/%2F/watched", {"type": "direct"})
+            until(has_printed)
+            assert not api.get("exchanges/%2F/amq.rabbitmq.event/bindings/source")
             event = json.loads(events.stdout.readline())
         finally:
             events.kill()
-    assert (event["event"], event["name"]) == ("exchange_created", "watched")
+    assert (event["event"], event["name"]) == ("exchange_deleted", "watched")
+
+
+def test_a_position_in_the_events_reports_a_restart(node, until):
+    server = node(event_virtual_host="/")
+    start = server.api().get("events/%2F")
+    server.api().put("users/ada", {"tags": ""})
+    until(lambda: "user.created" in str(server.api().get("events/%2F", after=start["next"])["events"]))
+    assert start["events"] == [] and not server.api().get("events/%2F", after=start["next"])["has_gap"]
+    server.stop()
+    server.start()
+    assert server.api().get("events/%2F", after=start["next"])["has_gap"]
 
 
 def test_virtual_hosts_get_tags_and_protection(ctl):

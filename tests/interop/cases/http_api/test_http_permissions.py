@@ -125,6 +125,7 @@ NEEDS = {
         GET user-limits/{user}
     """,
     "configure": """
+        GET events/{vhost}
         DELETE collections/{vhost}/{name=secret_docs}
         PUT,DELETE collections/{vhost}/{name=secret_docs}/indexes/{path}
         PUT,DELETE exchanges/{vhost}/{name=secret-x}
@@ -135,6 +136,7 @@ NEEDS = {
         PUT,DELETE stream/super-streams/{vhost}/{name=secret-super}
     """,
     "write": """
+        GET events/{vhost}
         POST bindings/{vhost}/e/{source}/copy
         POST bindings/{vhost}/e/{source}/{kind}/{destination}
         DELETE bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}
@@ -149,6 +151,7 @@ NEEDS = {
         POST delays/{vhost}/{exchange=secret-delays}/cancel
     """,
     "read": """
+        GET events/{vhost}
         POST mqtt/subscriptions/{vhost}
         POST bindings/{vhost}/e/{source}/copy
         POST bindings/{vhost}/e/{source}/{kind}/{destination}

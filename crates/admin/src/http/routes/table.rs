@@ -19,7 +19,7 @@ use crate::http::cluster::dispatch::Rule::{All, Committing, Leader, LeaderOfBody
 use crate::http::cluster::{cluster_operations, join_tokens, quorum_status};
 use crate::http::compatibility::{control, feature_flags, unsupported};
 use crate::http::diagnostics::{
-    doctor, explain, health, live, metrics, overview, stats, topology, unroutable,
+    doctor, events, explain, health, live, metrics, overview, stats, topology, unroutable,
 };
 use crate::http::documents::{collections, ingest_rules};
 use crate::http::messaging::payload::MESSAGES_BYTES_MAX;
@@ -563,6 +563,7 @@ routes! {
         GET "/metrics/{scope}" => metrics::metrics_of_scope, Monitoring, Local,
             Reads, Plain, 1, diagnostic;
         GET "/api/live" => live::live, Login, Local, Reads, Plain, 1, diagnostic;
+        GET "/api/events/{vhost}" => events::list, Login, Leader, Reads, Messages, 1;
         GET "/api/doctor" => doctor::diagnose, Login, All(Findings), Reads, Plain, 1, diagnostic;
         POST "/api/explain" => explain::route, Login, LeaderOfBody, Reads, Plain, 1;
         GET "/api/topology/{vhost}" => topology::show, Login, Leader, Reads, Plain, 1;
