@@ -110,17 +110,29 @@ def test_a_closed_window_holds_one_session_and_splits_no_order(opened, session, 
 
 
 @pytest.mark.menzil_only
-@pytest.mark.parametrize("has_backlog", [True, False])
-def test_settled_messages_wait_in_their_queue_for_the_window(opened, session, queue, has_backlog):
-    if has_backlog:
-        fill(session, queue)
-    narrow = opened().session(window=3)
-    receiver = narrow.receiver(queue, 100, snd_settle_mode=SETTLED)
-    if not has_backlog:
-        fill(session, queue)
-    for start in 0, 3, 6:
-        assert [receiver.receive().body for _ in range(3)] == NUMBERS[start:start + 3]
-        assert waiting(session, queue) == 7 - start
+def test_a_settled_link_shares_a_small_window_with_a_busy_link(opened, session, queue, name):
+    other = session.declare(name())
+    fill(session, queue, NUMBERS * 6)
+    narrow = opened().session(window=0)
+    busy = narrow.receiver(queue, 10)
+    settled = narrow.receiver(other, 10, snd_settle_mode=SETTLED)
+    fill(session, other)
+    narrow.window = 2
+    while narrow.received < 40:
+        busy.grant(10)
+        narrow.sync()
+    assert bodies(settled.received()) == NUMBERS
+
+
+@pytest.mark.menzil_only
+def test_a_ttl_of_0_discards_nothing_that_a_settled_link_has_credit_for(opened, session, name):
+    address = session.declare(name(), {"x-message-ttl": 0})
+    narrow = opened().session(window=1)
+    receiver = narrow.receiver(address, 100, snd_settle_mode=SETTLED)
+    narrow.sync()
+    fill(session, address)
+    for body in NUMBERS:
+        assert receiver.receive().body == body
         narrow.flow()
 
 
