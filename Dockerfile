@@ -48,8 +48,8 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
         { cmp -s "$file" "target/sources/$file" || install -D "$file" "target/sources/$file"; } \
         && touch -r "target/sources/$file" "$file" || exit; \
     done \
-    && cargo build --release --locked -p menzil --features auth-ldap,auth-http,otlp \
-    && strip -o /menzil target/release/menzil
+    && cargo build --profile lto --locked -p menzil --features auth-ldap,auth-http,otlp \
+    && strip -o /menzil target/lto/menzil
 
 FROM runtime
 COPY --from=build /menzil /usr/local/bin/

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
+PROFILE = "lto"
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 # The oldest supported versions. `depends` in crates/menzil/Cargo.toml repeats the first.
@@ -40,7 +41,7 @@ class Platform:
     @property
     def binary(self) -> Path:
         """Where packaging/compile leaves the binary."""
-        return TARGET / self.triple / "release" / "menzil"
+        return TARGET / self.triple / PROFILE / "menzil"
 
 
 PLATFORMS = {each.name: each for each in [

@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
-from platforms import GLIBC, MACOS, ROOT, TARGET, Platform, host
+from platforms import GLIBC, MACOS, PROFILE, ROOT, TARGET, Platform, host
 
 sys.path.insert(0, str(ROOT / "tests" / "interop"))
 
@@ -54,7 +54,7 @@ def emulator(platform: Platform) -> list[str]:
 
 
 def cargo(platform: Platform, subcommand: str, *arguments: str, variables: dict[str, str] | None = None) -> None:
-    """Runs `cargo rustc` or `cargo test` with the release profile."""
+    """Runs `cargo rustc` or `cargo test` with the profile of the packages."""
     environment = os.environ | {"CARGO_TARGET_DIR": str(TARGET)} | (variables or {})
     if platform.system == "linux":
         tools = python_tools()
@@ -67,7 +67,7 @@ def cargo(platform: Platform, subcommand: str, *arguments: str, variables: dict[
         environment[f"CARGO_TARGET_{platform.triple.upper().replace('-', '_')}_RUNNER"] = " ".join(emulator(platform))
         if not has_standard_library(platform):
             environment |= debian_rustc(platform)
-    subprocess.run([program, subcommand, "--release", "--locked", "--target", target, *arguments],
+    subprocess.run([program, subcommand, "--profile", PROFILE, "--locked", "--target", target, *arguments],
                    cwd=ROOT, env=environment, check=True)
 
 

@@ -9,7 +9,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path[:0] = [str(ROOT / "tests" / "interop"), str(ROOT / "tests" / "power_cut")]
 
 
-def argument_parser(description: str, build: str = "release", write: bool = True) -> argparse.ArgumentParser:
+def argument_parser(description: str, build: str = "lto", write: bool = True) -> argparse.ArgumentParser:
     """A parser with --binary, unless `build` is empty, and with --write."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     if build:

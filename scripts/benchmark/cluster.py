@@ -46,7 +46,7 @@ def parse() -> argparse.Namespace:
     if unknown := set(arguments.cases) - set(CASES):
         parser.error(f"no such case: {', '.join(sorted(unknown))}; --help lists them")
     if not arguments.binary.is_file():
-        parser.error(f"no binary at {arguments.binary}; run make build, or pass --binary")
+        parser.error(f"no binary at {arguments.binary}; run make lto, or pass --binary")
     return arguments
 
 

@@ -34,7 +34,7 @@ COLLECTION = "collections/%2F/readings"
 
 def main() -> None:
     parser = argument_parser(__doc__, build="")
-    parser.add_argument("--build", choices=["quick", "release"], default="quick", help="the cargo profile")
+    parser.add_argument("--build", choices=["quick", "release", "lto"], default="quick", help="the cargo profile")
     parser.add_argument("--sinks", nargs="+", choices=["SQLite", "PostgreSQL"], default=["SQLite", "PostgreSQL"])
     parser.add_argument("--documents", type=int, default=10_000_000, help="in the collection at the end")
     parser.add_argument("--rounds", type=int, default=5, help="of a tenth of the documents each, for the rates")

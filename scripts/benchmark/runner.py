@@ -138,16 +138,19 @@ def install_client(library: str, lapin: Path | None) -> list[str]:
 
 
 def build_commit(commit: str) -> Path:
-    """The release build of a commit. Only the binary is kept."""
+    """The most optimised build of a commit. Only the binary is kept."""
     binary = OUT / f"menzil-{commit}"
     if not binary.exists():
+        if subprocess.run(["git", "-C", ROOT, "cat-file", "-e", commit], capture_output=True).returncode:
+            sys.exit(f"commit {commit} is missing; run `git fetch --unshallow`, or name a binary instead")
         with tempfile.TemporaryDirectory(dir=OUT) as source:
             archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
             subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
-            if subprocess.run(["cargo", "build", "--release", "--locked", "-p", "menzil", "--target-dir", "target"],
-                              cwd=source).returncode:
+            profile = "lto" if "[profile.lto]" in Path(source, "Cargo.toml").read_text() else "release"
+            command = ["cargo", "build", "--profile", profile, "--locked", "-p", "menzil", "--target-dir", "target"]
+            if subprocess.run(command, cwd=source).returncode:
                 sys.exit(f"cannot build commit {commit}")
-            Path(source, "target", "release", "menzil").rename(binary)
+            Path(source, "target", profile, "menzil").rename(binary)
     return binary
 
 

@@ -134,7 +134,7 @@ def test_a_build_from_source_compiles_only_what_changed(podman, tmp_path):
     def write_main(word):
         write("crates/menzil/src/main.rs", f'fn main() {{ println!("{word} {{}}", env!("MENZIL_COMMIT")) }}')
 
-    write("Cargo.toml", '[workspace]\nresolver = "3"\nmembers = ["crates/*"]')
+    write("Cargo.toml", '[workspace]\nresolver = "3"\nmembers = ["crates/*"]\n[profile.lto]\ninherits = "release"')
     write("crates/part/Cargo.toml", '[package]\nname = "part"\nedition = "2024"')
     write("crates/part/src/lib.rs", "")
     write("crates/menzil/Cargo.toml", '[package]\nname = "menzil"\nedition = "2024"\n[dependencies]\n'
