@@ -99,10 +99,10 @@ wire-ordinary: debug ## The wire suites in tests/interop/suites/ordinary
 ## Further stages of `make test-all`
 
 lint: ## Formatting, Clippy, crate layers and licences
-	nice -n 19 scripts/lint
+	nice -n 19 scripts/checks/lint
 
 lint-python: ## ruff and mypy
-	scripts/lint-python
+	scripts/checks/lint-python
 
 unit-system: ## The Rust tests that need PostgreSQL or downloaded data
 	python3 tests/interop/install.py mqtt-sequences
@@ -121,14 +121,14 @@ backends: debug ## LDAP and HTTP authentication, and OTLP
 	  cases-backend_waits cases-shared_queue_access cases-trace_owners
 
 instructions: quick ## Instructions per message, against the baseline
-	scripts/instructions --build quick --binary $(QUICK)
+	scripts/checks/instructions --build quick --binary $(QUICK)
 
 conformance: quick ## Eclipse Mosquitto's packet sequences
 	tests/conformance/sequences --binary $(QUICK)
 
 docs: quick ## The manual's links and examples
-	scripts/check-docs links
-	scripts/check-docs examples --binary $(QUICK)
+	scripts/checks/docs links
+	scripts/checks/docs examples --binary $(QUICK)
 
 console-check: quick ## The console's linters, and that its bundle is current
 	scripts/console check $(QUICK)
@@ -150,7 +150,7 @@ soak-tiny: build ## The wire suites with tiny storage settings
 	$(WIRE) --binary $(BIN) $(TINY)
 
 soak-tests: build ## The full-size tests in tests/soak
-	scripts/instructions --build release --binary $(BIN)
+	scripts/checks/instructions --build release --binary $(BIN)
 	scripts/soak-tests $(BIN)
 
 soak-console: build ## The console's long tests

@@ -1,7 +1,7 @@
 //! Appending facts, waiting for their commit, and reading them back.
 //!
 //! This is the only code that appends to the journal or decides what "committed" means, which
-//! `scripts/layers` checks. Other code uses the journal directly only for what is local to this
+//! `scripts/checks/layers` checks. Other code uses the journal directly only for what is local to this
 //! node: disk space, checkpoints and statistics.
 
 mod facts;
