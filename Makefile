@@ -16,8 +16,6 @@ SHORT_WIRE := SHORT_TESTS=1 MQTT_KILL9_ROUNDS=10 INGEST_KILL9_ROUNDS=5 $(WIRE)
 
 # Every debug build selects the same packages and features, so that cargo compiles them once.
 TEST := cargo test --workspace --all-features --locked
-# `make soak` runs each property test's own number of cases with a random seed.
-SHORT_TEST := PROPTEST_CASES=32 PROPTEST_RNG_SEED=1 $(TEST) --no-fail-fast
 
 .PHONY: run cluster quick build lto dist deb help test test-all check wire debug test-build test-clients
 .PHONY: unit wire-ordinary lint lint-python unit-system wire-system backends instructions conformance docs console-check console-test interop
@@ -91,7 +89,7 @@ test-clients:
 ## Stages of `make test`
 
 unit: ## The Rust tests
-	$(SHORT_TEST) --quiet
+	$(TEST) --no-fail-fast --quiet
 
 wire-ordinary: debug ## The wire suites in tests/interop/suites/ordinary
 	$(SHORT_WIRE) --binary $(DEBUG) --tier ordinary --skips none
@@ -106,7 +104,7 @@ lint-python: ## ruff and mypy
 
 unit-system: ## The Rust tests that need PostgreSQL or downloaded data
 	python3 tests/interop/install.py mqtt-sequences
-	$(SHORT_TEST) --quiet --tests -- --ignored system::
+	$(TEST) --no-fail-fast --quiet --tests -- --ignored system::
 
 wire-system: quick ## All other wire suites
 	$(SHORT_WIRE) --binary $(QUICK) --tier system
@@ -156,8 +154,8 @@ soak-tests: build ## The full-size tests in tests/soak
 soak-console: build ## The console's long tests
 	scripts/console test $(BIN) --grep @soak
 
-soak-client: ## The client library against RabbitMQ
-	CLIENT_BROKER=rabbitmq $(TEST) --test client -- --test-threads=2
+soak-client: debug ## The client library against RabbitMQ
+	CLIENT_BROKER=rabbitmq $(TEST) --test client -- --include-ignored --test-threads=2
 
 soak-backends: debug ## A stop that moves many virtual hosts
 	$(WIRE) --binary $(DEBUG) --skips none --only cases-backend_waits --test $(LONG_BACKEND_TEST)

@@ -74,15 +74,8 @@ class Commands:
         os.killpg(self.server.process.pid, signal.SIGCONT)
 
     def watermark(self, fraction: float) -> None:
-        """Sets the memory threshold. Zero raises the alarm that blocks publishers."""
-        if isinstance(self.server, RabbitMq4):
-            self.server.control("set_vm_memory_high_watermark", str(fraction))
-        else:
-            self.server.api().put("watermarks", {"memory_high_watermark": fraction})
-
-    def address(self, listener: str) -> str:
-        """HOST:PORT of one of Menzil's listeners."""
-        return str(self.server.listening[listener])
+        """Sets RabbitMQ's memory threshold. Zero raises the alarm that blocks publishers."""
+        self.server.control("set_vm_memory_high_watermark", str(fraction))
 
     def api(self, method: str, target: str, body: object) -> object:
         return self.server.api().call(method, target, body)
