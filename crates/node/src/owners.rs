@@ -94,7 +94,9 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
     if users.is_empty() {
         return;
     }
-    traces::stop_recording(node);
+    for shard in node.shards.all() {
+        traces::stop_recording(node, &shard);
+    }
     let owned = changed.links.iter().filter(|(_, state)| {
         (state.creator.as_ref()).is_some_and(|user| users.contains(&Name::cut(user.as_bytes())))
     });
@@ -110,6 +112,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
 /// Applies the current rights of all creators to a virtual host. It does not wait for the disk,
 /// because every start and every new leader repeats it.
 pub(crate) fn review(node: &Node, shard: &ShardDriver) {
+    traces::stop_recording(node, shard);
     let vhost = &shard.name;
     if node
         .catalog

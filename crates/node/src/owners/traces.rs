@@ -46,12 +46,12 @@ pub(crate) fn end_invalid(
     ended
 }
 
-/// Applies a change of rights to the shards at once. The catalog is still locked, so the ends are
+/// Applies a change of rights to a shard at once. The catalog may be locked, so the ends are
 /// stored later.
-pub(super) fn stop_recording(node: &Node) {
-    for shard in node.shards.all().filter(|shard| shard.has_stories()) {
-        let mut traces = stored(node, &shard);
-        if !end_invalid(node, &shard, &mut traces).is_empty() {
+pub(super) fn stop_recording(node: &Node, shard: &ShardDriver) {
+    if shard.has_stories() {
+        let mut traces = stored(node, shard);
+        if !end_invalid(node, shard, &mut traces).is_empty() {
             shard.set_traces(&traces);
         }
     }
