@@ -198,6 +198,13 @@ impl Links {
         let _ = tokio::task::spawn_blocking(move || links.reconcile()).await;
     }
 
+    /// Returns once no link takes messages with a right that it has lost since that catalog.
+    pub async fn apply_rights_since(self: &Arc<Self>, before: &Catalog) {
+        if self.is_used() && !self.node.catalog.read().has_same_rights(before) {
+            self.refresh().await;
+        }
+    }
+
     /// The links on this node, ordered by their keys.
     pub fn list(&self) -> Vec<Arc<Link>> {
         let running = self.running.lock();

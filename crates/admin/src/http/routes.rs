@@ -87,15 +87,19 @@ impl Route {
         let body = self.admit(&admin, &mut parts, body).await?;
         let record = self.audit_record(&admin.node, &parts);
         let request = Request::from_parts(parts, body);
-        let handler = Box::pin(
-            self.budget
-                .serve(&self.effect, self.handler, request, admin),
-        );
+        let handler =
+            Box::pin(
+                self.budget
+                    .serve(&self.effect, self.handler, request, admin.clone()),
+            );
         Ok(match (&self.effect, record) {
             (Effect::Reads, _) | (_, None) => handler.await,
             (Effect::Exports(_), Some(record)) => recorder::export(record, handler).await,
             (Effect::Changes(action) | Effect::Destroys(action), Some(record)) => {
-                recorder::change(record, action, handler).await
+                let before = admin.node.catalog.read();
+                let response = recorder::change(record, action, handler).await;
+                admin.links.apply_rights_since(&before).await;
+                response
             }
         })
     }

@@ -62,12 +62,13 @@ fn a_trace_stays_stopped_if_the_right_returns_before_the_review() {
 }
 
 #[test]
-fn the_first_review_after_a_restart_ends_a_revoked_trace() {
+fn a_revoked_trace_stays_stopped_after_a_restart_before_the_review() {
     let mut node = node_with_trace();
     node.hold_timers();
     allow_reading(&node, NOTHING);
     node.stop();
     node.start();
+    assert!(!traces_a_publish(&node));
     node.release_timers();
     node.advance(SECOND);
     assert!(!traces_a_publish(&node));
@@ -91,8 +92,6 @@ fn a_shovel_is_suspended_and_resumed_while_the_timers_are_held() {
 
     node.hold_timers();
     allow_reading(&node, NOTHING);
-    // The supervisor of links applies the change in a round of its own.
-    node.settle();
     api.publish("orders");
     wait_until("the shovel has left", || {
         api.get("queues/%2F/orders")["consumers"] == 0
