@@ -30,6 +30,7 @@ mod watermark;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use serde::de::value::MapDeserializer;
 use serde::{Deserialize, Serialize};
 
 pub use backends::{AuthHttpSettings, DownloadTls, LdapSettings, OAuth2Settings};
@@ -675,6 +676,12 @@ pub fn users_to_toml(users: &BTreeMap<String, User>) -> String {
 pub const ANONYMOUS: &str = "anonymous";
 
 impl Settings {
+    /// Unlike `Table::try_into`, this compiles the derived code once instead of three times. That
+    /// code grows with the square of the number of settings.
+    fn from_table(table: toml::Table) -> Result<Self, toml::de::Error> {
+        Self::deserialize(MapDeserializer::new(table.into_iter()))
+    }
+
     /// The size of the chunks in which a large body is journaled, so that several fit in a segment.
     pub fn chunk_bytes(&self) -> usize {
         Size(self.segment_bytes.0 / 4).as_usize().min(1 << 20)

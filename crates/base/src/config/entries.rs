@@ -139,8 +139,12 @@ fn takes_boolean(path: &[&str]) -> bool {
 /// Reads a file that has only this value.
 fn try_value(path: &[&str], value: Value) -> Result<(), String> {
     let nest = |inner, key: &&str| Value::Table(Table::from_iter([((*key).to_owned(), inner)]));
-    let read = path.iter().rev().fold(value, nest).try_into::<Settings>();
-    read.map(drop).map_err(|error| error.message().to_owned())
+    let Value::Table(table) = path.iter().rev().fold(value, nest) else {
+        return Err("the value has no key".to_owned());
+    };
+    Settings::from_table(table)
+        .map(drop)
+        .map_err(|error| error.message().to_owned())
 }
 
 /// The innermost key whose value does not fit its type, and the error. The error does not show the

@@ -71,12 +71,10 @@ pub(super) fn parse(text: &str) -> Result<Settings, Complaint> {
             return Err(Complaint { line, what });
         }
     }
-    table
-        .try_into()
-        .map_err(|error: toml::de::Error| Complaint {
-            line: None,
-            what: error.message().to_owned(),
-        })
+    Settings::from_table(table).map_err(|error| Complaint {
+        line: None,
+        what: error.message().to_owned(),
+    })
 }
 
 /// The line of a key, given with the tables that contain it.

@@ -186,9 +186,7 @@ impl Layers {
             }
         }
         table.extend(layer.table);
-        self.settings = table
-            .try_into()
-            .map_err(|e: toml::de::Error| error(e.message().to_owned()))?;
+        self.settings = Settings::from_table(table).map_err(|e| error(e.message().to_owned()))?;
         self.places.extend(layer.places);
         self.notices.extend(layer.notices);
         self.notices.sort_by_cached_key(|notice| {
@@ -213,9 +211,7 @@ impl Layers {
             rule.check(key, &value).map_err(error)?;
         }
         table.insert(key.to_owned(), value);
-        self.settings = table
-            .try_into()
-            .map_err(|e: toml::de::Error| error(e.message().to_owned()))?;
+        self.settings = Settings::from_table(table).map_err(|e| error(e.message().to_owned()))?;
         self.places.insert(key.to_owned(), place.to_owned());
         Ok(())
     }

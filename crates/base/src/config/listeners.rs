@@ -107,9 +107,7 @@ fn overlay(common: &Settings, name: &str, own: &Table) -> Result<Listener, Strin
         own.iter()
             .filter_map(|(key, value)| Some((setting_of(key)?, value.clone()))),
     );
-    let settings: Settings = all
-        .try_into()
-        .map_err(|error: toml::de::Error| error.message().to_owned())?;
+    let settings = Settings::from_table(all).map_err(|error| error.message().to_owned())?;
     settings.check().map_err(|(_, what)| what)?;
     let text = |key| own.get(key).and_then(Value::as_str).unwrap_or_default();
     check_mount_point(text("mount_point")).map_err(|what| format!("mount_point: {what}"))?;
