@@ -141,7 +141,8 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
         return follow_event_queue(context, period, pattern, vhost);
     };
     let route = path(&["events", vhost]);
-    period.follow(context, || {
+    let began = Instant::now();
+    let outcome = period.follow(context, || {
         let target = format!("{route}?after={}", text(field(&page, "next")));
         page = client.send(client.request("GET", &target), &[])?;
         if field(&page, "has_gap") == true {
@@ -151,7 +152,20 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
             );
         }
         Ok(event_lines(field(&page, "events"), "headers", pattern))
-    })
+    });
+    if outcome.found()?.is_some() {
+        return Ok(());
+    }
+    warning(
+        "menzil: warning: events may have been skipped, because the leader has no route for them",
+    );
+    let elapsed_seconds = began.elapsed().as_secs();
+    let rest = Period {
+        duration: period
+            .duration
+            .map(|seconds| seconds.saturating_sub(elapsed_seconds)),
+    };
+    follow_event_queue(context, &rest, pattern, vhost)
 }
 
 fn event_lines(events: &Value, headers_field: &str, pattern: &Regex) -> Vec<String> {
