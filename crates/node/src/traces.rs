@@ -22,6 +22,8 @@ const TRACES_MAX: usize = 8;
 /// The memory for stories on a node, which the virtual hosts that have any share equally.
 const NODE_BYTES_MAX: usize = 64 << 20;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest that a stop waits for its review, which may need a quorum.
+const LAST_REVIEW_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts a trace, or sets the end of the running one with the same kind and name.
 ///
@@ -123,6 +125,15 @@ fn review_all(node: &Node) {
     for shard in node.shards.all().filter(|shard| shard.has_stories()) {
         // A change that fails is repeated in the next round.
         let _ = review(node, &shard);
+    }
+}
+
+/// Stores the ends that are only in memory. Call it while the node still accepts changes.
+pub async fn review_before_stop(node: &Arc<Node>) {
+    if node.shards.all().any(|shard| shard.has_stories()) {
+        let node = Arc::clone(node);
+        let reviewing = tokio::task::spawn_blocking(move || review_all(&node));
+        let _ = tokio::time::timeout(LAST_REVIEW_TIMEOUT, reviewing).await;
     }
 }
 

@@ -399,6 +399,7 @@ const OTHER_FILES: u64 = 128;
 /// Hands the leaderships over and closes the connections, each within a time limit.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
+    menzil_node::traces::review_before_stop(node).await;
     if node.keeps_connections() {
         moves::interrupt_in_process_clients(node);
         admin.links.stop().await;

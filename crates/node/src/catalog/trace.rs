@@ -30,6 +30,13 @@ enum StoredKind {
 }
 
 impl MessageTrace {
+    /// Whether a shard's trace was made from this one. Their ends may differ.
+    pub(crate) fn is_same_as(&self, live: &Trace) -> bool {
+        live.kind == self.kind
+            && live.name.as_bytes() == self.name.as_bytes()
+            && live.started_at == self.started_at
+    }
+
     pub(crate) fn to_core(&self) -> Trace {
         Trace {
             kind: self.kind,

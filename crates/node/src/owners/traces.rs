@@ -78,12 +78,7 @@ fn reason_to_end(
     if !has_object && trace.kind != TraceKind::Topic {
         return Some("its queue or exchange was deleted".to_owned());
     }
-    let is_stopped = |live: &Trace| {
-        live.kind == trace.kind
-            && live.name.as_bytes() == name
-            && live.started_at == trace.started_at
-            && live.ends_at <= now
-    };
+    let is_stopped = |live: &Trace| trace.is_same_as(live) && live.ends_at <= now;
     let live = shard.inspect(Shard::story_summary).traces;
     live.iter()
         .any(is_stopped)

@@ -75,6 +75,29 @@ fn a_revoked_trace_stays_stopped_after_a_restart_before_the_review() {
 }
 
 #[test]
+fn an_ended_trace_stays_ended_after_an_update_of_its_virtual_host() {
+    let node = node_with_trace();
+    node.hold_timers();
+    for pattern in [NOTHING, EVERYTHING] {
+        allow_reading(&node, pattern);
+        node.api()
+            .put("vhosts/%2F", &json!({"description": pattern}));
+        assert!(!traces_a_publish(&node));
+    }
+}
+
+#[test]
+fn a_stop_stores_the_end_of_a_trace_whose_right_has_returned() {
+    let mut node = node_with_trace();
+    node.hold_timers();
+    allow_reading(&node, NOTHING);
+    allow_reading(&node, EVERYTHING);
+    node.stop();
+    node.start();
+    assert!(!traces_a_publish(&node));
+}
+
+#[test]
 fn a_shovel_is_suspended_and_resumed_while_the_timers_are_held() {
     let node = node_with_operator();
     let api = node.api();

@@ -24,7 +24,7 @@ impl ShardDriver {
             .shard
             .set_virtual_host_options(described.terms());
         self.set_tracing(described.tracing);
-        self.set_traces(&described.message_traces);
+        self.apply_stored_traces(&described.message_traces);
     }
 
     /// See [`Shard::set_quorum_priorities`].

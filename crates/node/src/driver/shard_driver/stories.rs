@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use menzil_core::Shard;
 use menzil_core::story::{CommitTime, Exported, Peer};
 use parking_lot::Mutex;
 
@@ -21,6 +22,8 @@ pub(super) struct StoryState {
     /// A copy of [`menzil_core::Shard::has_stories`], written under the shard's lock.
     has_stories: AtomicBool,
     commits: Mutex<Vec<PendingCommit>>,
+    /// The traces of the catalog entry that was applied last. It is locked before the shard.
+    stored_traces: Mutex<Vec<MessageTrace>>,
 }
 
 struct PendingCommit {
@@ -36,14 +39,33 @@ impl Default for StoryState {
             since: Instant::now(),
             has_stories: AtomicBool::new(false),
             commits: Mutex::default(),
+            stored_traces: Mutex::default(),
         }
     }
 }
 
 impl ShardDriver {
-    pub(crate) fn set_traces(&self, traces: &[MessageTrace]) {
-        let traces = traces.iter().map(MessageTrace::to_core).collect();
+    /// A trace that has not changed in the catalog keeps an end that is not stored yet.
+    pub(super) fn apply_stored_traces(&self, stored: &[MessageTrace]) {
+        let mut previous = self.stories.stored_traces.lock();
         let shard = &mut self.state.lock().shard;
+        let live = shard.story_summary().traces;
+        let mut traces = stored.to_vec();
+        for trace in traces.iter_mut().filter(|trace| previous.contains(trace)) {
+            if let Some(live) = live.iter().find(|live| trace.is_same_as(live)) {
+                trace.ends_at = trace.ends_at.min(live.ends_at);
+            }
+        }
+        self.replace_traces(shard, &traces);
+        *previous = stored.to_vec();
+    }
+
+    pub(crate) fn set_traces(&self, traces: &[MessageTrace]) {
+        self.replace_traces(&mut self.state.lock().shard, traces);
+    }
+
+    fn replace_traces(&self, shard: &mut Shard, traces: &[MessageTrace]) {
+        let traces = traces.iter().map(MessageTrace::to_core).collect();
         shard.set_traces(traces, menzil_base::spans::is_exported());
         (self.stories.has_stories).store(shard.has_stories(), Ordering::Relaxed);
     }
