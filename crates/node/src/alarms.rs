@@ -87,6 +87,8 @@ impl Alarm {
 /// The bit in [`Alarms::raised`] for a virtual host led here whose majority lacks disk space. It
 /// blocks like [`Alarm::DiskLow`], but says nothing about this node's disk.
 pub(crate) const MAJORITY_DISK_LOW: u8 = 16;
+/// The bits that mean a lack of disk space.
+const LOW_ON_DISK: u8 = Alarm::DiskLow as u8 | Alarm::DiskFull as u8 | MAJORITY_DISK_LOW;
 
 /// The alarms of a node.
 pub struct Alarms {
@@ -160,15 +162,17 @@ impl Alarms {
         // Load once, so that an alarm that replaces another is not missed.
         let raised = self.raised.load(Ordering::Acquire);
         let has = |alarm: Alarm| raised & alarm as u8 != 0;
-        match (
-            has(Alarm::DiskLow) || has(Alarm::DiskFull) || raised & MAJORITY_DISK_LOW != 0,
-            has(Alarm::Memory),
-        ) {
+        match (raised & LOW_ON_DISK != 0, has(Alarm::Memory)) {
             (true, true) => Some("low on disk & memory"),
             (true, false) => Some("low on disk"),
             (false, true) => Some("low on memory"),
             (false, false) => has(Alarm::DiskStalled).then_some("the disk does not answer"),
         }
+    }
+
+    /// Whether publishers are blocked for lack of disk space.
+    pub(crate) fn is_low_on_disk(&self) -> bool {
+        self.raised.load(Ordering::Acquire) & LOW_ON_DISK != 0
     }
 
     /// Marks the connection as a publisher, and blocks it if a watermark is exceeded.

@@ -76,7 +76,7 @@ pub struct Replayed {
     pub full: FullTargets,
     /// Whether it stopped because the user lost the login or the read permission.
     pub is_revoked: bool,
-    /// Why it could not continue after it had replayed messages.
+    /// Why it could not continue.
     pub interruption: Option<&'static str>,
     /// Where to continue; `None` at the end of the selection.
     pub next: Option<Sequence>,
@@ -161,6 +161,11 @@ impl Client {
             let mut skipped = 0;
             for one in &run.selected {
                 if done.tried() >= work.count || done.scanned() - done.replayed >= STAYING_MAX {
+                    break 'runs;
+                }
+                // A memory alarm does not stop it, because a replay to consumers frees memory.
+                if self.node.alarms.is_low_on_disk() {
+                    done.interruption = Some("low on disk");
                     break 'runs;
                 }
                 done.skipped += one.skipped - skipped;

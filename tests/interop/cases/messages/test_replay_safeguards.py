@@ -50,6 +50,19 @@ def test_a_replay_stops_at_the_limit_of_an_mqtt_backlog(node, topic_filter):
     assert (replay(site.api, "captured")["refused"], site.bodies("captured")) == (3, numbers(2, 5))
 
 
+@pytest.mark.parametrize("setting, value, code, result", [
+    ("set_disk_free_limit", "1000TB", 69, "low on disk; 0 replayed, 3 remain"),
+    ("set_vm_memory_high_watermark", "0", 0, "3 replayed, 0 remain"),
+])
+def test_a_replay_stops_at_a_disk_alarm_but_not_at_a_memory_alarm(node, until, setting, value, code, result):
+    site = Site(node())
+    bind(site, "plain")
+    capture(site, numbers(3))
+    site.menzil("ctl", setting, value)
+    until(lambda: site.api.request("GET", "health/checks/alarms").status == 503)
+    assert result in site.menzil("ctl", "replay_queue", "captured", code=code)
+
+
 def test_the_retention_of_a_stream_stops_a_replay_unless_full_targets_are_allowed(site):
     bind(site, "log", **STREAM, **{"x-max-length-bytes": 2000})
     bodies = [one.ljust(900) for one in numbers(5)]
