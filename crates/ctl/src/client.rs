@@ -3,6 +3,7 @@
 mod amqp;
 mod listeners;
 mod local;
+mod release;
 mod socket;
 mod target;
 mod tls;

@@ -127,6 +127,7 @@ impl Publish {
 impl Subscribe {
     fn run(self, context: &Context) -> Result<(), Error> {
         let client = &context.client;
+        client.warn_if_not_upgraded();
         let request = json!({"filters": self.filters, "retained": !self.no_retained});
         let created = client.post(&["mqtt", "subscriptions", context.vhost()], &request);
         let id = text(field(

@@ -232,6 +232,7 @@ fn replay(
     options: &[(&str, bool)],
 ) -> Result<(), Error> {
     let what = context.named("queue", queue);
+    context.client.warn_if_not_upgraded();
     context.output.banner(&format!("Replaying {what}"));
     let count = count.map(|count| ("count", Value::from(count)));
     let to = to.map(|to| ("to", Value::from(to)));

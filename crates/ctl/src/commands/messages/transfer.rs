@@ -166,7 +166,9 @@ impl<'a> Job<'a> {
 
     /// Checks the request, and fixes which messages it applies to.
     fn start(&self) -> Result<Value, Error> {
-        self.request(&Value::Null, 0, true)
+        let start = self.request(&Value::Null, 0, true)?;
+        self.client.warn_if_not_upgraded();
+        Ok(start)
     }
 
     fn count_selected(&self, start: &Value) -> Result<Totals, Error> {

@@ -1,0 +1,40 @@
+//! Detects servers and clusters that have not been upgraded to release 0.4.0.
+
+use super::Client;
+use crate::output::{field, warning};
+
+/// A cluster has this feature level once all of its members run release 0.4.0.
+const UPGRADED_FEATURE_LEVEL: u64 = 3;
+
+impl Client {
+    /// Whether the server or a member of its cluster runs a release before 0.4.0. It is false if
+    /// the check fails. Only a user with the `monitoring` tag can check the other members.
+    #[doc(hidden)]
+    pub fn needs_upgrade(&self) -> bool {
+        let status = match self.get(&["cluster"]) {
+            Err(error) if error.status.is_none() => return false,
+            status => status.unwrap_or_default(),
+        };
+        match field(&status, "feature_level").as_u64() {
+            Some(level) => level < UPGRADED_FEATURE_LEVEL,
+            None => self.lacks_import_route(),
+        }
+    }
+
+    /// A server that has the route refuses a `GET` with 405, whichever queue it names. The version
+    /// that a server reports is no evidence, because `product_version` is a setting.
+    fn lacks_import_route(&self) -> bool {
+        self.get(&["queues", "/", "any", "import"])
+            .is_err_and(|error| error.status == Some(404))
+    }
+
+    pub(crate) fn warn_if_not_upgraded(&self) {
+        if self.needs_upgrade() {
+            warning(
+                "menzil: warning: a release before 0.4.0 may execute this command, and can lose \
+                 messages or delete the wrong ones; finish the upgrade first, or make sure that an \
+                 upgraded node leads the virtual host",
+            );
+        }
+    }
+}
