@@ -2,6 +2,7 @@
 //!
 //! The command keeps no state. What is left to move is what the source's queues still hold.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use menzil_ctl::Client;
 
 use super::reconciliation::{Attempts, movable_queues};
 use super::shovel::{Address, Moving, Outcome, has_clients, print_leftover_shovels};
-use super::source::{Source, describe, key, number};
+use super::source::{Source, describe, items, key, number, text};
 use crate::lines::Signals;
 use crate::{Failure, print};
 
@@ -41,6 +42,12 @@ pub(super) fn move_all(
             "the source is also the target: select the target with --url or --data-dir",
         ));
     }
+    if target.needs_upgrade() {
+        return Err(Failure::new(
+            "--messages needs release 0.4.0 on the target, and feature level 3 in a cluster: \
+             finish upgrading the target; no message was moved",
+        ));
+    }
     let mut total = 0;
     for queue in movable_queues(&source) {
         total += number(queue.listed, "messages").unwrap_or(0);
@@ -64,9 +71,14 @@ pub(super) fn move_all(
         is_interrupted,
         bar,
         attempts: Attempts::default(),
+        is_lower_bound: false,
     };
+    let terms = leader_terms(target);
     let last = migration.run(from, source);
-    let moved = HumanCount(migration.bar.position());
+    let mut moved = HumanCount(migration.bar.position()).to_string();
+    if migration.is_lower_bound || !terms.is_subset(&leader_terms(target)) {
+        moved.insert_str(0, "at least ");
+    }
     migration.bar.finish_and_clear();
     match last {
         Ok(source) => {
@@ -78,6 +90,16 @@ pub(super) fn move_all(
             Err(migration.attempts.abandon(failure))
         }
     }
+}
+
+/// Each virtual host of a cluster with its term. A new leader restarts the shovels, whose counts
+/// can pass their previous values between two polls.
+fn leader_terms(target: &Client) -> BTreeSet<(String, Option<u64>)> {
+    let status = target.get(&["cluster"]).unwrap_or_default();
+    items(&status, "vhosts")
+        .iter()
+        .map(|vhost| (text(vhost, "name").to_owned(), number(vhost, "term")))
+        .collect()
 }
 
 /// A single node has no cluster ID.
@@ -96,6 +118,8 @@ struct Migration<'a> {
     is_interrupted: Arc<AtomicBool>,
     bar: ProgressBar,
     attempts: Attempts,
+    /// Whether a shovel has restarted, so that some of its messages may not have been counted.
+    is_lower_bound: bool,
 }
 
 impl Migration<'_> {
@@ -151,6 +175,7 @@ impl Migration<'_> {
     }
 
     fn finish(&mut self, moving: &Moving<'_>, outcome: Outcome) {
+        self.is_lower_bound |= moving.has_restarted;
         let must_stay = moving.must_stay(&outcome, self.target);
         if moving.may_have_lost_messages(must_stay, self.target) {
             let queue = (moving.vhost, moving.queue);

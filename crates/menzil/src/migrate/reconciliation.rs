@@ -247,7 +247,7 @@ impl Reconciliation {
         ));
     }
 
-    pub(super) fn report(self, moved: &HumanCount) -> Result<(), Failure> {
+    pub(super) fn report(self, moved: &str) -> Result<(), Failure> {
         print(&self.remainders.concat());
         let emptied = HumanCount(self.queues_emptied);
         print(&format!(

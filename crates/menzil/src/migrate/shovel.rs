@@ -118,6 +118,10 @@ pub(super) struct Moving<'a> {
     /// The listed messages of a queue that has a delivery limit and no consumers, otherwise 0.
     pub(super) expected: u64,
     pub(super) moved: u64,
+    /// The shovel's own count at the last poll. A restart resets it.
+    forwarded: u64,
+    /// Whether that count was reset, so that `moved` may be too low.
+    pub(super) has_restarted: bool,
     /// The lowest sum of moved and waiting messages. The lag is sampled, so a single sum may count
     /// messages twice.
     backlog: u64,
@@ -342,6 +346,7 @@ impl<'a> Moving<'a> {
                     .map_err(|error| failure_of(&error))?;
             }
         }
+        let forwarded = number(&earlier, "forwarded").unwrap_or(0);
         Ok(Self {
             vhost,
             queue,
@@ -356,7 +361,9 @@ impl<'a> Moving<'a> {
             },
             backlog: u64::MAX,
             backlog_moved_at: None,
-            moved: number(&earlier, "forwarded").unwrap_or(0),
+            moved: forwarded,
+            forwarded,
+            has_restarted: false,
             moved_at: Instant::now(),
             was_empty: false,
             is_explained: false,
@@ -367,9 +374,12 @@ impl<'a> Moving<'a> {
     pub(super) fn poll(&mut self, target: &Client, bar: &ProgressBar) -> Option<Outcome> {
         let status = target.get(&["shovels", "vhost", self.vhost, &self.shovel]);
         let status = status.unwrap_or_else(|error| json!({"reason": error.to_string()}));
-        let moved = number(&status, "forwarded").unwrap_or(self.moved);
-        let before = std::mem::replace(&mut self.moved, moved);
-        bar.inc(moved.saturating_sub(before));
+        let moved = number(&status, "forwarded").unwrap_or(self.forwarded);
+        let before = std::mem::replace(&mut self.forwarded, moved);
+        let increase = moved.checked_sub(before).unwrap_or(moved);
+        self.has_restarted |= moved < before;
+        self.moved += increase;
+        bar.inc(increase);
         bar.set_length(bar.position().max(bar.length().unwrap_or(0)));
         let is_empty = number(&status, "lag") == Some(0) && text(&status, "state") == "running";
         if std::mem::replace(&mut self.was_empty, is_empty) && is_empty && moved == before {
