@@ -112,7 +112,7 @@ impl Clock {
             None => tokio::time::sleep(pause).await,
             Some(time) => {
                 time.sleep_until(time.now_ms().saturating_add(millis(pause)))
-                    .await
+                    .await;
             }
         }
         self.begin_round()
