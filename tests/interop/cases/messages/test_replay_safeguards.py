@@ -61,6 +61,7 @@ def test_a_replay_stops_at_a_disk_alarm_but_not_at_a_memory_alarm(node, until, s
     site.menzil("ctl", setting, value)
     until(lambda: site.api.request("GET", "health/checks/alarms").status == 503)
     assert result in site.menzil("ctl", "replay_queue", "captured", code=code)
+    assert f"replayed={len(site.bodies('plain'))}" in site.menzil("audit")
 
 
 def test_the_retention_of_a_stream_stops_a_replay_unless_full_targets_are_allowed(site):

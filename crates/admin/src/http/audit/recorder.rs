@@ -10,7 +10,7 @@ use menzil_base::host;
 use super::pending::PendingRecord;
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
-use crate::http::response::error::{HadNoEffect, MayHaveActed};
+use crate::http::response::error::{HadNoEffect, MayHaveActed, PartialCount};
 use crate::http::routes::effect::{Action, Recording};
 use crate::http::routes::fields::{Field, Source, Usage};
 use crate::http::routes::options::Options;
@@ -74,6 +74,9 @@ async fn add_outcome(mut record: PendingRecord, action: &Action, response: Respo
         // An appended action is one command, which is refused as a whole.
         let may_have_acted = action.recording != Recording::Appended
             && response.extensions().get::<MayHaveActed>().is_some();
+        if let Some(partial) = response.extensions().get::<PartialCount>() {
+            record.add_detail(partial.field, partial.count);
+        }
         record.fail(response.status(), may_have_acted).await;
         return Ok(response);
     }

@@ -2,6 +2,7 @@
 
 mod refusal;
 
+use axum::response::IntoResponse as _;
 use menzil_core::{QueueView, ReplayOptions, ReplayTarget, Right, Subject};
 use menzil_model::QueueId;
 use menzil_node::client::{Client, Missed, ReplayKind, ReplayWork, Replayed};
@@ -19,6 +20,7 @@ use crate::http::objects::queues;
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
 use crate::http::request::fields::{Count, Short};
+use crate::http::response::error::PartialCount;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -182,7 +184,14 @@ pub(crate) async fn replay(
     };
     let work = move |mut client: Client| async move { client.replay(work).await };
     let mut done = change.carry_out(work).await?;
-    check_not_interrupted(&done)?;
+    if let Err(error) = check_not_interrupted(&done) {
+        let mut response = error.into_response();
+        response.extensions_mut().insert(PartialCount {
+            field: "replayed",
+            count: done.replayed,
+        });
+        return Ok(response);
+    }
     let left_out = left_out_targets(&done.missed, shows_clients);
     if done.is_revoked {
         done.denied += selected

@@ -26,6 +26,13 @@ pub(crate) struct ApiError {
 #[derive(Clone, Copy)]
 pub(crate) struct MayHaveActed;
 
+/// Tells the audit trail how much a failed request had done.
+#[derive(Clone, Copy)]
+pub(crate) struct PartialCount {
+    pub(crate) field: &'static str,
+    pub(crate) count: u64,
+}
+
 /// Marks a successful response whose request changed nothing, so that it leaves no audit record.
 #[derive(Clone, Copy)]
 pub(crate) struct HadNoEffect;
