@@ -34,7 +34,8 @@
     <p>
       <b>
         {state === 'stopped' ? 'Stopped.' : ''}
-        {#if !replayed}No message was moved.
+        {#if error}{replayed ? `Moved at least ${plural(replayed, 'message')}.` : 'Some messages may have moved.'}
+        {:else if !replayed}No message was moved.
         {:else}
           Moved {plural(replayed, 'message')} back {to === 'queue' ? 'to' : 'through'} the original {to}.
         {/if}
@@ -69,7 +70,8 @@
         needs the impersonator tag.
       </p>{/if}
     {#if error}
-      <p>{visible(error)} More messages may have moved. None is lost or duplicated, so you can replay again.</p>
+      <p>The last batch failed: {visible(error)}</p>
+      <p>No message is lost or duplicated, so you can replay again.</p>
     {/if}
   </div>
 {/if}
