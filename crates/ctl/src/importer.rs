@@ -85,7 +85,12 @@ impl Importer {
     /// Fails at once if the server, the login or the queue is wrong.
     pub(crate) fn check(&mut self) -> Result<(), Error> {
         self.is_checked = true;
-        self.request(&ImportBatch::default()).map(drop)
+        match self.request(&ImportBatch::default()) {
+            Err(error) if error.status == Some(404) && self.client.needs_upgrade() => Err(error
+                .exit
+                .because("an import needs release 0.4.0 on every node: finish the upgrade first")),
+            result => result.map(drop),
+        }
     }
 
     /// Makes SIGINT and SIGTERM end the retries. Returns the flag that they set.

@@ -73,6 +73,13 @@ def test_a_migration_asks_for_the_upgrade_of_its_target(node, stub, cluster):
     assert "finish upgrading the target" in migrate("--from", source, "--url", stub.url, "--messages", code=1).stderr
 
 
+def test_an_import_asks_for_the_upgrade_of_its_server(stub):
+    stub.responses = {"/cluster": SINGLE_NODE, "/import": NOT_FOUND}
+    done = subprocess.run([binary(), "messages", "import", "q", "-", "--url", stub.url], input="",
+                          capture_output=True, text=True, timeout=120)
+    assert done.returncode == 1 and "needs release 0.4.0" in done.stderr, done.stderr
+
+
 def test_events_continue_through_a_queue_when_an_older_node_becomes_the_leader(stub):
     stub.responses = {
         "/exchanges": (200, [{"name": "amq.rabbitmq.event", "vhost": "/"}]),
