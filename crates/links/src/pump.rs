@@ -4,6 +4,7 @@
 //! redelivery, which would count against the source queue's delivery limit.
 
 mod excess;
+mod handover;
 mod streams;
 
 use std::pin::Pin;
@@ -115,6 +116,7 @@ async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Faul
         clock.sleep(pause).await
     };
     let (mut end, _) = cx.open(Side::Destination).await?;
+    handover::check_leadership(&cx)?;
     let queue = cx.spec.destination.queue.as_ref();
     if let Some(queue) = queue {
         streams::ensure(&cx, Side::Destination, &mut end, queue).await?;
@@ -188,7 +190,9 @@ impl Pump {
             is_namesake: false,
         };
         let queue = spec.source.queue(&uri.vhost);
-        let length = u64::from(streams::ensure(cx, Side::Source, &mut source, &queue).await?);
+        let length = streams::ensure(cx, Side::Source, &mut source, &queue).await?;
+        let later_length = handover::wait_until_unused(cx, &mut source, &queue).await?;
+        let length = u64::from(later_length.unwrap_or(length));
         let mut bound = None;
         match &spec.source {
             Source::Queue(_) => {}
@@ -550,7 +554,9 @@ impl Pump {
         let connecting = open_destination(Arc::clone(&self.cx), self.backoff.pause());
         (self.destination, self.retry_at) = (Destination::Connecting(Box::pin(connecting)), None);
         self.window.restart();
-        if self.cx.spec.options.reconnect_delay.is_zero() {
+        // The new leader's shovel waits for this one, and the supervisor's next poll can be late.
+        let is_replaced = handover::check_leadership(&self.cx).is_err();
+        if is_replaced || self.cx.spec.options.reconnect_delay.is_zero() {
             return Some(Ending::Failed(why));
         }
         self.cx.link.fail(&why);
@@ -669,7 +675,12 @@ impl Pump {
         if is_final {
             self.source.release_source().await?;
         }
-        if self.is_consuming {
+        // A successor starts when the consumer is gone. Closing the channel returns the messages in
+        // the same step, but can count toward the delivery limit of another broker's quorum queue.
+        let returns_by_closing = !is_final
+            && self.cx.spec.consumer_wait().is_some()
+            && (self.source.has_ids() || is_classic(&self.queue));
+        if self.is_consuming && !returns_by_closing {
             let consumer_tag = self.cx.spec.consumer.tag.clone();
             self.source
                 .send(Request::Cancel {
@@ -695,7 +706,9 @@ impl Pump {
             requeue: true,
             method: Rejection::Nack,
         };
-        self.source.send(requeue).await?;
+        if !returns_by_closing {
+            self.source.send(requeue).await?;
+        }
         let destination = async {
             if let Destination::Up(end) = self.destination {
                 let _ = end.close().await;

@@ -1,5 +1,7 @@
 //! What a link changes in a message: its route, its properties and the headers of its journey.
 
+use std::time::Duration;
+
 use menzil_core::Publish;
 use menzil_core::federation::{RECEIVED_FROM, has_visited};
 use menzil_core::import::Import;
@@ -34,6 +36,8 @@ pub(crate) struct ImportTarget {
     pub(crate) allows_transient: bool,
     /// The shovel stays down after it has lost this many connections to its source.
     pub(crate) disconnects_max: Option<u32>,
+    /// How long each connection waits for the other consumers of the source queue to end.
+    pub(crate) consumer_wait: Option<Duration>,
 }
 
 /// The entry that a link adds to a message's headers.

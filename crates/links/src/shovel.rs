@@ -83,7 +83,7 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
         on_demand_of: None,
     };
     let queue = read_queue(&mut keys, "dest", to, origin)?;
-    let import_into = read_import(&mut keys, queue.as_ref(), &destination_uris)?;
+    let import_into = read_import(&mut keys, queue.as_ref(), &source_uris, &destination_uris)?;
     let (exchange, key) = if import_into.is_some() {
         (None, None)
     } else {
@@ -169,10 +169,18 @@ fn read_route(
 fn read_import(
     keys: &mut Keys,
     queue: Option<&Queue>,
+    source_uris: &[Uri],
     uris: &[Uri],
 ) -> Result<Option<ImportTarget>, String> {
     if !keys.flag("dest-import")? {
         return Ok(None);
+    }
+    if keys.has("src-consumer-wait")
+        && source_uris
+            .iter()
+            .any(|uri| uri.protocol != Protocol::Amqp091)
+    {
+        return Err("src-consumer-wait: it needs an AMQP 0-9-1 src-uri with a host".to_owned());
     }
     match queue {
         Some(queue) if uris.iter().all(|uri| uri.protocol == Protocol::Local) => {
@@ -180,6 +188,7 @@ fn read_import(
                 queue: queue.name.clone(),
                 allows_transient: keys.flag("dest-allow-transient")?,
                 disconnects_max: keys.number("src-disconnects-max", 1, u32::MAX)?,
+                consumer_wait: keys.seconds("src-consumer-wait")?,
             }))
         }
         _ => Err("dest-import: it needs dest-queue, and a dest-uri without a host".to_owned()),

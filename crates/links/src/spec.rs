@@ -33,6 +33,10 @@ impl Spec {
                 .iter()
                 .all(|uri| uri.protocol != Protocol::Local)
     }
+
+    pub(crate) fn consumer_wait(&self) -> Option<Duration> {
+        self.rewrite.import_into.as_ref()?.consumer_wait
+    }
 }
 
 #[derive(Clone, PartialEq)]

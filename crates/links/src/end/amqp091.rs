@@ -7,10 +7,17 @@ use menzil_core::{Publish, Request};
 use menzil_model::{Name, Properties};
 
 use super::{CANCELLED, Event, Fault, Opener};
+use crate::spec::Queue;
 use crate::uri::Uri;
 
 pub(crate) struct Remote {
     pub(super) channel: Channel,
+}
+
+pub(crate) struct QueueCounts {
+    /// The ready messages.
+    pub(crate) messages: u32,
+    pub(crate) consumers: u32,
 }
 
 impl Remote {
@@ -28,6 +35,19 @@ impl Remote {
             Method::QueueDeclareOk(reply) => reply.message_count,
             _ => 0,
         })
+    }
+
+    /// Declares the queue passively, before any message flows.
+    pub(crate) async fn counts(&mut self, queue: &Queue) -> Result<QueueCounts, Fault> {
+        let request = Request::QueueDeclare(queue.declare(true));
+        let reply = self.channel.call(&method(&request)?).await?;
+        match raw::decode(&reply)? {
+            Method::QueueDeclareOk(reply) => Ok(QueueCounts {
+                messages: reply.message_count,
+                consumers: reply.consumer_count,
+            }),
+            other => Err(format!("{} is not a reply to queue.declare", other.id()).into()),
+        }
     }
 
     pub(super) async fn call_all(&mut self, requests: &[Request]) -> Result<(), Fault> {

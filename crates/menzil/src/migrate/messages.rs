@@ -11,7 +11,7 @@ use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use menzil_ctl::Client;
 
 use super::reconciliation::{Attempts, movable_queues};
-use super::shovel::{Address, Moving, Outcome, has_clients, print_leftover_shovels};
+use super::shovel::{Address, Moving, Outcome, SourceQueue, has_clients, print_leftover_shovels};
 use super::source::{Source, describe, items, key, number, text};
 use crate::lines::Signals;
 use crate::{Failure, print};
@@ -49,6 +49,7 @@ pub(super) fn move_all(
         ));
     }
     let mut total = 0;
+    let mut unused = BTreeSet::new();
     for queue in movable_queues(&source) {
         total += number(queue.listed, "messages").unwrap_or(0);
         if has_clients(queue.listed, target) {
@@ -56,6 +57,9 @@ pub(super) fn move_all(
             print(&format!(
                 "Clients use {name}, and may take some of its messages.\n"
             ));
+        } else {
+            let (vhost, name) = key(queue.listed);
+            unused.insert((vhost.to_owned(), name.to_owned()));
         }
     }
     let bar = ProgressBar::new(total);
@@ -70,6 +74,7 @@ pub(super) fn move_all(
         allows_discard,
         is_interrupted,
         bar,
+        unused,
         attempts: Attempts::default(),
         is_lower_bound: false,
     };
@@ -117,6 +122,8 @@ struct Migration<'a> {
     allows_discard: bool,
     is_interrupted: Arc<AtomicBool>,
     bar: ProgressBar,
+    /// The virtual hosts and names of the queues that had no clients at the start.
+    unused: BTreeSet<(String, String)>,
     attempts: Attempts,
     /// Whether a shovel has restarted, so that some of its messages may not have been counted.
     is_lower_bound: bool,
@@ -154,7 +161,14 @@ impl Migration<'_> {
             if moving.len() < QUEUES_AT_ONCE
                 && let Some(queue) = waiting.find(|one| self.attempts.may_try(key(one.listed)))
             {
-                match Moving::start(queue, self.address, self.target, self.allows_discard) {
+                let is_unused = self.is_unused(queue);
+                match Moving::start(
+                    queue,
+                    self.address,
+                    self.target,
+                    self.allows_discard,
+                    is_unused,
+                ) {
                     Ok(one) => moving.push(one),
                     Err(outcome) => self.attempts.record_refusal(key(queue.listed), outcome),
                 }
@@ -172,6 +186,13 @@ impl Migration<'_> {
                 false
             });
         }
+    }
+
+    /// RabbitMQ may still list the consumer of the previous pass.
+    fn is_unused(&self, queue: SourceQueue<'_>) -> bool {
+        let (vhost, name) = key(queue.listed);
+        let was_unused = self.unused.contains(&(vhost.to_owned(), name.to_owned()));
+        (was_unused && !queue.broker.is_menzil) || !has_clients(queue.listed, self.target)
     }
 
     fn finish(&mut self, moving: &Moving<'_>, outcome: Outcome) {

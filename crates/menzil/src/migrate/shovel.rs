@@ -17,6 +17,10 @@ pub(super) const NOT_IMPORTED: &str =
     "the target does not have it: import the definitions first, with --apply";
 /// The key of a shovel's definition that stores [`Moving::leadership`]. The server ignores it.
 const LEADERSHIP_KEY: &str = "internal_owner";
+/// The key that makes a shovel wait for other consumers. Its `reason` starts with it meanwhile.
+const CONSUMER_WAIT_KEY: &str = "src-consumer-wait";
+/// The default heartbeat timeout of a link.
+const HEARTBEAT_SECONDS: u16 = 15;
 const STOP_POLL: Duration = Duration::from_millis(10);
 /// A queue is busy if messages still arrive this long after its backlog was moved.
 const BUSY_DELAY: Duration = Duration::from_secs(3);
@@ -73,6 +77,15 @@ impl Address {
     }
 }
 
+/// It exceeds the three heartbeat timeouts that RabbitMQ can take to close a dead connection.
+fn consumer_wait_seconds(query: &str) -> u64 {
+    let heartbeat = query
+        .split(['?', '&'])
+        .filter_map(|parameter| parameter.strip_prefix("heartbeat=")?.parse::<u16>().ok())
+        .fold(HEARTBEAT_SECONDS, u16::max);
+    4 * u64::from(heartbeat)
+}
+
 /// The scheme, the login with its `@`, and the host with its port.
 fn split(url: &str) -> (&str, &str, &str) {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
@@ -127,6 +140,10 @@ pub(super) struct Moving<'a> {
     backlog: u64,
     backlog_moved_at: Option<Instant>,
     moved_at: Instant,
+    /// The longest time that the shovel waits for other consumers.
+    consumer_wait: Duration,
+    /// When such a wait was first seen since `moved_at`.
+    waiting_since: Option<Instant>,
     /// The last poll found nothing left.
     was_empty: bool,
     /// The reason for a wait has been printed.
@@ -265,12 +282,14 @@ fn check_quorum_queue(
 }
 
 impl<'a> Moving<'a> {
-    /// It takes over the shovel that an earlier run has left.
+    /// It takes over the shovel that an earlier run has left. A new shovel waits for other
+    /// consumers if the queue `is_unused` by clients.
     pub(super) fn start(
         source: SourceQueue<'a>,
         Address(start, query): &Address,
         target: &Client,
         allows_discard: bool,
+        is_unused: bool,
     ) -> Result<Self, Outcome> {
         let (vhost, queue) = key(source.listed);
         let kind = text(source.listed, "type");
@@ -308,12 +327,17 @@ impl<'a> Moving<'a> {
             Some(stored) => number(stored, "src-prefetch-count"),
             None => Some(prefetch_count(source.listed, has_delivery_limit)),
         };
+        let wait_seconds = match &stored {
+            Some(stored) => number(stored, CONSUMER_WAIT_KEY),
+            None => is_unused.then(|| consumer_wait_seconds(query)),
+        };
         let value = json!({
             "src-uri": format!("{start}/{}{query}", escaped(vhost)),
             "src-queue": queue,
             "src-queue-args": arguments,
             "src-predeclared": true,
             "src-prefetch-count": prefetch,
+            CONSUMER_WAIT_KEY: wait_seconds,
             "dest-uri": format!("amqp:///{}", escaped(vhost)),
             "dest-queue": queue,
             "dest-predeclared": true,
@@ -365,6 +389,8 @@ impl<'a> Moving<'a> {
             forwarded,
             has_restarted: false,
             moved_at: Instant::now(),
+            consumer_wait: Duration::from_secs(wait_seconds.unwrap_or(0)),
+            waiting_since: None,
             was_empty: false,
             is_explained: false,
         })
@@ -390,6 +416,7 @@ impl<'a> Moving<'a> {
         }
         if moved != before {
             self.moved_at = Instant::now();
+            self.waiting_since = None;
             if moved > self.backlog
                 && self.backlog_moved_at.get_or_insert(self.moved_at).elapsed() > BUSY_DELAY
             {
@@ -403,6 +430,11 @@ impl<'a> Moving<'a> {
         {
             return Some(Outcome::Failed(NOT_IMPORTED.to_owned()));
         }
+        if self.waiting_since.is_none() && why.is_some_and(|why| why.starts_with(CONSUMER_WAIT_KEY))
+        {
+            self.waiting_since = Some(Instant::now());
+            self.is_explained = false;
+        }
         if let Some(why) = why
             && self.moved_at.elapsed() > NOTICE_DELAY
             && !std::mem::replace(&mut self.is_explained, true)
@@ -413,7 +445,7 @@ impl<'a> Moving<'a> {
         let why = why.unwrap_or(
             "no message arrives, for example because another consumer is the only active one",
         );
-        (self.moved_at.elapsed() > STALL_TIMEOUT).then(|| {
+        self.is_stalled().then(|| {
             let advice = "; check --from-amqp, and the user's permissions in that virtual host";
             Outcome::Failed(
                 [
@@ -427,6 +459,13 @@ impl<'a> Moving<'a> {
                 .concat(),
             )
         })
+    }
+
+    fn is_stalled(&self) -> bool {
+        match self.waiting_since {
+            Some(since) => since.elapsed() > self.consumer_wait + STALL_TIMEOUT,
+            None => self.moved_at.elapsed() > STALL_TIMEOUT,
+        }
     }
 
     /// False only if the queue had no delivery limit, or the shovel has never been disconnected.

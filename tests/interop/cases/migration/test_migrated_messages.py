@@ -9,7 +9,7 @@ import rawmqtt
 from cluster import Cluster
 from command_line import binary
 from mqtt_node import node  # noqa: F401
-from support.message_actions import QUORUM, hold, numbers
+from support.message_actions import QUORUM, Site, hold, numbers
 from support.migration import migrate
 from support.transfers import PIPES, brokers, limit  # noqa: F401
 
@@ -146,6 +146,45 @@ def test_queues_with_similar_long_names_get_separate_shovels(brokers):
     migrate(*words, "--apply")
     assert "Messages moved: 2. Queues emptied: 2." in migrate(*words, "--messages").stdout
     assert [target.bodies(name) for name in names] == [[name] for name in names]
+
+
+def test_a_failover_keeps_the_order_of_a_migrated_queue(node, until):
+    source = Site(node())
+    source.queue("q", *numbers(5))
+    with Cluster() as cluster:
+        old, target = cluster.leader(), Site(cluster.followers()[0])
+        words = ["--from", f"http://guest:guest@127.0.0.1:{source.node.ports['http']}", "--data-dir", target.node.data]
+        migrate(*words, "--apply")
+        limit(target, {"max-length": 0, "overflow": "reject-publish"})
+        with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+            until(lambda: source.api.get("queues/%2F/q")["messages_unacknowledged"] == 5)
+            command.kill()
+        old.pause()
+        cluster.leader(None)
+        new = cluster.leader()
+        target.api.delete("policies/%2F/limit")
+        source.put("q", *numbers(10)[5:])
+        until(lambda: "src-consumer-wait" in new.log or target.bodies("q"))
+        old.resume()
+        cluster.wait_until_replicated()
+        migrate(*words, "--messages")
+        assert target.bodies("q") == numbers(10)
+
+
+def test_a_shovel_starts_beside_a_consumer_that_outlasts_its_wait(brokers, until):
+    source, target, _ = brokers
+    source.queue("q", "held", "ready")
+    with source.node.amqp() as conn:
+        channel = conn.channel()
+        conn.call(channel, "basic.qos", prefetch_count=1)
+        conn.call(channel, "basic.consume", queue="q")
+        target.queue("q")
+        target.api.put("parameters/shovel/%2F/s", {"value": {
+            "src-uri": f"amqp://guest:guest@127.0.0.1:{source.node.port}", "src-queue": "q", "src-consumer-wait": 0.1,
+            "dest-uri": "amqp://", "dest-queue": "q", "dest-import": True}})
+        assert until(lambda: target.bodies("q")) == ["ready"]
+    [status] = target.api.get("shovels")
+    assert status["last_error"].startswith("src-consumer-wait") and status["src_disconnects"] == 0
 
 
 def test_a_migration_between_nodes_of_one_cluster_is_refused():

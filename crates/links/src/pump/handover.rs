@@ -1,0 +1,56 @@
+//! Keeps the order of an import with `src-consumer-wait` when its connection or leader changes.
+//!
+//! The source returns the messages of the previous connection when it removes that connection's
+//! consumer. The shovel must not take later messages before then.
+
+use std::time::Duration;
+
+use menzil_base::log;
+use tokio::time::{Instant, sleep};
+
+use crate::end::{End, Fault};
+use crate::spec::Queue;
+use crate::task::Context;
+
+const CONSUMER_POLL: Duration = Duration::from_millis(250);
+
+/// Waits until the queue has no consumer or the time is over, and returns its length then.
+/// Returns `None` for a link that does not wait.
+pub(super) async fn wait_until_unused(
+    cx: &Context,
+    source: &mut End,
+    queue: &Queue,
+) -> Result<Option<u32>, Fault> {
+    let (Some(wait), End::Amqp091(source)) = (cx.spec.consumer_wait(), source) else {
+        return Ok(None);
+    };
+    let deadline = Instant::now() + wait;
+    let mut counts = source.counts(queue).await?;
+    if counts.consumers > 0 {
+        // `menzil migrate` recognizes the wait by the key at the start.
+        cx.link.fail(&format!(
+            "src-consumer-wait: the source queue has another consumer, which may hold earlier \
+             messages; if it stays for {} seconds, the shovel starts and may not keep the order",
+            wait.as_secs_f64()
+        ));
+    }
+    while counts.consumers > 0 && Instant::now() < deadline {
+        sleep(CONSUMER_POLL).await;
+        counts = source.counts(queue).await?;
+    }
+    check_leadership(cx)?;
+    if counts.consumers > 0 {
+        let message = "the shovel starts beside another consumer, and may not keep the order";
+        cx.link.log(log::warn, message, None);
+    }
+    Ok(Some(counts.messages))
+}
+
+/// The shovel of a former leader runs until its supervisor stops it. Meanwhile, it must neither
+/// start a consumer nor send the messages that it holds to the new leader.
+pub(super) fn check_leadership(cx: &Context) -> Result<(), Fault> {
+    if cx.spec.consumer_wait().is_some() && cx.shard.marks.is_over() {
+        return Err("this node no longer leads the shovel's virtual host".into());
+    }
+    Ok(())
+}
