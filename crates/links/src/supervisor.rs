@@ -34,6 +34,8 @@ use crate::task::{self, Order};
 /// comparison that takes long is repeated less often.
 const POLL: Duration = Duration::from_millis(100);
 const POLL_SHARE: u32 = 20;
+/// A comparison also seems long if the process was paused during it.
+const POLL_MAX: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const REPORT_SERVICE: &str = "federation-sources";
 /// Reports are sent when they change, and repeated for nodes that have missed them.
@@ -105,7 +107,7 @@ impl Links {
                 let _round = clock.begin_round();
                 self.refresh().await;
             }
-            let pause = POLL.max(POLL_SHARE * clock.since(started_ms));
+            let pause = (POLL_SHARE * clock.since(started_ms)).clamp(POLL, POLL_MAX);
             let changed = async {
                 tokio::select! {
                     () = self.node.catalog_changed.notified() => {}
