@@ -98,7 +98,7 @@ impl TestNode {
         let thread = thread::spawn(move || {
             server
                 .run(&sources, |_| {
-                    sender.send(Handle::current().metrics()).unwrap()
+                    sender.send(Handle::current().metrics()).unwrap();
                 })
                 .unwrap();
         });
