@@ -16,7 +16,9 @@ import cluster
 import install
 
 # When the first process of a PID namespace ends, so do all others, and their network namespaces with them.
-UNSHARE = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
+# In a user namespace, root could not use another user's checkout.
+USER_NAMESPACE = ["--map-root-user"] if os.geteuid() else []
+UNSHARE = ["unshare", *USER_NAMESPACE, "--net", "--pid", "--mount-proc", "--kill-child"]
 PORTS = {"amqp": 5672, "mqtt": 1883, "mqtt-ws": 15675, "http": 15672, "metrics": 15692, "stream": 5552}
 CLUSTER_PORT = 25672
 UNAVAILABLE = 77
