@@ -65,10 +65,11 @@ test: ## Run the Rust tests and the ordinary wire suites, without root
 	@echo 'To run the linters and the system suites too, run `make test-all` as root.'
 
 # `quick` and `lint` take the processor time that the tests beside them leave.
+# `instructions` runs alone, because other load raises its counts by up to 4 %.
 test-all: ## Run `make test`, the linters and the system suites, as root; CI runs this
 	@scripts/prerequisites test-all
-	@scripts/stages test + quick lint-python \
-	  then wire-system console-test + unit-system backends lint + console-check instructions conformance docs
+	@scripts/stages test unit-system backends + quick lint-python then instructions \
+	  then conformance docs wire-system console-test + console-check lint
 
 check: ## Run the linters and the Rust tests
 	@scripts/prerequisites check
