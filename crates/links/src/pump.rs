@@ -167,13 +167,30 @@ fn is_classic(queue: &Queue) -> bool {
     !queue.durable || matches!(kind, Some(Value::LongString(b"classic")))
 }
 
+/// Whether the definition says that the queue has no delivery limit.
+fn is_unlimited(queue: &Queue) -> bool {
+    let limit = queue.arguments.find(b"x-delivery-limit");
+    limit.is_some_and(|limit| limit.as_integer() == Some(-1))
+}
+
 impl Pump {
     /// Connects the destination, then the source. `remaining` is what is left of a count.
     pub(crate) async fn connect(cx: &Arc<Context>, remaining: Option<u64>) -> Result<Self, String> {
-        let destination = open_first_destination(cx).await;
-        let destination = destination.map_err(|fault| cx.describe(Side::Destination, &fault))?;
-        let pump = Self::with_source(cx, destination, remaining).await;
-        pump.map_err(|fault| cx.describe(Side::Source, &fault))
+        loop {
+            let destination = open_first_destination(cx)
+                .await
+                .map_err(|fault| cx.describe(Side::Destination, &fault))?;
+            let pump = Self::with_source(cx, destination, remaining)
+                .await
+                .map_err(|fault| cx.describe(Side::Source, &fault))?;
+            // An alarm can begin during the wait for other consumers. No message is taken yet.
+            let has_alarm =
+                matches!(&pump.destination, Destination::Up(end) if end.room().is_err());
+            if !has_alarm || cx.spec.consumer_wait().is_none() {
+                return Ok(pump);
+            }
+            cx.link.status.lock().source_length = None;
+        }
     }
 
     async fn with_source(
@@ -677,10 +694,15 @@ impl Pump {
         }
         // A successor starts when the consumer is gone. Closing the channel returns the messages in
         // the same step, but can count toward the delivery limit of another broker's quorum queue.
-        let returns_by_closing = !is_final
-            && self.cx.spec.consumer_wait().is_some()
-            && (self.source.has_ids() || is_classic(&self.queue));
-        if self.is_consuming && !returns_by_closing {
+        // Without a limit, RabbitMQ's quorum queue requeues at the back after a nack.
+        let returns_by_closing = self.cx.spec.consumer_wait().is_some()
+            && if self.source.has_ids() || is_classic(&self.queue) {
+                !is_final
+            } else {
+                is_unlimited(&self.queue)
+            };
+        // Without a cancel, RabbitMQ can drop the last acknowledgements, which causes duplicates.
+        if self.is_consuming && (is_final || !returns_by_closing) {
             let consumer_tag = self.cx.spec.consumer.tag.clone();
             self.source
                 .send(Request::Cancel {

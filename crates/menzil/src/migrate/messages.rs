@@ -11,7 +11,7 @@ use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use menzil_ctl::Client;
 
 use super::reconciliation::{Attempts, movable_queues};
-use super::shovel::{Address, Moving, Outcome, SourceQueue, has_clients, print_leftover_shovels};
+use super::shovel::{Address, Moving, Outcome, has_clients, print_leftover_shovels};
 use super::source::{Source, describe, items, key, number, text};
 use crate::lines::Signals;
 use crate::{Failure, print};
@@ -49,17 +49,13 @@ pub(super) fn move_all(
         ));
     }
     let mut total = 0;
-    let mut unused = BTreeSet::new();
     for queue in movable_queues(&source) {
         total += number(queue.listed, "messages").unwrap_or(0);
-        if has_clients(queue.listed, target) {
+        if number(queue.listed, "consumers") > Some(0) && has_clients(queue.listed, from, target) {
             let name = describe(key(queue.listed));
             print(&format!(
                 "Clients use {name}, and may take some of its messages.\n"
             ));
-        } else {
-            let (vhost, name) = key(queue.listed);
-            unused.insert((vhost.to_owned(), name.to_owned()));
         }
     }
     let bar = ProgressBar::new(total);
@@ -74,7 +70,6 @@ pub(super) fn move_all(
         allows_discard,
         is_interrupted,
         bar,
-        unused,
         attempts: Attempts::default(),
         is_lower_bound: false,
     };
@@ -122,10 +117,8 @@ struct Migration<'a> {
     allows_discard: bool,
     is_interrupted: Arc<AtomicBool>,
     bar: ProgressBar,
-    /// The virtual hosts and names of the queues that had no clients at the start.
-    unused: BTreeSet<(String, String)>,
     attempts: Attempts,
-    /// Whether a shovel has restarted, so that some of its messages may not have been counted.
+    /// Whether a shovel has restarted or was still moving messages after its last poll.
     is_lower_bound: bool,
 }
 
@@ -134,7 +127,7 @@ impl Migration<'_> {
     fn run(&mut self, from: &Client, mut source: Source) -> Result<Source, Failure> {
         for pass in 1..=PASSES_MAX {
             let before = self.bar.position();
-            self.pass(&source)?;
+            self.pass(from, &source)?;
             let may_be_last = self.bar.position() == before || pass == PASSES_MAX;
             if may_be_last && !source.is_menzil {
                 self.wait_for_counts()?;
@@ -148,11 +141,12 @@ impl Migration<'_> {
     }
 
     /// Also visits queues that are listed as empty, because only a shovel sees the current length.
-    fn pass(&mut self, source: &Source) -> Result<(), Failure> {
+    fn pass(&mut self, from: &Client, source: &Source) -> Result<(), Failure> {
         let mut waiting = movable_queues(source).into_iter();
         let mut moving = Vec::new();
         loop {
             if let Err(failure) = self.check_interruption() {
+                self.is_lower_bound |= !moving.is_empty();
                 for one in &moving {
                     self.finish(one, Outcome::Failed("it is unfinished".to_owned()));
                 }
@@ -161,7 +155,7 @@ impl Migration<'_> {
             if moving.len() < QUEUES_AT_ONCE
                 && let Some(queue) = waiting.find(|one| self.attempts.may_try(key(one.listed)))
             {
-                let is_unused = self.is_unused(queue);
+                let is_unused = !has_clients(queue.listed, from, self.target);
                 match Moving::start(
                     queue,
                     self.address,
@@ -188,15 +182,8 @@ impl Migration<'_> {
         }
     }
 
-    /// RabbitMQ may still list the consumer of the previous pass.
-    fn is_unused(&self, queue: SourceQueue<'_>) -> bool {
-        let (vhost, name) = key(queue.listed);
-        let was_unused = self.unused.contains(&(vhost.to_owned(), name.to_owned()));
-        (was_unused && !queue.broker.is_menzil) || !has_clients(queue.listed, self.target)
-    }
-
     fn finish(&mut self, moving: &Moving<'_>, outcome: Outcome) {
-        self.is_lower_bound |= moving.has_restarted;
+        self.is_lower_bound |= moving.has_restarted || outcome == Outcome::Busy;
         let must_stay = moving.must_stay(&outcome, self.target);
         if moving.may_have_lost_messages(must_stay, self.target) {
             let queue = (moving.vhost, moving.queue);

@@ -140,6 +140,8 @@ pub(super) struct Moving<'a> {
     backlog: u64,
     backlog_moved_at: Option<Instant>,
     moved_at: Instant,
+    /// When the shovel was last seen waiting for a source whose heartbeats may yet time out.
+    silent_at: Instant,
     /// The longest time that the shovel waits for other consumers.
     consumer_wait: Duration,
     /// When such a wait was first seen since `moved_at`.
@@ -236,9 +238,16 @@ fn is_connected(status: &Value) -> bool {
     text(status, "state") == "running" || number(status, "pending") > Some(0)
 }
 
-/// Whether a queue of the source has a consumer other than the shovel of an earlier run.
-pub(super) fn has_clients(listed: &Value, target: &Client) -> bool {
+/// Whether a queue of the source has a consumer other than the shovel of an earlier run or pass.
+/// The listed count decides if the consumers cannot be read.
+pub(super) fn has_clients(listed: &Value, from: &Client, target: &Client) -> bool {
     let (vhost, queue) = key(listed);
+    let details = from.get(&["queues", vhost, queue]).unwrap_or_default();
+    if let Some(Value::Array(consumers)) = details.get("consumer_details") {
+        return consumers
+            .iter()
+            .any(|one| !text(one, "consumer_tag").starts_with("shovel-migrate-"));
+    }
     match number(listed, "consumers") {
         None | Some(0) => false,
         Some(1) => !target
@@ -281,6 +290,16 @@ fn check_quorum_queue(
     }
 }
 
+/// What the shovel cannot learn over AMQP. It leaves the transient messages of a classic queue
+/// transient, and returns messages in order to a quorum queue without a delivery limit.
+fn source_arguments(kind: &str, is_limit_enforced: bool) -> Value {
+    match kind {
+        "classic" => json!({"x-queue-type": "classic"}),
+        "quorum" if !is_limit_enforced => json!({"x-delivery-limit": -1}),
+        _ => json!({}),
+    }
+}
+
 impl<'a> Moving<'a> {
     /// It takes over the shovel that an earlier run has left. A new shovel waits for other
     /// consumers if the queue `is_unused` by clients.
@@ -316,12 +335,7 @@ impl<'a> Moving<'a> {
         };
         // A limit that was removed still counts, because a changed definition ends the connection.
         let has_delivery_limit = delivery_limit.is_some() || leadership.is_some();
-        // The shovel leaves transient messages transient only if it knows that they are not on disk.
-        let arguments = if kind == "classic" {
-            json!({"x-queue-type": "classic"})
-        } else {
-            json!({})
-        };
+        let arguments = source_arguments(kind, leadership.is_some());
         // Another count would restart the shovel, and reset its count of disconnects.
         let prefetch = match &stored {
             Some(stored) => number(stored, "src-prefetch-count"),
@@ -389,6 +403,7 @@ impl<'a> Moving<'a> {
             forwarded,
             has_restarted: false,
             moved_at: Instant::now(),
+            silent_at: Instant::now(),
             consumer_wait: Duration::from_secs(wait_seconds.unwrap_or(0)),
             waiting_since: None,
             was_empty: false,
@@ -430,6 +445,15 @@ impl<'a> Moving<'a> {
         {
             return Some(Outcome::Failed(NOT_IMPORTED.to_owned()));
         }
+        // A connection that is lost without a reset looks like this until its heartbeats time out.
+        if why.is_none()
+            && self.moved > 0
+            && text(&status, "state") == "running"
+            && number(&status, "pending") == Some(0)
+            && self.moved_at.elapsed() < self.consumer_wait
+        {
+            self.silent_at = Instant::now();
+        }
         if self.waiting_since.is_none() && why.is_some_and(|why| why.starts_with(CONSUMER_WAIT_KEY))
         {
             self.waiting_since = Some(Instant::now());
@@ -464,7 +488,7 @@ impl<'a> Moving<'a> {
     fn is_stalled(&self) -> bool {
         match self.waiting_since {
             Some(since) => since.elapsed() > self.consumer_wait + STALL_TIMEOUT,
-            None => self.moved_at.elapsed() > STALL_TIMEOUT,
+            None => self.moved_at.max(self.silent_at).elapsed() > STALL_TIMEOUT,
         }
     }
 
@@ -513,13 +537,15 @@ impl<'a> Moving<'a> {
     }
 
     /// A shovel that has returned messages counts too, because a new one would return them again.
+    /// So does one that waits for a consumer, which may be its own previous connection.
     fn may_hold_messages(&self, target: &Client) -> bool {
         let Ok(status) = target.get(&["shovels", "vhost", self.vhost, &self.shovel]) else {
             return true;
         };
         text(&status, "state") == "starting"
             || number(&status, "lag") > Some(0)
-            || text(&status, "reason").starts_with("src-disconnects-max")
+            || number(&status, "src_disconnects") > Some(0)
+            || text(&status, "reason").starts_with(CONSUMER_WAIT_KEY)
     }
 
     /// Waits until the shovel is gone, so that the next pass does not read its status.

@@ -171,6 +171,29 @@ def test_a_failover_keeps_the_order_of_a_migrated_queue(node, until):
         assert target.bodies("q") == numbers(10)
 
 
+def test_the_wait_for_an_earlier_shovel_outlasts_an_interruption_and_an_alarm(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *numbers(5), **QUORUM)
+    migrate(*words, "--apply")
+    with source.node.amqp() as conn:
+        channel = conn.channel()
+        conn.call(channel, "basic.qos", prefetch_count=1)
+        conn.call(channel, "basic.consume", queue="q", consumer_tag="shovel-migrate-00000071: q")
+        conn.expect(channel, "basic.deliver")
+        with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+            until(lambda: any("src-consumer-wait" in str(one.get("reason")) for one in target.api.get("shovels")))
+            command.terminate()
+            output, errors = command.communicate()
+        assert "Clients use" not in output and "at least 0" in output and "keeps running" in errors
+        target.api.put("watermarks", {"memory_high_watermark": 0})
+        until(lambda: target.api.get("nodes")[0]["mem_alarm"])
+    until(lambda: "low on memory" in str(target.api.get("shovels")))
+    assert source.api.get("queues/%2F/q")["messages_ready"] == 5
+    target.api.put("watermarks", {"memory_high_watermark": 0.6})
+    migrate(*words, "--messages")
+    assert target.bodies("q") == numbers(5)
+
+
 def test_a_shovel_starts_beside_a_consumer_that_outlasts_its_wait(brokers, until):
     source, target, _ = brokers
     source.queue("q", "held", "ready")
