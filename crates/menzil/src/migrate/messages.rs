@@ -2,7 +2,7 @@
 //!
 //! The command keeps no state. What is left to move is what the source's queues still hold.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -74,7 +74,13 @@ pub(super) fn move_all(
         is_lower_bound: false,
     };
     let terms = leader_terms(target);
+    let transient = transient_queues(&source, target);
     let last = migration.run(from, source);
+    for ((vhost, queue), before) in transient {
+        if target.leadership(&vhost, &queue).ok() != Some(before) {
+            migration.attempts.record_target_restart((&vhost, &queue));
+        }
+    }
     let mut moved = HumanCount(migration.bar.position()).to_string();
     if migration.is_lower_bound || !terms.is_subset(&leader_terms(target)) {
         moved.insert_str(0, "at least ");
@@ -90,6 +96,22 @@ pub(super) fn move_all(
             Err(migration.attempts.abandon(failure))
         }
     }
+}
+
+/// The queues that are listed with transient messages, each with its leadership on the target.
+fn transient_queues(source: &Source, target: &Client) -> BTreeMap<(String, String), String> {
+    let mut found = BTreeMap::new();
+    for queue in movable_queues(source) {
+        let (vhost, name) = key(queue.listed);
+        let count = |field| number(queue.listed, field).unwrap_or(0);
+        if text(queue.listed, "type") == "classic"
+            && count("messages_persistent") < count("messages")
+            && let Ok(leadership) = target.leadership(vhost, name)
+        {
+            found.insert((vhost.to_owned(), name.to_owned()), leadership);
+        }
+    }
+    found
 }
 
 /// Each virtual host of a cluster with its term. A new leader restarts the shovels, whose counts

@@ -17,6 +17,8 @@ const RUN_AGAIN: &str = "run the command again for the messages that are still i
 const CONNECTION_LOST: &str = "its shovel is not known to have stayed connected, so the source may \
     have discarded messages in transit that had reached its delivery limit; check for missing \
     messages, and look for them in its dead-letter queue if it has one";
+const TARGET_RESTARTED: &str = "it had transient messages, and the target may have restarted or \
+    changed its leader, which can lose those that were already moved; check for missing messages";
 const NO_COUNT: &str = "the source does not report its length; check that it is running";
 
 /// What all passes did, by virtual host and queue.
@@ -30,6 +32,7 @@ struct Attempt {
     expected: Option<u64>,
     moved: u64,
     may_have_lost_messages: bool,
+    may_have_lost_transient: bool,
     /// Why its shovel still exists.
     shovel_notice: Option<String>,
 }
@@ -50,6 +53,10 @@ impl Attempts {
 
     pub(super) fn record_possible_loss(&mut self, queue: (&str, &str)) {
         self.entry(queue).may_have_lost_messages = true;
+    }
+
+    pub(super) fn record_target_restart(&mut self, queue: (&str, &str)) {
+        self.entry(queue).may_have_lost_transient = true;
     }
 
     pub(super) fn record_refusal(&mut self, queue: (&str, &str), outcome: Outcome) {
@@ -121,6 +128,9 @@ impl Attempts {
             // Counts cannot rule this out, because new messages and duplicates hide missing ones.
             if attempt.may_have_lost_messages {
                 lines.push(format!("{}: {CONNECTION_LOST}", describe((vhost, queue))));
+            }
+            if attempt.may_have_lost_transient {
+                lines.push(format!("{}: {TARGET_RESTARTED}", describe((vhost, queue))));
             }
             // After any other failure to start, the shovel of an earlier run has not been checked.
             let is_absent = matches!(&attempt.outcome, Outcome::Failed(why) if why == NOT_IMPORTED);

@@ -216,3 +216,19 @@ def test_a_migration_between_nodes_of_one_cluster_is_refused():
         apis = [one.api() for one in cluster.followers()]
         source, target = (f"http://guest:guest@{api.host}:{api.port}" for api in apis)
         assert "also the target" in migrate("--from", source, "--url", target, "--messages", code=2).stderr
+
+
+def test_a_restart_of_the_target_is_reported_for_queues_with_transient_messages(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *numbers(5), properties={"delivery_mode": 2})
+    source.queue("fleeting", "a", properties={"delivery_mode": 1})
+    migrate(*words, "--apply")
+    limit(target, {"max-length": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: target.bodies("fleeting") and target.bodies("q") and len(target.api.get("shovels")) == 1)
+        target.node.stop()
+        target.node.start()
+        target.api.delete("policies/%2F/limit")
+        _, errors = command.communicate()
+    [report] = [line for line in errors.splitlines() if "transient messages" in line]
+    assert command.returncode == 1 and '"fleeting"' in report
