@@ -25,7 +25,9 @@ async fn count(client: &Client, rows: &str) -> i64 {
 async fn postgres_lets_one_of_two_concurrent_transactions_apply_a_message() {
     let server = Server::spawn(&["postgres", "synchronous_commit=off"]);
     let open = async || connect(server.port).await.unwrap();
-    let (mut one, mut two, observer) = (open().await, open().await, open().await);
+    let mut one = open().await;
+    let mut two = open().await;
+    let observer = open().await;
     let inbox = PostgresInbox::new("a").with_table(TABLE).unwrap();
     tokio::try_join!(inbox.create_table(&one), inbox.create_table(&two)).unwrap();
     for (message, commits) in [(message(1), true), (message(2), false)] {
@@ -79,8 +81,10 @@ async fn apply(port: u16, message: &Message) -> Result<(), HandlerError> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn a_consumer_outlasts_postgres_and_acknowledges_duplicates() {
-    let (broker, server) = (Broker::new(), Server::spawn(&["postgres"]));
-    let (options, port) = (broker.options().declare(Queue::new("q")), server.port);
+    let broker = Broker::new();
+    let server = Server::spawn(&["postgres"]);
+    let options = broker.options().declare(Queue::new("q"));
+    let port = server.port;
     let client = connect(port).await.unwrap();
     PostgresInbox::new("a").create_table(&client).await.unwrap();
     let create = client.batch_execute("CREATE TABLE effects (body bytea)");

@@ -282,7 +282,8 @@ test_on_both_sinks!(a_query_ends_at_its_deadline);
 fn a_query_ends_at_its_deadline(store: &Store) {
     let sink = store.sink("/");
     append(&*sink, "c", &["{}"]);
-    let (query, now) = (Query::find("", Some(10)).unwrap(), Some(Instant::now()));
+    let query = Query::find("", Some(10)).unwrap();
+    let now = Some(Instant::now());
     let mut each = |_: &str| ControlFlow::Continue(());
     let result = query.run(Documents::Stored(&*sink, &name("c")), now, &mut each);
     assert_invalid(result, "time limit");

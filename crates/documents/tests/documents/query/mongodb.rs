@@ -80,7 +80,9 @@ fn both_sinks_agree_with_mongodb() {
 }
 
 fn compare(store: &Store) {
-    let (sink, mut oracle, mut differences) = (store.sink("/"), Oracle::start(), 0);
+    let sink = store.sink("/");
+    let mut oracle = Oracle::start();
+    let mut differences = 0;
     for seed in seeds(40) {
         let mut generator = Generator::new(seed, true);
         let rows = seeded_rows(&mut generator);
@@ -92,7 +94,8 @@ fn compare(store: &Store) {
             .take(CASES_PER_SEED.try_into().unwrap())
         {
             let case = generator.case();
-            let (kind, body) = (case.kind, case.body());
+            let kind = case.kind;
+            let body = case.body();
             let mut expected = oracle.ask(kind, &body);
             // MongoDB returns groups in any order.
             if case
