@@ -32,7 +32,7 @@ pub(crate) struct Rewrite {
 #[derive(Clone, PartialEq)]
 pub(crate) struct ImportTarget {
     pub(crate) queue: Name,
-    /// Whether persistent messages may enter it even if it is not durable.
+    /// Whether messages may enter it even if it is not durable.
     pub(crate) allows_transient: bool,
     /// The shovel stays down after it has lost this many connections to its source.
     pub(crate) disconnects_max: Option<u32>,
@@ -116,7 +116,7 @@ impl Rewrite {
             message.properties = encoded.into();
         }
         if let Some(target) = &self.import_into {
-            return Ok(import_of(message, delivered, target));
+            return Ok(import_of(message, target));
         }
         if let Some(exchange) = &self.exchange {
             message.exchange = exchange.clone();
@@ -191,15 +191,15 @@ impl Mark {
     }
 }
 
-fn import_of(message: Publish, delivered: Delivered, target: &ImportTarget) -> Publish {
+/// Every message is stored on disk, whatever its delivery mode, because the source deletes its copy.
+fn import_of(message: Publish, target: &ImportTarget) -> Publish {
     let import = Import {
         earlier_bytes: 0,
         exchange: message.exchange.as_bytes(),
         routing_key: message.routing_key.as_bytes(),
         properties: &message.properties,
         notes: &[],
-        is_durable: delivered.is_durable
-            || Properties::of_stored(&message.properties).is_persistent(),
+        is_durable: true,
         allows_transient: target.allows_transient,
         id: None,
     };
