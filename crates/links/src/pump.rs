@@ -30,6 +30,7 @@ use crate::task::{Backoff, Context, Order, Side, until};
 use crate::window::{Refusal, Window};
 
 use excess::Excess;
+use handover::OrderCheck;
 pub(crate) use streams::KnownStreams;
 
 /// How long a link that stops waits for the confirms of what it has sent.
@@ -75,6 +76,7 @@ pub(crate) struct Pump {
     may_store_all: bool,
     /// The first delivery has been examined for the signs of a stream.
     has_delivered: bool,
+    order_check: OrderCheck,
     /// The reasons for dropped messages that this connection has logged.
     logged_drops: Vec<&'static str>,
     /// What the destination knows the link by, if the source gives identifiers.
@@ -208,8 +210,6 @@ impl Pump {
         };
         let queue = spec.source.queue(&uri.vhost);
         let length = streams::ensure(cx, Side::Source, &mut source, &queue).await?;
-        let later_length = handover::wait_until_unused(cx, &mut source, &queue).await?;
-        let length = u64::from(later_length.unwrap_or(length));
         let mut bound = None;
         match &spec.source {
             Source::Queue(_) => {}
@@ -222,12 +222,12 @@ impl Pump {
                 bound = Some(bind(cx, &mut source, (upstream, &mut peer), &queue.name).await?);
             }
         }
-        let wanted = match spec.lifetime.messages {
-            Some(Count::QueueLength) => Some(length),
+        let wanted_of = |length: u32| match spec.lifetime.messages {
+            Some(Count::QueueLength) => Some(u64::from(length)),
             Some(Count::Exactly(_)) | None => remaining,
         };
         let prefetch = spec.options.prefetch;
-        let prefetch_count = wanted
+        let prefetch_count = wanted_of(length)
             .and_then(|count| u16::try_from(count).ok())
             .map_or(prefetch, |count| count.clamp(1, prefetch));
         source
@@ -237,12 +237,17 @@ impl Pump {
                 global: false,
             })
             .await?;
+        // The wait comes last, so that no other request separates it from `basic.consume`.
+        let length = handover::wait_until_unused(cx, &mut source, &queue)
+            .await?
+            .unwrap_or(length);
         let mut status = cx.link.status.lock();
-        status.source_length = (!matches!(source, End::Amqp10(_))).then_some(length);
+        status.source_length = (!matches!(source, End::Amqp10(_))).then_some(length.into());
         Ok(Self {
             cx: Arc::clone(cx),
             may_store_all: source.has_ids() || !is_classic(&queue),
             has_delivered: false,
+            order_check: OrderCheck::default(),
             logged_drops: Vec::new(),
             source,
             peer,
@@ -257,7 +262,7 @@ impl Pump {
             retry_at: None,
             pace: Pace::new(spec.options.rate_limit),
             acked_tag: 0,
-            wanted,
+            wanted: wanted_of(length),
             sample: (Instant::now(), status.forwarded),
             is_busy: length > 0,
             repair_at: Instant::now(),
@@ -412,6 +417,7 @@ impl Pump {
                 if !std::mem::replace(&mut self.has_delivered, true) {
                     streams::note_delivery(cx, &self.source, &self.queue, &message);
                 }
+                self.order_check.note_delivery(cx, is_redelivered);
                 if let (None, Some(id)) = (self.link_id, id) {
                     let key = &cx.link.key;
                     let names = [&key.vhost, &key.name, &key.upstream, &key.remote_name];

@@ -14,6 +14,27 @@ use crate::task::Context;
 
 const CONSUMER_POLL: Duration = Duration::from_millis(250);
 
+/// Warns once for each connection if a returned message follows a new one. The wait cannot rule that
+/// out, because a former leader's `basic.consume` can reach the source after any count of consumers.
+#[derive(Default)]
+pub(super) struct OrderCheck {
+    has_new_message: bool,
+    has_warned: bool,
+}
+
+impl OrderCheck {
+    pub(super) fn note_delivery(&mut self, cx: &Context, is_redelivered: bool) {
+        if !is_redelivered {
+            self.has_new_message = true;
+        } else if self.has_new_message && !self.has_warned && cx.spec.consumer_wait().is_some() {
+            self.has_warned = true;
+            let message =
+                "the source redelivers messages after later ones, so the order may change";
+            cx.link.log(log::warn, message, None);
+        }
+    }
+}
+
 /// Waits until the queue has no consumer or the time is over, and returns its length then.
 /// Returns `None` for a link that does not wait.
 pub(super) async fn wait_until_unused(
