@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::source::{Source, number, text};
 
+/// RabbitMQ 3 has no default limit.
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
 /// How many lost connections may return messages to a queue with a delivery limit.
@@ -23,12 +24,10 @@ const PREFETCH_BYTES: u64 = 4 << 20;
 #[derive(Clone, Copy)]
 pub(super) struct DeliveryLimit {
     pub(super) count: u64,
-    /// False if it is the default limit, which RabbitMQ 3 does not have.
-    pub(super) is_enforced: bool,
 }
 
 impl DeliveryLimit {
-    /// `None` if it is disabled. The imported queue's policy is used if the source lists none.
+    /// `None` if there is no limit. The imported queue's policy is used if the source lists none.
     pub(super) fn of(
         source: &Source,
         definition: &Value,
@@ -38,21 +37,20 @@ impl DeliveryLimit {
         const POLICY: &str = "effective_policy_definition";
         let policy = listed.get(POLICY).or_else(|| imported.get(POLICY));
         let queue = json!({"arguments": definition.get("arguments"), POLICY: policy});
-        let is_set = |key| values_of(&queue, key).next().is_some();
-        let count = if is_set("delivery-limit") {
+        let count = if values_of(&queue, "delivery-limit").next().is_some() {
             limit(&queue, "delivery-limit")?
-        } else {
+        } else if source.is_menzil || !text(&source.overview, "rabbitmq_version").starts_with("3.")
+        {
             DEFAULT_DELIVERY_LIMIT
+        } else {
+            return None;
         };
-        let is_enforced = is_set("delivery-limit")
-            || source.is_menzil
-            || !text(&source.overview, "rabbitmq_version").starts_with("3.");
-        Some(Self { count, is_enforced })
+        Some(Self { count })
     }
 
     /// Whether the lost connections of one shovel could make the source discard a new message.
     pub(super) fn is_too_low(self) -> bool {
-        self.is_enforced && self.count < DISCONNECTS_MAX
+        self.count < DISCONNECTS_MAX
     }
 }
 

@@ -2,7 +2,6 @@
 //!
 //! The command keeps no state. What is left to move is what the source's queues still hold.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -12,7 +11,7 @@ use menzil_ctl::Client;
 
 use super::reconciliation::{Attempts, movable_queues};
 use super::shovel::{Address, Moving, Outcome, has_clients, print_leftover_shovels};
-use super::source::{Source, describe, items, key, number, text};
+use super::source::{Source, describe, key, number};
 use crate::lines::Signals;
 use crate::{Failure, print};
 
@@ -73,16 +72,10 @@ pub(super) fn move_all(
         attempts: Attempts::default(),
         is_lower_bound: false,
     };
-    let terms = leader_terms(target);
-    let transient = transient_queues(&source, target);
     let last = migration.run(from, source);
-    for ((vhost, queue), before) in transient {
-        if target.leadership(&vhost, &queue).ok() != Some(before) {
-            migration.attempts.record_target_restart((&vhost, &queue));
-        }
-    }
+    migration.attempts.check_transient_queues(target);
     let mut moved = HumanCount(migration.bar.position()).to_string();
-    if migration.is_lower_bound || !terms.is_subset(&leader_terms(target)) {
+    if migration.is_lower_bound {
         moved.insert_str(0, "at least ");
     }
     migration.bar.finish_and_clear();
@@ -96,32 +89,6 @@ pub(super) fn move_all(
             Err(migration.attempts.abandon(failure))
         }
     }
-}
-
-/// The queues that are listed with transient messages, each with its leadership on the target.
-fn transient_queues(source: &Source, target: &Client) -> BTreeMap<(String, String), String> {
-    let mut found = BTreeMap::new();
-    for queue in movable_queues(source) {
-        let (vhost, name) = key(queue.listed);
-        let count = |field| number(queue.listed, field).unwrap_or(0);
-        if text(queue.listed, "type") == "classic"
-            && count("messages_persistent") < count("messages")
-            && let Ok(leadership) = target.leadership(vhost, name)
-        {
-            found.insert((vhost.to_owned(), name.to_owned()), leadership);
-        }
-    }
-    found
-}
-
-/// Each virtual host of a cluster with its term. A new leader restarts the shovels, whose counts
-/// can pass their previous values between two polls.
-fn leader_terms(target: &Client) -> BTreeSet<(String, Option<u64>)> {
-    let status = target.get(&["cluster"]).unwrap_or_default();
-    items(&status, "vhosts")
-        .iter()
-        .map(|vhost| (text(vhost, "name").to_owned(), number(vhost, "term")))
-        .collect()
 }
 
 /// A single node has no cluster ID.
@@ -155,10 +122,12 @@ impl Migration<'_> {
                 self.wait_for_counts()?;
             }
             source = Source::read(from).map_err(Failure::new)?;
+            self.attempts.record_limits(&source);
             if may_be_last && !self.attempts.has_more_to_move(&source) {
                 break;
             }
         }
+        self.attempts.rule_out_losses(&source);
         Ok(source)
     }
 
@@ -205,14 +174,26 @@ impl Migration<'_> {
     }
 
     fn finish(&mut self, moving: &Moving<'_>, outcome: Outcome) {
-        self.is_lower_bound |= moving.has_restarted || outcome == Outcome::Busy;
         let must_stay = moving.must_stay(&outcome, self.target);
-        if moving.may_have_lost_messages(must_stay, self.target) {
+        let is_unbroken = moving.has_stayed_connected(must_stay, self.target);
+        self.is_lower_bound |= moving.has_restarted || !is_unbroken || outcome == Outcome::Busy;
+        if moving.is_quorum && !is_unbroken {
             let queue = (moving.vhost, moving.queue);
             self.attempts.record_possible_loss(queue);
             // The evidence is deleted with the shovel, and the command may be killed before its report.
-            let notice = format!("Messages of {} may be missing.\n", describe(queue));
+            let condition = if moving.had_limit {
+                ""
+            } else {
+                " if it has a delivery limit by now"
+            };
+            let notice = format!(
+                "Messages of {} may be missing{condition}.\n",
+                describe(queue)
+            );
             self.bar.suspend(|| print(&notice));
+        }
+        if moving.is_transient && (moving.moved > 0 || !is_unbroken) {
+            self.attempts.record_transient_queue(moving);
         }
         let shovel_notice = moving.finish(must_stay, self.target);
         self.attempts.record(moving, outcome, shovel_notice);

@@ -6,9 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use indicatif::HumanCount;
+use menzil_ctl::Client;
 use serde_json::Value;
 
 use super::EXIT_BLOCKERS;
+use super::limits::DeliveryLimit;
 use super::shovel::{Moving, NOT_IMPORTED, Outcome, SourceQueue};
 use super::source::{Source, describe, flag, key, number, text};
 use crate::{Failure, print};
@@ -17,8 +19,8 @@ const RUN_AGAIN: &str = "run the command again for the messages that are still i
 const CONNECTION_LOST: &str = "its shovel is not known to have stayed connected, so the source may \
     have discarded messages in transit that had reached its delivery limit; check for missing \
     messages, and look for them in its dead-letter queue if it has one";
-const TARGET_RESTARTED: &str = "it had transient messages, and the target may have restarted or \
-    changed its leader, which can lose those that were already moved; check for missing messages";
+const TARGET_RESTARTED: &str = "it is not durable, and the target may have restarted or changed \
+    its leader, which can lose the messages that were already moved; check for missing messages";
 const NO_COUNT: &str = "the source does not report its length; check that it is running";
 
 /// What all passes did, by virtual host and queue.
@@ -32,6 +34,10 @@ struct Attempt {
     expected: Option<u64>,
     moved: u64,
     may_have_lost_messages: bool,
+    /// Whether any listing has shown a delivery limit.
+    had_limit: bool,
+    /// The leadership under which messages first entered a queue that is not durable.
+    transient_since: Option<String>,
     may_have_lost_transient: bool,
     /// Why its shovel still exists.
     shovel_notice: Option<String>,
@@ -48,6 +54,7 @@ impl Attempts {
         attempt.outcome = outcome;
         attempt.expected.get_or_insert(moving.expected);
         attempt.moved += moving.moved;
+        attempt.had_limit |= moving.had_limit;
         attempt.shovel_notice = shovel_notice;
     }
 
@@ -55,8 +62,49 @@ impl Attempts {
         self.entry(queue).may_have_lost_messages = true;
     }
 
-    pub(super) fn record_target_restart(&mut self, queue: (&str, &str)) {
-        self.entry(queue).may_have_lost_transient = true;
+    pub(super) fn record_limits(&mut self, source: &Source) {
+        for queue in movable_queues(source) {
+            if text(queue.listed, "type") == "quorum"
+                && let Some(attempt) = self.get_mut(key(queue.listed))
+            {
+                attempt.had_limit |=
+                    DeliveryLimit::of(source, queue.definition, queue.listed, &Value::Null)
+                        .is_some();
+            }
+        }
+    }
+
+    /// A lost connection was harmless if no listing has shown a limit. Only the `last` listing is
+    /// known to be newer than every lost connection.
+    pub(super) fn rule_out_losses(&mut self, last: &Source) {
+        for queue in movable_queues(last) {
+            if let Some(attempt) = self.get_mut(key(queue.listed))
+                && !attempt.had_limit
+                && attempt.may_have_lost_messages
+            {
+                attempt.may_have_lost_messages = false;
+                print(&format!(
+                    "No delivery limit applies to {}, so it has discarded no returned message.\n",
+                    describe(key(queue.listed))
+                ));
+            }
+        }
+    }
+
+    pub(super) fn record_transient_queue(&mut self, moving: &Moving<'_>) {
+        self.entry((moving.vhost, moving.queue))
+            .transient_since
+            .get_or_insert_with(|| moving.leadership.clone());
+    }
+
+    pub(super) fn check_transient_queues(&mut self, target: &Client) {
+        for ((vhost, queue), attempt) in &mut self.0 {
+            if let Some(first) = &attempt.transient_since {
+                attempt.may_have_lost_transient = !target
+                    .leadership(vhost, queue)
+                    .is_ok_and(|current| current == *first);
+            }
+        }
     }
 
     pub(super) fn record_refusal(&mut self, queue: (&str, &str), outcome: Outcome) {
@@ -153,6 +201,10 @@ impl Attempts {
 
     fn get(&self, (vhost, queue): (&str, &str)) -> Option<&Attempt> {
         self.0.get(&(vhost.to_owned(), queue.to_owned()))
+    }
+
+    fn get_mut(&mut self, (vhost, queue): (&str, &str)) -> Option<&mut Attempt> {
+        self.0.get_mut(&(vhost.to_owned(), queue.to_owned()))
     }
 
     fn entry(&mut self, (vhost, queue): (&str, &str)) -> &mut Attempt {

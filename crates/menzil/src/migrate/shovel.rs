@@ -19,6 +19,8 @@ pub(super) const NOT_IMPORTED: &str =
 const LEADERSHIP_KEY: &str = "internal_owner";
 /// The key that makes a shovel wait for other consumers. Its `reason` starts with it meanwhile.
 const CONSUMER_WAIT_KEY: &str = "src-consumer-wait";
+/// The key that only the shovel of a queue with a delivery limit has.
+const DISCONNECTS_KEY: &str = "src-disconnects-max";
 /// The default heartbeat timeout of a link.
 const HEARTBEAT_SECONDS: u16 = 15;
 const STOP_POLL: Duration = Duration::from_millis(10);
@@ -124,10 +126,14 @@ pub(super) struct Moving<'a> {
     pub(super) vhost: &'a str,
     pub(super) queue: &'a str,
     shovel: String,
-    has_delivery_limit: bool,
-    /// The target's leadership when the shovel was created, if the source has enforced a delivery
-    /// limit during any run. A new leadership resets the shovel's count of disconnects.
-    leadership: Option<String>,
+    /// A quorum queue can get a delivery limit at any time, so its shovel must return no message.
+    pub(super) is_quorum: bool,
+    /// Whether a delivery limit was listed when the shovel was created or taken over.
+    pub(super) had_limit: bool,
+    /// Whether the messages enter a queue that is not durable.
+    pub(super) is_transient: bool,
+    /// The target's leadership when the shovel was created. A new leadership resets its counts.
+    pub(super) leadership: String,
     /// The listed messages of a queue that has a delivery limit and no consumers, otherwise 0.
     pub(super) expected: u64,
     pub(super) moved: u64,
@@ -174,7 +180,7 @@ fn check_address(stored: &Value, address: &str) -> Result<(), Outcome> {
     }
     Err(Outcome::Failed(format!(
         "the shovel of an earlier run is connected to {scheme}://{host}, and a restart could lose \
-         messages because of the delivery limit; use that address in --from or --from-amqp"
+         messages because of a delivery limit; use that address in --from or --from-amqp"
     )))
 }
 
@@ -185,8 +191,8 @@ fn check_imports(stored: &Value, shovel: &str) -> Result<(), Outcome> {
     }
     Err(Outcome::Failed(format!(
         "shovel {shovel:?} of an earlier release lacks dest-import, so its messages lose their \
-         exchange and routing key; it keeps running, because the delivery limit could discard \
-         returned messages; wait until the source queue is empty or remove that limit, and then \
+         exchange and routing key; it keeps running, because a delivery limit could discard \
+         returned messages; wait until the source queue is empty or has no such limit, and then \
          delete the shovel with `menzil ctl delete_shovel` and check for missing messages"
     )))
 }
@@ -261,17 +267,14 @@ pub(super) fn has_clients(listed: &Value, from: &Client, target: &Client) -> boo
 fn check_quorum_queue(
     source: SourceQueue<'_>,
     has_shovel: bool,
-    target: &Client,
+    imported: &Value,
     allows_discard: bool,
 ) -> Result<Option<DeliveryLimit>, Outcome> {
-    let (vhost, queue) = key(source.listed);
-    // The shovel reports a missing queue.
-    let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
-    let limit = DeliveryLimit::of(source.broker, source.definition, source.listed, &imported);
+    let limit = DeliveryLimit::of(source.broker, source.definition, source.listed, imported);
     if has_shovel {
         return Ok(limit);
     }
-    if let Some(room) = room_of(&imported)
+    if let Some(room) = room_of(imported)
         && number(source.listed, "messages") > Some(room)
     {
         return Err(Outcome::NotStarted(format!(
@@ -290,8 +293,7 @@ fn check_quorum_queue(
     }
 }
 
-/// What the shovel cannot learn over AMQP. It leaves the transient messages of a classic queue
-/// transient, and returns messages in order to a quorum queue without a delivery limit.
+/// What the shovel cannot learn over AMQP. It decides how the shovel returns messages in order.
 fn source_arguments(kind: &str, is_limit_enforced: bool) -> Value {
     match kind {
         "classic" => json!({"x-queue-type": "classic"}),
@@ -314,32 +316,30 @@ impl<'a> Moving<'a> {
         let kind = text(source.listed, "type");
         let shovel = shovel_name(queue);
         let stored = earlier_definition(target, vhost, &shovel)?;
-        let delivery_limit = if kind == "quorum" {
-            check_quorum_queue(source, stored.is_some(), target, allows_discard)?
-        } else {
-            None
-        };
-        let is_enforced = delivery_limit.is_some_and(|limit| limit.is_enforced);
+        // A missing queue is reported by the request for its leadership, or by the shovel.
+        let imported = target.get(&["queues", vhost, queue]).unwrap_or_default();
+        let is_quorum = kind == "quorum";
+        let is_enforced = is_quorum
+            && check_quorum_queue(source, stored.is_some(), &imported, allows_discard)?.is_some();
         let leadership = match &stored {
-            Some(stored) => stored
-                .get(LEADERSHIP_KEY)
-                .and_then(Value::as_str)
-                .or_else(|| is_enforced.then_some("unknown"))
-                .map(str::to_owned),
-            None if is_enforced => Some(
-                target
-                    .leadership(vhost, queue)
-                    .map_err(|error| failure_of(&error))?,
-            ),
-            None => None,
+            Some(stored) => text(stored, LEADERSHIP_KEY).to_owned(),
+            None => target
+                .leadership(vhost, queue)
+                .map_err(|error| failure_of(&error))?,
         };
-        // A limit that was removed still counts, because a changed definition ends the connection.
-        let has_delivery_limit = delivery_limit.is_some() || leadership.is_some();
-        let arguments = source_arguments(kind, leadership.is_some());
+        // The definition keeps the limit that was listed first, because a change restarts the shovel.
+        let was_enforced = match &stored {
+            Some(stored) if flag(stored, "dest-import") => {
+                number(stored, DISCONNECTS_KEY).is_some()
+            }
+            Some(_) | None => is_enforced,
+        };
+        let had_limit = was_enforced || is_enforced;
+        let allows_transient = !flag(source.definition, "durable");
         // Another count would restart the shovel, and reset its count of disconnects.
         let prefetch = match &stored {
             Some(stored) => number(stored, "src-prefetch-count"),
-            None => Some(prefetch_count(source.listed, has_delivery_limit)),
+            None => Some(prefetch_count(source.listed, had_limit)),
         };
         let wait_seconds = match &stored {
             Some(stored) => number(stored, CONSUMER_WAIT_KEY),
@@ -348,7 +348,7 @@ impl<'a> Moving<'a> {
         let value = json!({
             "src-uri": format!("{start}/{}{query}", escaped(vhost)),
             "src-queue": queue,
-            "src-queue-args": arguments,
+            "src-queue-args": source_arguments(kind, was_enforced),
             "src-predeclared": true,
             "src-prefetch-count": prefetch,
             CONSUMER_WAIT_KEY: wait_seconds,
@@ -356,22 +356,22 @@ impl<'a> Moving<'a> {
             "dest-queue": queue,
             "dest-predeclared": true,
             "dest-import": true,
-            "dest-allow-transient": !flag(source.definition, "durable"),
-            "src-disconnects-max": has_delivery_limit.then_some(DISCONNECTS_MAX),
+            "dest-allow-transient": allows_transient,
+            DISCONNECTS_KEY: was_enforced.then_some(DISCONNECTS_MAX),
             // A deletion returns the messages in transit, and leaves a later run nothing to check.
-            "internal": leadership.is_some(),
+            "internal": is_quorum,
             LEADERSHIP_KEY: leadership,
         });
         // What a shovel of an earlier run has moved is not reported again.
         let earlier = match target.get(&["shovels", "vhost", vhost, &shovel]) {
-            Err(error) if stored.is_some() && has_delivery_limit && error.status != Some(404) => {
+            Err(error) if stored.is_some() && is_quorum && error.status != Some(404) => {
                 return Err(failure_of(&error));
             }
             status => status.unwrap_or_default(),
         };
         match &stored {
             // Another definition or creator would restart the shovel, which returns its messages.
-            Some(stored) if has_delivery_limit && is_connected(&earlier) => {
+            Some(stored) if is_quorum && is_connected(&earlier) => {
                 check_address(stored, start)?;
                 check_imports(stored, &shovel)?;
             }
@@ -389,12 +389,12 @@ impl<'a> Moving<'a> {
             vhost,
             queue,
             shovel,
-            has_delivery_limit,
+            is_quorum,
+            had_limit,
+            is_transient: allows_transient && !flag(&imported, "durable"),
             leadership,
             expected: match number(source.listed, "consumers") {
-                Some(0) | None if has_delivery_limit => {
-                    number(source.listed, "messages").unwrap_or(0)
-                }
+                Some(0) | None if had_limit => number(source.listed, "messages").unwrap_or(0),
                 Some(_) | None => 0,
             },
             backlog: u64::MAX,
@@ -492,27 +492,23 @@ impl<'a> Moving<'a> {
         }
     }
 
-    /// False only if the queue had no delivery limit, or the shovel has never been disconnected.
+    /// Whether the shovel is known never to have been disconnected or restarted.
     /// The leadership cannot be read without the target queue, so a later run checks it if the
     /// shovel must stay.
-    pub(super) fn may_have_lost_messages(&self, must_stay: bool, target: &Client) -> bool {
-        let Some(first) = &self.leadership else {
-            return false;
-        };
+    pub(super) fn has_stayed_connected(&self, must_stay: bool, target: &Client) -> bool {
         // The leadership is read last, so that it also covers the time of the status.
-        let is_unbroken = target
+        target
             .get(&["shovels", "vhost", self.vhost, &self.shovel])
             .is_ok_and(|status| number(&status, "src_disconnects") == Some(0))
             && match target.leadership(self.vhost, self.queue) {
-                Ok(current) => current == *first,
+                Ok(current) => current == self.leadership,
                 Err(error) => must_stay && error.status == Some(404),
-            };
-        !is_unbroken
+            }
     }
 
     /// Whether the source could discard the messages that a deletion of the shovel returns.
     pub(super) fn must_stay(&self, outcome: &Outcome, target: &Client) -> bool {
-        self.has_delivery_limit
+        self.is_quorum
             && match outcome {
                 Outcome::Drained | Outcome::NotStarted(_) => false,
                 Outcome::Busy => true,
@@ -525,8 +521,8 @@ impl<'a> Moving<'a> {
     pub(super) fn finish(&self, must_stay: bool, target: &Client) -> Option<String> {
         if must_stay {
             return Some(format!(
-                "shovel {:?} is not deleted and keeps running if it can, because its queue has a \
-                 delivery limit and could discard returned messages; do not pause or delete it, \
+                "shovel {:?} is not deleted and keeps running if it can, because a quorum queue's \
+                 delivery limit could discard returned messages; do not pause or delete it, \
                  or restart the target, until a later run has emptied the queue and deleted it; \
                  if you must, first give the queue a dead-letter exchange on the source",
                 self.shovel

@@ -16,7 +16,6 @@ const PAGES_MAX: usize = 2_000;
 
 const QUEUES: &str = "queues?enable_queue_totals=true&columns=vhost,name,type,\
                       policy,effective_policy_definition,state,consumers,messages,message_bytes,\
-                      messages_persistent,\
                       messages_ready,messages_unacknowledged,messages_dlx,messages_delayed";
 const EXCHANGES: &str =
     "exchanges?columns=vhost,name,type,durable,auto_delete,internal,arguments,messages_delayed";

@@ -1,5 +1,6 @@
 """`menzil migrate --messages` succeeds only if the source is empty, and ends beside publishers."""
 
+import json
 import subprocess
 import time
 
@@ -206,6 +207,8 @@ def test_a_shovel_starts_beside_a_consumer_that_outlasts_its_wait(brokers, until
             "src-uri": f"amqp://guest:guest@127.0.0.1:{source.node.port}", "src-queue": "q", "src-consumer-wait": 0.1,
             "dest-uri": "amqp://", "dest-queue": "q", "dest-import": True}})
         assert until(lambda: target.bodies("q")) == ["ready"]
+        assert "after later ones" not in target.node.logged()
+    until(lambda: "after later ones" in target.node.logged())
     [status] = target.api.get("shovels")
     assert status["last_error"].startswith("src-consumer-wait") and status["src_disconnects"] == 0
 
@@ -218,17 +221,68 @@ def test_a_migration_between_nodes_of_one_cluster_is_refused():
         assert "also the target" in migrate("--from", source, "--url", target, "--messages", code=2).stderr
 
 
-def test_a_restart_of_the_target_is_reported_for_queues_with_transient_messages(brokers, until):
+def test_a_restart_of_the_target_is_reported_only_for_queues_that_are_not_durable(brokers, until):
     source, target, words = brokers
     source.queue("q", *numbers(5), properties={"delivery_mode": 2})
-    source.queue("fleeting", "a", properties={"delivery_mode": 1})
+    source.queue("kept", "a", properties={"delivery_mode": 1})
+    source.queue("fleeting", "a", is_durable=False)
     migrate(*words, "--apply")
     limit(target, {"max-length": 1})
     with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
-        until(lambda: target.bodies("fleeting") and target.bodies("q") and len(target.api.get("shovels")) == 1)
+        until(lambda: all(map(target.bodies, ["kept", "fleeting", "q"])) and len(target.api.get("shovels")) == 1)
         target.node.stop()
         target.node.start()
         target.api.delete("policies/%2F/limit")
-        _, errors = command.communicate()
-    [report] = [line for line in errors.splitlines() if "transient messages" in line]
+        output, errors = command.communicate()
+    [report] = [line for line in errors.splitlines() if "not durable" in line]
     assert command.returncode == 1 and '"fleeting"' in report
+    assert "at least" in output
+    [kept] = map(json.loads, target.export("kept"))
+    assert kept["properties"]["delivery_mode"] == 1
+
+
+def test_a_restart_after_a_killed_run_is_reported_for_a_queue_that_is_not_durable(brokers, until):
+    source, target, words = brokers
+    source.queue("q", *numbers(5), is_durable=False)
+    migrate(*words, "--apply")
+    limit(target, {"max-length": 1})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: target.bodies("q"))
+        command.kill()
+    target.node.stop()
+    target.node.start()
+    target.api.delete("policies/%2F/limit")
+    migrate(*words, "--apply")
+    assert "not durable" in migrate(*words, "--messages", code=1).stderr
+
+
+@pytest.mark.parametrize("later_limit, code", [(-1, 0), (5, 1)])
+def test_a_lost_connection_is_reported_if_a_delivery_limit_appears_during_the_run(brokers, until, later_limit, code):
+    source, target, words = brokers
+    source.queue("q", "long", **QUORUM)
+    limit(source, {"delivery-limit": -1})
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 2})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: any(one["pending"] for one in target.api.get("shovels")))
+        limit(source, {"delivery-limit": later_limit})
+        source.api.delete("connections/username/guest")
+        until(lambda: any(one["src_disconnects"] for one in target.api.get("shovels")))
+        target.api.delete("policies/%2F/limit")
+        _, errors = command.communicate()
+    assert (command.returncode, "may have discarded" in errors) == (code, code == 1)
+
+
+def test_the_unfinished_shovel_of_a_quorum_queue_stays_even_without_a_delivery_limit(brokers, until):
+    source, target, words = brokers
+    source.queue("q", "long", **QUORUM, **{"x-delivery-limit": -1})
+    migrate(*words, "--apply")
+    limit(target, {"max-length-bytes": 2})
+    with subprocess.Popen([binary(), "migrate", *words, "--messages"], **PIPES) as command:
+        until(lambda: any(one["pending"] for one in target.api.get("shovels")))
+        command.terminate()
+        assert "keeps running" in command.stderr.read()
+    assert [one["value"]["internal"] for one in target.api.get("parameters/shovel")] == [True]
+    target.api.delete("policies/%2F/limit")
+    migrate(*words, "--messages")
+    assert (target.bodies("q"), target.api.get("parameters/shovel")) == (["long"], [])
