@@ -140,8 +140,11 @@ fn send(
     follows: bool,
     mailbox: &mpsc::Sender<Vec<u8>>,
 ) -> Result<(), BackupError> {
-    let snapshots =
-        || (node.cluster.as_ref()).map(|one| one.engine().counters().snapshots_installed);
+    let snapshots = || {
+        node.cluster
+            .as_ref()
+            .map(|one| one.engine().counters().snapshots_installed)
+    };
     let installed = snapshots();
     let post = |bytes| {
         // The files of a snapshot are not part of the log that a backup follows.

@@ -102,7 +102,11 @@ fn read_payload(value: &RawValue) -> Result<Bytes, String> {
 /// `null` removes the property.
 fn read_property(to: &mut Properties, name: &str, value: &RawValue) -> Result<(), String> {
     let value = Some(value).filter(|value| value.get() != "null");
-    let text = || (value.map(|one| read::text(one).map(ShortString::from))).transpose();
+    let text = || {
+        value
+            .map(|one| read::text(one).map(ShortString::from))
+            .transpose()
+    };
     match name {
         "content_type" => to.content_type = text()?,
         "content_encoding" => to.content_encoding = text()?,

@@ -86,7 +86,9 @@ impl AmqpRelay {
             output: OutputBuffer::default(),
             channels: Channels::default(),
             notices: Notices::new(now_ms),
-            frame_bytes_max: (config.frame_bytes_max).max(config.frame_bytes_max_before_tune),
+            frame_bytes_max: config
+                .frame_bytes_max
+                .max(config.frame_bytes_max_before_tune),
             incomplete_bytes_max: message_bytes_max.saturating_add(KEPT_BYTES_MAX),
             order: 0,
             openings: 0,
@@ -166,7 +168,10 @@ impl AmqpRelay {
     }
 
     fn block_if_due(&mut self, now_ms: u64, out: &mut RelayOutput) {
-        if (self.block_at_ms()).is_some_and(|at| at <= now_ms || !self.wants_input()) {
+        if self
+            .block_at_ms()
+            .is_some_and(|at| at <= now_ms || !self.wants_input())
+        {
             self.notices.block(now_ms, &mut out.to_client);
         }
     }

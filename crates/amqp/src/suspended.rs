@@ -72,16 +72,17 @@ impl SuspendedSession {
 
     /// Adds the channels that the client's entry node has reported after a crash.
     pub fn add_channels(&mut self, state: &ClientState) {
-        (self.channels).extend(state.channels.iter().filter_map(|channel| {
-            Some(SuspendedChannel {
-                id: ChannelId::new(channel.progress.channel)?,
-                is_closing: false,
-                confirms: SentConfirms {
-                    through: channel.last_confirm.unwrap_or(0),
-                    ahead: Vec::new(),
-                },
-            })
-        }));
+        self.channels
+            .extend(state.channels.iter().filter_map(|channel| {
+                Some(SuspendedChannel {
+                    id: ChannelId::new(channel.progress.channel)?,
+                    is_closing: false,
+                    confirms: SentConfirms {
+                        through: channel.last_confirm.unwrap_or(0),
+                        ahead: Vec::new(),
+                    },
+                })
+            }));
     }
 
     /// Restores the inbound half. It assumes that the shard has the connection and its channels.

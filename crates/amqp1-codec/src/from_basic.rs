@@ -39,13 +39,15 @@ pub(crate) fn write_bare(properties: &Properties<'_>, exchange: &[u8], out: &mut
         None,
         None,
         reply_to.as_deref().map(Value::string),
-        (properties.correlation_id.map(identifier))
+        properties
+            .correlation_id
+            .map(identifier)
             .or_else(|| header(CORRELATION_HEADER).map(Value::Binary)),
         properties.content_type.map(Value::Symbol),
         properties.content_encoding.map(Value::Symbol),
         None,
         properties.timestamp.map(timestamp),
-        (properties.app_id.map(text)).filter(|id| id.text().is_some()),
+        properties.app_id.map(text).filter(|id| id.text().is_some()),
     ];
     if fields.iter().any(Option::is_some) {
         write_list(out, PROPERTIES, &fields.map(Option::unwrap_or_default));

@@ -119,7 +119,9 @@ pub(crate) fn with_annotations(stored: Vec<u8>, entries: &[(&[u8], &[u8])]) -> V
         .encoded_pairs()
         .filter(|(key, _)| key.text().is_none_or(|name| !names.contains(name)));
     let (mut pairs, mut count) = (Vec::new(), 0);
-    let new = (entries.iter()).map(|(name, value)| (Value::Symbol(name), *value));
+    let new = entries
+        .iter()
+        .map(|(name, value)| (Value::Symbol(name), *value));
     for (key, value) in new.chain(others) {
         write_value(&mut pairs, key);
         pairs.put(value);

@@ -199,7 +199,10 @@ impl Window {
                 .progress
                 .unwrap_or_else(|| (self.unsettled.add(first.head.unsettled), 0));
             let head_bytes = first.tag.as_ref().map_or(HEAD_BYTES, |_| TAGGED_HEAD_BYTES);
-            let end = (first.message.len()).min(sent + cx.client_frame_max as usize - head_bytes);
+            let end = first
+                .message
+                .len()
+                .min(sent + cx.client_frame_max as usize - head_bytes);
             let (part, has_more) = (first.message.get(sent..end)?, end < first.message.len());
             let transfer: &[u8] = match &first.tag {
                 None => &transfer(first.head, id, has_more),

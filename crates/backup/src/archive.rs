@@ -37,7 +37,8 @@ impl Reads {
     fn count<T, E>(&self, request: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
         self.pending.fetch_add(1, Ordering::Relaxed);
         let answer = request();
-        (self.answered).fetch_add(u64::from(answer.is_ok()), Ordering::Relaxed);
+        self.answered
+            .fetch_add(u64::from(answer.is_ok()), Ordering::Relaxed);
         self.pending.fetch_sub(1, Ordering::Relaxed);
         answer
     }
@@ -182,7 +183,10 @@ impl Archive {
         self.list((id, "block"), &after, &mut |key, _| {
             let name = key.strip_prefix(&prefix).unwrap_or_default();
             let base = names::parse_block(name).map(|(base, _)| base);
-            blocks.extend((base.filter(|base| bases.contains(base))).map(|_| name.to_owned()));
+            blocks.extend(
+                base.filter(|base| bases.contains(base))
+                    .map(|_| name.to_owned()),
+            );
             base.is_none_or(|base| base <= *bases.end())
         })?;
         Ok(blocks)

@@ -63,7 +63,10 @@ impl<'a> Assembly<'a> {
             backup::restore_whole(&source, &disk, &mirror.state.mark, &mut complete)
                 .map_err(Error::at(&directory))?;
         }
-        let end_ms = (mirror.state.time_ms).min(limit_ms(until).unwrap_or(u64::MAX));
+        let end_ms = mirror
+            .state
+            .time_ms
+            .min(limit_ms(until).unwrap_or(u64::MAX));
         let restored = Restored {
             time_ms: seconds.map_or(end_ms, |seconds| u64::from(seconds) * 1000),
             is_member: mirror.state.is_member,

@@ -69,8 +69,9 @@ impl<'a> Builder<'a> {
         let listed = self.archive.blocks(self.id, first..=self.number)?;
         let listed: BTreeSet<String> = listed.into_iter().collect();
         let previous = previous.iter();
-        let previous: Vec<_> =
-            (previous.filter(|one| !checks || listed.contains(&one.name))).collect();
+        let previous: Vec<_> = previous
+            .filter(|one| !checks || listed.contains(&one.name))
+            .collect();
         let is_own =
             |name: &&String| parse_block(name).is_some_and(|(base, _)| base == self.number);
         let own: Vec<_> = listed.iter().filter(is_own).collect();

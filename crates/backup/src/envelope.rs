@@ -45,7 +45,8 @@ impl Envelope {
             .and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes))
             .map_err(|error| failed(&error))?;
         let key = parse_key(Text::decode(&bytes).lossy().trim());
-        (key.map(|key| Self(Some(key)))).ok_or_else(|| failed(&"it has other contents"))
+        key.map(|key| Self(Some(key)))
+            .ok_or_else(|| failed(&"it has other contents"))
     }
 
     pub(crate) fn is_encrypted(&self) -> bool {
@@ -54,12 +55,17 @@ impl Envelope {
 
     /// Tells keys apart without revealing them. Empty without a key.
     pub(crate) fn fingerprint(&self) -> String {
-        (self.0.as_ref()).map_or_else(String::new, |key| hex(&fingerprint(key)))
+        self.0
+            .as_ref()
+            .map_or_else(String::new, |key| hex(&fingerprint(key)))
     }
 
     /// The name of a block with these contents. With a key, it reveals nothing about them.
     pub(crate) fn content_name(&self, body: &[u8]) -> String {
-        let secret = (self.0.as_ref()).map_or([0; 32], |key| derive(key, &[], b"menzil names 1"));
+        let secret = self
+            .0
+            .as_ref()
+            .map_or([0; 32], |key| derive(key, &[], b"menzil names 1"));
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA512, &secret), body);
         hex(tag.as_ref().get(..16).unwrap_or_default())
     }
@@ -74,7 +80,8 @@ impl Envelope {
         let mut salt = [0; SALT_BYTES];
         getrandom::fill(&mut salt).map_err(|_| failed())?;
         let cipher = cipher(key, &salt).ok_or_else(failed)?;
-        (cipher.seal_in_place_append_tag(nonce(), aead::Aad::from(name), body))
+        cipher
+            .seal_in_place_append_tag(nonce(), aead::Aad::from(name), body)
             .map_err(|_| failed())?;
         body.extend_from_slice(&[&salt[..], &fingerprint(key), ENCRYPTED].concat());
         Ok(())
@@ -97,7 +104,7 @@ impl Envelope {
                 is_intact.then_some(()).ok_or_else(damaged)
             }
             (Some(ENCRYPTED), Some(key)) => {
-                let (print, salt) = (take(object).zip(take(object))).ok_or_else(damaged)?;
+                let (print, salt) = take(object).zip(take(object)).ok_or_else(damaged)?;
                 let cipher = cipher(key, &salt).ok_or_else(damaged)?;
                 let opened = cipher.open_in_place(nonce(), aead::Aad::from(name), object);
                 match (opened.map(|body| body.len()), print == fingerprint(key)) {
@@ -160,7 +167,9 @@ fn derive(key: &[u8; 32], salt: &[u8], info: &[u8]) -> [u8; 32] {
         hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(key),
         [0; 32],
     );
-    let filled = (secret.expand(&[info], hkdf::HKDF_SHA256)).and_then(|out| out.fill(&mut derived));
+    let filled = secret
+        .expand(&[info], hkdf::HKDF_SHA256)
+        .and_then(|out| out.fill(&mut derived));
     assert!(filled.is_ok(), "HKDF gives one hash length");
     derived
 }

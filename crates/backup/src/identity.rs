@@ -97,8 +97,13 @@ fn stamp(data_dir: &Path) -> u128 {
     let Ok(metadata) = fs::metadata(data_dir.join("lock")) else {
         return 0;
     };
-    let created = (metadata.created().ok()).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let created = metadata
+        .created()
+        .ok()
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
     // Not every file system records the time.
-    (created.map(|time| time.as_nanos()).filter(|time| *time > 0))
+    created
+        .map(|time| time.as_nanos())
+        .filter(|time| *time > 0)
         .unwrap_or_else(|| metadata.ino().into())
 }

@@ -96,7 +96,10 @@ impl Mirror {
 
     /// Returns false if the piece does not continue its file.
     fn add(&mut self, piece: &Piece) -> bool {
-        let (salt, end) = (self.files.entry(piece.file.clone())).or_insert((piece.salt, 0));
+        let (salt, end) = self
+            .files
+            .entry(piece.file.clone())
+            .or_insert((piece.salt, 0));
         let fits = *salt == piece.salt && piece.offset <= *end;
         if fits {
             *end = piece.end().max(*end);
@@ -124,7 +127,9 @@ impl Download<'_> {
         let directory = self.root.map(|root| mirror.directory(root));
         if let Some(directory) = &directory {
             let prepare = || self.prepare(directory, manifest, previous);
-            mirror.files = (self.progress).change(|| prepare().map_err(Error::at(directory)))?;
+            mirror.files = self
+                .progress
+                .change(|| prepare().map_err(Error::at(directory)))?;
         }
         let is_needed = |block: &&Block| !block.pieces.iter().all(|piece| mirror.has(piece));
         let blocks: Vec<&Block> = manifest.blocks.iter().filter(is_needed).collect();
@@ -133,7 +138,9 @@ impl Download<'_> {
             let key = block_key(id, &block.name);
             self.archive.get(&key, bytes)?;
             self.write(directory.as_deref(), &key, &block.pieces, bytes)?;
-            (self.progress.done).fetch_add(block.bytes(), Ordering::Relaxed);
+            self.progress
+                .done
+                .fetch_add(block.bytes(), Ordering::Relaxed);
             Ok(())
         };
         parallel::in_order(&blocks, THREADS, fetch, |_, ()| Ok(true))?;
@@ -252,7 +259,7 @@ impl Download<'_> {
             let data = size.and_then(|size| bytes.split_off(..size));
             let data = data.ok_or_else(|| unreadable(key))?;
             if let Some(path) = directory.map(|directory| directory.join(&piece.file)) {
-                (self.progress)
+                self.progress
                     .change(|| write_piece(&path, piece, data).map_err(Error::at(&path)))?;
             }
         }
@@ -278,7 +285,12 @@ fn sync_files(directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), 
 
 fn write_piece(path: &Path, piece: &Piece, data: &[u8]) -> io::Result<()> {
     let mut options = File::options();
-    let file = (options.write(true).create(true).truncate(false).mode(0o600)).open(path)?;
+    let file = options
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)?;
     // A server reuses its segments, and must not have to allocate space in them.
     if file.metadata()?.len() < piece.length {
         match fallocate(&file, FallocateFlags::empty(), 0, piece.length) {

@@ -23,7 +23,10 @@ pub(crate) struct Plan {
 
 /// The state with the most recent catalog.
 pub(crate) fn newest_catalog<'a>(states: &[&'a ClusterState]) -> Option<&'a ClusterState> {
-    (states.iter().copied()).max_by_key(|state| state.replicas.get(&CATALOG))
+    states
+        .iter()
+        .copied()
+        .max_by_key(|state| state.replicas.get(&CATALOG))
 }
 
 /// Uses as few backups as it can. The one that is `forced` keeps all its replicas.
@@ -44,7 +47,11 @@ pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     let lost = lost.map(|(_, name)| name.clone()).collect();
     let (mut primary, mut imports) = (forced, BTreeMap::new());
     while !left.is_empty() {
-        let won = |at| (left.iter().copied()).filter(move |group| rank(at, *group) == best(*group));
+        let won = |at| {
+            left.iter()
+                .copied()
+                .filter(move |group| rank(at, *group) == best(*group))
+        };
         // The catalog is the cheapest to import.
         let worth = |at: &usize| {
             won(*at)

@@ -53,7 +53,7 @@ impl Restore<'_> {
     pub fn select(&self, from: Option<&str>) -> Result<Option<Selection>, Error> {
         let writers = survey(self.archive, &self.archive.ids()?)?;
         let (writers, unfinished): (Vec<_>, Vec<_>) =
-            (writers.into_iter()).partition(|writer| writer.time_ms > 0);
+            writers.into_iter().partition(|writer| writer.time_ms > 0);
         let is_named = |one: &&Writer| from.is_none_or(|id| id == one.id || id == one.source());
         let chosen = writers.iter().find(is_named);
         let time_ms = chosen.map_or(0, |chosen| chosen.time_ms);
@@ -80,8 +80,9 @@ impl Restore<'_> {
             )));
         }
         let source = chosen.source().to_owned();
-        let (writers, others): (Vec<_>, Vec<_>) =
-            (writers.into_iter()).partition(|writer| writer.source() == source);
+        let (writers, others): (Vec<_>, Vec<_>) = writers
+            .into_iter()
+            .partition(|writer| writer.source() == source);
         self.name_others(&others, from.is_none());
         let forced = writers.iter().position(|one| Some(&*one.id) == from);
         Ok(Some(Selection { writers, forced }))
@@ -143,7 +144,11 @@ impl Restore<'_> {
 
     fn name_others(&self, others: &[Writer], is_newest: bool) {
         for writer in others.iter().take(OTHERS_NAMED_MAX).filter(|_| is_newest) {
-            let why = (writer.state.as_ref().err()).map(|error| format!(" ({error})"));
+            let why = writer
+                .state
+                .as_ref()
+                .err()
+                .map(|error| format!(" ({error})"));
             let (title, why) = (writer.title(), why.unwrap_or_default());
             (self.note)(&format!(
                 "not using the older {title}{why}; `--from ID` selects a backup"
@@ -294,7 +299,9 @@ impl Restore<'_> {
                 followed => followed?,
             }
             // The log must make up for all that the damaged base had.
-            is_complete &= (bases.last()).is_none_or(|best| mirror.next_log >= best.first_log);
+            is_complete &= bases
+                .last()
+                .is_none_or(|best| mirror.next_log >= best.first_log);
             self.judge(writer, &mirror, &damage, is_complete && root.is_some())?;
             return Ok(mirror);
         }

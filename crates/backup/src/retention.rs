@@ -57,7 +57,9 @@ pub(crate) fn delete_before(
         return Err(Error::Damaged { key, what });
     }
     expired.iter().try_for_each(|base| delete(base.key(id)))?;
-    (listed.difference(&needed)).try_for_each(|name| delete(block_key(id, name)))?;
+    listed
+        .difference(&needed)
+        .try_for_each(|name| delete(block_key(id, name)))?;
     // The last object before the base stays, because it may be the end of the log.
     let (mut from, end) = ((0, 0), (kept.generation, kept.first_log.saturating_sub(1)));
     loop {

@@ -147,7 +147,7 @@ impl Standby {
             drop(shared);
             surveyed_at = surveys.then_some(began).or(surveyed_at);
             let round = self.round(&mut stored, surveys, is_last);
-            (self.progress.total).store(
+            self.progress.total.store(
                 self.progress.done.load(Ordering::Relaxed),
                 Ordering::Relaxed,
             );
@@ -185,7 +185,9 @@ impl Standby {
         let failure = self.catch_up();
         *self.progress.is_frozen.write() = true;
         let stored = self.shared.lock().stored.clone();
-        let installed = (self.check_ready(&stored)).and_then(|()| self.install(&stored, prepare));
+        let installed = self
+            .check_ready(&stored)
+            .and_then(|()| self.install(&stored, prepare));
         let mut restored = installed.inspect_err(|_| *self.progress.is_frozen.write() = false)?;
         self.stop();
         let time = time_text(restored.time_ms);
@@ -365,8 +367,9 @@ impl Standby {
         if is_first {
             (stored.url, stored.source) = (self.archive.to_string(), self.choose(&writers)?);
         }
-        let (own, others): (Vec<_>, Vec<_>) =
-            (writers.iter()).partition(|writer| writer.source() == stored.source);
+        let (own, others): (Vec<_>, Vec<_>) = writers
+            .iter()
+            .partition(|writer| writer.source() == stored.source);
         let mirrored = stored
             .mirrors
             .values()

@@ -59,7 +59,9 @@ impl Monitor {
         let uploaded = self.uploaded.lock().clone();
         let mut status = self.status.lock().clone()?;
         if let Some((node, batch, time_ms)) = uploaded
-            && (node.upgrade()).is_some_and(|node| node.journal.last_batch() > batch)
+            && node
+                .upgrade()
+                .is_some_and(|node| node.journal.last_batch() > batch)
         {
             status.behind_since_ms.get_or_insert(time_ms);
         }

@@ -91,13 +91,16 @@ pub(crate) fn limit_ms(until: Until) -> Option<u64> {
 
 /// The time of the last state of a base with its log.
 pub(crate) fn end_ms(base: &BaseName, logs: &Logs) -> u64 {
-    (logs.last()).map_or(base.time_ms, |(log, _)| log.time_ms.max(base.time_ms))
+    logs.last()
+        .map_or(base.time_ms, |(log, _)| log.time_ms.max(base.time_ms))
 }
 
 impl Writer {
     fn read(archive: &Archive, id: &str) -> Result<Self, Error> {
         let bases = archive.bases(id, None)?;
-        let from = (bases.last()).map_or((0, 0), |base| (base.generation, base.first_log));
+        let from = bases
+            .last()
+            .map_or((0, 0), |base| (base.generation, base.first_log));
         let (mut logs, mut written_ms, mut last) = (Logs::new(), 0, None);
         archive.logs(id, from, &mut |log, bytes| {
             (written_ms, last) = (log.time_ms.max(written_ms), Some(log));

@@ -155,7 +155,12 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Erro
 
 fn write_file(temporary: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut options = File::options();
-    let mut file = (options.write(true).create(true).truncate(true).mode(0o600)).open(temporary)?;
+    let mut file = options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(temporary)?;
     file.write_all(bytes)?;
     file.sync_data()?;
     fs::rename(temporary, path)?;

@@ -48,7 +48,9 @@ pub struct Uploader<'a> {
 
 /// Blocks until everything that has been appended is on this node's disk.
 pub fn commit_all(node: &Node) {
-    (node.shards.all()).for_each(|shard| _ = node.log.sync_blocking(&shard.marks));
+    node.shards
+        .all()
+        .for_each(|shard| _ = node.log.sync_blocking(&shard.marks));
     if let Some(cluster) = &node.cluster {
         catch_up::sync_replicas(node, cluster);
     }

@@ -351,7 +351,8 @@ fn entries<T: DeserializeOwned>(json: &Value, section: &str) -> Result<Vec<T>, S
 fn with_lowercase_keys(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(with_lowercase_keys).collect(),
-        Value::Object(fields) => (fields.into_iter())
+        Value::Object(fields) => fields
+            .into_iter()
             .map(|(key, value)| (key.to_ascii_lowercase(), with_lowercase_keys(value)))
             .collect(),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value,

@@ -229,7 +229,9 @@ impl Remote {
 
     async fn connect(&self, url: &Uri) -> Result<SendRequest<String>, Failure> {
         let socket = match self.proxy.as_ref().filter(|proxy| proxy.applies_to(url)) {
-            Some(proxy) => (proxy.tunnel(url).await)
+            Some(proxy) => proxy
+                .tunnel(url)
+                .await
                 .map_err(|why| format!("cannot connect through HTTPS_PROXY: {why}"))?,
             None => TcpStream::connect((host(url), port(url))).await?,
         };

@@ -138,7 +138,9 @@ pub fn install(settings: &Settings, sink: Option<Sink>) {
 
 fn log_motd(path: &Path) -> std::io::Result<()> {
     let mut text = Vec::new();
-    (std::fs::File::open(path)?.take(MOTD_BYTES_MAX)).read_to_end(&mut text)?;
+    std::fs::File::open(path)?
+        .take(MOTD_BYTES_MAX)
+        .read_to_end(&mut text)?;
     for line in String::from_utf8_lossy(&text).trim_end().lines() {
         info(line, &[]);
     }

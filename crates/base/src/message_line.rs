@@ -99,10 +99,13 @@ impl Serialize for Table<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let fields: Vec<_> = self.0.collect();
         let mut names = HashSet::new();
-        let fits_object = (fields.iter())
+        let fits_object = fields
+            .iter()
             .all(|(name, _)| std::str::from_utf8(name).is_ok_and(|name| names.insert(name)));
         let looks_tagged = matches!(&*fields, [(name, _)] if name.starts_with(b"$"));
-        let pairs = (fields.iter()).map(|(name, value)| (Text(name), Field(*value)));
+        let pairs = fields
+            .iter()
+            .map(|(name, value)| (Text(name), Field(*value)));
         if fits_object && !looks_tagged {
             to.collect_map(pairs)
         } else {

@@ -195,7 +195,9 @@ fn export_spans(batches: &Receiver<Vec<Span>>, send: impl Fn(String) -> Result<(
 
 fn span_json(span: &Span) -> Value {
     let nanoseconds = |ms: u64| Duration::from_millis(ms).as_nanos().to_string();
-    let attributes: Vec<_> = (span.attributes.iter())
+    let attributes: Vec<_> = span
+        .attributes
+        .iter()
         .map(|(key, text)| json!({"key": key, "value": {"stringValue": text}}))
         .collect();
     json!({

@@ -89,7 +89,10 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     if length(options.batch) * (options.size + 20) + 9 > FRAME_BYTES_MAX {
         return refuse("a Publish frame would exceed 1 MiB; lower --batch or --size");
     }
-    let stem = (options.name.clone()).unwrap_or_else(|| format!("bench.{:x}", fastrand::u64(..)));
+    let stem = options
+        .name
+        .clone()
+        .unwrap_or_else(|| format!("bench.{:x}", fastrand::u64(..)));
     let names: Vec<_> = (0..options.streams)
         .map(|one| format!("{stem}.{one}"))
         .collect();

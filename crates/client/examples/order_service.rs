@@ -62,7 +62,10 @@ async fn main() -> Result<(), Failure> {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         }
-        "relay" => Ok((relay(&outbox, &database, broker).run_until_empty().await).map(drop)?),
+        "relay" => Ok(relay(&outbox, &database, broker)
+            .run_until_empty()
+            .await
+            .map(drop)?),
         "billing" => {
             let handler = move |attempt| bill(Arc::clone(&database), inbox.clone(), attempt);
             let consumer = Consumer::start(broker, ConsumerOptions::new("billing"), handler);

@@ -97,7 +97,10 @@ impl Address {
     fn set(&mut self, name: &str, value: String) -> Result<(), String> {
         let number = value.parse::<u32>().map(u64::from);
         let number = number.map_err(|_| format!("{name} must be a whole number"));
-        let tls = (self.tls.as_mut()).ok_or_else(|| format!("{name} needs amqps://"));
+        let tls = self
+            .tls
+            .as_mut()
+            .ok_or_else(|| format!("{name} needs amqps://"));
         match name {
             "heartbeat" => self.heartbeat = Some(Duration::from_secs(number?)),
             "connection_timeout" => self.connect_timeout = Some(Duration::from_millis(number?)),
@@ -111,7 +114,7 @@ impl Address {
                 let mut all =
                     [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External].into_iter();
                 let found = all.find(|one| one.name().eq_ignore_ascii_case(&value));
-                (self.mechanisms)
+                self.mechanisms
                     .push(found.ok_or("auth_mechanism must be plain, amqplain or external")?);
             }
             _ => {
@@ -127,7 +130,9 @@ impl Address {
 }
 
 fn host_and_port(authority: &str, default_port: u16) -> Result<(&str, u16), String> {
-    let bracketed = (authority.strip_prefix('[')).and_then(|rest| rest.split_once(']'));
+    let bracketed = authority
+        .strip_prefix('[')
+        .and_then(|rest| rest.split_once(']'));
     let (host, rest) = bracketed
         .unwrap_or_else(|| authority.split_at(authority.find(':').unwrap_or(authority.len())));
     let is_allowed = |one: char| one.is_ascii_alphanumeric() || ".-_:%".contains(one);

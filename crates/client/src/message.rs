@@ -67,7 +67,10 @@ impl Message {
         name: impl Into<ShortString>,
         value: impl Into<FieldValue>,
     ) -> Self {
-        (self.properties.headers.get_or_insert_default()).insert(name, value);
+        self.properties
+            .headers
+            .get_or_insert_default()
+            .insert(name, value);
         self
     }
 

@@ -51,7 +51,9 @@ impl Properties {
         Ok(Self {
             content_type: text(read.content_type),
             content_encoding: text(read.content_encoding),
-            headers: (read.headers).map(|content| Table::from_encoded(bytes.slice_ref(content))),
+            headers: read
+                .headers
+                .map(|content| Table::from_encoded(bytes.slice_ref(content))),
             delivery_mode: read.delivery_mode,
             priority: read.priority,
             correlation_id: text(read.correlation_id),

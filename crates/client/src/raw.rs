@@ -84,7 +84,10 @@ impl ConnectOptions {
 }
 
 fn first_address(options: &ConnectOptions) -> Result<&Address, Error> {
-    (options.addresses.first()).ok_or_else(|| Error::invalid("there is no URL"))
+    options
+        .addresses
+        .first()
+        .ok_or_else(|| Error::invalid("there is no URL"))
 }
 
 impl Channel {
@@ -170,7 +173,7 @@ impl Channel {
         }
         self.method.clear();
         Method::BasicPublish(publish).write(&mut self.method);
-        (self.connection).send_content(&self.method, properties, body);
+        self.connection.send_content(&self.method, properties, body);
         Ok(())
     }
 

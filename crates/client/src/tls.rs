@@ -40,7 +40,8 @@ impl TlsFiles {
             None => std::fs::read(file).map_err(|error| error.to_string()),
         };
         let certificates = |parameter: &str, file: &str| {
-            (read(file).and_then(|pem| certificates(&pem)))
+            read(file)
+                .and_then(|pem| certificates(&pem))
                 .map_err(|why| Error::invalid(format!("cannot read {parameter} {file}: {why}")))
         };
         let authorities = match &self.roots {

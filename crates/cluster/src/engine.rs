@@ -184,7 +184,8 @@ impl<D: Disk> Engine<D> {
         envelope.raft.from = from;
         if let Some(replica) = self.replicas.get_mut(&group) {
             self.dirty.insert(group);
-            return (replica.receive(envelope, &mut self.shared))
+            return replica
+                .receive(envelope, &mut self.shared)
                 .map_err(|why| of_group(group, &why));
         }
         if envelope.raft.msg_type == MessageType::MsgHeartbeat {
@@ -222,7 +223,9 @@ impl<D: Disk> Engine<D> {
         }
         for group in &self.awake {
             if let Some(replica) = self.replicas.get_mut(group) {
-                let intended = (catalog.as_ref().filter(|_| *group == GroupId::CATALOG))
+                let intended = catalog
+                    .as_ref()
+                    .filter(|_| *group == GroupId::CATALOG)
                     .or_else(|| self.placements.get(group).map(|one| &one.members));
                 replica.tick(intended, &mut self.shared);
                 self.dirty.insert(*group);
@@ -248,7 +251,8 @@ impl<D: Disk> Engine<D> {
             .iter()
             .filter(|id| self.shared.nodes.is_alive(**id));
         alive.any(|id| {
-            (self.replicas.get(&claim.group))
+            self.replicas
+                .get(&claim.group)
                 .is_some_and(|one| one.has_caught_up(*id, &self.shared))
         })
     }
@@ -264,7 +268,9 @@ impl<D: Disk> Engine<D> {
             let Some(replica) = self.replicas.get_mut(&group) else {
                 continue;
             };
-            let has_more = (replica.turn(&mut self.shared)).map_err(|why| of_group(group, &why))?;
+            let has_more = replica
+                .turn(&mut self.shared)
+                .map_err(|why| of_group(group, &why))?;
             set(&mut self.dirty, group, has_more);
             set(&mut self.awake, group, !replica.timers.is_quiet);
             set(&mut self.syncing, group, replica.is_syncing());

@@ -60,7 +60,9 @@ impl Logs {
 
     /// The journal index of a fact.
     pub fn record_of(&self, shard: ShardId, fact: u64) -> u64 {
-        (self.0.get(&shard)).map_or(fact, |log| log.offsets.record_of(fact))
+        self.0
+            .get(&shard)
+            .map_or(fact, |log| log.offsets.record_of(fact))
     }
 }
 
@@ -72,7 +74,8 @@ impl Extent {
                 self.is_vacant = false;
             }
             Record::Trailer { summary, .. } => {
-                (self.offsets).note(summary.first_fact, index.saturating_sub(summary.count));
+                self.offsets
+                    .note(summary.first_fact, index.saturating_sub(summary.count));
                 self.last_fact = summary.last_fact();
             }
             Record::Staged(_) | Record::Retired(_) => self.is_vacant = true,

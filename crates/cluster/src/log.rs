@@ -137,7 +137,8 @@ impl Slots {
             let superseded = self.slots.pop_back().filter(|slot| slot.data.is_some());
             self.cached_bytes -= superseded.map_or(0, |slot| slot.bytes);
         }
-        (self.offsets).note(slot.summary.first_fact, slot.first_record());
+        self.offsets
+            .note(slot.summary.first_fact, slot.first_record());
         self.cached_from = self.cached_from.min(index);
         self.cached_bytes += slot.data.as_ref().map_or(0, |_| slot.bytes);
         self.slots.push_back(slot);
@@ -196,7 +197,8 @@ impl<D: Disk> Log<D> {
         if self.journal.is_longer_than_segment(entry.data.len() as u64) {
             for fact in facts(&entry.data) {
                 // Without room the writer waits for it.
-                (self.journal).make_room_for_record(self.shard, fact.len() as u64);
+                self.journal
+                    .make_room_for_record(self.shard, fact.len() as u64);
             }
         }
         let trailer = Record::Trailer {
@@ -245,11 +247,10 @@ impl<D: Disk> Log<D> {
     pub(crate) fn data_of(&self, first: u64, slots: &[&Slot]) -> Vec<Bytes> {
         let mut reads = self.reads.borrow_mut();
         let present = |slot: &&Slot| {
-            (slot
-                .data
+            slot.data
                 .as_ref()
-                .or_else(|| reads.loaded.get(&slot.record)))
-            .cloned()
+                .or_else(|| reads.loaded.get(&slot.record))
+                .cloned()
         };
         let data: Vec<Bytes> = slots.iter().map_while(present).collect();
         if data.is_empty() && !slots.is_empty() && !reads.is_running {

@@ -41,7 +41,8 @@ impl Nodes {
 
     /// Sets the cluster's nodes. One that is not listed stays known while it is alive.
     pub(crate) fn set(&mut self, nodes: &[NodeId]) {
-        (self.others).retain(|id, other| nodes.contains(id) || other.silence.is_some());
+        self.others
+            .retain(|id, other| nodes.contains(id) || other.silence.is_some());
         for id in nodes.iter().filter(|id| **id != self.me) {
             self.others.entry(*id).or_default();
         }
@@ -52,7 +53,11 @@ impl Nodes {
     }
 
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
-        node == self.me || (self.others.get(&node)).is_some_and(|other| other.silence.is_some())
+        node == self.me
+            || self
+                .others
+                .get(&node)
+                .is_some_and(|other| other.silence.is_some())
     }
 
     pub(crate) fn has_room(&self, node: NodeId) -> bool {
@@ -91,7 +96,12 @@ impl Nodes {
 
     /// Returns whether the ping changes more than the time.
     pub(crate) fn pinged(&mut self, node: NodeId, ping: Ping, now_ms: u64) -> bool {
-        let before = (self.others.entry(node).or_default().ping).replace((ping, now_ms));
+        let before = self
+            .others
+            .entry(node)
+            .or_default()
+            .ping
+            .replace((ping, now_ms));
         let time_ms = ping.time_ms;
         before.is_none_or(|(before, _)| Ping { time_ms, ..before } != ping)
     }
@@ -135,7 +145,10 @@ impl Nodes {
     /// Replaces a node's claims. Returns whether they differ in more than their indexes.
     pub(crate) fn set_claims(&mut self, node: NodeId, claims: Vec<(Claim, u64)>) -> bool {
         let known = &mut self.others.entry(node).or_default().claims;
-        let is_same = (known.values().map(|one| &one.0)).eq(claims.iter().map(|one| &one.0));
+        let is_same = known
+            .values()
+            .map(|one| &one.0)
+            .eq(claims.iter().map(|one| &one.0));
         *known = claims.into_iter().map(|one| (one.0.group, one)).collect();
         !is_same
     }

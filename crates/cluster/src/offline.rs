@@ -27,7 +27,7 @@ pub struct Offline {
 
 impl Offline {
     pub fn new(recovered: Recovered) -> Result<Self, String> {
-        let mut all: Vec<Stored> = (recovered.replicas.into_iter().map(|one| one.0)).collect();
+        let mut all: Vec<Stored> = recovered.replicas.into_iter().map(|one| one.0).collect();
         let shards = all.iter().map(|one| one.shard);
         let shards = shards.chain(recovered.singles.iter().map(|(shard, _)| *shard));
         let last_shard = shards.chain(recovered.vacant.into_keys()).max();

@@ -124,7 +124,9 @@ impl<'a> Proposal<'a> {
     pub fn begin_batch(&mut self) {
         if self.buffer.open.data.len() >= self.leadership.signal.entry_bytes {
             self.seal(true);
-            (self.leadership.appended).store(self.buffer.appended(), Ordering::Release);
+            self.leadership
+                .appended
+                .store(self.buffer.appended(), Ordering::Release);
         }
     }
 
@@ -250,7 +252,9 @@ impl Drop for Proposal<'_> {
             self.mark_split(false);
         }
         let (leadership, buffer) = (self.leadership, &mut *self.buffer);
-        (leadership.appended).store(buffer.appended(), Ordering::Release);
+        leadership
+            .appended
+            .store(buffer.appended(), Ordering::Release);
         if leadership.is_over() {
             *buffer = Buffer::after(buffer.appended());
             return;

@@ -169,7 +169,10 @@ impl Replay for Recovery {
                 Some(Found::Replica(replica)),
             ) => {
                 let slot = replica.take_entry(index, term, summary)?;
-                (replica.stored.slots.push(entry, slot))
+                replica
+                    .stored
+                    .slots
+                    .push(entry, slot)
                     .map_err(|why| format!("{why}: {REJOIN}"))?;
                 replica.stored.apply_through(commit)?;
             }
@@ -224,7 +227,8 @@ impl Stored {
     pub(crate) fn apply_through(&mut self, last: u64) -> Result<(), String> {
         while self.applied.point.index < last {
             let slot = self.slots.get(self.applied.point.index + 1);
-            let (slot, data) = (slot.and_then(|slot| Some((slot, slot.data.as_ref()?))))
+            let (slot, data) = slot
+                .and_then(|slot| Some((slot, slot.data.as_ref()?)))
                 .ok_or_else(|| format!("the replicated log is incomplete: {REJOIN}"))?;
             self.state.set_time(slot.summary.time_ms);
             let mut facts = (slot.summary.first_fact..).zip(facts(data));

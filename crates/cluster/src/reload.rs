@@ -37,7 +37,9 @@ impl Reload {
     pub fn run<D: Disk>(self, journal: &Journal<D>) -> Result<Reloaded, String> {
         let (group, shard) = (self.group, self.shard);
         let mut state = State::new(group, &self.settings);
-        let stored = (journal.read_checkpoint(shard)).map_err(|error| error.to_string())?;
+        let stored = journal
+            .read_checkpoint(shard)
+            .map_err(|error| error.to_string())?;
         let (covered, payload) = stored.unwrap_or_default();
         state.load(self.checkpoint_fact, crate::checkpoint::split(&payload)?.1)?;
         drop(payload);

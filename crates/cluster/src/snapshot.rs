@@ -78,7 +78,9 @@ impl Outgoing {
         (shard, term): (ShardId, u64),
         settings: &ShardSettings,
     ) -> Result<Self, String> {
-        let stored = (journal.read_checkpoint(shard)).map_err(|error| error.to_string())?;
+        let stored = journal
+            .read_checkpoint(shard)
+            .map_err(|error| error.to_string())?;
         Self::of_checkpoint(&stored.unwrap_or_default().1, (shard, term), settings)
     }
 
@@ -275,7 +277,9 @@ impl Incoming {
         journal.begin_after(self.shard, begin.point.fact);
         let freeze = journal.freeze_after(self.shard, begin.point.fact);
         let payload = [&header(&Record::Staged(begin.group)), facts.as_slice()];
-        (journal.install_checkpoint(freeze, &payload)).map_err(|error| error.to_string())?;
+        journal
+            .install_checkpoint(freeze, &payload)
+            .map_err(|error| error.to_string())?;
         (self.state, self.facts) = (Some(state), Vec::new());
         Ok(())
     }
@@ -284,7 +288,9 @@ impl Incoming {
         self.records_bytes = 0;
         match std::mem::take(&mut self.records) {
             records if records.is_empty() => Ok(()),
-            records => (journal.import(self.shard, records)).map_err(|error| error.to_string()),
+            records => journal
+                .import(self.shard, records)
+                .map_err(|error| error.to_string()),
         }
     }
 

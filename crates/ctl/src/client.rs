@@ -73,7 +73,10 @@ impl Client {
 
     /// The host in the API's URL, with the brackets of an IPv6 address. `None` for a socket.
     fn host(&self) -> Option<&str> {
-        let (_, rest) = (self.base.split_once("://")).filter(|_| self.folder.is_none())?;
+        let (_, rest) = self
+            .base
+            .split_once("://")
+            .filter(|_| self.folder.is_none())?;
         let address = rest.split('/').next()?;
         let host = address.rsplit_once(':').filter(|_| !address.ends_with(']'));
         Some(host.map_or(address, |(host, _)| host))

@@ -57,7 +57,9 @@ pub fn from_epoch(number: f64) -> Option<i64> {
 
 /// Parses such a number, or a time in ISO 8601.
 pub fn parse(text: &str, zone: &TimeZone) -> Option<i64> {
-    (text.parse().ok()).map_or_else(|| parse_iso(text, zone), from_epoch)
+    text.parse()
+        .ok()
+        .map_or_else(|| parse_iso(text, zone), from_epoch)
 }
 
 /// Whether a device can have made a reading at `time`, which arrived at `received_at`.

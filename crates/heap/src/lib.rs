@@ -35,6 +35,8 @@ pub fn set_receive_low_water(socket: BorrowedFd<'_>, bytes: u16) -> bool {
 
 static WAKES_ON_LOWERING: LazyLock<bool> = LazyLock::new(|| {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let mut numbers = (release.split(|c: char| !c.is_ascii_digit())).map(|n| n.parse::<u32>().ok());
+    let mut numbers = release
+        .split(|c: char| !c.is_ascii_digit())
+        .map(|n| n.parse::<u32>().ok());
     (numbers.next().flatten(), numbers.next().flatten()) >= (Some(4), Some(18))
 });

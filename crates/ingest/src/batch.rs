@@ -91,7 +91,11 @@ impl Batch {
         entries.retain(|entry| entry.sequence().0 > self.cursor.sequence);
         self.rows.reserve(entries.len());
         ingest.with_journal(|| {
-            (ingest.node.log.sync_blocking(&shard.marks)).map_err(|_| not_leader())?;
+            ingest
+                .node
+                .log
+                .sync_blocking(&shard.marks)
+                .map_err(|_| not_leader())?;
             for some in entries.chunks(READ_AT_ONCE) {
                 let messages = peek::read_all(&ingest.node, shard, some.to_vec());
                 for peeked in messages.ok_or_else(|| out_of_reach(shard))? {

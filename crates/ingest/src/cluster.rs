@@ -59,7 +59,9 @@ impl Leader {
         Some(Arc::new(Self {
             node: Arc::clone(&ingest.node),
             leadership: Arc::clone(shard.marks.leadership()?),
-            sink: (ingest.store).fenced_sink(&vhost, fence(&ingest.node, cluster, &shard.marks)),
+            sink: ingest
+                .store
+                .fenced_sink(&vhost, fence(&ingest.node, cluster, &shard.marks)),
             copies: ingest.store.copies(&vhost, &cluster_id(cluster)),
             location: ingest.store.location(),
             prepared: Mutex::new(Err(not_prepared())),
@@ -90,7 +92,10 @@ impl Leader {
     /// Ends the fetch if all collections have been brought up to date, and returns whether it did.
     pub(crate) fn finish_fetch(&self) -> bool {
         self.has_opened_all()
-            && (self.copies.as_ref()).is_some_and(|all| all.finish_fetch().is_ok())
+            && self
+                .copies
+                .as_ref()
+                .is_some_and(|all| all.finish_fetch().is_ok())
     }
 
     /// Fails until the sink may be read.
@@ -194,7 +199,9 @@ fn cluster_id(cluster: &Cluster) -> String {
 
 fn node_name(cluster: &Cluster, id: NodeId) -> String {
     let mut members = cluster.peers.members().into_iter();
-    (members.find(|peer| peer.id == id)).map_or_else(|| id.to_string(), |peer| peer.name)
+    members
+        .find(|peer| peer.id == id)
+        .map_or_else(|| id.to_string(), |peer| peer.name)
 }
 
 pub(crate) fn not_leader() -> Error {

@@ -65,7 +65,9 @@ impl Feeder {
 
     /// Whether it is not the feeder of another leadership.
     pub(crate) fn serves(&self, shard: &ShardDriver) -> bool {
-        (self.leader.as_ref()).is_none_or(|leader| std::ptr::eq(&raw const *leader.shard, shard))
+        self.leader
+            .as_ref()
+            .is_none_or(|leader| std::ptr::eq(&raw const *leader.shard, shard))
     }
 
     /// The outcome of a collection's last turn; `None` before the first.
@@ -190,7 +192,9 @@ impl Feeder {
             if is_change {
                 log_outcome(shard, &backlog, &outcome, self.status(backlog.id).is_some());
             }
-            (self.outcomes.lock()).insert(backlog.id, (outcome, Instant::now()));
+            self.outcomes
+                .lock()
+                .insert(backlog.id, (outcome, Instant::now()));
             if is_change {
                 ingest.progress.notify_waiters();
             }
@@ -227,7 +231,9 @@ impl Feeder {
                 Ok(draft.catalog.deleted_collections.remove([vhost]))
             })
         };
-        let done = (ingest.store.drop_vhost(&text_of(vhost.as_bytes())))
+        let done = ingest
+            .store
+            .drop_vhost(&text_of(vhost.as_bytes()))
             .and_then(|()| ingest.with_journal(forget))
             .and_then(|done| done.map_err(|error| Error::Unavailable(error.to_string())));
         let Err(error) = done else {

@@ -54,7 +54,9 @@ impl Files {
         let needed = vhosts.map(|(name, backlogs)| {
             let need = Need {
                 vhost: text_of(name.as_bytes()),
-                has_documents: (backlogs.iter()).any(|one| one.last.0 > 0 && one.head.is_none()),
+                has_documents: backlogs
+                    .iter()
+                    .any(|one| one.last.0 > 0 && one.head.is_none()),
             };
             (Store::sqlite_file_name(&need.vhost), need)
         });
@@ -71,7 +73,9 @@ impl Files {
         let mut problems = self.unlisted()?;
         for (name, file) in self.wanted()? {
             let fetching = || format!("collections/{name} has not been fetched completely");
-            let found = (file.inspect(true)?).or_else(|| file.is_fetching().then(fetching));
+            let found = file
+                .inspect(true)?
+                .or_else(|| file.is_fetching().then(fetching));
             problems.extend(found.map(|text| self.problem(&name, file, &text)));
         }
         Ok(problems)
@@ -191,7 +195,10 @@ pub fn open_store(node: &Node) -> Result<Store, String> {
     }
     let dir = data_dir.display();
     let failed = |error: Error| format!("data directory {dir}: {error}");
-    let vhosts = (node.shards.all()).map(|one| (one.name.clone(), one.inspect(Shard::backlogs)));
+    let vhosts = node
+        .shards
+        .all()
+        .map(|one| (one.name.clone(), one.inspect(Shard::backlogs)));
     let files = Files::open(data_dir, node.cluster.is_some(), vhosts).map_err(failed)?;
     let problems = files.prepare().map_err(failed)?;
     if problems.is_empty() {

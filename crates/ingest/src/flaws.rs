@@ -75,7 +75,8 @@ impl Flaws {
 
     pub(crate) fn add_skipped(&mut self, skipped: &Skipped) {
         if skipped.readings > 0 {
-            (self.skipped).add(skipped.readings, skipped.topics.iter().map(String::as_str));
+            self.skipped
+                .add(skipped.readings, skipped.topics.iter().map(String::as_str));
         }
     }
 }
@@ -95,6 +96,7 @@ impl Tally {
         self.total += count;
         self.recent = Some((recent + count, Instant::now()));
         let topics = topics.into_iter().take(EXAMPLES_MAX - self.topics.len());
-        (self.topics).extend(topics.map(|topic| topic.chars().take(200).collect()));
+        self.topics
+            .extend(topics.map(|topic| topic.chars().take(200).collect()));
     }
 }

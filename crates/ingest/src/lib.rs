@@ -232,7 +232,8 @@ impl Ingest {
         shard: &ShardDriver,
         name: &CollectionName,
     ) -> Result<(), Error> {
-        (self.leader(shard)?).map_or(Ok(()), |leader| leader.replicate_indexes(name))
+        self.leader(shard)?
+            .map_or(Ok(()), |leader| leader.replicate_indexes(name))
     }
 
     /// The backlogs of a virtual host's collections.
@@ -241,7 +242,9 @@ impl Ingest {
         let damage = self.file(&shard.name).and_then(|file| file.damage());
         let views = shard.inspect(Shard::backlogs).into_iter();
         let backlogs = views.map(|view| Backlog {
-            error: (feeder.as_ref().and_then(|one| one.status(view.id)?.err()))
+            error: feeder
+                .as_ref()
+                .and_then(|one| one.status(view.id)?.err())
                 .or_else(|| damage.clone()),
             collection: view.collection,
             messages: view.messages,
@@ -317,7 +320,10 @@ impl Ingest {
         else {
             return false;
         };
-        (shard.inspect(Shard::backlogs).iter()).all(|one| one.collection == *name)
+        shard
+            .inspect(Shard::backlogs)
+            .iter()
+            .all(|one| one.collection == *name)
             && match sink.collections() {
                 Ok(tables) => tables.iter().all(|one| one.name == *name),
                 Err(_) => file.damage().is_some(),

@@ -56,7 +56,9 @@ pub(crate) async fn check(ingest: Arc<Ingest>) -> Option<()> {
                     .await?;
             }
         }
-        pause = (began.elapsed().saturating_mul(CHECK_PAUSE_FACTOR))
+        pause = began
+            .elapsed()
+            .saturating_mul(CHECK_PAUSE_FACTOR)
             .clamp(CHECK_PAUSE_MIN, CHECK_PAUSE_MAX);
     }
     None

@@ -89,7 +89,8 @@ impl Rules {
                 .find(|(_, one)| one.levels.is_some())
                 .map(|one| (one, '/'))
         };
-        let levels = (found.or_else(first))
+        let levels = found
+            .or_else(first)
             .and_then(|((_, one), separator)| Some(one.levels.as_ref()?.of(topic, separator)));
         levels.unwrap_or_default()
     }

@@ -79,7 +79,9 @@ impl SeriesWriter {
         (from, to): (Cursor, Cursor),
     ) -> Result<(), Error> {
         if self.settings.is_none() {
-            return (target.sink).append(&target.backlog.collection, rows, from, to);
+            return target
+                .sink
+                .append(&target.backlog.collection, rows, from, to);
         }
         self.note(target, target.series()?.append(rows, from, to)?);
         Ok(())

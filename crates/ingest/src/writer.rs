@@ -144,8 +144,11 @@ impl Writer {
         } = target;
         if batch.cursor != cursor {
             self.sent = self.sent.max(batch.cursor.sequence);
-            (self.series).append(target, &batch.rows, (cursor, batch.cursor))?;
-            let flaws = (batch.flaws.iter())
+            self.series
+                .append(target, &batch.rows, (cursor, batch.cursor))?;
+            let flaws = batch
+                .flaws
+                .iter()
                 .filter_map(|(flaw, row)| Some((*flaw, &*batch.rows.get(*row)?.topic)));
             target.with_flaws(|all| all.add(batch.rows.len(), flaws));
         }
@@ -156,8 +159,11 @@ impl Writer {
         self.trim(target)?;
         target.as_leader(|leader| leader.replicate(backlog, batch.cursor.sequence))?;
         let stored = (backlog.id, batch.last);
-        ingest
-            .with_journal(|| (target.shard).settle_backlog(&ingest.node, stored, &batch.damaged))?;
+        ingest.with_journal(|| {
+            target
+                .shard
+                .settle_backlog(&ingest.node, stored, &batch.damaged)
+        })?;
         self.settled = batch.last.0;
         ingest.progress.notify_waiters();
         Ok(())

@@ -102,7 +102,8 @@ impl Bridge {
             bind_address: text(keys, "bridge-bind-address")?,
             tls,
             routes: lines.concat(),
-            version: (keys.choice("bridge-protocol-version", &VERSIONS)?)
+            version: keys
+                .choice("bridge-protocol-version", &VERSIONS)?
                 .unwrap_or(Version::V3_1_1),
             state_topic: state_topic(keys, &client_id)?,
             client_id,
@@ -146,7 +147,9 @@ impl Bridge {
     }
 
     fn routes(&self, direction: Direction) -> impl Iterator<Item = &Route> {
-        (self.routes.iter()).filter(move |route| route.direction == direction)
+        self.routes
+            .iter()
+            .filter(move |route| route.direction == direction)
     }
 
     /// The topic on the other side, if a line matches.
@@ -155,7 +158,9 @@ impl Bridge {
     }
 
     fn is_state_topic(&self, topic: &[u8]) -> bool {
-        (self.state_topic.as_ref()).is_some_and(|(own, _)| own.as_bytes() == topic)
+        self.state_topic
+            .as_ref()
+            .is_some_and(|(own, _)| own.as_bytes() == topic)
     }
 }
 

@@ -113,7 +113,11 @@ fn unread(shard: &Shard, stream: &[u8], consumer: &Consumer) -> Option<u64> {
         None => return None,
     };
     let summary = queue.stream?;
-    Some((summary.next_offset).saturating_sub(next.max(summary.first_offset)))
+    Some(
+        summary
+            .next_offset
+            .saturating_sub(next.max(summary.first_offset)),
+    )
 }
 
 fn source_of(spec: &Spec) -> Endpoint {
@@ -134,7 +138,11 @@ fn source_of(spec: &Spec) -> Endpoint {
 fn destination_of(spec: &Spec) -> Endpoint {
     let (exchange, key) = (spec.rewrite.exchange.clone(), spec.rewrite.key.clone());
     let is_default = exchange.as_ref().is_some_and(Name::is_empty);
-    let declared = (spec.destination.queue.as_ref()).map(|queue| queue.name.clone());
+    let declared = spec
+        .destination
+        .queue
+        .as_ref()
+        .map(|queue| queue.name.clone());
     let end = Endpoint::at(&spec.destination_uris);
     match declared.or_else(|| key.clone().filter(|_| is_default)) {
         queue @ Some(_) => Endpoint { queue, ..end },

@@ -85,7 +85,8 @@ impl Keys {
         max: u64,
     ) -> Result<Option<u64>, String> {
         self.take(key, |value| {
-            (whole_number(value).filter(|number| (min..=max).contains(number)))
+            whole_number(value)
+                .filter(|number| (min..=max).contains(number))
                 .ok_or_else(|| format!("it must be a whole number from {min} to {max}"))
         })
     }
@@ -96,7 +97,8 @@ impl Keys {
             let seconds = value
                 .as_f64()
                 .or_else(|| value.as_str()?.trim().parse().ok());
-            (seconds.filter(|seconds| *seconds <= f64::from(u32::MAX)))
+            seconds
+                .filter(|seconds| *seconds <= f64::from(u32::MAX))
                 .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
                 .ok_or_else(|| format!("it must be a number of seconds from 0 to {}", u32::MAX))
         })
@@ -137,7 +139,8 @@ impl Keys {
                 .as_array()
                 .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
             let texts: Option<Vec<_>> = all.iter().map(Value::as_str).collect();
-            let texts = (texts.filter(|texts| (1..=URIS_MAX).contains(&texts.len())))
+            let texts = texts
+                .filter(|texts| (1..=URIS_MAX).contains(&texts.len()))
                 .ok_or_else(|| format!("it must be a URI, or a list of 1 to {URIS_MAX}"))?;
             texts
                 .iter()
@@ -149,7 +152,10 @@ impl Keys {
 
     /// The error for a required key, which may be there in another spelling.
     pub(crate) fn missing(&self, key: &str, advice: &str) -> String {
-        let similar = (self.0.keys()).find(|given| self.has(given) && distance(key, given) <= 2);
+        let similar = self
+            .0
+            .keys()
+            .find(|given| self.has(given) && distance(key, given) <= 2);
         match similar {
             Some(given) => {
                 format!("{key}: it is required, and {given:?} is not a key: check its spelling")

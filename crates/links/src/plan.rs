@@ -166,7 +166,9 @@ impl Planner<'_> {
     ) -> Plan {
         let creator = state.and_then(|state| state.creator.as_deref());
         let owner = Owner::stored(&self.node.users, creator);
-        let denial = (spec.as_mut().ok())
+        let denial = spec
+            .as_mut()
+            .ok()
             .and_then(|spec| admit(&owner, &self.shard.name, spec, &self.node.settings).err());
         let creator = creator.map(|user| Name::cut(user.as_bytes()));
         let rights = creator
@@ -361,12 +363,12 @@ impl Planner<'_> {
         selected: &Selected<'_>,
         spec: impl FnOnce(&Upstream, &Site<'_>) -> Result<Spec, String>,
     ) -> (Key, Plan) {
-        let mut value = (self
+        let mut value = self
             .catalog
             .parameters
             .get(self.key(UPSTREAM, selected.name))
-            .cloned())
-        .unwrap_or_default();
+            .cloned()
+            .unwrap_or_default();
         if let Some(keys) = value.as_object_mut() {
             keys.extend(selected.overrides.clone());
         }

@@ -77,7 +77,7 @@ fn read(
     let mut take = |key, default: Option<&str>| {
         let value = keys.remove(key).or_else(|| default.map(Value::from));
         let name = value.and_then(|value| Name::new(value.as_str()?.as_bytes()));
-        (name.filter(|name| !name.is_empty()))
+        name.filter(|name| !name.is_empty())
             .ok_or_else(|| format!("{key}: it must be a string of 1 to 255 bytes"))
     };
     let name = take("name", None)?;

@@ -76,7 +76,8 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     let destination_uris = keys.uris("dest-uri", to, "/")?;
     let source = read_source(&mut keys, from, origin)?;
     let consumer = Consumer {
-        tag: (keys.filled_name("src-consumer-name")?)
+        tag: keys
+            .filled_name("src-consumer-name")?
             .unwrap_or_else(|| shortened(format!("shovel-{}", origin.name).as_bytes())),
         name: origin.unique_name(),
         arguments: keys.table("src-consumer-args")?,
@@ -98,8 +99,11 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     let rewrite = Rewrite {
         exchange,
         key,
-        properties: (keys.take("dest-publish-properties", read_properties)?).unwrap_or_default(),
-        mark: (keys.flag("dest-add-forward-headers")?)
+        properties: keys
+            .take("dest-publish-properties", read_properties)?
+            .unwrap_or_default(),
+        mark: keys
+            .flag("dest-add-forward-headers")?
             .then(|| Mark::Shovel(forward_header(value, origin, &destination_uris))),
         adds_timestamp: keys.flag("dest-add-timestamp-header")?,
         adds_annotations: to != Protocol::Amqp091,
@@ -108,7 +112,8 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     };
     let unroutable = read_unroutable(&mut keys, queue.as_ref())?;
     let options = Options::read(&mut keys, "src-prefetch-count")?;
-    let ignored_keys = (IGNORED_AMQP10_KEYS.into_iter())
+    let ignored_keys = IGNORED_AMQP10_KEYS
+        .into_iter()
         .filter(|key| to == Protocol::Amqp10 && keys.ignore(key))
         .collect();
     // RabbitMQ's plugins mark their own shovels with these.
@@ -327,7 +332,9 @@ fn forward_header(value: &Value, origin: &Origin<'_>, destinations: &[Uri]) -> T
         ("shovel-name", origin.name),
         ("shovel-vhost", origin.vhost),
     ];
-    let route = (ROUTE_KEYS.into_iter()).filter_map(|key| Some((key, value.get(key)?.as_str()?)));
+    let route = ROUTE_KEYS
+        .into_iter()
+        .filter_map(|key| Some((key, value.get(key)?.as_str()?)));
     // The header is added before one of several destinations is chosen.
     let destination = match destinations {
         [only] => Some(("dest-uri", only.shown.as_str())),

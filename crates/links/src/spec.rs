@@ -148,7 +148,11 @@ impl Options {
         ];
         let delay = keys.seconds("reconnect-delay")?;
         Ok(Self {
-            prefetch: (prefetch.try_into().ok().filter(|count| *count > 0)).unwrap_or(u16::MAX),
+            prefetch: prefetch
+                .try_into()
+                .ok()
+                .filter(|count| *count > 0)
+                .unwrap_or(u16::MAX),
             reconnect_delay: delay.unwrap_or(Duration::from_secs(5)),
             acks_early: keys.choice("ack-mode", &modes)?.unwrap_or(false),
             rate_limit: keys.number("rate-limit", 1, u32::MAX)?,

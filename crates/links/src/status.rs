@@ -265,8 +265,11 @@ impl Link {
             status.since_ms = clock::system_ms();
         }
         status.blocked = None;
-        let repeats =
-            has_failed && (status.last_error.as_ref()).is_some_and(|(text, _)| text == why);
+        let repeats = has_failed
+            && status
+                .last_error
+                .as_ref()
+                .is_some_and(|(text, _)| text == why);
         self.note_error(&mut status, why);
         drop(status);
         if !repeats {

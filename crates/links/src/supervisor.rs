@@ -450,7 +450,9 @@ impl Inputs {
         if !is_same {
             return None;
         }
-        let mut keys = (catalog.parameters).changed_since(&old.catalog.parameters, vhost);
+        let mut keys = catalog
+            .parameters
+            .changed_since(&old.catalog.parameters, vhost);
         keys.extend(catalog.links.changed_since(&old.catalog.links, vhost));
         let is = |component: &Name, wanted: &str| component.as_bytes() == wanted.as_bytes();
         keys.retain(|[_, component, _]| !is(component, INGEST_RULE) && !is(component, CAPTURE));

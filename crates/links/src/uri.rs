@@ -54,7 +54,8 @@ impl Uri {
         protocol: Protocol,
         default_vhost: &str,
     ) -> Result<Self, String> {
-        let (scheme, rest) = (text.split_once("://"))
+        let (scheme, rest) = text
+            .split_once("://")
             .map(|(scheme, rest)| (scheme.to_ascii_lowercase(), rest))
             .filter(|(scheme, _)| ["amqp", "amqps"].contains(&scheme.as_str()))
             .ok_or("write amqp://USER:PASSWORD@HOST/VHOST, or amqp:///VHOST for this broker")?;

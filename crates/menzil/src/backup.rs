@@ -96,7 +96,9 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
         backup_key_file,
         server,
     } = arguments;
-    let key_file = (backup_key_file.as_deref()).or_else(|| server.other_key_file());
+    let key_file = backup_key_file
+        .as_deref()
+        .or_else(|| server.other_key_file());
     let archive = archive::destination(folder, key_file, *follow)?;
     let client = server
         .client(Duration::from_mins(1))

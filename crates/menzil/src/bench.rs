@@ -25,7 +25,9 @@ fn with_server(words: Vec<String>) -> Result<Vec<String>, Failure> {
     let command = menzil_bench::command();
     let has_url = |one: &&clap::Command| one.get_arguments().any(|arg| arg.get_id() == "url");
     let subcommand = words.first().and_then(|name| command.find_subcommand(name));
-    let is_help = (words.iter()).any(|word| matches!(word.as_str(), "help" | "--help" | "-h"));
+    let is_help = words
+        .iter()
+        .any(|word| matches!(word.as_str(), "help" | "--help" | "-h"));
     let Some(subcommand) = subcommand.filter(has_url).filter(|_| !is_help) else {
         return Ok(words);
     };
@@ -53,7 +55,9 @@ fn server_flags(subcommand: &str, options: &Options) -> Result<Vec<String>, Fail
     };
     let (url, vhost) = (options.value("--url"), options.value("--vhost"));
     let target = AmqpTarget::new(url, vhost, options.value("--ca-file"));
-    let endpoint = (target.named_endpoint(protocol, Probe::open)).map_err(selection_failure)?;
+    let endpoint = target
+        .named_endpoint(protocol, Probe::open)
+        .map_err(selection_failure)?;
     let Some(endpoint) = endpoint else {
         return Ok(Vec::new());
     };
@@ -94,7 +98,7 @@ impl Options {
     fn parse(command: &clap::Command, mut words: impl Iterator<Item = String>) -> Self {
         let takes_value = |word: &str| {
             let long = word.strip_prefix("--");
-            (command.get_arguments()).any(|arg| {
+            command.get_arguments().any(|arg| {
                 long.is_some() && arg.get_long() == long && arg.get_action().takes_values()
             })
         };

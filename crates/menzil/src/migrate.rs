@@ -121,7 +121,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
 
 /// Also returns its URL.
 fn source_client(arguments: &Arguments) -> Result<(Client, String), Failure> {
-    let url = (arguments.from.clone()).or_else(|| std::env::var(URL_VARIABLE).ok());
+    let url = arguments
+        .from
+        .clone()
+        .or_else(|| std::env::var(URL_VARIABLE).ok());
     let url = url.ok_or_else(|| {
         Failure::usage(format!(
             "pass the URL of RabbitMQ's management API with --from or in {URL_VARIABLE}, or \

@@ -80,7 +80,10 @@ impl FromStr for TopicLevels {
                 "write up to 255 bytes that name levels, as in site/{site}/{device}".into(),
             );
         }
-        if let Some(twice) = (names.iter()).find(|a| names.iter().filter(|b| a == b).count() > 1) {
+        if let Some(twice) = names
+            .iter()
+            .find(|a| names.iter().filter(|b| a == b).count() > 1)
+        {
             return Err(format!("two levels are named {twice}: rename one"));
         }
         Ok(levels)
@@ -92,7 +95,9 @@ impl Level {
         let name = text.strip_prefix('{').and_then(|it| it.strip_suffix('}'));
         let is_word = |name: &str| {
             name.starts_with(|first: char| first.is_ascii_alphabetic())
-                && (name.bytes()).all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+                && name
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
         };
         match name {
             Some(name) if RESERVED.contains(&name) => Err(format!(

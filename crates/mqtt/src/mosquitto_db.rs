@@ -169,7 +169,9 @@ impl<'a> Database<'a> {
         let mut count = 0;
         for session in self.sessions.values_mut() {
             let is_own = session.client.id == message.publisher.id;
-            let matching = (session.subscriptions.iter())
+            let matching = session
+                .subscriptions
+                .iter()
                 .filter(|one| !(is_own && one.options.no_local()))
                 .filter(|one| matches(one.filter, message.topic));
             let best = matching.max_by_key(|one| one.options.qos());

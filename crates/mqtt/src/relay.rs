@@ -96,7 +96,9 @@ impl MqttRelay {
         mut in_flight: ClientInFlight,
     ) -> Self {
         let is_withheld = |packet_id| state.withheld.iter().any(|(id, _)| *id == packet_id);
-        (in_flight.deliveries).retain(|one| !is_withheld(one.packet_id));
+        in_flight
+            .deliveries
+            .retain(|one| !is_withheld(one.packet_id));
         Self {
             phase: Phase::Open,
             version: parameters.version,
@@ -144,7 +146,8 @@ impl MqttRelay {
             },
             PacketType::PubAck => self.deliveries.on_puback(packet.packet_id()),
             PacketType::PubRec => {
-                (self.deliveries).on_pubrec(packet.packet_id(), packet.is_refusal());
+                self.deliveries
+                    .on_pubrec(packet.packet_id(), packet.is_refusal());
             }
             PacketType::PubComp => self.deliveries.on_pubcomp(packet.packet_id()),
             PacketType::PubRel
@@ -338,8 +341,10 @@ impl Relay for MqttRelay {
         let mut state = SuspendedState::default();
         state.in_flight.receive_max = self.receive_max;
         state.in_flight.repeats_refused = self.repeats_refused;
-        (self.deliveries).resume(&mut state.in_flight, &mut out.to_leader);
-        (self.input).resume((self.version, &self.config), &mut state, out)?;
+        self.deliveries
+            .resume(&mut state.in_flight, &mut out.to_leader);
+        self.input
+            .resume((self.version, &self.config), &mut state, out)?;
         self.set_waiting(now_ms, false, out);
         Ok(state.encode())
     }

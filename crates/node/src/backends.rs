@@ -101,10 +101,10 @@ impl Backends {
             rehashes: Arc::new(Rehashes::new(settings)),
         };
         let chain = |entries: &[String]| -> Result<Vec<Step>, String> {
-            (entries
+            entries
                 .iter()
-                .map(|entry| Step::new(entry, settings, &internal)))
-            .collect()
+                .map(|entry| Step::new(entry, settings, &internal))
+                .collect()
         };
         let steps = chain(&settings.auth_backends)?;
         let http_steps = chain(&settings.http_auth_backends)
@@ -124,7 +124,9 @@ impl Backends {
     pub(crate) fn add_signing_key(&self, id: &str, text: &str) -> Result<(), &'static str> {
         let steps = self.steps.iter().chain(&self.http_steps);
         let outcomes = steps.filter_map(|step| step.authentication.add_signing_key(id, text));
-        (outcomes.reduce(Result::and)).unwrap_or(Err("auth_backends does not list oauth2"))
+        outcomes
+            .reduce(Result::and)
+            .unwrap_or(Err("auth_backends does not list oauth2"))
     }
 
     /// Rebuilds the permissions that another node's backend granted. `None` if no backend in

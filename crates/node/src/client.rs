@@ -226,7 +226,10 @@ impl Client {
         if self.node.refuses_in_process() {
             return Err(Failure::Unavailable(MAINTENANCE));
         }
-        (self.node.log.wait_for_turn(&self.shard.marks, &self.turn)).await;
+        self.node
+            .log
+            .wait_for_turn(&self.shard.marks, &self.turn)
+            .await;
         loop {
             if let Some(why) = self.node.blocked_reason() {
                 return Err(Failure::Unavailable(why));
@@ -309,7 +312,9 @@ impl Client {
                 let mut batch = self.shard.batch(&self.node);
                 let verdict = self.guard.as_mut().map_or(Ok(()), |guard| {
                     let mut may = |subject: Subject<'_>| guard.may(subject).unwrap_or(false);
-                    (requests.as_ref().iter())
+                    requests
+                        .as_ref()
+                        .iter()
                         .try_for_each(|request| batch.shard().permit(self.key, request, &mut may))
                 });
                 match verdict {

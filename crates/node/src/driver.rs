@@ -170,8 +170,10 @@ impl Node {
             let tunnels = cluster.own_tunnels.fetch_sub(1, Ordering::Relaxed);
             debug_assert!(tunnels > 0, "a tunnel has closed that was not counted");
         }
-        (self.bytes_in).fetch_add(link.bytes_in.load(Ordering::Relaxed), Ordering::Relaxed);
-        (self.bytes_out).fetch_add(link.bytes_out.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.bytes_in
+            .fetch_add(link.bytes_in.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.bytes_out
+            .fetch_add(link.bytes_out.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// Bytes read from and written to all connections, including closed ones.
@@ -273,7 +275,9 @@ impl Node {
             // After an export, the requests move to the next leader with their connection.
             return;
         }
-        let requests = (batch.outbound(link, touched)).map(|outbound| outbound.take_requests());
+        let requests = batch
+            .outbound(link, touched)
+            .map(|outbound| outbound.take_requests());
         for request in requests.unwrap_or_default() {
             let command = Command::Session {
                 connection,
@@ -313,7 +317,10 @@ impl Node {
     /// nearly full, dead bytes grow faster than they are reclaimed, or the pager is behind.
     pub(crate) fn is_journal_behind(&self) -> bool {
         let settings = &self.settings;
-        let uncommitted = (self.cluster.as_ref()).map_or(0, |one| one.uncommitted.bytes());
+        let uncommitted = self
+            .cluster
+            .as_ref()
+            .map_or(0, |one| one.uncommitted.bytes());
         self.journal.pending_bytes().max(uncommitted) >= settings.journal_pending_bytes_max.0
             || !self
                 .journal
@@ -326,7 +333,7 @@ impl Node {
     /// Writes paged messages until the server stops.
     pub(crate) fn write_paged(&self) {
         let is_disk_short = || self.alarms.is_disk_raised();
-        (self.pager).run(is_disk_short, || self.resume_publishers());
+        self.pager.run(is_disk_short, || self.resume_publishers());
     }
 
     /// Wakes the publishers that wait for the journal, if it has caught up.

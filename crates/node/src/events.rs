@@ -50,7 +50,9 @@ impl PendingEvent {
 
     /// Whether the reported change was committed, and not lost in a change of leader.
     fn is_committed(&self) -> bool {
-        (self.after.as_ref()).is_none_or(|(marks, index)| marks.committed() >= *index)
+        self.after
+            .as_ref()
+            .is_none_or(|(marks, index)| marks.committed() >= *index)
     }
 }
 

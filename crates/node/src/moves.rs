@@ -35,13 +35,17 @@ pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
     apply_feature_level(node);
     transport::serve(node, cluster);
     obstacles::serve(node, cluster);
-    (cluster.runtime).spawn(hand_over::complete_drains(Arc::clone(node)));
+    cluster
+        .runtime
+        .spawn(hand_over::complete_drains(Arc::clone(node)));
 }
 
 /// Makes the shards keep connections, if the feature level now allows that.
 pub(crate) fn apply_feature_level(node: &Node) {
     if node.keeps_connections() {
-        (node.shards.all()).for_each(|shard| shard.set_resumable(node));
+        node.shards
+            .all()
+            .for_each(|shard| shard.set_resumable(node));
     }
 }
 

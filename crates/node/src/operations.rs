@@ -81,7 +81,9 @@ pub(crate) fn name_groups(
     let vhosts = catalog.groups.iter();
     let vhosts = vhosts.filter(|(_, group)| is_selected(GroupId(group.id)));
     let own = is_selected(GroupId::CATALOG).then(|| "the catalog".to_owned());
-    let mut names = (own.into_iter()).chain(vhosts.map(|([name], _)| format!("vhost '{name}'")));
+    let mut names = own
+        .into_iter()
+        .chain(vhosts.map(|([name], _)| format!("vhost '{name}'")));
     let first: Vec<String> = names.by_ref().take(NAMED_MAX).collect();
     match (first.join(", "), names.count()) {
         (text, _) if text.is_empty() => None,

@@ -84,9 +84,15 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         }
     }
     // A rule of the settings begins to split arrays when the feature level rises.
-    let splits = (node.settings.ingest_rules.iter()).any(|rule| rule.split == Some(true));
+    let splits = node
+        .settings
+        .ingest_rules
+        .iter()
+        .any(|rule| rule.split == Some(true));
     if splits && changed.cluster.changes().next().is_some() {
-        (node.shards.all()).for_each(|shard| set_ingest_rules(node, &shard));
+        node.shards
+            .all()
+            .for_each(|shard| set_ingest_rules(node, &shard));
     }
     if !vhosts.is_empty() || changed.deleted_collections.changes().next().is_some() {
         node.ingest_changed.notify_one();
@@ -98,7 +104,10 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         traces::stop_recording(node, &shard);
     }
     let owned = changed.links.iter().filter(|(_, state)| {
-        (state.creator.as_ref()).is_some_and(|user| users.contains(&Name::cut(user.as_bytes())))
+        state
+            .creator
+            .as_ref()
+            .is_some_and(|user| users.contains(&Name::cut(user.as_bytes())))
     });
     let vhosts: BTreeSet<&Name> = owned.map(|([vhost, ..], _)| vhost).collect();
     for shard in vhosts

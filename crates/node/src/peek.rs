@@ -94,8 +94,9 @@ impl Cursor {
     pub fn holders(&self, sequences: &[Sequence]) -> Vec<Holder> {
         let (mut holders, mut from) = (Vec::new(), 0);
         while holders.len() < sequences.len()
-            && let Some((some, next)) =
-                (self.shard).inspect(|shard| shard.holders(self.queue, sequences, from))
+            && let Some((some, next)) = self
+                .shard
+                .inspect(|shard| shard.holders(self.queue, sequences, from))
         {
             holders.extend(some);
             from = next;
@@ -107,7 +108,9 @@ impl Cursor {
         let Some(first) = self.after.0.checked_add(1).map(Sequence) else {
             return Vec::new();
         };
-        let slice = (self.shard).inspect(|shard| shard.peek(self.queue, self.state, first, count));
+        let slice = self
+            .shard
+            .inspect(|shard| shard.peek(self.queue, self.state, first, count));
         slice.map(menzil_core::QueueSlice::open).unwrap_or_default()
     }
 
@@ -215,7 +218,8 @@ pub fn durable_messages<'a>(
         }
         Some(read(node, shard, run, body_bytes))
     });
-    (runs.flatten()).filter_map(|one| Some((one.entry, one.message?)))
+    runs.flatten()
+        .filter_map(|one| Some((one.entry, one.message?)))
 }
 
 /// The states are copied under one lock, so an entry that changes its state is seen exactly once.
@@ -286,7 +290,10 @@ fn read_checked(
         found.extend(read);
     }
     let peeked = entries.into_iter().map(|entry| Peeked {
-        message: (entry.content().cloned()).or_else(|| found.remove(&entry.sequence())?),
+        message: entry
+            .content()
+            .cloned()
+            .or_else(|| found.remove(&entry.sequence())?),
         entry,
     });
     (peeked.collect(), is_final)

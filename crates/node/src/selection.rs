@@ -102,7 +102,9 @@ impl Selection {
             }
             if entry.arrival() >= self.end {
                 // Older messages can follow only with a lower priority.
-                run.next = (entry.has_priority()).then(|| entry.last_sequence_of_priority());
+                run.next = entry
+                    .has_priority()
+                    .then(|| entry.last_sequence_of_priority());
                 break;
             }
             run.next = (entry.behind > 0).then(|| entry.sequence());
@@ -222,8 +224,13 @@ impl Selection {
     }
 
     fn is_still_retained(&self, offset: u64) -> bool {
-        let queue = (self.cursor.shard).inspect(|shard| shard.view_queue(self.name.as_bytes()));
-        (queue.and_then(|queue| queue.stream)).is_some_and(|stream| stream.first_offset <= offset)
+        let queue = self
+            .cursor
+            .shard
+            .inspect(|shard| shard.view_queue(self.name.as_bytes()));
+        queue
+            .and_then(|queue| queue.stream)
+            .is_some_and(|stream| stream.first_offset <= offset)
     }
 
     fn read_stream(&self) -> Option<Run> {

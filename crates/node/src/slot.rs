@@ -38,7 +38,10 @@ impl ConnectionSlot {
         ask: PermissionCheck<'_>,
     ) -> Result<Self, OpenError> {
         let shard = node.shards.get(ask.vhost).ok_or_else(|| {
-            let group = (node.cluster.as_ref()).and_then(|one| one.group_of(ask.vhost));
+            let group = node
+                .cluster
+                .as_ref()
+                .and_then(|one| one.group_of(ask.vhost));
             group.map_or(OpenError::NotFound, |_| OpenError::Down)
         })?;
         let slot = Self::admit(node, &shard, identity, ask).await;
@@ -168,7 +171,11 @@ impl ConnectionSlot {
     }
 
     pub fn close_channel(&mut self, channel: ChannelId) {
-        if (self.channels.as_mut()).is_some_and(|open| open.0.remove(&channel)) {
+        if self
+            .channels
+            .as_mut()
+            .is_some_and(|open| open.0.remove(&channel))
+        {
             self.node
                 .connection_counts
                 .0
@@ -234,7 +241,10 @@ pub fn failover_reason(node: &Node, link: &ConnectionHandle) -> Option<String> {
 
 /// Whether the virtual host exists in the cluster, and this node does not lead it.
 pub fn is_led_elsewhere(node: &Node, vhost: &Name) -> bool {
-    let group = (node.cluster.as_ref()).and_then(|one| one.group_of(vhost.as_bytes()));
+    let group = node
+        .cluster
+        .as_ref()
+        .and_then(|one| one.group_of(vhost.as_bytes()));
     group.is_some() && node.shards.get(vhost.as_bytes()).is_none()
 }
 

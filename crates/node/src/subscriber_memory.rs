@@ -37,7 +37,8 @@ impl SubscriberMemory {
         let before = share.queued_bytes.load(Relaxed);
         if before != queued_bytes {
             share.queued_bytes.store(queued_bytes, Relaxed);
-            (self.queued_bytes).fetch_add(queued_bytes.wrapping_sub(before), Relaxed);
+            self.queued_bytes
+                .fetch_add(queued_bytes.wrapping_sub(before), Relaxed);
         }
         let of_others = self.queued_bytes.load(Relaxed).saturating_sub(queued_bytes);
         match self.pool_bytes.load(Relaxed) {

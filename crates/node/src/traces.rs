@@ -143,7 +143,11 @@ pub(crate) async fn maintain(node: Arc<Node>) {
     let mut exporter = export::Exporter::default();
     let mut reviewing: Option<JoinHandle<()>> = None;
     while let Some(_round) = node.next_round(MAINTENANCE_INTERVAL).await {
-        let shards: Vec<_> = (node.shards.all().filter(|shard| shard.has_stories())).collect();
+        let shards: Vec<_> = node
+            .shards
+            .all()
+            .filter(|shard| shard.has_stories())
+            .collect();
         let bytes_max = RECORD_BYTES_MAX.min(NODE_BYTES_MAX / shards.len().max(1));
         // A review may wait for a quorum, which must not delay the limits.
         if !shards.is_empty() && reviewing.as_ref().is_none_or(JoinHandle::is_finished) {

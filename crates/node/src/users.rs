@@ -279,7 +279,10 @@ impl Account<'_> {
     /// guess a password, because that needs the salt.
     pub(crate) fn password_digest(self) -> u64 {
         let digest = ring::digest::digest(&ring::digest::SHA256, &self.marks().concat());
-        (digest.as_ref().first_chunk()).map_or(0, |first| u64::from_be_bytes(*first))
+        digest
+            .as_ref()
+            .first_chunk()
+            .map_or(0, |first| u64::from_be_bytes(*first))
     }
 }
 

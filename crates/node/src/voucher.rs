@@ -92,7 +92,9 @@ impl<'a> Verifier<'a> {
         ];
         // The nodes' own clocks are not comparable.
         let expiry_ms = identity.expires_at_ms.map_or(0, |at_ms| {
-            (at_ms.saturating_add(system_ms())).saturating_sub(self.clock.now_ms())
+            at_ms
+                .saturating_add(system_ms())
+                .saturating_sub(self.clock.now_ms())
         });
         let unverified = identity.unverified_name.as_ref();
         let mut out = vec![VERSION];
@@ -197,8 +199,9 @@ impl<'a> Verifier<'a> {
                 Ok(())
             };
         }
-        let is_of_catalog =
-            (self.users).look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
+        let is_of_catalog = self
+            .users
+            .look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
         if !is_of_catalog && now.password != then.password {
             return Err(format!(
                 "user '{name}' has another password hash on the new leader"

@@ -88,8 +88,10 @@ impl Succession {
             }
             let (succession, barrier) = (Arc::clone(self), barrier.clone());
             tokio::spawn(async move {
-                if (succession.resume(client, progress, barrier).await).is_none() {
-                    (succession.shard).abandon_clients(&succession.node, &[client]);
+                if succession.resume(client, progress, barrier).await.is_none() {
+                    succession
+                        .shard
+                        .abandon_clients(&succession.node, &[client]);
                 }
             });
         }
@@ -203,7 +205,10 @@ impl Succession {
         };
         let ticket = Ticket::decode(ticket).filter(is_own).ok_or(UNREADABLE)?;
         let listener = &ticket.handover.listener;
-        let (_, service) = (self.services.iter().find(|(name, _)| name == listener))
+        let (_, service) = self
+            .services
+            .iter()
+            .find(|(name, _)| name == listener)
             .ok_or_else(|| format!("the new leader has no listener named {listener}"))?;
         let protocol = if ticket.is_mqtt {
             Protocol::Mqtt

@@ -31,7 +31,8 @@ impl Response {
             Mechanism::Plain | Mechanism::AmqPlain => self.user.clone(),
             Mechanism::Anonymous if anonymous.is_empty() => GUEST.into(),
             Mechanism::Anonymous => anonymous.as_bytes().to_vec(),
-            Mechanism::External => (link.certificate())
+            Mechanism::External => link
+                .certificate()
                 .and_then(|certificate| certificate.user_names.first())
                 .map_or_else(Vec::new, |name| name.as_bytes().to_vec()),
         }

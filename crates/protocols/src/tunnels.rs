@@ -132,7 +132,9 @@ async fn choose(
     client: &Handover,
 ) -> Result<Arc<dyn Service>, String> {
     let listener = &client.listener;
-    let (_, service) = (services.iter().find(|(name, _)| name == listener))
+    let (_, service) = services
+        .iter()
+        .find(|(name, _)| name == listener)
         .ok_or_else(|| format!("it has no listener named {listener}"))?;
     let find = || {
         let is_heard = cluster.view().alive.contains(&client.entry.node);

@@ -61,7 +61,9 @@ pub(crate) fn check_owner(data_dir: &Path) -> Result<(), String> {
 /// The credentials are written last: after a crash before that, the directory is as it was.
 fn store_founder(data_dir: &Path, credentials: &Credentials) -> Result<(), String> {
     let (directory, marker) = (data_dir.join("cluster"), founding_marker(data_dir));
-    (DirBuilder::new().recursive(true).mode(0o700))
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
         .create(&directory)
         .and_then(|()| File::create(&marker)?.sync_all())
         .and_then(|()| File::open(&directory)?.sync_all())
@@ -127,7 +129,11 @@ fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Crede
             &[("cluster", &me.address)],
         );
     }
-    if (settings.cluster_join.parse()).is_ok_and(|token| !credentials.is_issuer_of(&token)) {
+    if settings
+        .cluster_join
+        .parse()
+        .is_ok_and(|token| !credentials.is_issuer_of(&token))
+    {
         log::warn(
             "the join token is ignored: it is for another cluster than the one that this node \
              belongs to; to join that cluster, use an empty data directory",

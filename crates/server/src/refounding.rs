@@ -106,7 +106,10 @@ pub(crate) fn complete(settings: &Settings) -> Result<(), String> {
 
 fn mark(data_dir: &Path, marker: &str) -> io::Result<()> {
     let directory = data_dir.join("cluster");
-    (DirBuilder::new().recursive(true).mode(0o700)).create(&directory)?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory)?;
     File::create(directory.join(marker))?.sync_all()?;
     File::open(directory)?.sync_all()
 }

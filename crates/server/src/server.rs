@@ -234,10 +234,12 @@ impl Server {
             )));
             let admin = Admin::new(&node, &ingest, &links);
             if let Some(archive) = archive {
-                (admin.backups.monitor).update(|status| {
+                admin.backups.monitor.update(|status| {
                     (status.started_empty, status.is_new) = (started_empty, is_new);
                 });
-                (admin.backups.upload(&node, &ingest, archive))
+                admin
+                    .backups
+                    .upload(&node, &ingest, archive)
                     .map_err(|error| StartError(format!("cannot start threads: {error}")))?;
             }
             tasks.push(tokio::spawn(admin.clone().sample_history()));

@@ -50,7 +50,7 @@ pub(crate) async fn run(
     let (standby, stop) = (Arc::new(standby), signals.insert(Signals::new()?));
     let (mut tasks, (sender, mut promotions)) = (JoinSet::new(), mpsc::channel(1));
     // It has no users, and so no login for metrics.
-    let (own, later): (Vec<_>, Vec<_>) = (settings.listeners()?.into_iter()).partition(|one| {
+    let (own, later): (Vec<_>, Vec<_>) = settings.listeners()?.into_iter().partition(|one| {
         one.protocol == Protocol::Metrics && !one.is_tls && !settings.metrics_login
     });
     let mut ports = Vec::new();
@@ -67,7 +67,8 @@ pub(crate) async fn run(
         tasks.spawn(serve_metrics(port, Arc::clone(&standby), path));
     }
     let follower = Arc::clone(&standby);
-    (thread::Builder::new().name("standby".to_owned()))
+    thread::Builder::new()
+        .name("standby".to_owned())
         .spawn(move || follower.follow())
         .map_err(|error| format!("cannot start threads: {error}"))?;
     ready(address);
@@ -77,7 +78,8 @@ pub(crate) async fn run(
             Some(promotion) = promotions.recv() => promotion,
             _ = stop.next(|| ()) => break Err(STOPPED.to_owned()),
         };
-        let promoted = (check_ports(&later).await)
+        let promoted = check_ports(&later)
+            .await
             .and_then(|()| promote(&standby, &settings.cluster))
             .inspect_err(|why| log::warn("the promotion failed", &[("why", why)]));
         let is_promoted = promoted.is_ok();
@@ -99,7 +101,7 @@ pub(crate) async fn run(
 /// A promotion cannot be undone, and a server that cannot bind a port exits.
 async fn check_ports(listeners: &[Listener]) -> Result<(), String> {
     for one in listeners.iter().filter(|one| !is_optional(one)) {
-        (bind(one).await).map_err(|why| {
+        bind(one).await.map_err(|why| {
             format!("{why}. If the original server still runs on this machine, stop it instead")
         })?;
     }

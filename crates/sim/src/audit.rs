@@ -138,7 +138,8 @@ impl Auditor {
     /// Whether a queue has received dead letters since it was drained.
     fn has_ready_messages(&self) -> bool {
         let queues = self.node.shard.queues();
-        (queues.iter())
+        queues
+            .iter()
             .any(|queue| queue_number(queue.name.as_bytes()).is_some() && queue.ready > 0)
     }
 

@@ -193,7 +193,9 @@ impl Log for NodeLog<'_> {
 
     fn has_room(&self, bytes: u64) -> bool {
         self.sabotage == Some(Sabotage::RoomIgnored)
-            || (self.room_bytes).is_none_or(|room| self.journal.has_room(room.max(bytes)))
+            || self
+                .room_bytes
+                .is_none_or(|room| self.journal.has_room(room.max(bytes)))
     }
 }
 

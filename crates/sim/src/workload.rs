@@ -565,7 +565,7 @@ fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
     let headers = headers.build();
     // A resend's body has the original's number, so `correlation_id` carries its own.
     let resend = sent.resends.map(|_| number.to_string());
-    let deduplicates = (sent.targets.iter()).any(|queue| QUEUES[*queue].deduplicates);
+    let deduplicates = sent.targets.iter().any(|queue| QUEUES[*queue].deduplicates);
     let own = deduplicates.then_some(number);
     let id = sent.resends.or(own);
     let id = id.map(|id| id.to_string());

@@ -183,7 +183,9 @@ pub(crate) fn has_prefix(reply_to: &[u8]) -> bool {
         "/amq/queue",
         "/reply-queue/",
     ];
-    (prefixes.iter()).any(|prefix| reply_to.starts_with(prefix.as_bytes()))
+    prefixes
+        .iter()
+        .any(|prefix| reply_to.starts_with(prefix.as_bytes()))
 }
 
 #[cfg(test)]

@@ -188,7 +188,10 @@ impl Outbound {
 
     /// Answers a SEND that has a receipt, once the journal has committed `after`.
     pub fn confirm(&mut self, after: u64, sequence: u64, accepted: bool) {
-        let at = (self.confirm_receipts.iter()).rposition(|(one, _)| *one == sequence);
+        let at = self
+            .confirm_receipts
+            .iter()
+            .rposition(|(one, _)| *one == sequence);
         let Some((_, receipt)) = at.and_then(|at| self.confirm_receipts.remove(at)) else {
             return;
         };

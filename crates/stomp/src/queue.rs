@@ -82,7 +82,9 @@ pub(crate) fn declaration(
         passive: false,
         durable: durable || is_replicated,
         exclusive: exclusive.unwrap_or(!durable || kind == Kind::Exchange) && !is_replicated,
-        auto_delete: (frame.flag("auto-delete")).unwrap_or(!durable || kind != Kind::Queue),
+        auto_delete: frame
+            .flag("auto-delete")
+            .unwrap_or(!durable || kind != Kind::Queue),
         nowait: false,
         arguments: table.build(),
         entropy: 0,

@@ -135,7 +135,8 @@ impl Sender {
 
     pub(crate) fn heart_beat(&mut self) {
         let framing = self.framing;
-        (self.outbox).write(|out| framing.wrap(out, None, |out| out.push(b'\n')));
+        self.outbox
+            .write(|out| framing.wrap(out, None, |out| out.push(b'\n')));
     }
 
     #[inline]

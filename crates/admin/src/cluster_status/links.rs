@@ -25,7 +25,9 @@ pub(crate) struct PartialLink {
 
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let own = keys(node);
-    (cluster.peers).answer(SERVICE, move |_, (): ()| std::future::ready(own.clone()));
+    cluster
+        .peers
+        .answer(SERVICE, move |_, (): ()| std::future::ready(own.clone()));
 }
 
 /// Blocks the thread while it asks the other nodes.

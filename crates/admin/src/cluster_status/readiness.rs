@@ -39,7 +39,7 @@ pub(crate) fn check_served(
     if served.is_empty() {
         return Err("this node reaches no leader of a virtual host that can commit");
     }
-    let usable = (others.values()).filter(|one| one.is_available);
+    let usable = others.values().filter(|one| one.is_available);
     let mut theirs = usable.map(|report| served_by(report));
     if theirs.any(|theirs| theirs.len() > served.len() && theirs.is_superset(&served)) {
         return Err("this node does not reach the leader of a virtual host that other nodes serve");

@@ -229,7 +229,9 @@ impl Access {
             let is_link = link::is_link(&one.component);
             if is_link {
                 let error = menzil_links::check(key, &one.value).err();
-                (entered.passed_over).extend(error.map(|error| Ignored::link(key, &error)));
+                entered
+                    .passed_over
+                    .extend(error.map(|error| Ignored::link(key, &error)));
             } else if one.component != VHOST_LIMITS {
                 add(&mut entered.passed_over, Ignored::parameter(&one.component));
             }

@@ -215,7 +215,8 @@ fn in_file(file: &Path, error: &dyn std::fmt::Display) -> String {
 }
 
 fn is_url(path: &Path) -> bool {
-    (path.to_str()).is_some_and(|text| text.starts_with("https://") || text.starts_with("http://"))
+    path.to_str()
+        .is_some_and(|text| text.starts_with("https://") || text.starts_with("http://"))
 }
 
 /// Whether a folder has nothing of a journal yet.

@@ -81,7 +81,10 @@ impl File {
     /// Puts the objects that name no virtual host into that one, or else all of them.
     pub(super) fn place_in(&mut self, name: &str, moves_all: bool) {
         let objects = &mut self.objects;
-        let vhosts = (objects.parameters.iter_mut().map(|one| &mut one.vhost))
+        let vhosts = objects
+            .parameters
+            .iter_mut()
+            .map(|one| &mut one.vhost)
             .chain(
                 objects
                     .ingest_rules
@@ -115,8 +118,12 @@ impl File {
         access.vhosts.extend(later.access.vhosts);
         access.users.extend(later.access.users);
         access.permissions.extend(later.access.permissions);
-        (access.topic_permissions).extend(later.access.topic_permissions);
-        (access.global_parameters).extend(later.access.global_parameters);
+        access
+            .topic_permissions
+            .extend(later.access.topic_permissions);
+        access
+            .global_parameters
+            .extend(later.access.global_parameters);
         self.objects.append(later.objects);
         self.passed_over.extend(later.passed_over);
     }

@@ -43,7 +43,9 @@ impl Parsed {
     /// The ingest rules of a virtual host, as its shard needs them.
     pub(crate) fn collection_rules(&self, vhost: &str) -> Vec<menzil_core::CollectionRules> {
         let rules = self.access.ingest_rules.iter().map(|one| &one.rule);
-        let own: Vec<_> = (rules.filter(|rule| rule.vhost.as_deref() == Some(vhost))).collect();
+        let own: Vec<_> = rules
+            .filter(|rule| rule.vhost.as_deref() == Some(vhost))
+            .collect();
         ingest_rules::by_collection(&own)
     }
 }
@@ -241,7 +243,8 @@ impl Plans {
         if let Some(kind @ (CLASSIC | QUORUM | STREAM)) = one.r#type.as_deref()
             && !one.arguments.contains_key(QUEUE_TYPE)
         {
-            (one.arguments).insert(QUEUE_TYPE.to_owned(), Json::from(kind));
+            one.arguments
+                .insert(QUEUE_TYPE.to_owned(), Json::from(kind));
         }
         let declare = QueueDeclare {
             queue: name_of(place, &one.name)?,

@@ -110,7 +110,9 @@ fn statuses_on(node: &Node, vhost: &str, plan: &Plan) -> Result<Vec<Status>, Imp
     let found = if node.cluster.is_some() {
         leaders::statuses(node, vhost, plan)?
     } else {
-        (node.shards.get(vhost.as_bytes())).map(|shard| statuses(&shard, plan))
+        node.shards
+            .get(vhost.as_bytes())
+            .map(|shard| statuses(&shard, plan))
     };
     Ok(found.unwrap_or_default())
 }

@@ -50,7 +50,10 @@ impl BackupSample {
             (status.started_empty || self.hides_others) && now < STARTED_EMPTY_SECONDS;
         let findings = [
             behind(status, &backup),
-            (status.retention_error.as_ref()).map(|error| retention(error, &backup)),
+            status
+                .retention_error
+                .as_ref()
+                .map(|error| retention(error, &backup)),
             is_empty_start.then(|| started_empty(node, status, url, now)),
             mismatch(url, &self.others),
         ];

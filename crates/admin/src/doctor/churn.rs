@@ -24,8 +24,9 @@ pub(super) struct TopologyChurn {
 
 impl TopologyChurn {
     pub(super) fn examine(&mut self, host: &Host<'_>, report: &mut Report) {
-        let (counters, routing) =
-            (host.shard).inspect(|shard| (shard.counters(), shard.routing_changes()));
+        let (counters, routing) = host
+            .shard
+            .inspect(|shard| (shard.counters(), shard.routing_changes()));
         let queues = (counters.queues_created, counters.queues_deleted);
         let of_queues = self.queues.observe(queues, OBJECTS_PER_SAMPLE, host.now);
         let of_routing = self.routing.observe(routing, OBJECTS_PER_SAMPLE, host.now);

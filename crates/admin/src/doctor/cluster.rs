@@ -102,7 +102,9 @@ fn no_leader(status: &ClusterStatus) -> Option<Finding> {
 fn stalled(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
     let groups = status.groups();
-    let groups: Vec<_> = (groups.filter(|one| one.is_stalled && one.is_led_by(name))).collect();
+    let groups: Vec<_> = groups
+        .filter(|one| one.is_stalled && one.is_led_by(name))
+        .collect();
     (!groups.is_empty()).then(|| {
         let text = format!(
             "Node {name} leads {} but cannot commit, so clients are refused there.",
@@ -271,7 +273,9 @@ fn partial_link(link: &PartialLink) -> Finding {
 
 fn names_in_state(status: &ClusterStatus, state: GroupState) -> Option<String> {
     let groups = status.groups();
-    let groups: Vec<_> = (groups.filter(|one| one.state == state && !one.is_stalled)).collect();
+    let groups: Vec<_> = groups
+        .filter(|one| one.state == state && !one.is_stalled)
+        .collect();
     (!groups.is_empty()).then(|| group_names(&groups))
 }
 

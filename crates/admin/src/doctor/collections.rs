@@ -17,8 +17,13 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
     let (mut backlogs, mut errors) = (ingest.backlogs(host.shard), BTreeSet::new());
     backlogs.sort_by_key(|backlog| Reverse(backlog.messages));
     for backlog in backlogs {
-        let is_new_error = (backlog.error.clone()).is_some_and(|error| errors.insert(error));
-        let is_half_full = (backlog.messages_max).is_some_and(|max| 2 * backlog.messages > max);
+        let is_new_error = backlog
+            .error
+            .clone()
+            .is_some_and(|error| errors.insert(error));
+        let is_half_full = backlog
+            .messages_max
+            .is_some_and(|max| 2 * backlog.messages > max);
         // A small backlog fills between two writes of a healthy sink.
         let is_behind =
             is_half_full && (backlog.error.is_some() || backlog.messages >= MESSAGES_MIN);
@@ -77,7 +82,9 @@ pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
 const MESSAGES_MIN: u64 = 1000;
 
 fn describe(backlog: &Backlog, vhost: &Name) -> Finding {
-    let limit = (backlog.messages_max).map(|max| format!(" of at most {}", number(max)));
+    let limit = backlog
+        .messages_max
+        .map(|max| format!(" of at most {}", number(max)));
     let state = format!(
         "Collection {} has a backlog of {}{}",
         quoted(backlog.collection.as_str()),

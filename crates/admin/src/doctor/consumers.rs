@@ -86,7 +86,9 @@ fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
     };
     let text =
         format!("A consumer of queue {queue} on connection {client} {problem}{waiting}.{others}");
-    let view = (host.shard).inspect(|shard| shard.view_queue(consumer.queue.as_bytes()))?;
+    let view = host
+        .shard
+        .inspect(|shard| shard.view_queue(consumer.queue.as_bytes()))?;
     let fix = format!(
         "Check whether the application hangs or omits acknowledgements. {}",
         closing(consumer, &view, &connection.name())

@@ -102,7 +102,9 @@ impl Exchanges {
 impl Track {
     fn observe(&mut self, exchange: &ExchangeView, cost: RoutingCost, now: u64) {
         let counts = exchange.publishes;
-        let routed = (counts.published).saturating_sub(counts.dropped + counts.returned);
+        let routed = counts
+            .published
+            .saturating_sub(counts.dropped + counts.returned);
         let extra = increase(&mut self.extra_copies, counts.copies.saturating_sub(routed));
         self.fan_out.observe(extra, now, FAN_OUT_SECONDS);
         self.published.observe(counts.published);

@@ -205,7 +205,10 @@ fn fix(
 
 /// What a renamed key must be bound to, so that no queue of the old key misses its messages.
 fn destinations(host: &Host<'_>, exchange: &Name, meant: Option<&Name>) -> String {
-    let reached = |key| (host.shard).inspect(|shard| paths::reached_queues(shard, exchange, key));
+    let reached = |key| {
+        host.shard
+            .inspect(|shard| paths::reached_queues(shard, exchange, key))
+    };
     let queues = meant.map(reached).unwrap_or_default();
     let Some(meant) = meant.filter(|_| !queues.is_empty()) else {
         return "every queue that needs it".to_owned();

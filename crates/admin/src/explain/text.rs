@@ -43,7 +43,10 @@ pub(super) fn whole(route: &Route) -> String {
 
 fn collections(route: &Route) -> impl Iterator<Item = String> {
     let hidden = (route.hidden_collections > 0).then_some("a collection that you may not read");
-    let named = (route.collections.iter()).map(|name| format!("collection '{name}'"));
+    let named = route
+        .collections
+        .iter()
+        .map(|name| format!("collection '{name}'"));
     named.chain(hidden.map(str::to_owned))
 }
 

@@ -113,7 +113,10 @@ fn object_field(object: &Object<'_>, depth: usize) -> Result<FieldValue, String>
 
 fn tagged(tag: &str, value: &RawValue, depth: usize) -> Result<FieldValue, String> {
     const FLOAT: &str = r#"a number in range, or its bits as "0x...""#;
-    let bits = (value.get().strip_prefix("\"0x")).and_then(|rest| rest.strip_suffix('"'));
+    let bits = value
+        .get()
+        .strip_prefix("\"0x")
+        .and_then(|rest| rest.strip_suffix('"'));
     Ok(match tag {
         "$i8" => FieldValue::I8(number(value)?),
         "$u8" => FieldValue::U8(number(value)?),

@@ -138,7 +138,12 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
         Method::ConfirmIdentify(m) => Request::Identify(Identify {
             link: m.link,
             prefetch: m.prefetch_count,
-            ids: (m.ids.as_chunks().0.iter().copied())
+            ids: m
+                .ids
+                .as_chunks()
+                .0
+                .iter()
+                .copied()
                 .map(u64::from_be_bytes)
                 .collect(),
         }),

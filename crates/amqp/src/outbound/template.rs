@@ -173,7 +173,8 @@ impl Template {
     /// Whether the cached method frame has the message's exchange and routing key.
     #[inline]
     fn has_address(&self, content: &Content<'_>) -> bool {
-        (self.bytes.get(self.tag_offset + TAG_BYTES..))
+        self.bytes
+            .get(self.tag_offset + TAG_BYTES..)
             .and_then(|rest| strip_short_string(rest, content.exchange))
             .and_then(|rest| strip_short_string(rest, content.routing_key))
             .is_some()

@@ -36,7 +36,9 @@ impl Answers {
     pub(super) fn after_move(state: &ChannelState, sent: Option<&SentConfirms>) -> Self {
         let progress = &state.progress;
         Self {
-            confirm_offset: (state.last_confirm).map(|n| progress.publishes.saturating_sub(n)),
+            confirm_offset: state
+                .last_confirm
+                .map(|n| progress.publishes.saturating_sub(n)),
             confirmed: sent.map_or(0, |sent| sent.through),
             confirmed_ahead: sent.iter().flat_map(|sent| &sent.ahead).copied().collect(),
             unknown_through: progress.publishes,
@@ -196,7 +198,10 @@ impl Answers {
     /// Writes one confirm for the next publishes, up to sequence number `last` or the first that
     /// has its confirm.
     fn write_run(&mut self, channel: u16, last: u64, is_accepted: bool, out: &mut Vec<u8>) {
-        let delivery_tag = (self.confirmed_ahead.first()).map_or(last, |next| last.min(next - 1));
+        let delivery_tag = self
+            .confirmed_ahead
+            .first()
+            .map_or(last, |next| last.min(next - 1));
         let multiple = delivery_tag > self.confirmed + 1;
         let method = if is_accepted {
             Method::BasicAck(BasicAck {

@@ -77,7 +77,9 @@ impl Channel {
         let progress = &state.progress;
         // The publishes of an open transaction are not kept, which an earlier start records.
         let transaction = state.is_transactional.then(|| Transaction {
-            start: (progress.publishes).saturating_sub(state.has_open_work.into()),
+            start: progress
+                .publishes
+                .saturating_sub(state.has_open_work.into()),
             ..Transaction::default()
         });
         Self {
@@ -308,7 +310,8 @@ impl Channel {
     pub(super) fn on_deliveries(&mut self, consumer_tag: &[u8], last_tag: u64, count: u64) {
         let consumer = self.settings.consumer(consumer_tag);
         let needs_ack = consumer.is_none_or(|consumer| !consumer.no_ack);
-        (self.deliveries).deliver(last_tag, u64::from(needs_ack) * count);
+        self.deliveries
+            .deliver(last_tag, u64::from(needs_ack) * count);
     }
 
     /// The consumer's request may have no reply, and its progress may not have arrived.
@@ -374,7 +377,9 @@ impl Channel {
 
     /// The last of the `executed` publishes that is not in an open transaction.
     fn droppable(&self, executed: u64) -> u64 {
-        (self.transaction.as_ref()).map_or(executed, |open| executed.min(open.start))
+        self.transaction
+            .as_ref()
+            .map_or(executed, |open| executed.min(open.start))
     }
 
     /// Also drops those of an open transaction, which can then not be sent again.
@@ -393,7 +398,8 @@ impl Channel {
             return self.give_up("the leader counted more input than the client sent");
         }
         let droppable = self.droppable(progress.publishes);
-        (self.answers).record(progress, &mut self.publishes, droppable);
+        self.answers
+            .record(progress, &mut self.publishes, droppable);
         self.publishes.executed = self.publishes.executed.max(progress.publishes);
         self.requests.executed = self.requests.executed.max(progress.requests);
         self.complete_executed_requests();

@@ -51,7 +51,8 @@ impl<T> FrameLog<T> {
             self.items.push_back((length, item));
             end += length;
         }
-        (self.bytes).extend_from_slice(bytes.get(..end).unwrap_or_default());
+        self.bytes
+            .extend_from_slice(bytes.get(..end).unwrap_or_default());
         end
     }
 

@@ -202,7 +202,8 @@ impl AmqpRelay {
         }
         if self.obstacle.is_none() {
             self.openings += 1;
-            (self.channels).add(Channel::new(number, self.openings, self.order));
+            self.channels
+                .add(Channel::new(number, self.openings, self.order));
         }
     }
 

@@ -163,7 +163,8 @@ impl AmqpRelay {
             (end, count, last) = (end + length, count + 1, Some((consumer, tag)));
         }
         if let Some((consumer, tag)) = last {
-            (self.channels).update_oldest(number, |one| one.on_deliveries(consumer, tag, count));
+            self.channels
+                .update_oldest(number, |one| one.on_deliveries(consumer, tag, count));
         }
         end
     }
@@ -184,7 +185,8 @@ impl AmqpRelay {
                 self.secret_bytes -= answered.map_or(0, |(_, frame)| frame.as_bytes().len());
             }
             Some((number, method, _)) => {
-                (self.channels).update_oldest(number, |channel| channel.on_output(&method));
+                self.channels
+                    .update_oldest(number, |channel| channel.on_output(&method));
             }
             None => {}
         }

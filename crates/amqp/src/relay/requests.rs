@@ -38,7 +38,9 @@ pub(super) struct Pending {
 
 impl Requests {
     pub(super) fn iter(&self) -> impl Iterator<Item = (Pending, Method<'_>)> {
-        (self.log.iter()).map_while(|(pending, frame)| Some((*pending, first_method(frame)?.1)))
+        self.log
+            .iter()
+            .map_while(|(pending, frame)| Some((*pending, first_method(frame)?.1)))
     }
 
     /// The number of executed requests that are not complete.

@@ -47,13 +47,19 @@ impl AmqpRelay {
         };
         let mut remaining = Vec::new();
         for mut openings in self.channels.take_all() {
-            (state.channels).extend(resume_number(&mut openings, &mut out.to_client)?);
+            state
+                .channels
+                .extend(resume_number(&mut openings, &mut out.to_client)?);
             remaining.extend(openings);
         }
         if self.has_client_closed || self.is_client_gone {
-            (state.channels.iter_mut()).for_each(|channel| channel.consumers.retain(loses_nothing));
+            state
+                .channels
+                .iter_mut()
+                .for_each(|channel| channel.consumers.retain(loses_nothing));
         }
-        let mut unopened: Vec<_> = (remaining.iter_mut())
+        let mut unopened: Vec<_> = remaining
+            .iter_mut()
             .filter(|channel| channel.open_order.is_some())
             .collect();
         unopened.sort_unstable_by_key(|channel| channel.open_order);
@@ -156,7 +162,8 @@ impl Channel {
         self.answer_executed(out)?;
         if let Err(reason) = self.check_kept_input() {
             if self.settings.is_confirming {
-                (self.answers).write_nacks(self.number, self.publishes.received, out);
+                self.answers
+                    .write_nacks(self.number, self.publishes.received, out);
             }
             return Err(reason);
         }
@@ -181,7 +188,10 @@ impl Channel {
             let open_ok = ChannelOpenOk { channel_id: b"" };
             write_method(number, &Method::ChannelOpenOk(open_ok), out);
         }
-        let proven = (self.answers.last_confirmed()).max(self.publishes_before_reply);
+        let proven = self
+            .answers
+            .last_confirmed()
+            .max(self.publishes_before_reply);
         if proven > self.publishes.executed {
             self.publishes.executed = proven.min(self.publishes.received);
             self.answers.forget_through(proven);
@@ -207,7 +217,8 @@ impl Channel {
             write_method(number, &Method::AccessRequestOk(request_ok), out);
         }
         if self.settings.is_confirming {
-            (self.answers).write_confirms(number, self.publishes.executed, out)?;
+            self.answers
+                .write_confirms(number, self.publishes.executed, out)?;
         }
         Ok(())
     }
@@ -237,7 +248,10 @@ impl Channel {
 
     fn state(&self) -> ChannelState {
         let (settings, publishes) = (&self.settings, self.publishes.executed);
-        let offset = (self.answers.confirm_offset).filter(|_| settings.is_confirming);
+        let offset = self
+            .answers
+            .confirm_offset
+            .filter(|_| settings.is_confirming);
         let mut consumers = settings.consumers();
         if self.close_order.is_some() {
             consumers.retain(loses_nothing);
@@ -265,13 +279,29 @@ impl Channel {
     }
 
     fn kept_input(&self) -> impl Iterator<Item = (u64, Input<'_>)> {
-        let publishes = (self.publishes.log.iter()).map(|(order, frames)| (*order, frames));
-        let requests = (self.requests.log.iter()).map(|(pending, frame)| (pending.order, frame));
+        let publishes = self
+            .publishes
+            .log
+            .iter()
+            .map(|(order, frames)| (*order, frames));
+        let requests = self
+            .requests
+            .log
+            .iter()
+            .map(|(pending, frame)| (pending.order, frame));
         let incomplete = (u64::MAX, self.publishes.log.incomplete());
-        (publishes.chain(requests).chain([incomplete]))
+        publishes
+            .chain(requests)
+            .chain([incomplete])
             .map(|(order, frames)| (order, Input::Frames(frames)))
-            .chain((self.open_order).map(|order| (order, Input::Open(self.number))))
-            .chain((self.close_order).map(|order| (order, Input::Close(self.number))))
+            .chain(
+                self.open_order
+                    .map(|order| (order, Input::Open(self.number))),
+            )
+            .chain(
+                self.close_order
+                    .map(|order| (order, Input::Close(self.number))),
+            )
     }
 }
 

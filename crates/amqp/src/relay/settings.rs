@@ -89,7 +89,8 @@ impl Settings {
     }
 
     fn add(&mut self, consumer: ConsumerState) {
-        (self.consumers).insert(consumer.tag.clone(), (self.consumers_added, consumer));
+        self.consumers
+            .insert(consumer.tag.clone(), (self.consumers_added, consumer));
         self.consumers_added += 1;
     }
 

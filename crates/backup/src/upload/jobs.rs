@@ -71,7 +71,9 @@ impl Jobs {
 
     /// Whether the log can be restored.
     pub(super) fn has_base(&self) -> bool {
-        (self.bases.last()).is_some_and(|base| base.generation == self.generation)
+        self.bases
+            .last()
+            .is_some_and(|base| base.generation == self.generation)
     }
 
     pub(super) fn newest_base(&self) -> Option<BaseName> {
@@ -167,7 +169,9 @@ impl Jobs {
             },
             state: log.state.clone(),
             previous,
-            checks: (self.blocks_checked_at).is_none_or(|at| at.elapsed() >= CHECK_BLOCKS_EVERY),
+            checks: self
+                .blocks_checked_at
+                .is_none_or(|at| at.elapsed() >= CHECK_BLOCKS_EVERY),
             is_optional: self.has_base(),
             is_cancelled,
         }

@@ -207,7 +207,8 @@ impl<'a> Log<'a> {
             return Ok(Vec::new());
         };
         let piece = super::base::piece_of(extent, &range);
-        (self.buffer).reserve_exact(usize::try_from(piece.bytes).unwrap_or(0) + SPARE_BYTES);
+        self.buffer
+            .reserve_exact(usize::try_from(piece.bytes).unwrap_or(0) + SPARE_BYTES);
         tail.read(extent, range, &mut self.buffer)?;
         Ok(vec![piece])
     }
@@ -244,7 +245,9 @@ impl<'a> Log<'a> {
             self.uploader.pause(failures);
         }
         let bytes = self.buffer.len() as u64;
-        (self.uploader.monitor).update(|status| status.uploaded_bytes += bytes);
+        self.uploader
+            .monitor
+            .update(|status| status.uploaded_bytes += bytes);
         (self.last, self.written_at) = (Some(name), Instant::now());
         self.place.1 += 1;
         reporter.recover();
@@ -258,7 +261,12 @@ impl<'a> Log<'a> {
             && seen_at.elapsed() >= CHECK_EVERY
         {
             let before = BaseName { time_ms: 0, ..base };
-            if !(self.uploader.archive.bases(&self.id, Some(&before))?).contains(&base) {
+            if !self
+                .uploader
+                .archive
+                .bases(&self.id, Some(&before))?
+                .contains(&base)
+            {
                 return Err(Error::Overtaken);
             }
             self.base.1 = Instant::now();

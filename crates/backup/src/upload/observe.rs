@@ -26,7 +26,9 @@ impl Observed {
             id: cluster.peers.credentials().cluster_id().to_owned(),
             member: cluster.me(),
             members: catalog.members.iter().map(|(_, one)| one.peer.id).collect(),
-            groups: (groups.map(|([name], group)| (group.id, text_of(name.as_bytes())))).collect(),
+            groups: groups
+                .map(|([name], group)| (group.id, text_of(name.as_bytes())))
+                .collect(),
             replicas: BTreeMap::new(),
         };
         drop(catalog);
@@ -61,7 +63,10 @@ impl Observed {
                 (mark.ends.get(&last.shard.0) >= Some(&last.index))
                     .then(|| state.replicas.get(group))?
             });
-            *end = (covered.or_else(|| before?.replicas.get(group)).copied()).unwrap_or_default();
+            *end = covered
+                .or_else(|| before?.replicas.get(group))
+                .copied()
+                .unwrap_or_default();
         }
         Some(state)
     }
@@ -71,7 +76,9 @@ impl Observed {
 pub(super) fn vhosts(node: &Node) -> BTreeMap<u32, String> {
     let Some(cluster) = &node.cluster else {
         let shards = node.shards.all();
-        return (shards.map(|shard| (shard.id.0, text_of(shard.name.as_bytes())))).collect();
+        return shards
+            .map(|shard| (shard.id.0, text_of(shard.name.as_bytes())))
+            .collect();
     };
     let catalog = node.catalog.read();
     let replicas = catalog.groups.iter().filter_map(|([name], group)| {

@@ -32,7 +32,10 @@ pub(super) struct Reporter<'a> {
 
 impl<'a> Reporter<'a> {
     pub(super) fn new(uploader: &'a Uploader<'a>, identity: Identity) -> Self {
-        let announced_ms = (uploader.monitor.status()).and_then(|status| status.behind_since_ms);
+        let announced_ms = uploader
+            .monitor
+            .status()
+            .and_then(|status| status.behind_since_ms);
         let mut reporter = Self {
             uploader,
             log_behind_ms: identity.behind_since_ms.or(announced_ms),
@@ -102,7 +105,10 @@ impl<'a> Reporter<'a> {
     fn warn(&mut self, error: &Error) -> String {
         let why = error.to_string();
         self.uploader.monitor.update(|status| status.failures += 1);
-        if (self.warned_at).is_none_or(|at| at.elapsed() >= REPEAT_WARNING_EVERY) {
+        if self
+            .warned_at
+            .is_none_or(|at| at.elapsed() >= REPEAT_WARNING_EVERY)
+        {
             self.warned_at = Some(Instant::now());
             log::warn("the backup failed; it will be retried", &[("why", &why)]);
         }

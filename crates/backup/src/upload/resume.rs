@@ -53,7 +53,9 @@ pub(super) fn connect<'a>(
     let is_ours = found
         .newest_runs()
         .all(|run| reporter.identity.has_run(run))
-        && (last.as_ref()).map_or(Ok(true), |last| tail.resume(last.mark.clone()))?;
+        && last
+            .as_ref()
+            .map_or(Ok(true), |last| tail.resume(last.mark.clone()))?;
     if !is_ours {
         log::warn(
             "the backup does not match this data directory, which is a copy or was rolled back, or \
@@ -116,7 +118,8 @@ fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
             &[("url", &uploader.archive.to_string())],
         );
     }
-    (uploader.monitor)
+    uploader
+        .monitor
         .update(|status| (status.is_new, status.hides_others) = (false, hides_others));
     Ok(())
 }
@@ -138,10 +141,12 @@ impl Found {
     fn read(uploader: &Uploader<'_>, id: &str) -> Result<Self, Error> {
         let (bases, mut logs) = (uploader.archive.bases(id, None)?, Logs::new());
         let start = |base: &BaseName| (base.generation, base.first_log.saturating_sub(1));
-        (uploader.archive).logs(id, bases.last().map_or((0, 0), start), &mut |log, bytes| {
-            logs.push((log, bytes));
-            true
-        })?;
+        uploader
+            .archive
+            .logs(id, bases.last().map_or((0, 0), start), &mut |log, bytes| {
+                logs.push((log, bytes));
+                true
+            })?;
         Ok(Self { bases, logs })
     }
 
@@ -189,8 +194,14 @@ impl Found {
 
     /// The place after all objects.
     fn next_place(&self) -> (u64, u64) {
-        let after_log = (self.logs.last()).map(|(log, _)| (log.generation, log.number + 1));
-        let of_base = (self.bases.last()).map(|base| (base.generation, base.first_log));
+        let after_log = self
+            .logs
+            .last()
+            .map(|(log, _)| (log.generation, log.number + 1));
+        let of_base = self
+            .bases
+            .last()
+            .map(|base| (base.generation, base.first_log));
         after_log.max(of_base).unwrap_or_default()
     }
 }

@@ -41,7 +41,9 @@ pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, 
         return Err(ConfigError { place, what });
     }
     parse(text).map_err(|complaint| ConfigError {
-        place: (complaint.line).map_or_else(|| path.display().to_string(), at),
+        place: complaint
+            .line
+            .map_or_else(|| path.display().to_string(), at),
         what: complaint.what,
     })?;
     let places = keys(text).into_iter();
@@ -81,7 +83,7 @@ pub(super) fn parse(text: &str) -> Result<Settings, Complaint> {
 fn line_of_path(text: &str, path: &[&str]) -> Option<usize> {
     let file = DeTable::parse(text).ok()?;
     let (name, tables) = path.split_last()?;
-    let table = (tables.iter()).try_fold(file.get_ref(), |outer, name| {
+    let table = tables.iter().try_fold(file.get_ref(), |outer, name| {
         outer.get(*name)?.get_ref().as_table()
     })?;
     let mut keys = keys_of(table, text).into_iter();

@@ -34,7 +34,8 @@ impl Format {
         let is_toml = text.parse::<Table>().is_ok();
         let is_named_toml = name.ends_with(".toml");
         let lines = text.lines().map(str::trim);
-        let keys: Vec<_> = (lines.filter(|line| !line.starts_with('#')))
+        let keys: Vec<_> = lines
+            .filter(|line| !line.starts_with('#'))
             .filter_map(|line| {
                 let key = line.split([' ', '\t', '=']).next()?;
                 let rest = line.strip_prefix(key)?.trim_start();
@@ -51,7 +52,10 @@ impl Format {
             || !is_toml && text.contains("{rabbit")
         {
             Self::RabbitMq
-        } else if (keys.iter()).any(|(key, is_assigned)| !is_assigned && mosquitto::is_key(key)) {
+        } else if keys
+            .iter()
+            .any(|(key, is_assigned)| !is_assigned && mosquitto::is_key(key))
+        {
             Self::Mosquitto
         } else if is_named_toml {
             Self::Toml

@@ -121,7 +121,9 @@ fn read<'de, D: Deserializer<'de>, T>(
     if value.is_null() {
         return Ok(None);
     }
-    let found = (value.as_str()).map_or_else(|| parse(&value.to_string()), parse);
+    let found = value
+        .as_str()
+        .map_or_else(|| parse(&value.to_string()), parse);
     let error = || de::Error::custom(format_args!("it must be {expected}"));
     found.map(Some).ok_or_else(error)
 }

@@ -111,7 +111,10 @@ fn overlay(common: &Settings, name: &str, own: &Table) -> Result<Listener, Strin
     settings.check().map_err(|(_, what)| what)?;
     let text = |key| own.get(key).and_then(Value::as_str).unwrap_or_default();
     check_mount_point(text("mount_point")).map_err(|what| format!("mount_point: {what}"))?;
-    let is_scoped = (FILES.iter().chain(&["mount_point"])).any(|key| own.contains_key(*key));
+    let is_scoped = FILES
+        .iter()
+        .chain(&["mount_point"])
+        .any(|key| own.contains_key(*key));
     let scope = name.strip_prefix("mqtt_listeners.").filter(|_| is_scoped);
     Ok(Listener {
         name: name.to_owned(),

@@ -71,7 +71,10 @@ impl Settings {
             ("http_path_prefix", &self.http_path_prefix),
             ("metrics_path", &self.metrics_path),
         ] {
-            if !(path.bytes()).all(|one| one.is_ascii_alphanumeric() || b"/-._~%".contains(&one)) {
+            if !path
+                .bytes()
+                .all(|one| one.is_ascii_alphanumeric() || b"/-._~%".contains(&one))
+            {
                 let what = format!("{key} is {path:?}: it must be a path such as /rabbitmq");
                 return Err((key, what));
             }

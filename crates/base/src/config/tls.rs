@@ -86,7 +86,9 @@ impl Settings {
             .iter()
             .filter(|one| one.is_tls && (one.address)(self).host_and_port().is_some())
             .map(|one| one.setting.to_owned());
-        let additional = (self.mqtt_listeners.iter())
+        let additional = self
+            .mqtt_listeners
+            .iter()
             .filter(|(_, own)| listeners::has_tls(own))
             .map(|(name, _)| format!("mqtt_listeners.{name}"));
         built_in.chain(additional).collect()
@@ -160,7 +162,9 @@ where
     match own.and_then(|own| own.get(key)) {
         None => Ok(inherited.clone()),
         Some(value) if value.as_str() == Some("") => Ok(T::default()),
-        Some(value) => (value.clone().try_into())
+        Some(value) => value
+            .clone()
+            .try_into()
             .map_err(|_: toml::de::Error| format!("{key} must have the type of tls_{key}")),
     }
 }

@@ -71,7 +71,9 @@ impl Proxy {
                 .to_ascii_lowercase();
             match host.parse::<IpAddr>() {
                 _ if entry == "*" || name == host => true,
-                Ok(address) => (entry.parse::<IpNet>()).is_ok_and(|net| net.contains(&address)),
+                Ok(address) => entry
+                    .parse::<IpNet>()
+                    .is_ok_and(|net| net.contains(&address)),
                 Err(_) => !name.is_empty() && host.ends_with(&format!(".{name}")),
             }
         };

@@ -50,7 +50,9 @@ impl LogFile {
         let mut written = self.written.lock();
         let (before, now) = (*written, seconds(SystemTime::now()));
         *written = now;
-        let is_due = (self.schedule).is_some_and(|one| falls_between(one, before, now));
+        let is_due = self
+            .schedule
+            .is_some_and(|one| falls_between(one, before, now));
         let must_rotate = |found: fs::Metadata| {
             let is_full = self.bytes_max > 0 && found.len() + line.len() as u64 > self.bytes_max;
             found.is_file() && found.len() > 0 && (is_due || is_full)
@@ -59,7 +61,11 @@ impl LogFile {
             self.rotate()?;
         }
         let mut options = OpenOptions::new();
-        let mut file = (options.create(true).append(true).mode(0o640)).open(&self.path)?;
+        let mut file = options
+            .create(true)
+            .append(true)
+            .mode(0o640)
+            .open(&self.path)?;
         file.write_all(line.as_bytes())
     }
 

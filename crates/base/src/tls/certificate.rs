@@ -46,7 +46,8 @@ impl Certificate {
             not_before: signed.validity().not_before.to_unix_duration().as_secs(),
             not_after: signed.validity().not_after.to_unix_duration().as_secs(),
             client_ids: client_ids.transpose()?.unwrap_or_default(),
-            user_names: (names.iter())
+            user_names: names
+                .iter()
                 .filter_map(|name| Name::new(name.as_bytes()))
                 .collect(),
         })
@@ -59,7 +60,8 @@ fn names(
 ) -> der::Result<Vec<String>> {
     let subject = signed.subject();
     Ok(match from {
-        LoginFrom::DistinguishedName => (rabbitmq_form(subject).into_iter())
+        LoginFrom::DistinguishedName => rabbitmq_form(subject)
+            .into_iter()
             .chain([rfc_4514_form(subject)])
             .collect(),
         LoginFrom::CommonName => {

@@ -230,7 +230,9 @@ fn certificate_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = entries(directory)?;
     let has_links = paths.iter().any(|path| is_hash_link(path));
     paths.retain(|path| {
-        let is_pem = (path.extension()).is_some_and(|ending| ending == "pem" || ending == "crt");
+        let is_pem = path
+            .extension()
+            .is_some_and(|ending| ending == "pem" || ending == "crt");
         path.is_file()
             && if has_links {
                 is_hash_link(path)

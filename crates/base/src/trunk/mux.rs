@@ -259,7 +259,9 @@ impl Access<'_> {
             return Err(reset_error());
         }
         let count = buffer.len().min(self.entry.input.len());
-        (self.entry.input).read_exact(buffer.get_mut(..count).unwrap_or_default())?;
+        self.entry
+            .input
+            .read_exact(buffer.get_mut(..count).unwrap_or_default())?;
         self.count_read(count);
         Ok(count)
     }

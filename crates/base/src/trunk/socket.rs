@@ -67,7 +67,8 @@ async fn read(trunk: &Trunk, mut reader: OwnedReadHalf, records: &Records) -> io
 
 impl Wire for Socket {
     fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
-        (self.records).try_write(self.writer.as_ref(), &[IoSlice::new(bytes)])
+        self.records
+            .try_write(self.writer.as_ref(), &[IoSlice::new(bytes)])
     }
 
     fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -137,7 +137,7 @@ impl Substream {
     }
 
     fn update<T>(&self, work: impl FnOnce(&mut Access<'_>) -> T) -> T {
-        (self.0.trunk).update(|mux| work(&mut mux.access(self.0.id)))
+        self.0.trunk.update(|mux| work(&mut mux.access(self.0.id)))
     }
 }
 

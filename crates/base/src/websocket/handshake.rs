@@ -124,7 +124,9 @@ fn answer(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
     let offered = tokens(parsed.headers, "sec-websocket-protocol");
     check_path_and_origin(&parsed, options)?;
     let protocol = if options.is_stomp {
-        (STOMP_PROTOCOLS.iter()).find(|known| offered.contains(&known.as_bytes()))
+        STOMP_PROTOCOLS
+            .iter()
+            .find(|known| offered.contains(&known.as_bytes()))
     } else {
         // The first that the client offers (MQTT-6.0.0-3, -4).
         let known = |token: &&[u8]| PROTOCOLS.iter().find(|known| known.as_bytes() == *token);
@@ -240,7 +242,9 @@ fn tokens<'h>(headers: &[httparse::Header<'h>], name: &str) -> Vec<&'h [u8]> {
 
 fn has_token(headers: &[httparse::Header<'_>], name: &str, token: &str) -> bool {
     let tokens = tokens(headers, name);
-    (tokens.iter()).any(|found| found.eq_ignore_ascii_case(token.as_bytes()))
+    tokens
+        .iter()
+        .any(|found| found.eq_ignore_ascii_case(token.as_bytes()))
 }
 
 /// Sixteen bytes in base64.
@@ -273,7 +277,9 @@ fn is_local(origin: &[u8]) -> bool {
     };
     let host = host.unwrap_or_default();
     host.eq_ignore_ascii_case("localhost")
-        || (host.parse::<IpAddr>()).is_ok_and(|address| address.to_canonical().is_loopback())
+        || host
+            .parse::<IpAddr>()
+            .is_ok_and(|address| address.to_canonical().is_loopback())
 }
 
 const END: &[u8] = b"\r\n\r\n";

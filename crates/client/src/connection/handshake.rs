@@ -187,7 +187,9 @@ async fn connect_restricted(
 
 fn with_port_advice(mut error: Error) -> Error {
     if matches!(error.kind, ErrorKind::Protocol | ErrorKind::Network) {
-        (error.text).push_str("; check that this is an AMQP port, and use amqps:// for TLS");
+        error
+            .text
+            .push_str("; check that this is an AMQP port, and use amqps:// for TLS");
     }
     error
 }

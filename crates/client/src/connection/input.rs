@@ -133,7 +133,8 @@ impl Connection {
                 return Err(Error::reply(kind, close.reply_code, close.reply_text));
             }
             Method::ConnectionClose(close) => {
-                (self.socket).send(0, &Method::ConnectionCloseOk(ConnectionCloseOk {}));
+                self.socket
+                    .send(0, &Method::ConnectionCloseOk(ConnectionCloseOk {}));
                 self.socket.try_write();
                 let kind = ErrorKind::ConnectionClosed;
                 return Err(Error::reply(kind, close.reply_code, close.reply_text));

@@ -94,7 +94,9 @@ impl ConsumerOptions {
     /// The delay after an attempt, counted from 1.
     pub(super) fn retry_delay(&self, attempt: u32) -> Duration {
         let factor = 2_u32.saturating_pow(attempt.saturating_sub(1));
-        (self.retry_delay_min.saturating_mul(factor)).min(self.retry_delay_max)
+        self.retry_delay_min
+            .saturating_mul(factor)
+            .min(self.retry_delay_max)
     }
 }
 

@@ -105,7 +105,9 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        (self.shared.phase).send_replace(Phase::Stopped(self.result.clone()));
+        self.shared
+            .phase
+            .send_replace(Phase::Stopped(self.result.clone()));
     }
 }
 
@@ -192,7 +194,9 @@ impl Shared {
             };
             if is_last {
                 let (message, attempts) = (&attempt.message, attempt.number);
-                return (self.dead_letter(message, &error.reason, attempts, acknowledger)).await;
+                return self
+                    .dead_letter(message, &error.reason, attempts, acknowledger)
+                    .await;
             }
             let delay = self.options.retry_delay(attempt.number);
             self.subscription.emit(|| Event::RetryScheduled {
@@ -228,7 +232,8 @@ impl Shared {
                     reason: error.to_string(),
                 });
                 failures = failures.saturating_add(1);
-                (self.pause(self.options.retry_delay(failures), acknowledger)).await?;
+                self.pause(self.options.retry_delay(failures), acknowledger)
+                    .await?;
             }
             outcome = Outcome::Ack;
         }

@@ -102,7 +102,8 @@ impl PostgresInbox {
                 &[(&self.consumer, Type::TEXT), (&id, Type::BYTEA)],
             )
             .await;
-        (row.and_then(|row| row.try_get(0))).map_err(|error| self.explain(&error))
+        row.and_then(|row| row.try_get(0))
+            .map_err(|error| self.explain(&error))
     }
 
     /// Deletes this consumer's IDs that were last recorded more than `age` ago, and returns their

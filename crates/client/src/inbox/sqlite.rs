@@ -73,7 +73,9 @@ impl SqliteInbox {
                  PRIMARY KEY (consumer, message_id)) WITHOUT ROWID",
             self.table
         );
-        (connection.execute_batch(&statement)).map_err(|error| self.explain(error))
+        connection
+            .execute_batch(&statement)
+            .map_err(|error| self.explain(error))
     }
 
     /// Records the message's ID, and returns whether it is new. Commit the transaction either way.
@@ -93,7 +95,8 @@ impl SqliteInbox {
              RETURNING deliveries = 1",
             self.table
         );
-        (transaction.prepare_cached(&statement))
+        transaction
+            .prepare_cached(&statement)
             .and_then(|mut insert| insert.query_one((&self.consumer, id), |row| row.get(0)))
             .map_err(|error| self.explain(error))
     }

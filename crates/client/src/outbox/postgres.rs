@@ -233,7 +233,9 @@ impl PostgresOutbox {
         let connect = move || -> lease::Connecting {
             let (outbox, connecting) = (outbox.clone(), connect());
             Box::pin(async move {
-                let client = (connecting.await).map_err(|error| outbox.explain(&*error.into()))?;
+                let client = connecting
+                    .await
+                    .map_err(|error| outbox.explain(&*error.into()))?;
                 table::check(&outbox, client.borrow()).await?;
                 Ok(Box::new(client) as lease::Connection)
             })

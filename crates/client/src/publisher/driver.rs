@@ -93,7 +93,10 @@ impl Shared {
             let room = self.room.acquire_many(permits);
             let room = tokio::time::timeout_at(entry.deadline.into(), room).await;
             // The room may come from earlier messages that expired at the same time.
-            permit = (room.ok().and_then(Result::ok)).filter(|_| Instant::now() < entry.deadline);
+            permit = room
+                .ok()
+                .and_then(Result::ok)
+                .filter(|_| Instant::now() < entry.deadline);
         }
         let mut state = self.state.lock();
         if state.close_at.is_some() || self.room.is_closed() {
@@ -165,7 +168,9 @@ impl State {
         if self.blocked.as_ref() != blocked {
             self.blocked = blocked.cloned();
             let event = |reason| Event::Blocked { reason };
-            (self.window.events).emit(|| blocked.cloned().map_or(Event::Unblocked, event));
+            self.window
+                .events
+                .emit(|| blocked.cloned().map_or(Event::Unblocked, event));
         }
     }
 
@@ -186,7 +191,8 @@ impl State {
                     let Method::BasicReturn(reply) = Incoming::method(&method)? else {
                         return Err(Error::protocol("a publisher got a delivery"));
                     };
-                    (self.window).returned(reply.reply_code, reply.reply_text, &message)?;
+                    self.window
+                        .returned(reply.reply_code, reply.reply_text, &message)?;
                 }
                 Incoming::Other(method) => {
                     let id = Incoming::method(&method)?.id();

@@ -69,7 +69,10 @@ impl Entry {
                 is_suspect: false,
                 may_be_stored: false,
                 has_bcc: message.mandatory
-                    && (message.properties.headers.as_ref())
+                    && message
+                        .properties
+                        .headers
+                        .as_ref()
                         .is_some_and(|all| all.get("BCC").is_some()),
                 is_import: message.exchange == "amq.menzil.import",
                 deadline,

@@ -169,7 +169,9 @@ impl Window {
             while let Some(entry) = self.pending.pop_front_if(is_covered) {
                 self.answer(entry, is_ack, now);
             }
-        } else if let Ok(index) = (self.pending).binary_search_by_key(&sequence, |one| one.sequence)
+        } else if let Ok(index) = self
+            .pending
+            .binary_search_by_key(&sequence, |one| one.sequence)
             && let Some(entry) = self.pending.remove(index)
         {
             self.answer(entry, is_ack, now);
@@ -194,7 +196,8 @@ impl Window {
             self.fail(entry, Failure::Rejected, None, reason.to_owned());
         } else {
             entry.nacks += 1;
-            (self.delayed).push_back((after(now, self.retry_delay), entry));
+            self.delayed
+                .push_back((after(now, self.retry_delay), entry));
         }
     }
 
@@ -221,7 +224,9 @@ impl Window {
         text: &[u8],
         message: &Message,
     ) -> Result<(), Error> {
-        let start = (self.pending).partition_point(|one| one.sequence <= self.last_returned);
+        let start = self
+            .pending
+            .partition_point(|one| one.sequence <= self.last_returned);
         let candidates = || {
             let all = (start..).zip(self.pending.range(start..));
             let all = all.chain((0..).zip(self.pending.range(..start)));
@@ -333,7 +338,7 @@ impl Window {
     }
 
     fn requeue(&mut self, entry: Entry) {
-        let index = (self.queued).partition_point(|one| one.number < entry.number);
+        let index = self.queued.partition_point(|one| one.number < entry.number);
         self.queued.insert(index, entry);
     }
 
@@ -395,7 +400,7 @@ impl Window {
 
     fn extract(&mut self, is_wanted: impl Fn(&Entry) -> bool) -> Vec<Entry> {
         let (delayed, kept): (VecDeque<_>, _) =
-            (self.delayed.drain(..)).partition(|(_, one)| is_wanted(one));
+            self.delayed.drain(..).partition(|(_, one)| is_wanted(one));
         self.delayed = kept;
         let mut found: Vec<_> = delayed.into_iter().map(|(_, one)| one).collect();
         for list in [&mut self.pending, &mut self.queued] {

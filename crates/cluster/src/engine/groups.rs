@@ -75,7 +75,9 @@ impl<D: Disk> Engine<D> {
             State::new(group, &self.shared.options.shard),
         );
         let mut stored = self.write_start(shard, start, state);
-        (stored.state).start_following(&self.shared.journal, (shard, &Offsets::default()));
+        stored
+            .state
+            .start_following(&self.shared.journal, (shard, &Offsets::default()));
         self.add(stored, placement.founders.first() == Some(&me))
     }
 
@@ -86,11 +88,10 @@ impl<D: Disk> Engine<D> {
 
     fn write(&self, shard: ShardId, record: &Record) -> u64 {
         let encode = |out: &mut Vec<u8>| record.encode(out);
-        (self
-            .shared
+        self.shared
             .journal
-            .append(shard, Class::Topology, 0, encode))
-        .index
+            .append(shard, Class::Topology, 0, encode)
+            .index
     }
 
     pub(super) fn add(&mut self, stored: Stored, is_candidate: bool) -> Result<(), String> {
@@ -134,7 +135,10 @@ impl<D: Disk> Engine<D> {
         }
         let claims = self.claims();
         let may_have_replica = |node: &NodeId| {
-            let mut others = (self.placements.keys()).filter(|group| **group != GroupId::CATALOG);
+            let mut others = self
+                .placements
+                .keys()
+                .filter(|group| **group != GroupId::CATALOG);
             others.any(|group| {
                 claims
                     .get(group)
@@ -142,7 +146,7 @@ impl<D: Disk> Engine<D> {
             })
         };
         let mut members = intended.clone();
-        (members.learners).extend(
+        members.learners.extend(
             catalog
                 .members
                 .all()
@@ -224,7 +228,8 @@ impl<D: Disk> Engine<D> {
     pub fn install_snapshot(&mut self, staged: Staged) -> Result<(), String> {
         let (group, shard, point) = (staged.group, staged.shard, staged.point);
         if let Some(replica) = self.replicas.get(&group) {
-            (replica.check_committed(point.index, point.term))
+            replica
+                .check_committed(point.index, point.term)
                 .map_err(|why| of_group(group, &why))?;
         }
         // The leader learns how far the log reaches from its commit index, so that must advance.

@@ -146,7 +146,8 @@ impl<D: Disk> Engine<D> {
         journal.step().map_err(|error| error.to_string())?;
         for group in groups {
             if let Some(mut checkpoint) = self.freeze(group) {
-                (checkpoint.install(&journal))
+                checkpoint
+                    .install(&journal)
                     .map_err(|error| format!("cannot write a checkpoint: {error}"))?;
                 self.checkpointed(&checkpoint);
             }

@@ -101,7 +101,10 @@ impl<D: Disk> Engine<D> {
             Some(claim) => !claim.members.contains(me) || claim.behind.contains(&me),
             None => now < since + CLAIMS_PATIENCE_TICKS,
         };
-        let own = (self.placements.iter()).filter(|(_, one)| one.members.contains(me));
+        let own = self
+            .placements
+            .iter()
+            .filter(|(_, one)| one.members.contains(me));
         let behind: Vec<_> = own.map(|(group, _)| *group).filter(is_behind).collect();
         self.start = if behind.is_empty() && has_catalog {
             Start::CaughtUp

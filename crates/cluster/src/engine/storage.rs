@@ -96,7 +96,9 @@ impl<D: Disk> Engine<D> {
     pub fn vacant_shards(&self) -> Vec<VacantShard> {
         let all = self.vacant.iter().map(|(shard, vacant)| VacantShard {
             shard: *shard,
-            tombstone: (vacant.tombstone).filter(|one| self.needs_tombstone(one.group)),
+            tombstone: vacant
+                .tombstone
+                .filter(|one| self.needs_tombstone(one.group)),
             is_released: vacant.is_released,
         });
         all.collect()
@@ -143,7 +145,9 @@ impl<D: Disk> Engine<D> {
     pub fn finish_read(&mut self, data: LogData) -> Result<(), String> {
         let (group, replica) = (data.group, self.replicas.get_mut(&data.group));
         if let Some(replica) = replica.filter(|one| one.shard() == data.shard) {
-            (replica.finish_read(data, &mut self.shared)).map_err(|why| of_group(group, &why))?;
+            replica
+                .finish_read(data, &mut self.shared)
+                .map_err(|why| of_group(group, &why))?;
             self.touch(group);
         }
         Ok(())
@@ -154,7 +158,9 @@ impl<D: Disk> Engine<D> {
     pub fn snapshot_source(&mut self, group: GroupId) -> Option<(ShardId, u64)> {
         let replica = self.replicas.get_mut(&group)?;
         replica.trim(&self.shared);
-        (replica.is_raft_leader()).then(|| (replica.shard(), replica.node.raft.term))
+        replica
+            .is_raft_leader()
+            .then(|| (replica.shard(), replica.node.raft.term))
     }
 
     /// Call it before each piece. It fails once the replica is removed or replaced, because that
@@ -162,7 +168,8 @@ impl<D: Disk> Engine<D> {
     pub fn check_snapshot_source(&self, group: GroupId, outgoing: &Outgoing) -> Result<(), String> {
         let replica = self.replicas.get(&group);
         let kept = replica.filter(|one| one.shard() == outgoing.shard);
-        (kept.map(drop)).ok_or_else(|| "this node no longer has the replica".to_owned())
+        kept.map(drop)
+            .ok_or_else(|| "this node no longer has the replica".to_owned())
     }
 
     /// Answers [`crate::Event::SnapshotWanted`], whether or not the snapshot was sent.

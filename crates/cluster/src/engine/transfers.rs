@@ -31,14 +31,19 @@ impl<D: Disk> Engine<D> {
     /// node cannot do that now.
     pub fn transfer(&mut self, group: GroupId, to: NodeId) -> bool {
         self.touch(group);
-        let replica = (self.replicas.get_mut(&group)).filter(|_| !self.shared.nodes.has_alarm(to));
+        let replica = self
+            .replicas
+            .get_mut(&group)
+            .filter(|_| !self.shared.nodes.has_alarm(to));
         replica.is_some_and(|replica| replica.plan_transfer(to, true, &mut self.shared))
     }
 
     /// Whether the planned successor can still take over, and is not draining.
     pub fn confirm_transfer(&mut self, leadership: &Leadership) -> bool {
         let successor = self.with_plan(leadership, |replica, shared| replica.successor(shared));
-        (successor.flatten()).is_some_and(|to| !self.shared.nodes.is_draining(to))
+        successor
+            .flatten()
+            .is_some_and(|to| !self.shared.nodes.is_draining(to))
     }
 
     /// Proposes all that was appended, and discards whatever is appended later. The leadership is

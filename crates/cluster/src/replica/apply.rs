@@ -44,10 +44,15 @@ impl<D: Disk> Replica<D> {
         {
             for _ in before..self.applied.point.index {
                 let bytes = lead.proposed.pop_front().map_or(0, |(_, bytes)| bytes);
-                (shared.signal.uncommitted_bytes).fetch_sub(bytes, Ordering::Relaxed);
+                shared
+                    .signal
+                    .uncommitted_bytes
+                    .fetch_sub(bytes, Ordering::Relaxed);
             }
             let leadership = Arc::clone(&lead.leadership);
-            (leadership.committed).store(self.applied.point.fact, Ordering::Release);
+            leadership
+                .committed
+                .store(self.applied.point.fact, Ordering::Release);
             shared.events.push(Event::Committed(leadership));
         }
         Ok(has_more)
@@ -56,7 +61,10 @@ impl<D: Disk> Replica<D> {
     fn advance_leader(&mut self, shared: &mut Shared<D>) {
         for (place, index) in (self.applied.point.index + 1..=self.committed).enumerate() {
             let log = self.node.store();
-            let counts = (self.lead.as_mut()).and_then(|lead| lead.proposed.get_mut(place));
+            let counts = self
+                .lead
+                .as_mut()
+                .and_then(|lead| lead.proposed.get_mut(place));
             let (Some((counts, _)), Some(slot)) = (counts, log.slots.get(index)) else {
                 return;
             };

@@ -23,7 +23,10 @@ pub(super) struct BulkFollowers(BTreeMap<NodeId, u64>);
 impl BulkFollowers {
     /// `matched` is the last index that the follower has acknowledged.
     pub(super) fn classify(&mut self, append: &Message, matched: u64, tick: u64) -> bool {
-        let sizes = (append.entries.iter()).map(|entry| entry.context.len() + entry.data.len());
+        let sizes = append
+            .entries
+            .iter()
+            .map(|entry| entry.context.len() + entry.data.len());
         if sizes.sum::<usize>() > SMALL_BYTES_MAX {
             self.0.insert(append.to, tick);
             return true;

@@ -122,8 +122,11 @@ impl<D: Disk> Replica<D> {
             return Err(ROLLED_BACK.to_owned());
         }
         let before = self.contradicts(append.index, append.log_term);
-        let mut known = (append.entries.iter()).take_while(|entry| entry.index <= committed);
-        let conflict = (before.then_some(append.index)).or_else(|| {
+        let mut known = append
+            .entries
+            .iter()
+            .take_while(|entry| entry.index <= committed);
+        let conflict = before.then_some(append.index).or_else(|| {
             Some(
                 known
                     .find(|entry| self.contradicts(entry.index, entry.term))?

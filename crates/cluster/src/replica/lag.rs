@@ -20,10 +20,10 @@ pub(super) struct Commits(VecDeque<(u64, u64)>);
 impl Commits {
     pub(super) fn note(&mut self, tick: u64, index_before: u64) {
         if self.0.back().is_none_or(|(last, _)| *last < tick) {
-            while (self
+            while self
                 .0
-                .pop_front_if(|(first, _)| *first + NEAR_TICKS <= tick))
-            .is_some()
+                .pop_front_if(|(first, _)| *first + NEAR_TICKS <= tick)
+                .is_some()
             {}
             self.0.push_back((tick, index_before));
         }
@@ -47,7 +47,9 @@ impl<D: Disk> Replica<D> {
         let commits = &self.commits.0;
         let has_older = || {
             let recent = commits.partition_point(|(tick, _)| tick + ticks <= shared.ticks);
-            (commits.get(recent)).is_some_and(|(_, before)| progress.matched >= *before)
+            commits
+                .get(recent)
+                .is_some_and(|(_, before)| progress.matched >= *before)
         };
         self.is_raft_leader()
             && shared.nodes.is_alive(node)

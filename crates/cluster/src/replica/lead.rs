@@ -101,7 +101,11 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(super) fn check_leadership(&mut self, shared: &mut Shared<D>) {
-        if (self.lead.as_ref()).is_some_and(|lead| !self.may_propose(lead.leadership.term)) {
+        if self
+            .lead
+            .as_ref()
+            .is_some_and(|lead| !self.may_propose(lead.leadership.term))
+        {
             self.demote(shared);
         }
     }
@@ -119,8 +123,12 @@ impl<D: Disk> Replica<D> {
         drop(buffer);
         let proposed: u64 = lead.proposed.iter().map(|(_, bytes)| bytes).sum();
         let signal = &shared.signal;
-        (signal.buffered_bytes).fetch_sub(buffered as u64, Ordering::Relaxed);
-        (signal.uncommitted_bytes).fetch_sub(buffered as u64 + proposed, Ordering::Relaxed);
+        signal
+            .buffered_bytes
+            .fetch_sub(buffered as u64, Ordering::Relaxed);
+        signal
+            .uncommitted_bytes
+            .fetch_sub(buffered as u64 + proposed, Ordering::Relaxed);
         shared.events.push(Event::Demoted(leadership));
         if self.state.is_none() {
             shared.events.push(Event::Reload(self.group));
@@ -146,7 +154,7 @@ impl<D: Disk> Replica<D> {
         seals: impl FnOnce(&Buffer) -> bool,
     ) -> bool {
         self.check_leadership(shared);
-        let Some(lead) = (self.lead.as_mut()).filter(|lead| !lead.leadership.is_over()) else {
+        let Some(lead) = self.lead.as_mut().filter(|lead| !lead.leadership.is_over()) else {
             return true;
         };
         let buffer = &lead.leadership.buffer;
@@ -160,7 +168,9 @@ impl<D: Disk> Replica<D> {
         if members.is_some() {
             buffer.seal(true);
         }
-        (lead.leadership.appended).store(buffer.appended(), Ordering::Release);
+        lead.leadership
+            .appended
+            .store(buffer.appended(), Ordering::Release);
         lead.cut_after = buffer.cut_after.take().or(lead.cut_after);
         let drafts = std::mem::take(&mut buffer.sealed);
         drop(buffer);
@@ -174,7 +184,10 @@ impl<D: Disk> Replica<D> {
                 members: members.take_if(|_| number == count).map(Box::new),
             };
             let bytes = draft.data.len() as u64;
-            (shared.signal.buffered_bytes).fetch_sub(bytes, Ordering::Relaxed);
+            shared
+                .signal
+                .buffered_bytes
+                .fetch_sub(bytes, Ordering::Relaxed);
             lead.proposed.push_back((draft.counts, bytes));
             raft_entry(&summary, draft.data.into())
         });
@@ -204,7 +217,7 @@ impl<D: Disk> Replica<D> {
                     .voters
                     .iter()
                     .all(|id| shared.nodes.has_room(*id));
-            (lead.leadership.has_room).store(has_room, Ordering::Relaxed);
+            lead.leadership.has_room.store(has_room, Ordering::Relaxed);
         }
     }
 

@@ -57,7 +57,10 @@ impl<D: Disk> Replica<D> {
     }
 
     fn is_approved(&self, intended: &Members, shared: &Shared<D>) -> bool {
-        let approved = (self.lead.as_ref()).and_then(|lead| lead.leadership.approved_voters());
+        let approved = self
+            .lead
+            .as_ref()
+            .and_then(|lead| lead.leadership.approved_voters());
         !shared.needs_approval
             || self.group == GroupId::CATALOG
             || approved.as_ref() == Some(&intended.voters)
@@ -83,7 +86,11 @@ impl<D: Disk> Replica<D> {
         if waiting.peek().is_some() {
             // With the entry that added it, no older claim can make it drop its replica.
             let has_change = |id| {
-                (self.node.raft.prs().get(id)).is_some_and(|one| one.matched >= self.changed_at)
+                self.node
+                    .raft
+                    .prs()
+                    .get(id)
+                    .is_some_and(|one| one.matched >= self.changed_at)
             };
             let node =
                 waiting.find(|node| self.has_caught_up(*node, shared) && has_change(*node))?;
@@ -112,11 +119,14 @@ impl<D: Disk> Replica<D> {
         shared.has_new_claims |= self.before_removal.take().is_some() && self.lead.is_some();
         for next in changes {
             if self.members.all().any(|node| !next.contains(node)) {
-                (self.before_removal).get_or_insert_with(|| self.members.clone());
+                self.before_removal
+                    .get_or_insert_with(|| self.members.clone());
             }
             self.changed_at = last;
             let change = difference(&self.members, &next);
-            (self.node.apply_conf_change(&change)).map_err(|error| error.to_string())?;
+            self.node
+                .apply_conf_change(&change)
+                .map_err(|error| error.to_string())?;
             self.members = next;
             shared.has_new_claims |= self.lead.is_some();
         }

@@ -35,7 +35,7 @@ impl<D: Disk> Replica<D> {
         let reads = self.node.mut_store().reads.get_mut();
         (reads.is_running, reads.loaded) = (false, data.entries);
         let slots = self.slots();
-        (data.failures).retain(|one| {
+        data.failures.retain(|one| {
             slots
                 .get(one.index)
                 .is_some_and(|at| at.record == one.record)

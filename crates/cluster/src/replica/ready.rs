@@ -38,7 +38,9 @@ impl<D: Disk> Replica<D> {
 
     /// Whether something that waited for the disk can go on.
     pub(crate) fn has_synced(&self) -> bool {
-        (self.unsynced.front()).is_some_and(|first| first.record <= self.marks.committed())
+        self.unsynced
+            .front()
+            .is_some_and(|first| first.record <= self.marks.committed())
     }
 
     pub(crate) fn receive(
@@ -133,12 +135,16 @@ impl<D: Disk> Replica<D> {
                 self.vote = self.current_vote();
                 shared.counters.elections += u64::from(self.vote.node == shared.nodes.me);
                 let encode = |out: &mut Vec<u8>| Record::Vote(self.vote).encode(out);
-                (shared.journal).append(self.shard(), Class::Topology, 0, encode);
+                shared
+                    .journal
+                    .append(self.shard(), Class::Topology, 0, encode);
             }
             let commit = self.node.raft.raft_log.committed;
             let saves_members = !ready.entries().is_empty() && self.members != self.saved_members;
             for entry in ready.take_entries() {
-                (self.node.mut_store()).append(entry, commit, shared.written)?;
+                self.node
+                    .mut_store()
+                    .append(entry, commit, shared.written)?;
             }
             if ready.must_sync() || !held.is_empty() {
                 self.unsynced.push_back(Unsynced {

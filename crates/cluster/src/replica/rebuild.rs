@@ -59,7 +59,9 @@ impl<D: Disk> Replica<D> {
             behind.filter(|id| shared.nodes.is_alive(*id) && !self.has_caught_up(*id, shared));
         let mut behind: Vec<_> = behind.collect();
         let (group, rebuilds) = (self.group, &mut self.rebuilds);
-        (rebuilds.dropping).take_if(|(_, until)| *until <= shared.ticks);
+        rebuilds
+            .dropping
+            .take_if(|(_, until)| *until <= shared.ticks);
         rebuilds.space_needed.retain(|id, _| behind.contains(id));
         behind.retain(|id| !shared.nodes.has_room(*id) && group != GroupId::CATALOG);
         rebuilds.full_ticks.retain(|id, _| behind.contains(id));

@@ -65,7 +65,10 @@ impl<D: Disk> Replica<D> {
         }
         let each = self.followers().map(|(id, progress)| {
             let least = u64::from(nodes.is_alive(id)) * LIVE_LOG_BYTES_MIN;
-            (progress.matched.max(beyond(limit.max(least)))).max(given_up(id))
+            progress
+                .matched
+                .max(beyond(limit.max(least)))
+                .max(given_up(id))
         });
         each.min().unwrap_or(u64::MAX)
     }
@@ -92,7 +95,9 @@ impl<D: Disk> Replica<D> {
         Cut {
             unneeded: self.trim(shared),
             shard: self.shard(),
-            freeze: (shared.journal).freeze_after(self.shard(), self.applied.record),
+            freeze: shared
+                .journal
+                .freeze_after(self.shard(), self.applied.record),
             start: Start {
                 group: self.group,
                 vote: self.vote,
@@ -118,12 +123,14 @@ impl<D: Disk> Replica<D> {
     /// That member has no replica.
     pub(crate) fn note_missing(&mut self, node: NodeId) {
         if !self.is_raft_leader() || !self.members.contains(node) {
-            (self.rebuilds.dropping).take_if(|(id, _)| *id == node);
+            self.rebuilds.dropping.take_if(|(id, _)| *id == node);
             return;
         }
         self.diverged.remove(&node);
         if self.members.voters.contains(&node) {
-            (self.snapshots.entry(node)).or_insert(Some(SNAPSHOT_PAUSE_TICKS));
+            self.snapshots
+                .entry(node)
+                .or_insert(Some(SNAPSHOT_PAUSE_TICKS));
         }
         self.node.store().snapshots_wanted.borrow_mut().push(node);
     }
@@ -170,7 +177,8 @@ impl<D: Disk> Replica<D> {
 
     pub(super) fn count_snapshot_pauses(&mut self) {
         // A snapshot that is being sent keeps its records, even if the receiver is no member now.
-        (self.snapshots).retain(|id, pause| pause.is_none() || self.members.contains(*id));
+        self.snapshots
+            .retain(|id, pause| pause.is_none() || self.members.contains(*id));
         for ticks in self.snapshots.values_mut().flatten() {
             *ticks = ticks.saturating_sub(1);
         }

@@ -68,7 +68,9 @@ impl<D: Disk> Replica<D> {
         if !candidates.iter().any(|(id, _)| self.is_near(*id, shared)) {
             candidates = alarmed;
         }
-        let candidates = (candidates.into_iter()).filter(|(id, _)| self.has_caught_up(*id, shared));
+        let candidates = candidates
+            .into_iter()
+            .filter(|(id, _)| self.has_caught_up(*id, shared));
         let spread = |id: NodeId| (id ^ self.group.0).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let best = candidates.max_by_key(|(id, progress)| {
             let is_upgraded = !shared.nodes.outdated.contains(id);
@@ -108,7 +110,9 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(crate) fn is_planned(&self) -> bool {
-        (self.lead.as_ref()).is_some_and(|lead| lead.successor.is_some())
+        self.lead
+            .as_ref()
+            .is_some_and(|lead| lead.successor.is_some())
     }
 
     /// The planned successor, unless it is lost or has fallen far behind.

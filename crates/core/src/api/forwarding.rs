@@ -73,7 +73,9 @@ pub fn is_transient(tag: &[u8]) -> bool {
 #[doc(hidden)]
 pub fn is_link_name(name: &[u8]) -> bool {
     const BYTES_MAX: usize = 253;
-    let rest = (name.strip_prefix(b"shovel-")).or_else(|| name.strip_prefix(b"federation-"));
+    let rest = name
+        .strip_prefix(b"shovel-")
+        .or_else(|| name.strip_prefix(b"federation-"));
     let parts = rest.and_then(<[u8]>::split_first_chunk::<8>);
     parts.is_some_and(|(id, rest)| id.iter().all(u8::is_ascii_hexdigit) && rest.starts_with(b": "))
         && name.len() <= BYTES_MAX

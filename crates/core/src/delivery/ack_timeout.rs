@@ -56,7 +56,9 @@ impl AckTimeout {
     /// Returns the time buckets as numbers, for the next leader.
     pub(crate) fn buckets(&self) -> Vec<[u64; 4]> {
         let slices = self.slices.iter();
-        (slices.map(|one| [one.first.0, one.since, one.until, one.unacked])).collect()
+        slices
+            .map(|one| [one.first.0, one.since, one.until, one.unacked])
+            .collect()
     }
 
     pub(crate) fn timeout_ms(&self) -> u64 {

@@ -264,7 +264,9 @@ impl Channel {
     #[inline]
     pub(crate) fn remaining_prefetch(&self) -> u64 {
         match self.prefetch_channel {
-            0 => (self.link.as_ref())
+            0 => self
+                .link
+                .as_ref()
                 .map_or(u64::MAX, |link| link.tag_max.saturating_sub(self.last_tag)),
             limit => limit.saturating_sub(self.consumer_unacked + self.reserved.len() as u64),
         }

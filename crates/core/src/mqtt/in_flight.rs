@@ -215,7 +215,9 @@ impl InFlightWindow {
         let mut round = (now..u16::MAX).chain(0..now);
         let by = round.find(|by| !busy.contains(&packet_id_for_sequence(from, *by)));
         let ends = self.shifts.iter().skip(1).map(|next| next.from);
-        (self.shifts.iter().zip(ends.chain([from])))
+        self.shifts
+            .iter()
+            .zip(ends.chain([from]))
             .filter(|(shift, end)| self.has_entry_in_range(&(shift.from..*end)))
             .map(|(shift, _)| *shift)
             .chain(by.map(|by| Shift { from, by }))

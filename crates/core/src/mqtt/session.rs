@@ -278,7 +278,10 @@ impl Session {
     pub(crate) fn is_subscription_denied(&self, filter: &[u8]) -> bool {
         let subscribed = self.subscriptions.get(filter);
         subscribed.is_some_and(|one| one.options.is_suspended())
-            || (self.rights.as_deref()).is_some_and(|rights| rights.refusal(filter).is_some())
+            || self
+                .rights
+                .as_deref()
+                .is_some_and(|rights| rights.refusal(filter).is_some())
     }
 
     /// For a topic that matches a subscription, whether it also passes the session's Redis

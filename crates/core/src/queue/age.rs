@@ -88,7 +88,8 @@ impl Queue {
         let (order, entries) = (self.order, self.index.len());
         let ready = self.index.oldest_ready(order).counter();
         let oldest = ready.into_iter().chain(self.index.oldest_unsettled(order));
-        (self.arrivals).trim(oldest.min().unwrap_or(u64::MAX), entries);
+        self.arrivals
+            .trim(oldest.min().unwrap_or(u64::MAX), entries);
         if entries <= SPARSE_ENTRIES_MAX
             && self.arrivals.bytes() > SPARSE_BYTES_MIN + entries * SPARSE_BYTES_PER_ENTRY
         {

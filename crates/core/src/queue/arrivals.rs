@@ -129,7 +129,9 @@ impl Arrivals {
     fn marks_around(&self, counter: u64) -> (Option<Mark>, Option<Mark>) {
         let all = self.all.as_deref().filter(|_| counter < self.last.counter);
         let blocks = all.into_iter().flat_map(|all| {
-            let behind = (all.blocks).partition_point(|block| block.first.counter <= counter);
+            let behind = all
+                .blocks
+                .partition_point(|block| block.first.counter <= counter);
             all.blocks.range(behind.saturating_sub(1)..)
         });
         let mut own = None;
@@ -151,7 +153,9 @@ impl Arrivals {
         self.all.take_if(|_| oldest >= self.last.counter);
         let Some(all) = &mut self.all else { return };
         let blocks = &mut Arc::make_mut(all).blocks;
-        while (blocks.get(1)).is_some_and(|next| next.first.counter <= oldest)
+        while blocks
+            .get(1)
+            .is_some_and(|next| next.first.counter <= oldest)
             || blocks.len() as u64 > BLOCKS_MIN + entries / ENTRIES_PER_BLOCK
         {
             blocks.pop_front();
@@ -248,8 +252,10 @@ impl Block {
     fn push(&mut self, seconds: u32, count: u64) {
         let needed = self.deltas.len() + DELTA_BYTES_MAX;
         // A power of two, so that the capacity never exceeds the size of a block.
-        (self.deltas).reserve_exact(needed.next_power_of_two() - self.deltas.len());
-        (self.deltas).put_varint(u64::from(seconds) << 1 | u64::from(count != 1));
+        self.deltas
+            .reserve_exact(needed.next_power_of_two() - self.deltas.len());
+        self.deltas
+            .put_varint(u64::from(seconds) << 1 | u64::from(count != 1));
         if count != 1 {
             self.deltas.put_varint(count);
         }

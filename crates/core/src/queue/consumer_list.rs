@@ -124,7 +124,10 @@ impl ConsumerList {
         if let Some(single) = self.rules.as_mut().and_then(|s| s.single.as_mut()) {
             single.remove(consumer);
         }
-        let Some(at) = (self.eligible.iter()).position(|recipient| recipient.consumer == consumer)
+        let Some(at) = self
+            .eligible
+            .iter()
+            .position(|recipient| recipient.consumer == consumer)
         else {
             return;
         };
@@ -249,7 +252,7 @@ impl DispatchRules {
     /// Counts a new consumer at the end of its priority level, and returns its position in the
     /// list.
     fn add_to_priority_level(&mut self, priority: i64) -> usize {
-        let at = (self.levels).partition_point(|rank| rank.priority > priority);
+        let at = self.levels.partition_point(|rank| rank.priority > priority);
         let before: usize = self.levels.iter().take(at).map(|rank| rank.count).sum();
         match self.levels.get_mut(at) {
             Some(rank) if rank.priority == priority => {
@@ -299,7 +302,7 @@ impl DispatchRules {
 
 impl SingleActiveConsumers {
     fn add_waiting_consumer(&mut self, candidate: ConsumerWithPriority) {
-        let position = (self.waiting).partition_point(|other| {
+        let position = self.waiting.partition_point(|other| {
             let (theirs, own) = (other.recipient.consumer, candidate.recipient.consumer);
             other.priority > candidate.priority
                 || other.priority == candidate.priority && theirs < own
@@ -308,8 +311,10 @@ impl SingleActiveConsumers {
     }
 
     fn remove(&mut self, consumer: ConsumerId) {
-        (self.active).take_if(|active| active.recipient.consumer == consumer);
-        (self.waiting).retain(|waiting| waiting.recipient.consumer != consumer);
+        self.active
+            .take_if(|active| active.recipient.consumer == consumer);
+        self.waiting
+            .retain(|waiting| waiting.recipient.consumer != consumer);
     }
 
     /// Returns the consumer that may receive entries now, if any.

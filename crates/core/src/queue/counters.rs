@@ -98,7 +98,8 @@ impl QueueCounters {
 impl Queue {
     /// Returns the queue's counts of deliveries and acknowledgements.
     pub(crate) fn delivery_and_ack_counts(&self) -> Consumed {
-        (self.delivery_counters).counts_by_kind(self.counters.delivered, self.counters.acknowledged)
+        self.delivery_counters
+            .counts_by_kind(self.counters.delivered, self.counters.acknowledged)
     }
 
     /// Resets the counters after recovery, because an earlier process counted the replayed entries.

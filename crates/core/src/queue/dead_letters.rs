@@ -54,7 +54,10 @@ impl PendingDeadLetters {
 
     /// Returns how many more messages may wait to be dead-lettered.
     pub(crate) fn remaining_capacity(&self) -> usize {
-        (self.overdue.remaining_capacity().min(Self::MAX)).saturating_sub(self.untried.len())
+        self.overdue
+            .remaining_capacity()
+            .min(Self::MAX)
+            .saturating_sub(self.untried.len())
     }
 
     /// Whether no dead letter can be added until a target queue accepts one that it refused
@@ -209,7 +212,12 @@ impl PendingDeadLetters {
     pub(crate) fn entries_to_read_from_disk(&self, attempt: DeadLetterAttempt) -> Vec<Sequence> {
         match attempt.waits_for {
             Some(by) => self.sequences_of_refused(&self.overdue.entries_to_read_from_disk(by)),
-            None => (self.untried.iter().take(Self::MAX).map(|entry| entry.0)).collect(),
+            None => self
+                .untried
+                .iter()
+                .take(Self::MAX)
+                .map(|entry| entry.0)
+                .collect(),
         }
     }
 

@@ -34,7 +34,10 @@ impl Queue {
             || self.holds_delayed_messages()
             || self.pending_dead_letters.is_some()
             || self.index.has_delayed_retries()
-            || (self.role.session()).is_some_and(|session| session.due_at.is_some())
+            || self
+                .role
+                .session()
+                .is_some_and(|session| session.due_at.is_some())
     }
 
     /// Returns a lower bound on when the first ready entry expires.

@@ -142,7 +142,7 @@ impl Queue {
             exclusive_consumer: _,
             lag: _,
         } = self;
-        (role.session()).is_some_and(|session| {
+        role.session().is_some_and(|session| {
             session.is_idle() && session.subscriptions.iter().count() <= SUBSCRIPTIONS_MAX
         }) && index.len() == 0
             && !index.is_reading_from_disk()

@@ -323,7 +323,10 @@ impl QueueIndex {
     /// Returns the highest sequence among the ready entries, ignoring requeued ones.
     #[inline]
     fn last_ready_sequence(&self) -> Option<Sequence> {
-        let last = (self.packed_tail.last()).or_else(|| self.tail.back().map(LoadedItem::sequence));
+        let last = self
+            .packed_tail
+            .last()
+            .or_else(|| self.tail.back().map(LoadedItem::sequence));
         last.or_else(|| self.pages.back().map(|page| page.last))
             .or_else(|| self.head.back().map(LoadedItem::sequence))
     }
@@ -501,7 +504,10 @@ impl QueueIndex {
         let head = self
             .head
             .partition_point(|loaded| loaded.sequence() <= after);
-        (self.head.iter().skip(head).map(|loaded| loaded.item))
+        self.head
+            .iter()
+            .skip(head)
+            .map(|loaded| loaded.item)
             .chain(pages.flat_map(|page| page.items(self.durable)))
             .chain(self.decoded_tail_items())
             .chain(self.tail.iter().map(|loaded| loaded.item))
@@ -529,7 +535,10 @@ impl QueueIndex {
     /// Iterates over the ready entries in delivery order.
     pub(crate) fn ready_items(&self) -> impl Iterator<Item = QueueItem> {
         let pages = self.pages.iter();
-        let mut front = (self.head.iter().map(|loaded| loaded.item))
+        let mut front = self
+            .head
+            .iter()
+            .map(|loaded| loaded.item)
             .chain(pages.flat_map(|page| page.items(self.durable)))
             .chain(self.decoded_tail_items())
             .chain(self.tail.iter().map(|loaded| loaded.item))
@@ -552,7 +561,8 @@ impl QueueIndex {
         self.ready_items()
             .chain(self.unsettled.iter().map(|loaded| loaded.item))
             .chain(
-                (self.delayed.iter())
+                self.delayed
+                    .iter()
                     .flat_map(|delayed| delayed.iter())
                     .map(|loaded| loaded.item),
             )
@@ -759,7 +769,8 @@ impl QueueIndex {
 
     /// Iterates over the entries, in any state, that are not compactly encoded.
     fn entries_held_in_memory(&self) -> impl Iterator<Item = &LoadedItem> {
-        (self.head.iter())
+        self.head
+            .iter()
             .chain(&self.tail)
             .chain(self.requeued.values())
             .chain(self.unsettled.iter())

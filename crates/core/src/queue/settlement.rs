@@ -76,7 +76,9 @@ impl Queue {
         settled: &mut SettleContext<'_>,
     ) -> u64 {
         let (mut done, durable) = match self.groups {
-            None => (self.index).settle_run((first, count), settled.releases, settled.pool),
+            None => self
+                .index
+                .settle_run((first, count), settled.releases, settled.pool),
             Some(_) => (0, false),
         };
         self.counters.acknowledged += done;

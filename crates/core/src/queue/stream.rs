@@ -66,16 +66,23 @@ impl Stream {
     /// stream's entries.
     pub(crate) fn into_checkpoint_changes(self) -> impl Iterator<Item = StreamChange> {
         let (first, last_entry) = (self.first, self.last_entry);
-        let publishers =
-            (self.publishers.into_iter()).map(|(name, last)| StreamChange::Publisher {
+        let publishers = self
+            .publishers
+            .into_iter()
+            .map(|(name, last)| StreamChange::Publisher {
                 name,
                 last: Some(last),
             });
-        let consumers = (self.consumers.into_iter()).map(|(name, offset)| StreamChange::Consumer {
-            name,
-            offset: Some(offset),
-        });
-        let owners = (self.owners.into_iter())
+        let consumers = self
+            .consumers
+            .into_iter()
+            .map(|(name, offset)| StreamChange::Consumer {
+                name,
+                offset: Some(offset),
+            });
+        let owners = self
+            .owners
+            .into_iter()
             .map(|(link, owner)| set_offset_owner_change(&link, Some(owner)));
         [StreamChange::Offsets { first, last_entry }]
             .into_iter()

@@ -98,7 +98,8 @@ impl QueueTable {
     }
 
     fn copy_in<'a>(&self, slot: &'a DormantSlot) -> &'a Queue {
-        (slot.copy).get_or_init(|| Box::new(self.rebuild(&slot.session)))
+        slot.copy
+            .get_or_init(|| Box::new(self.rebuild(&slot.session)))
     }
 
     /// Makes a dormant session resident. Returns `None` if the slot has no such session.
@@ -107,7 +108,9 @@ impl QueueTable {
     fn wake(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
         let place = self.dormant.get_mut(index.position())?.as_deref_mut()?;
         let DormantSlot { session, copy } = place.take_if(|slot| slot.session.id == id)?;
-        let mut queue = (copy.into_inner()).unwrap_or_else(|| Box::new(self.rebuild(&session)));
+        let mut queue = copy
+            .into_inner()
+            .unwrap_or_else(|| Box::new(self.rebuild(&session)));
         if let Some(resident) = queue.role.session_mut() {
             // Like the box, the original list outlives the queue, so keep it rather than its copy.
             resident.subscriptions = session.subscriptions;
@@ -169,7 +172,9 @@ impl QueueTable {
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &QueueId> {
         let dormant = self.dormant_in_slots(0, usize::MAX);
-        (self.resident.keys()).chain(dormant.map(|session| &session.id))
+        self.resident
+            .keys()
+            .chain(dormant.map(|session| &session.id))
     }
 
     /// Iterates over all queues. This copies every dormant session; prefer
@@ -210,7 +215,10 @@ impl QueueTable {
         count: usize,
     ) -> impl Iterator<Item = &DormantSession> {
         let slots = self.dormant.get(from..).unwrap_or_default();
-        (slots.iter().take(count)).filter_map(|place| Some(&place.as_deref()?.as_ref()?.session))
+        slots
+            .iter()
+            .take(count)
+            .filter_map(|place| Some(&place.as_deref()?.as_ref()?.session))
     }
 
     /// See [`SlotMap::track_changes`].
@@ -233,7 +241,9 @@ impl QueueTable {
         let Some(Some(slot)) = self.dormant.get(at).and_then(Option::as_deref) else {
             return Some((at, queue));
         };
-        let queue = (slot.session).to_queue(self.page_entries, Arc::clone(&self.page_budget));
+        let queue = slot
+            .session
+            .to_queue(self.page_entries, Arc::clone(&self.page_budget));
         Some((at, Some(self.copied.insert(Box::new(queue)))))
     }
 

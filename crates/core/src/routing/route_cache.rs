@@ -111,7 +111,10 @@ impl RouteCacheSlot {
     fn has_key(&self, (exchange, routing_key): RouteCacheKey<'_>) -> bool {
         usize::from(self.exchange_bytes) == exchange.len()
             && usize::from(self.routing_key_bytes) == routing_key.len()
-            && (self.text.strip_prefix(exchange)).is_some_and(|rest| rest.starts_with(routing_key))
+            && self
+                .text
+                .strip_prefix(exchange)
+                .is_some_and(|rest| rest.starts_with(routing_key))
     }
 }
 
@@ -170,7 +173,11 @@ impl RouteCache {
             return;
         };
         let own = group.iter().position(|other| other.has_key(key));
-        let free = || (group.iter()).position(|other| other.generation != generation);
+        let free = || {
+            group
+                .iter()
+                .position(|other| other.generation != generation)
+        };
         let position = own.or_else(free).unwrap_or_else(|| {
             self.evictions += 1;
             self.evictions % GROUP_SLOTS

@@ -17,7 +17,11 @@ const TIMED_OUT_DELIVERIES_MAX: usize = 65_536;
 impl Shard {
     /// Cancels a bounded number of consumers whose acknowledgement timeout has passed.
     pub(super) fn time_out_consumers(&mut self, cx: &mut Context<'_>) {
-        let due = (self.clients.consumer_timers.iter()).take_while(|(at, _)| *at <= cx.now);
+        let due = self
+            .clients
+            .consumer_timers
+            .iter()
+            .take_while(|(at, _)| *at <= cx.now);
         let due: Vec<(u64, ConsumerId)> = due.take(EXPIRED_PER_CALL).copied().collect();
         let mut late: Vec<(ChannelKey, ConsumerId)> = Vec::new();
         for (at, id) in due {
@@ -56,8 +60,11 @@ impl Shard {
             recipient.is_some_and(|recipient| late.binary_search(&recipient).is_ok())
         };
         self.queues.counters.consumers_timed_out += late.len() as u64;
-        let can_notify =
-            (self.clients.connections.get(&key.connection)).is_some_and(|c| c.cancel_notify);
+        let can_notify = self
+            .clients
+            .connections
+            .get(&key.connection)
+            .is_some_and(|c| c.cancel_notify);
         let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
@@ -66,8 +73,11 @@ impl Shard {
             .filter(|held| is_late(held) || held.is_placeholder())
             .count();
         if !can_notify || void > TIMED_OUT_DELIVERIES_MAX {
-            let watch =
-                (self.clients.consumers.get(&first)).and_then(|late| late.ack_timeout.as_ref());
+            let watch = self
+                .clients
+                .consumers
+                .get(&first)
+                .and_then(|late| late.ack_timeout.as_ref());
             let refusal = Refusal::ConsumerTimeout {
                 channel: key.channel,
                 timeout: watch.map_or(0, |watch| watch.timeout_ms()),
@@ -106,7 +116,11 @@ impl Shard {
     /// Closes a bounded number of channels whose `basic.get` deliveries have timed out, since there
     /// is no consumer to cancel.
     pub(super) fn time_out_unacked_basic_gets(&mut self, cx: &mut Context<'_>) {
-        let due = (self.clients.channel_timers.iter()).take_while(|(at, _)| *at <= cx.now);
+        let due = self
+            .clients
+            .channel_timers
+            .iter()
+            .take_while(|(at, _)| *at <= cx.now);
         let due: Vec<(u64, ChannelKey)> = due.take(EXPIRED_PER_CALL).copied().collect();
         for (at, key) in due {
             self.clients.channel_timers.remove(&(at, key));

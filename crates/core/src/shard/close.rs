@@ -213,7 +213,9 @@ impl Clients {
     }
 
     pub(super) fn is_closed_by_broker(&self, connection: ConnectionId) -> bool {
-        (self.connections.get(&connection)).is_some_and(|connection| connection.is_interrupted)
+        self.connections
+            .get(&connection)
+            .is_some_and(|connection| connection.is_interrupted)
     }
 
     pub(super) fn open_connection(

@@ -81,7 +81,9 @@ impl Shard {
             return Ok(());
         };
         let asked = ConsumeArguments::parse(&name, &arguments, queue.type_name())?;
-        let reading = (queue.role.stream())
+        let reading = queue
+            .role
+            .stream()
             .map(|_| {
                 self.queues.check_stream_consumer(
                     &self.topology,
@@ -99,7 +101,11 @@ impl Shard {
         if queue.exclusive_consumer || (exclusive && is_refused) {
             return Err(Refusal::ExclusiveUse(name));
         }
-        let usual = (self.settings.rules.consumer_timeout_ms).filter(|_| reading.is_none());
+        let usual = self
+            .settings
+            .rules
+            .consumer_timeout_ms
+            .filter(|_| reading.is_none());
         let timeout = asked.timeout.or(queue.settings.consumer_timeout).or(usual);
         let timeout = timeout.filter(|timeout| *timeout > 0 && !no_ack);
         let consumer_id = ConsumerId(self.clients.next_consumer);
@@ -274,7 +280,12 @@ impl DeliverySettler<'_> {
                 continue;
             };
             channel.consumers.remove(&consumer.tag);
-            if (self.clients.connections.get(&key.connection)).is_some_and(|c| c.cancel_notify) {
+            if self
+                .clients
+                .connections
+                .get(&key.connection)
+                .is_some_and(|c| c.cancel_notify)
+            {
                 cancelled.push(consumer);
             }
         }

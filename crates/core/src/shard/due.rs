@@ -536,7 +536,9 @@ impl Queues {
         if route.atomic {
             return overdue.blocking_target_queues(sequence, targets);
         }
-        (targets.extract_if(.., |by| overdue.has_earlier_waiting_message(*by, sequence))).collect()
+        targets
+            .extract_if(.., |by| overdue.has_earlier_waiting_message(*by, sequence))
+            .collect()
     }
 
     /// Returns the queues that must still get the message. A queue that refused it and dead-letters

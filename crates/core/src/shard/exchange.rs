@@ -108,7 +108,12 @@ impl Shard {
         let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            if (self.queues.by_id.get(&id)).is_some_and(Queue::holds_delayed_messages) {
+            if self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(Queue::holds_delayed_messages)
+            {
                 // Leave disk reads to the timer: read requests are discarded during startup.
                 self.queues.reset_queue_timer(id);
                 continue;
@@ -143,7 +148,9 @@ impl Shard {
         } else if let Some(current) = self.topology.exchange(name.as_bytes()) {
             check_equivalent_exchange(current, declare)?;
         } else {
-            (self.settings.rules).check_exchange(&name, declare.kind.as_bytes())?;
+            self.settings
+                .rules
+                .check_exchange(&name, declare.kind.as_bytes())?;
             // An invalid declaration is reported before the limit.
             check_new_exchange(declare)?;
             self.check_room_for_exchange(&name)?;

@@ -17,7 +17,8 @@ impl QueueItem {
     /// allowed, so that a TTL of 0 reaches a waiting consumer, but a redelivery is not.
     #[inline]
     pub(crate) fn has_expired(&self, now: u64) -> bool {
-        (self.expires_at).is_some_and(|at| at < now || at == now && self.redelivered)
+        self.expires_at
+            .is_some_and(|at| at < now || at == now && self.redelivered)
     }
 }
 

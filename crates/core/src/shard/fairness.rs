@@ -184,7 +184,9 @@ impl Clients {
         key: ChannelKey,
         next_bytes: u64,
     ) -> bool {
-        let is_shared = (self.consumers_of_connection(key.connection)).any(|one| one.queue != id);
+        let is_shared = self
+            .consumers_of_connection(key.connection)
+            .any(|one| one.queue != id);
         if !is_shared || self.reservations.contains_key(&id) {
             return false;
         }
@@ -194,7 +196,10 @@ impl Clients {
         };
         let index = &queue.index;
         let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
-        let credit_bytes = (queues.content.disk_read_batch_bytes().min(ready_bytes))
+        let credit_bytes = queues
+            .content
+            .disk_read_batch_bytes()
+            .min(ready_bytes)
             .min(u64::try_from(connection.credit).unwrap_or(0))
             .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
         connection.spend_flow_credit(credit_bytes);

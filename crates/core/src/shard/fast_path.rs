@@ -396,7 +396,9 @@ impl Queues {
         // A message with a higher priority may overtake the messages that are being read from disk.
         let is_behind = had_ready && !queue.may_be_new_head(entry.sequence);
         if is_behind
-            && (entry.expires_at).is_none_or(|at| queue.timer_covers_expiry(now, at))
+            && entry
+                .expires_at
+                .is_none_or(|at| queue.timer_covers_expiry(now, at))
             && !queue.role.is_delay_or_retention_queue()
         {
             // No dispatch is needed: a consumer with capacity would already have emptied the queue.
@@ -438,6 +440,8 @@ fn sequence_for_route(queue: &Queue, route: &Route, now: u64) -> Sequence {
     if !route.has_priority && queue.order.uses_default_sequence() {
         return queue.default_sequence();
     }
-    let priority = (queue.order).effective_priority(route.priority, || route.has_priority);
+    let priority = queue
+        .order
+        .effective_priority(route.priority, || route.has_priority);
     queue.sequence_for_new_message(priority, now, 0)
 }

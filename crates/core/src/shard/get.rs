@@ -99,8 +99,11 @@ impl Shard {
         let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
-        let is_grouped =
-            (self.queues.by_id.get_by_slot(slot, id)).is_some_and(|queue| queue.groups.is_some());
+        let is_grouped = self
+            .queues
+            .by_id
+            .get_by_slot(slot, id)
+            .is_some_and(|queue| queue.groups.is_some());
         let which = if is_grouped {
             match self.find_entry_of_unassigned_group(cx, id, slot) {
                 MessageGroupSearchResult::Nothing => {
@@ -177,7 +180,10 @@ impl Shard {
             delivery_tag,
             redelivered: item.redelivered,
             message_count: u32::try_from(ready).unwrap_or(u32::MAX),
-            properties: (self.queues.by_id.get(&id))
+            properties: self
+                .queues
+                .by_id
+                .get(&id)
                 .and_then(|queue| properties_for_delivery(queue, &item, &message))
                 .map(Bytes::from),
             message,
@@ -270,7 +276,8 @@ impl Queues {
 impl Clients {
     #[cold]
     fn blocked_publish_bytes(&self, connection: ConnectionId) -> Option<u64> {
-        (self.parked.iter())
+        self.parked
+            .iter()
             .filter(|key| key.connection == connection)
             .filter_map(|key| self.channels.get(key)?.blocked.as_ref())
             .map(|parked| parked.queued_bytes)

@@ -262,7 +262,7 @@ impl Queues {
         };
         let recipient = match holder {
             Some(_) => self.choose_consumer_for_entry(clients, id, slot, holder),
-            None => (self.by_id.get_by_slot(slot, id)).and_then(|queue| {
+            None => self.by_id.get_by_slot(slot, id).and_then(|queue| {
                 Some(clients.consumer_lookup().find_available_consumer(queue)?.1)
             }),
         };
@@ -285,7 +285,9 @@ impl Queues {
             return Some(MessageGroupSearchResult::Nothing);
         };
         queue.index.reencode_excess_entries();
-        let entry = (queue.index.first_ready_in_range(range))
+        let entry = queue
+            .index
+            .first_ready_in_range(range)
             .and_then(|found| queue.index.ready_entry_with_message(found));
         let (Some((item, message, body)), Some(groups)) = (entry, &mut queue.groups) else {
             return Some(MessageGroupSearchResult::Nothing);
@@ -327,7 +329,9 @@ impl Queues {
             return Some(MessageGroupSearchResult::Nothing);
         };
         queue.index.reencode_excess_entries();
-        let entry = (queue.index.first_ready_in_range(range))
+        let entry = queue
+            .index
+            .first_ready_in_range(range)
             .and_then(|found| queue.index.ready_entry_with_message(found));
         let Some((item, message, body)) = entry else {
             groups.record_waiting_range_scan(group, None);

@@ -294,7 +294,9 @@ impl Shard {
             return Vec::new();
         };
         let mut targets = Targets::new();
-        let _routed = (self.topology).route(exchange.id, keys, properties, &mut targets);
+        let _routed = self
+            .topology
+            .route(exchange.id, keys, properties, &mut targets);
         let by_topic = self.router().mqtt_recipients(
             &targets,
             (keys, properties),
@@ -336,7 +338,10 @@ impl Shard {
     /// Returns the database collections that have a queue of messages waiting to be written.
     #[doc(hidden)]
     pub fn collections(&self) -> impl Iterator<Item = &CollectionName> {
-        (self.ingest.backlogs.values()).map(|backlog| &backlog.collection)
+        self.ingest
+            .backlogs
+            .values()
+            .map(|backlog| &backlog.collection)
     }
 
     /// Removes the messages up to `last` from an ingest queue, once they are written to the
@@ -397,7 +402,10 @@ impl AdmissionChecker<'_> {
         let is_full = queue.index.len() + behind >= rules.backlog_max;
         if !is_full && publish_rules::fits_on_disk(cx.log, true, bytes) {
             let is_by_topic = TopicNotes::read(held.message.notes()).is_some_and(|notes| {
-                (rules.topics.iter()).any(|filter| matches(filter, notes.topic))
+                rules
+                    .topics
+                    .iter()
+                    .any(|filter| matches(filter, notes.topic))
             });
             let receipt = Receipt {
                 received_at,

@@ -50,7 +50,9 @@ impl ObjectLimit {
 
     fn room(&self) -> u64 {
         let elsewhere = self.elsewhere.load(Ordering::Relaxed);
-        (self.limit.saturating_sub(self.here())).saturating_sub(elsewhere)
+        self.limit
+            .saturating_sub(self.here())
+            .saturating_sub(elsewhere)
     }
 
     /// Checks that there is room for `object` after `planned` others.
@@ -65,7 +67,8 @@ impl ObjectLimit {
     fn replace(&self, counted: &mut u64, count: usize) {
         let before = std::mem::replace(counted, count as u64);
         if before != *counted {
-            (self.here).fetch_add(counted.wrapping_sub(before), Ordering::Relaxed);
+            self.here
+                .fetch_add(counted.wrapping_sub(before), Ordering::Relaxed);
         }
     }
 }
@@ -81,7 +84,9 @@ pub(super) struct CountedObjects {
 impl CountedObjects {
     fn set(&mut self, queues: usize, exchanges: usize) {
         self.limits.queues.replace(&mut self.queues, queues);
-        (self.limits.exchanges).replace(&mut self.exchanges, exchanges);
+        self.limits
+            .exchanges
+            .replace(&mut self.exchanges, exchanges);
     }
 }
 
@@ -94,7 +99,7 @@ impl Drop for CountedObjects {
 impl Shard {
     /// Includes this shard in the counts. Only a shard that serves clients is counted.
     pub(super) fn start_counting_objects(&mut self) {
-        self.counted = (self.counted.take()).or_else(|| {
+        self.counted = self.counted.take().or_else(|| {
             Some(CountedObjects {
                 limits: self.settings.rules.object_limits.clone()?,
                 queues: 0,
@@ -119,7 +124,8 @@ impl Shard {
         planned: usize,
         queue: &Name,
     ) -> Result<(), Refusal> {
-        (self.terms).check_queue_limit(self.queue_count_for_limit() + planned, queue)?;
+        self.terms
+            .check_queue_limit(self.queue_count_for_limit() + planned, queue)?;
         self.count_objects().map_or(Ok(()), |limits| {
             limits.queues.check(planned, Object::Queue(queue.clone()))
         })
@@ -128,14 +134,19 @@ impl Shard {
     /// Checks that the cluster has room for `exchange`.
     pub(super) fn check_room_for_exchange(&mut self, exchange: &Name) -> Result<(), Refusal> {
         self.count_objects().map_or(Ok(()), |limits| {
-            (limits.exchanges).check(0, Object::Exchange(exchange.clone()))
+            limits
+                .exchanges
+                .check(0, Object::Exchange(exchange.clone()))
         })
     }
 
     /// Returns how many more queues the virtual host and the cluster allow; `None` is any number.
     pub(super) fn room_for_queues(&mut self) -> Option<u64> {
         let count = self.queue_count_for_limit() as u64;
-        let in_vhost = (self.terms.queues_max).map(|limit| limit.saturating_sub(count));
+        let in_vhost = self
+            .terms
+            .queues_max
+            .map(|limit| limit.saturating_sub(count));
         let in_cluster = self.count_objects().map(|limits| limits.queues.room());
         in_vhost.into_iter().chain(in_cluster).min()
     }

@@ -280,7 +280,8 @@ impl Shard {
                     name: queue.definition.name.clone(),
                     ready,
                     consumers: queue.consumers.count() as u64,
-                    dead_letter_route: (letters.as_deref())
+                    dead_letter_route: letters
+                        .as_deref()
                         .map(|to| (to.exchange.clone(), to.routing_key.clone())),
                     head: head.map(Box::new),
                 }
@@ -302,8 +303,9 @@ impl Shard {
         let is_by_key = matches!(exchange.kind, ExchangeKind::Direct | ExchangeKind::Topic);
         if let Some(key) = routing_key.filter(|_| is_by_key) {
             let keys = RoutingKeys::one(key.as_bytes());
-            let _routed =
-                (self.topology).route(exchange.id, &keys, &Properties::default(), scratch);
+            let _routed = self
+                .topology
+                .route(exchange.id, &keys, &Properties::default(), scratch);
             return scratch.queues().to_vec();
         }
         let bindings = self.topology.ranked_bindings_from(exchange.id);

@@ -112,7 +112,9 @@ impl Shard {
             return Ok((id, name));
         };
         if let Some(queue) = self.queues.by_id.get(&id) {
-            (self.settings.rules).relax_redeclaration(&queue.definition.arguments, &mut declare);
+            self.settings
+                .rules
+                .relax_redeclaration(&queue.definition.arguments, &mut declare);
             check_equivalent(queue, key, &declare)?;
         }
         Ok((id, name))

@@ -242,7 +242,9 @@ impl Queues {
             .delayed_retry
             .retry_delay_ms(failed, has_failed);
         // An annotation from an earlier requeue is in the past, because the entry waited for it.
-        let ready_at = (queue.annotations_of(sequence).and_then(delivery_time_ms))
+        let ready_at = queue
+            .annotations_of(sequence)
+            .and_then(delivery_time_ms)
             .filter(|at| *at > now)
             .or_else(|| delay.map(|delay| now.saturating_add(delay)));
         let returned = Returned {
@@ -315,7 +317,8 @@ fn with_delivery_count_headers(
     put("x-acquired-count", item.acquired);
     // A count that a client has written must not pass for the queue's.
     let has_count = || {
-        (Properties::of_stored(message.properties()).header_fields())
+        Properties::of_stored(message.properties())
+            .header_fields()
             .chain(annotations.into_iter().flat_map(Table::fields))
             .any(|(name, _)| name == b"x-delivery-count")
     };

@@ -324,9 +324,10 @@ impl Router<'_> {
             .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()))
             .with_extra_keys(DeadLetterMetadata::from_message(message).bcc_keys());
         let _routed = if delay > 0 {
-            (self.topology).route_delayed(exchange, &keys, properties, targets)
+            self.topology
+                .route_delayed(exchange, &keys, properties, targets)
         } else {
-            (self.topology).route(exchange, &keys, properties, targets)
+            self.topology.route(exchange, &keys, properties, targets)
         };
         let found = self.mqtt_recipients(targets, (&keys, properties), &mut TrieScratch::default());
         let message = if found.notes.is_empty() {

@@ -223,7 +223,9 @@ impl Router<'_> {
         let _routed =
             self.route_for_publisher(Some(from.connection), request, route.delay > 0, targets);
         let found = targets.queues().iter().chain(targets.stores());
-        (route.targets).extend(found.map(|queue| (*queue, SlotIndex::default())));
+        route
+            .targets
+            .extend(found.map(|queue| (*queue, SlotIndex::default())));
         route.stores = targets.stores().len();
         let grounds = targets.route_dependency();
         if targets.delays().is_empty() {
@@ -244,7 +246,9 @@ impl Router<'_> {
                 return RouteDependency::Chance;
             }
         }
-        (route.targets).extend(delays.iter().map(|queue| (*queue, SlotIndex::default())));
+        route
+            .targets
+            .extend(delays.iter().map(|queue| (*queue, SlotIndex::default())));
         // The result depends on `mandatory`, which is not part of a route, so it cannot be cached.
         RouteDependency::Chance
     }
@@ -266,7 +270,11 @@ impl Queues {
             };
             // Only the general path records the messages in a capture queue as unroutable.
             let captures = queue.has_length_limit()
-                && (queue.definition.name.as_bytes()).starts_with(CAPTURE_PREFIX.as_bytes());
+                && queue
+                    .definition
+                    .name
+                    .as_bytes()
+                    .starts_with(CAPTURE_PREFIX.as_bytes());
             known.allows_fast_path &= rules::allows_fast_path(*id, queue) && !captures;
             known.has_limit |= queue.has_length_limit();
             known.is_durable |= queue.is_durable();

@@ -100,8 +100,9 @@ impl DeliverySettler<'_> {
                     self.queues.counters.acknowledged += 1;
                 }
                 if let (Some(consumer), Some(queue)) = (&mut consumer, &mut queue)
-                    && let count @ 1.. =
-                        (channel.deliveries).take_run_after(&delivery, rest.as_slice())
+                    && let count @ 1.. = channel
+                        .deliveries
+                        .take_run_after(&delivery, rest.as_slice())
                     && let Some((run, others)) = rest.as_slice().split_at_checked(count)
                 {
                     rest = others.iter();

@@ -69,7 +69,7 @@ impl Shard {
         let Some(first) = first_sequence_within_max_age(queue, now) else {
             return false;
         };
-        let has_aged = (queue.index.head()).is_some_and(|item| item.sequence < first);
+        let has_aged = queue.index.head().is_some_and(|item| item.sequence < first);
         if has_aged {
             self.drop_entries_up_to(log, id, Sequence(first.0 - 1), Why::Expired);
         }

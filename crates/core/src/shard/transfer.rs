@@ -173,7 +173,9 @@ impl Shard {
             return 0;
         };
         // One pass finds all but the requeued entries, where each lookup would decode an index page.
-        let listed = (queue.index).ready_items_after(Sequence(first.0.saturating_sub(1)));
+        let listed = queue
+            .index
+            .ready_items_after(Sequence(first.0.saturating_sub(1)));
         let listed = listed.map(|item| item.sequence);
         let listed: Vec<_> = listed.take_while(|one| *one <= last).collect();
         sequences.retain(|one| {

@@ -162,7 +162,11 @@ impl Shard {
     #[doc(hidden)]
     pub fn view_queue_storage(&self, name: &[u8], may_be_paged: bool) -> Option<QueueStorage> {
         let queue = self.queues.by_id.get(&self.queue_id(name)?)?;
-        (queue.role.stream().is_none()).then(|| queue.index.storage(may_be_paged))
+        queue
+            .role
+            .stream()
+            .is_none()
+            .then(|| queue.index.storage(may_be_paged))
     }
 
     /// Whether the queue is empty while a consumer waits. Consumers with a negative priority do not

@@ -182,7 +182,10 @@ impl Decompression {
 /// (RFC 8878 §3.1.1.1).
 fn new_zstd_decoder(data: Bytes, size: usize) -> Option<Decoder> {
     const SINGLE_SEGMENT: u8 = 0x20;
-    let log = (size.checked_next_power_of_two()?.ilog2()).max(ZSTD_BLOCK_LOG);
+    let log = size
+        .checked_next_power_of_two()?
+        .ilog2()
+        .max(ZSTD_BLOCK_LOG);
     let (mut input, mut head) = (data.reader(), [0; 6]);
     input.read_exact(&mut head).ok()?;
     let [.., descriptor, window] = &mut head;

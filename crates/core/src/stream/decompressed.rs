@@ -91,8 +91,10 @@ impl DecompressionCache {
     #[inline]
     pub(crate) fn evict_unused_batches(&mut self) {
         if !self.batches.is_empty() {
-            (self.batches).retain(|cached| Arc::strong_count(&cached.interest) > 1);
-            (self.running).take_if(|(records, _)| Arc::strong_count(records) == 1);
+            self.batches
+                .retain(|cached| Arc::strong_count(&cached.interest) > 1);
+            self.running
+                .take_if(|(records, _)| Arc::strong_count(records) == 1);
         }
     }
 

@@ -130,8 +130,9 @@ impl Exchange {
         let index = BindingIndex::new(&definition);
         let store = Retention::of_exchange(&definition)
             .map(|_| QueueId::store_of(definition.id, StorePurpose::Retention));
-        let delays =
-            (definition.delays()).then(|| QueueId::store_of(definition.id, StorePurpose::Delay));
+        let delays = definition
+            .delays()
+            .then(|| QueueId::store_of(definition.id, StorePurpose::Delay));
         let mut exchange = Self {
             is_broker_only: only_broker_may_publish(&definition.name),
             definition,

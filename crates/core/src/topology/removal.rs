@@ -153,7 +153,9 @@ impl Topology {
     pub(super) fn is_binding_dead(&self, number: usize) -> bool {
         let is_gone = |point| self.nodes.get(point).is_some_and(|point| point.is_deleted);
         self.removal.dead_bindings > 0
-            && (self.bindings.get(number))
+            && self
+                .bindings
+                .get(number)
                 .is_some_and(|record| is_gone(record.source) || is_gone(record.target))
     }
 
@@ -220,7 +222,10 @@ impl Topology {
         };
         self.binding_slots.remove(&record.binding, number);
         self.arguments_bytes -= record.binding.arguments.as_bytes().len() as u64;
-        let target_is_gone = (self.nodes.get(record.target)).is_some_and(|point| point.is_deleted);
+        let target_is_gone = self
+            .nodes
+            .get(record.target)
+            .is_some_and(|point| point.is_deleted);
         if is_dead {
             self.removal.dead_bindings -= 1;
         } else {

@@ -259,7 +259,9 @@ impl SingleDestinationIndex {
                 let key = hash_of_message(on, keys, properties, scratch);
                 let there = |number| {
                     living.accepts_all()
-                        || (self.members.get(number))
+                        || self
+                            .members
+                            .get(number)
                             .is_some_and(|m| living.accepts_destination(m.end.node))
                 };
                 self.placement
@@ -307,7 +309,9 @@ impl SingleDestinationIndex {
             })
             };
         scratch.candidates.clear();
-        (scratch.candidates).extend(self.order.iter().copied().filter(is_candidate));
+        scratch
+            .candidates
+            .extend(self.order.iter().copied().filter(is_candidate));
         let position = scratch.rng.next_random_below(scratch.candidates.len());
         Some(self.members.get(*scratch.candidates.get(position)?)?.end)
     }

@@ -83,6 +83,8 @@ impl Topology {
     }
 
     fn source_of_each<'a>(&'a self, node: &'a TopologyNode) -> impl Iterator<Item = usize> {
-        (node.incoming.iter()).filter_map(|binding| Some(self.bindings.get(binding)?.source))
+        node.incoming
+            .iter()
+            .filter_map(|binding| Some(self.bindings.get(binding)?.source))
     }
 }

@@ -287,7 +287,7 @@ impl Topology {
             reached.stores.push(store);
         }
         if !self.taps.is_empty() {
-            (self.taps).collect_matching_ingest_queues(
+            self.taps.collect_matching_ingest_queues(
                 exchange,
                 keys,
                 &mut scratch.trie,

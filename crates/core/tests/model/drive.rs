@@ -227,7 +227,9 @@ impl Pair {
     fn set_policy(&mut self, policy: &Policy) -> Vec<Effect> {
         let (mut effects, world) = (Vec::new(), &mut self.world);
         let (now, policy) = (world.now, policies::definition(policy));
-        let done = (world.shard).set_policy(now, policy, &mut world.log, &mut effects);
+        let done = world
+            .shard
+            .set_policy(now, policy, &mut world.log, &mut effects);
         done.unwrap();
         world.shard.finish(&mut world.log);
         effects
@@ -521,7 +523,10 @@ impl Pair {
         if self.is_lost {
             return Ok(false);
         }
-        let left: BTreeMap<u8, Vec<String>> = (self.host().drained().into_iter())
+        let left: BTreeMap<u8, Vec<String>> = self
+            .host()
+            .drained()
+            .into_iter()
             .map(|queue| (queue, self.world.drain(&format!("q{queue}"))))
             .collect();
         if !self.hosts.iter().any(|host| host.is_left(&left)) {

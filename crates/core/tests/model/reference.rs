@@ -1023,7 +1023,8 @@ impl Host {
     /// Returns the sources of pending work.
     fn pending(&mut self) -> Vec<Source> {
         let queues = &self.queues;
-        (self.dying).retain(|queue| queues.get(queue).is_some_and(|of| !of.dying.is_empty()));
+        self.dying
+            .retain(|queue| queues.get(queue).is_some_and(|of| !of.dying.is_empty()));
         let dying = self.dying.iter().copied().map(Source::Queue);
         let refused = (!self.refused.is_empty()).then_some(Source::Refused);
         let due = self.due().into_iter().map(Source::Delay);

@@ -126,7 +126,9 @@ impl Sent {
             is_fast: false,
         };
         let mut effects = Vec::new();
-        (world.shard).publish_in_place(world.now, key(1, 1), &publish, &mut log, &mut effects);
+        world
+            .shard
+            .publish_in_place(world.now, key(1, 1), &publish, &mut log, &mut effects);
         let is_fast = log.is_fast;
         world.shard.finish(&mut world.log);
         world.shard.check_invariants();

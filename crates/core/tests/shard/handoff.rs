@@ -133,7 +133,9 @@ fn a_large_requeue_is_completed_before_the_move() {
         },
     };
     let mut effects = Vec::new();
-    (leader.shard).execute(leader.now, recover, &mut leader.log, &mut effects);
+    leader
+        .shard
+        .execute(leader.now, recover, &mut leader.log, &mut effects);
     assert!(effects.is_empty());
     let tagged = (4_201..).zip(&bodies);
     let expected: Vec<_> = tagged
@@ -260,7 +262,9 @@ fn a_parked_request_and_a_shovel_do_not_move() {
             channel: leader.key((3, 1)),
             request,
         };
-        (leader.shard).execute(leader.now, get, &mut leader.log, &mut Vec::new());
+        leader
+            .shard
+            .execute(leader.now, get, &mut leader.log, &mut Vec::new());
     }
     let ids = [1, 2, 3, 4].map(|connection| leader.id(connection));
     let expected = [

@@ -165,7 +165,9 @@ fn overfilled(dead_letters: bool, count: usize, max: i32) -> World {
         let channel = key(1, 1);
         let command = Command::Request { channel, request };
         let mut effects = Vec::new();
-        (world.shard).execute(world.now, command, &mut world.log, &mut effects);
+        world
+            .shard
+            .execute(world.now, command, &mut world.log, &mut effects);
     }
     let cancel = Request::Cancel {
         consumer_tag: crate::support::name("c"),
@@ -184,7 +186,9 @@ fn requeued_messages_over_the_limit_are_dropped_in_slices() {
     // Requeuing is also sliced, and nothing is dropped until it is complete.
     for back in [4096, 6144, 8192, 10_240] {
         assert_eq!(world.ready("work"), 200 + back);
-        (world.shard).expire(world.now, &mut world.log, &mut Vec::new());
+        world
+            .shard
+            .expire(world.now, &mut world.log, &mut Vec::new());
     }
     assert_eq!(world.ready("work"), 600);
     let late = world.take("work", true).map(|(_, letter)| letter.body);

@@ -225,7 +225,9 @@ impl Reference {
     /// Moves the consumer, and those skipped before it, to the end of their priority's round robin.
     fn rotate(&mut self, chosen: &Consumer) {
         let (priority, turn) = (chosen.priority, chosen.turn);
-        let mut passed: Vec<&mut Consumer> = (self.consumers.iter_mut())
+        let mut passed: Vec<&mut Consumer> = self
+            .consumers
+            .iter_mut()
             .filter(|one| one.priority == priority && one.turn <= turn)
             .collect();
         passed.sort_by_key(|one| one.turn);
@@ -260,7 +262,9 @@ impl Reference {
         let is_due = |held: &&Held| held.consumer.is_some() && held.since + timeout <= self.now;
         let due = self.held.iter().filter(is_due);
         // A consumer that was cancelled before leaves its deliveries with the channel.
-        let late: Vec<Consumer> = (self.consumers.iter())
+        let late: Vec<Consumer> = self
+            .consumers
+            .iter()
             .filter(|one| due.clone().any(|held| held.consumer == Some(one.age)))
             .cloned()
             .collect();

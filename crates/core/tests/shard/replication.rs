@@ -170,7 +170,9 @@ fn reached_by_local_random(nodes: [u64; 2]) -> BTreeSet<&'static str> {
     }
     for ((connection, node), queue) in (2..).zip(nodes).zip(queues) {
         world.connect(connection);
-        (world.shard).set_connection_node(ConnectionId(connection), node);
+        world
+            .shard
+            .set_connection_node(ConnectionId(connection), node);
         world.open(key(connection, 1));
         world.consume(key(connection, 1), queue, queue);
     }
@@ -181,7 +183,9 @@ fn reached_by_local_random(nodes: [u64; 2]) -> BTreeSet<&'static str> {
         world.execute(Command::ConnectionClosed { connection });
     }
     let reached = queues.into_iter();
-    (reached.filter(|queue| !world.drain(queue).is_empty())).collect()
+    reached
+        .filter(|queue| !world.drain(queue).is_empty())
+        .collect()
 }
 
 #[test]
@@ -261,7 +265,10 @@ fn a_replay_into_the_store_of_a_policy_reaches_a_follower() {
         definition: arguments(&[("retain-messages", Value::I32(5))]),
     };
     let (now, log) = (world.now, &mut world.log);
-    (world.shard.set_policy(now, policy, log, &mut Vec::new())).unwrap();
+    world
+        .shard
+        .set_policy(now, policy, log, &mut Vec::new())
+        .unwrap();
     world.tick(0);
     world.publish("kept", "", "old");
     let from = arguments(&[("x-replay-from", Value::LongString(b"first"))]);

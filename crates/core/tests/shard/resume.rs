@@ -51,7 +51,9 @@ fn leader_with(settings: ShardSettings) -> World {
 }
 
 fn register(world: &mut World, number: u64) {
-    let index = (world.shard).register_client(ConnectionId(number), client(number), &mut world.log);
+    let index = world
+        .shard
+        .register_client(ConnectionId(number), client(number), &mut world.log);
     assert!(index.is_some());
     world.shard.finish(&mut world.log);
 }
@@ -103,7 +105,10 @@ fn recorded(world: &World, number: u64, channel: u16) -> Option<ChannelProgress>
     shard.keep_transient_state();
     let pending = promote(shard, &mut world.log.clone(), world.now).pending_clients();
     let (_, progress) = pending.into_iter().find(|one| one.0 == client(number))?;
-    (progress.channels.into_iter()).find(|one| one.channel == channel)
+    progress
+        .channels
+        .into_iter()
+        .find(|one| one.channel == channel)
 }
 
 fn describe(world: &World, number: u64) -> ClientState {
@@ -132,7 +137,9 @@ fn resume(world: &mut World, number: u64, state: &ClientState, cancel_notify: bo
 
 fn abandon(world: &mut World, number: u64) -> Vec<menzil_core::Effect> {
     let mut effects = Vec::new();
-    (world.shard).abandon_client(world.now, client(number), &mut world.log, &mut effects);
+    world
+        .shard
+        .abandon_client(world.now, client(number), &mut world.log, &mut effects);
     world.shard.finish(&mut world.log);
     world.answered(effects)
 }

@@ -615,7 +615,9 @@ impl Reference {
         let world = &mut self.world;
         let mut effects = Vec::new();
         let from = ConnectionId(connection);
-        (world.shard).publish_topic(world.now, from, &publish, &mut world.log, &mut effects);
+        world
+            .shard
+            .publish_topic(world.now, from, &publish, &mut world.log, &mut effects);
         world.shard.finish(&mut world.log);
         world.shard.check_invariants();
         let effects = world.answered(effects);

@@ -100,7 +100,10 @@ impl Scene {
     fn read(&mut self, who: usize) -> bool {
         let client = who as u64 + 2;
         let (connection, bytes) = (ConnectionId(client), 1 << 20);
-        let effects = (self.clients.world).execute(Command::Drained { connection, bytes });
+        let effects = self
+            .clients
+            .world
+            .execute(Command::Drained { connection, bytes });
         let mut seen = lines(&effects);
         let next = self.members[who].unacknowledged.pop_front();
         if let Some((packet_id, body)) = &next {

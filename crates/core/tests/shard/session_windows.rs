@@ -80,7 +80,9 @@ fn in_a_cluster_a_copy_that_overtakes_waits_for_the_commit_of_its_message() {
     let (world, mut effects) = (&mut clients.world, Vec::new());
     world.shard.set_replicated();
     let publisher = ConnectionId(3);
-    (world.shard).publish_topic(world.now, publisher, &publish, &mut world.log, &mut effects);
+    world
+        .shard
+        .publish_topic(world.now, publisher, &publish, &mut world.log, &mut effects);
     let copies = effects.iter().filter_map(|effect| {
         let Effect::Session {
             after,

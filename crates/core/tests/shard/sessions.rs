@@ -247,7 +247,7 @@ impl Clients {
         let world = &mut self.world;
         let mut effects = Vec::new();
         let connection = ConnectionId(client);
-        (world.shard).publish_topic(
+        world.shard.publish_topic(
             world.now,
             connection,
             &publish,
@@ -1098,7 +1098,9 @@ fn a_qos_2_delivery_waits_for_its_record() {
     };
     let mut effects = Vec::new();
     let (now, from) = (world.now, ConnectionId(3));
-    (world.shard).publish_topic(now, from, &publish, &mut world.log, &mut effects);
+    world
+        .shard
+        .publish_topic(now, from, &publish, &mut world.log, &mut effects);
     let index = world.log.records.len() as u64;
     let waits = effects.iter().find_map(|effect| match effect {
         Effect::Session {

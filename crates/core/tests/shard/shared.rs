@@ -372,8 +372,11 @@ fn every_prefix_of_the_journal_has_each_message_once() {
         for client in [202, 203] {
             let seen = again.connect(client, lasting());
             bodies.extend(copies(&seen).into_iter().map(|(_, body)| body));
-            bodies
-                .extend((seen.iter().any(|line| line.contains("pubrel"))).then(|| "1".to_owned()));
+            bodies.extend(
+                seen.iter()
+                    .any(|line| line.contains("pubrel"))
+                    .then(|| "1".to_owned()),
+            );
         }
         bodies.sort();
         if kept >= published {

@@ -292,7 +292,8 @@ impl World {
                 request: Request::Publish(publish),
             } if publish.body.len() == 1 => {
                 let publish = publish.borrowed();
-                (self.shard).publish_in_place(now, channel, &publish, log, effects);
+                self.shard
+                    .publish_in_place(now, channel, &publish, log, effects);
             }
             other => self.shard.execute(now, other, log, effects),
         }

@@ -115,7 +115,10 @@ impl AmqpTarget {
     ) -> Result<Option<Endpoint>, Error> {
         let is_amqp = protocol == "amqp";
         let first = |list: String| list.split_whitespace().next().map(str::to_owned);
-        let url = (self.urls.first().cloned())
+        let url = self
+            .urls
+            .first()
+            .cloned()
             .or_else(|| {
                 variable("MENZIL_AMQP_URL")
                     .filter(|_| is_amqp)
@@ -145,7 +148,9 @@ impl AmqpTarget {
             endpoint.is_tls = plain != protocol || url.starts_with("https:");
             let name = format!("{plain}{}", if endpoint.is_tls { "/ssl" } else { "" });
             let all = listeners::addresses(&client.get(&["overview"])?, &name, client.host());
-            let found = (all.iter()).find_map(|one| one.strip_prefix(&host)?.strip_prefix(':'));
+            let found = all
+                .iter()
+                .find_map(|one| one.strip_prefix(&host)?.strip_prefix(':'));
             let found = found.ok_or_else(|| {
                 Exit::Unavailable.because(format!(
                     "{}: the server shows no {name} listener at {host}; log in with the monitoring \
@@ -188,7 +193,9 @@ impl AmqpTarget {
                 Err(error) => return Err(error),
             }
         }
-        (unreachable.filter(|_| urls.is_empty())).map_or(Ok(urls), Err)
+        unreachable
+            .filter(|_| urls.is_empty())
+            .map_or(Ok(urls), Err)
     }
 
     /// Imports through the control socket, if the flags select a local server and name no user.
@@ -248,7 +255,9 @@ impl AmqpTarget {
         let (user, password) = login.split_once(':').unwrap_or((login, "guest"));
         let (user, password) = (escaped_again(user), escaped_again(password));
         // The certificate is issued for the name that the user knows.
-        let query = (client.host().filter(|_| scheme == "amqps"))
+        let query = client
+            .host()
+            .filter(|_| scheme == "amqps")
             .map(|host| format!("?server_name_indication={}", host.trim_matches(['[', ']'])))
             .unwrap_or_default();
         let mut failure = None;
@@ -343,7 +352,8 @@ fn lists_connection(client: &Client, overview: &Value, name: &str) -> Result<boo
 /// The login of a URL, and what follows it.
 fn split_login(url: &str) -> (Option<&str>, &str) {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    (rest.rsplit_once('@')).map_or((None, rest), |(login, rest)| (Some(login), rest))
+    rest.rsplit_once('@')
+        .map_or((None, rest), |(login, rest)| (Some(login), rest))
 }
 
 fn escaped(text: &str) -> String {

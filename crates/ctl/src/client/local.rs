@@ -39,7 +39,9 @@ pub fn usual_folder() -> PathBuf {
         let failure = connect(&dir.join(SOCKET)).err();
         failure.is_none_or(|error| error.kind() == ErrorKind::PermissionDenied)
     };
-    (named_folder().ok().flatten())
+    named_folder()
+        .ok()
+        .flatten()
         .or_else(|| usual_folders().find(is_served))
         .unwrap_or_else(|| DEFAULT_FOLDER.into())
 }
@@ -51,7 +53,9 @@ pub(super) fn variable(name: &str) -> Option<String> {
 }
 
 fn path_variable(name: &str) -> Option<PathBuf> {
-    (env::var_os(name).filter(|value| !value.is_empty())).map(PathBuf::from)
+    env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(PathBuf::from)
 }
 
 /// The data directory that a variable names, whether or not its server is running.
@@ -107,7 +111,11 @@ pub(super) fn demo_folder() -> Result<Option<PathBuf>, Error> {
     let mut running: Vec<_> = entries
         .filter(|entry| entry.file_name().to_string_lossy().starts_with(DEMO_PREFIX))
         // Every user can create such a directory, or a link to one.
-        .filter(|entry| (entry.metadata()).is_ok_and(|one| one.is_dir() && one.uid() == user))
+        .filter(|entry| {
+            entry
+                .metadata()
+                .is_ok_and(|one| one.is_dir() && one.uid() == user)
+        })
         .map(|entry| entry.path().join("data"))
         .filter(|dir| connect(&dir.join(SOCKET)).is_ok())
         .collect();
@@ -124,7 +132,10 @@ pub(super) fn demo_folder() -> Result<Option<PathBuf>, Error> {
 
 fn mnesia_folder() -> Option<PathBuf> {
     let base = path_variable("RABBITMQ_MNESIA_BASE");
-    Some((base.or_else(|| path_variable("RABBITMQ_MNESIA_DIR")))?.join("menzil"))
+    Some(
+        base.or_else(|| path_variable("RABBITMQ_MNESIA_DIR"))?
+            .join("menzil"),
+    )
 }
 
 /// The directory of the socket to which `link` points, or which it is.

@@ -58,7 +58,9 @@ impl Target {
     /// `--key-file`, unless it is the key of `--cert-file`.
     #[doc(hidden)]
     pub fn other_key_file(&self) -> Option<&Path> {
-        (self.key_file.as_deref()).filter(|_| self.cert_file.is_none())
+        self.key_file
+            .as_deref()
+            .filter(|_| self.cert_file.is_none())
     }
 
     /// The server at a URL, which may contain a login and a path prefix.

@@ -145,7 +145,9 @@ impl Arguments {
             }
             Action::Export(arguments) => arguments.run(&server)?,
             Action::TakeOver => {
-                (server.client).put(&["collections", &server.vhost, "_owner"], &json!({}))?;
+                server
+                    .client
+                    .put(&["collections", &server.vhost, "_owner"], &json!({}))?;
             }
         }
         Ok(())

@@ -45,6 +45,8 @@ impl From<String> for Line {
 /// Without styles.
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        (self.0.iter()).try_for_each(|span| f.write_str(span.content()))
+        self.0
+            .iter()
+            .try_for_each(|span| f.write_str(span.content()))
     }
 }

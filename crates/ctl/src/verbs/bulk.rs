@@ -55,7 +55,9 @@ impl Selection {
         context.output.table(&["name", "messages", "result"], &rows);
         let done = change.done();
         match (chosen, failed) {
-            (0, _) => (context.output).important_remark("No queue that matches can be changed"),
+            (0, _) => context
+                .output
+                .important_remark("No queue that matches can be changed"),
             (_, 0) if self.yes => {}
             (_, 0) => {
                 return Err(Exit::Usage.because(format!(

@@ -93,7 +93,9 @@ fn move_leader(context: &Context, node: &str) -> Result<(), Error> {
             other => other.map(|answer| field(&answer, "moved") == true),
         }
     })?;
-    (is_moved.then_some(())).ok_or_else(|| Exit::Timeout.because("the leader has not moved yet"))
+    is_moved
+        .then_some(())
+        .ok_or_else(|| Exit::Timeout.because("the leader has not moved yet"))
 }
 
 /// The health check that answers an Erlang expression.

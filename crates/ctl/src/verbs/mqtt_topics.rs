@@ -150,8 +150,9 @@ impl Subscribe {
         let (mut left, mut dropped) = (self.count.unwrap_or(usize::MAX), 0);
         let target = ["mqtt", "subscriptions", context.vhost(), id, "get"];
         loop {
-            let is_over =
-                (self.duration).is_some_and(|seconds| began.elapsed().as_secs() >= seconds);
+            let is_over = self
+                .duration
+                .is_some_and(|seconds| began.elapsed().as_secs() >= seconds);
             let batch = context.client.post(&target, &json!({}))?;
             let total = field(&batch, "dropped").as_u64().unwrap_or(0);
             if total > dropped {

@@ -190,7 +190,9 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
             client.post(&["cluster", "rebalance", "leaders"], &request)
         }
         // RabbitMQ and release 0.1.0 have only the second route.
-        None => (client.post(&["cluster", "rebalance"], &json!({})).found()?)
+        None => client
+            .post(&["cluster", "rebalance"], &json!({}))
+            .found()?
             .map_or_else(|| client.post(&["rebalance", "queues"], &json!({})), Ok),
     };
     let mut step = Value::Null;
@@ -213,7 +215,9 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
         return Err(timed_out(&step, "run the command again to continue"));
     }
     let leaders = field(&step, "leaders").as_object().into_iter().flatten();
-    let rows: Vec<_> = (leaders.map(|(node, count)| vec![json!(node), count.clone()])).collect();
+    let rows: Vec<_> = leaders
+        .map(|(node, count)| vec![json!(node), count.clone()])
+        .collect();
     if !rows.is_empty() {
         output.table(&["node", "vhosts_led"], &rows);
     }

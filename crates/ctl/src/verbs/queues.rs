@@ -147,7 +147,9 @@ fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error>
     let (name, mut times) = (text(field(queue, "name")), Vec::new());
     for state in ["ready", "unacknowledged"] {
         let page = scan(context, &name, &format!("count=1&state={state}")).found()?;
-        let time = (page.as_ref()).and_then(|one| one.pointer("/messages/0/properties/timestamp"));
+        let time = page
+            .as_ref()
+            .and_then(|one| one.pointer("/messages/0/properties/timestamp"));
         times.extend(time.and_then(Value::as_u64));
     }
     if let Some(time) = times.into_iter().min() {
@@ -252,7 +254,8 @@ fn ring(context: &Context, name: &str) -> Result<(), Error> {
     }
     let buckets = weights.iter();
     let buckets = buckets.flat_map(|(queue, weight)| std::iter::repeat_n(queue, (*weight).into()));
-    let (lines, buckets): (Vec<_>, Vec<_>) = (buckets.enumerate())
+    let (lines, buckets): (Vec<_>, Vec<_>) = buckets
+        .enumerate()
         .map(|(at, queue)| {
             let line = format!("Ring index: {at}, queue: '{queue}'");
             (line, (at.to_string(), queue.as_str()))

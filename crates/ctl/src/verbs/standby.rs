@@ -61,7 +61,10 @@ fn promote(context: &Context) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner("Promoting the standby");
     let patient = client.folder().map(|dir| of_folder(dir, PROMOTION_TIMEOUT));
-    let answer = (patient.as_ref().unwrap_or(client)).post(&["standby", "promote"], &json!({}))?;
+    let answer = patient
+        .as_ref()
+        .unwrap_or(client)
+        .post(&["standby", "promote"], &json!({}))?;
     let until = text(field(&answer, "restored_until"));
     output.result(&answer, &[format!("Restored until: {until}")]);
     for one in items(field(&answer, "warnings")) {

@@ -255,7 +255,9 @@ impl Verb {
 }
 
 fn tracking(context: &Context, stream: &str, is_wanted: [bool; 2]) -> Result<(), Error> {
-    let all = (context.client).get(&["stream", context.vhost(), stream, "tracking"])?;
+    let all = context
+        .client
+        .get(&["stream", context.vhost(), stream, "tracking"])?;
     let mut rows = Vec::new();
     for (kind, _) in ["offset", "writer"]
         .into_iter()

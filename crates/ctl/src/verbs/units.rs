@@ -30,5 +30,7 @@ pub(super) fn parse_size(word: &str) -> Result<u64, &'static str> {
     let unit = word.trim_start_matches(|letter: char| letter.is_ascii_digit());
     let number = word.strip_suffix(unit).and_then(|one| one.parse().ok());
     let Unit(_, size) = parse_unit(unit.trim())?;
-    (number.and_then(|number| size.checked_mul(number))).ok_or("expected a size such as 20gb")
+    number
+        .and_then(|number| size.checked_mul(number))
+        .ok_or("expected a size such as 20gb")
 }

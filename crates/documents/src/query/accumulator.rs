@@ -113,9 +113,9 @@ impl Accumulator {
                 kept.as_ref().map_or(0, Value::bytes)
             }
             Self::Push(_, bytes) | Self::Set(_, bytes) => *bytes,
-            Self::Top(kept) | Self::Bottom(kept) => {
-                (kept.as_ref()).map_or(0, |kept| sort::bytes(&kept.0) + kept.1.bytes())
-            }
+            Self::Top(kept) | Self::Bottom(kept) => kept
+                .as_ref()
+                .map_or(0, |kept| sort::bytes(&kept.0) + kept.1.bytes()),
         }
     }
 

@@ -113,7 +113,9 @@ impl Group {
     /// `Some` if one document of each group decides the result: the first, or if true the last.
     pub(super) fn deciding_end(&self) -> Option<bool> {
         let all = |test: fn(&Accumulator) -> bool| {
-            (self.outputs.iter()).all(|it| test(&it.start) && !it.argument.can_fail())
+            self.outputs
+                .iter()
+                .all(|it| test(&it.start) && !it.argument.can_fail())
         };
         if all(|it| matches!(it, Accumulator::First(_))) {
             return Some(false);

@@ -103,14 +103,17 @@ impl Pattern {
 
 /// The literal text after an anchor at the start, and whether that is the whole pattern.
 fn prefix(pattern: &str) -> Option<(String, bool)> {
-    let anchored = (pattern.strip_prefix('^')).or_else(|| pattern.strip_prefix(r"\A"));
+    let anchored = pattern
+        .strip_prefix('^')
+        .or_else(|| pattern.strip_prefix(r"\A"));
     let mut rest = anchored.filter(|rest| !may_alternate(rest))?;
     let mut prefix = String::new();
     loop {
         let mut characters = rest.chars();
         let literal = match characters.next() {
             None => return Some((prefix, true)),
-            Some('\\') => (characters.next())
+            Some('\\') => characters
+                .next()
                 .filter(|it| it.is_ascii_punctuation() && !matches!(it, '<' | '>')),
             other => other.filter(|it| !".+*?()|[]{}^$".contains(*it)),
         };

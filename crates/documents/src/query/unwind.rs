@@ -45,7 +45,11 @@ impl Unwind {
 
     /// The memory that [`Unwind::apply`] keeps while later stages work on a copy.
     pub(super) fn held_bytes(&self, document: &Value) -> usize {
-        let found = (self.path.parts().iter()).try_fold(document, |value, part| value.get(part));
+        let found = self
+            .path
+            .parts()
+            .iter()
+            .try_fold(document, |value, part| value.get(part));
         match found.and_then(Value::as_array) {
             Some([_, ..]) => document.bytes(),
             Some([]) | None => 0,

@@ -199,7 +199,10 @@ impl<'a> Walk<'a> {
         offer: &mut Offer<'_>,
     ) -> Result<Option<Keys>, Error> {
         let all = Keys::Range(low.clone(), high.clone());
-        let value = (self.source.table).value_at(self.path, &all, self.descending, size - 1)?;
+        let value = self
+            .source
+            .table
+            .value_at(self.path, &all, self.descending, size - 1)?;
         let boundary = value.as_ref().and_then(keys::key_of).filter(|(key, _)| {
             (low.included || *key > low.key) && (high.included || *key < high.key)
         });
@@ -316,7 +319,10 @@ impl<'a> Source<'a> {
 
     /// Whether a path has an index with few arrays, and the filter does not list its values.
     fn can_follow(self, path: &Path) -> Result<bool, Error> {
-        if (self.lookup(path)).is_some_and(|it| matches!(it.keys, Keys::Points(_))) {
+        if self
+            .lookup(path)
+            .is_some_and(|it| matches!(it.keys, Keys::Points(_)))
+        {
             return Ok(false);
         }
         Ok(translate::column(path).is_some()

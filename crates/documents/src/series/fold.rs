@@ -164,7 +164,9 @@ impl Fold {
         let mut numbered = Vec::new();
         for (one, number) in series.into_iter().zip(numbers) {
             if let Some(number) = number {
-                (one.summaries.iter()).for_each(|summary| self.state.include_time(summary.time()));
+                one.summaries
+                    .iter()
+                    .for_each(|summary| self.state.include_time(summary.time()));
                 numbered.push((number, one.summaries));
             } else {
                 let count: i64 = one.summaries.iter().map(|summary| summary.count).sum();
@@ -205,7 +207,9 @@ fn replay(tables: &mut Tables<'_>, resolution: Resolution, rows: &[Rollup]) -> R
             None => rounds.push(vec![*row]),
         }
     }
-    (rounds.iter()).try_for_each(|rows| tables.add_rollups(resolution, rows))
+    rounds
+        .iter()
+        .try_for_each(|rows| tables.add_rollups(resolution, rows))
 }
 
 /// Adds a summary to that of its period, and returns whether it is the first. A replay keeps all

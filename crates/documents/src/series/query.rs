@@ -419,7 +419,7 @@ impl Reader<'_> {
         while after < last {
             self.check()?;
             let rows;
-            (rows, after) = (self.series).read(self.deadline, |tables| {
+            (rows, after) = self.series.read(self.deadline, |tables| {
                 tables.documents((after, last), 5000, topics.as_deref())
             })?;
             for (row, group) in rows

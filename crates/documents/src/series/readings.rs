@@ -27,8 +27,10 @@ pub(super) fn visit(
 ) -> i64 {
     let time_fields = state.time_fields(row.id);
     let (mut stated, mut found) = (None, None);
-    let plausible =
-        |leaf: Leaf<'_>| (leaf.time()).filter(|it| time::is_plausible(*it, row.received_at));
+    let plausible = |leaf: Leaf<'_>| {
+        leaf.time()
+            .filter(|it| time::is_plausible(*it, row.received_at))
+    };
     leaves::visit(&row.doc, buffer, &mut |path, leaf| {
         if path == "_time" {
             stated = plausible(leaf);

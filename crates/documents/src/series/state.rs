@@ -74,7 +74,9 @@ impl State {
 
     /// Takes the settings of another copy.
     pub(super) fn follow(&mut self, source: &Self) {
-        (self.details.time_fields).clone_from(&source.details.time_fields);
+        self.details
+            .time_fields
+            .clone_from(&source.details.time_fields);
         self.details.series_max = source.details.series_max;
         self.details.starts = source.details.starts;
         self.details.deleted_before = source.details.deleted_before;
@@ -83,7 +85,9 @@ impl State {
     pub(super) fn time_fields(&self, id: u64) -> &[String] {
         let all = &self.details.time_fields;
         let found = all.iter().rfind(|(after, _)| *after < id);
-        (found.or_else(|| all.first())).map_or(&[], |(_, fields)| fields)
+        found
+            .or_else(|| all.first())
+            .map_or(&[], |(_, fields)| fields)
     }
 
     pub(super) fn include_time(&mut self, time: i64) {

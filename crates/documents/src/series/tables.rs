@@ -140,7 +140,9 @@ impl<'a> Tables<'a> {
                 key(kind)
             ));
         }
-        (statements.iter()).try_for_each(|sql| self.db.execute(sql).map(drop))?;
+        statements
+            .iter()
+            .try_for_each(|sql| self.db.execute(sql).map(drop))?;
         self.db.mark_series()?;
         let select = format!("SELECT count(*), coalesce(max(series), 0) FROM {series}");
         self.db.select(&select, None, &mut |row| {
@@ -212,8 +214,11 @@ impl<'a> Tables<'a> {
                 found.push((key, (row.integer(3)?, reading(row, 0)?)));
                 Ok(())
             })?;
-        stored
-            .extend((found.iter()).map(|((topic, field), one)| ((&**topic, &**field), Some(*one))));
+        stored.extend(
+            found
+                .iter()
+                .map(|((topic, field), one)| ((&**topic, &**field), Some(*one))),
+        );
         let (mut numbers, mut changed, details) = (Vec::new(), HashMap::new(), &mut state.details);
         for entry in entries {
             let slot = stored.entry((entry.topic, entry.field)).or_default();
@@ -317,7 +322,11 @@ impl<'a> Tables<'a> {
         rows_max: u64,
     ) -> Result<u64, Error> {
         let (starts, mut deleted) = (state.details.starts, 0);
-        let all = (self.rollups.iter().zip(starts)).zip(&mut state.details.deleted_before);
+        let all = self
+            .rollups
+            .iter()
+            .zip(starts)
+            .zip(&mut state.details.deleted_before);
         for ((table, start), deleted_before) in all.filter(|((_, start), _)| *start > 0) {
             let expired = format!("FROM {table} WHERE time < {start}");
             let count = self.db.execute(&format!(
@@ -396,7 +405,7 @@ impl<'a> Tables<'a> {
 pub(super) fn first_id(tables: &mut Tables<'_>) -> Result<i64, Error> {
     let (table, mut first) = (tables.db.table(tables.name.as_str()), i64::MAX);
     let select = format!("SELECT id FROM {table} ORDER BY id LIMIT 1");
-    (tables.db).select(&select, None, &mut |row| {
+    tables.db.select(&select, None, &mut |row| {
         row.integer(0).map(|id| first = id)
     })?;
     Ok(first)

@@ -182,7 +182,9 @@ impl Series<'_> {
                         });
                 tables.replace_rollups(resolution, &rollups.collect::<Vec<_>>())?;
             }
-            (page.rows.iter()).for_each(|(_, _, summary)| state.include_time(summary.time()));
+            page.rows
+                .iter()
+                .for_each(|(_, _, summary)| state.include_time(summary.time()));
             if !page.rows.is_empty() {
                 state.replay_id = state.replay_id.max(page.last_id());
             }

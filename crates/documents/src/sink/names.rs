@@ -23,7 +23,9 @@ pub(super) fn of_vhost(vhost: &str) -> String {
     if vhost.len() <= PLAIN_BYTES_MAX && vhost.chars().all(is_plain) && !name.contains("__") {
         return name;
     }
-    let prefix: String = (vhost.chars().take(PREFIX_BYTES_MAX))
+    let prefix: String = vhost
+        .chars()
+        .take(PREFIX_BYTES_MAX)
         .map(|one| one.to_ascii_lowercase())
         .map(|one| if is_plain(one) { one } else { '_' })
         .collect();

@@ -255,7 +255,9 @@ impl Sink for Postgres {
         )?;
         if flow.is_break() {
             // The server still sends the remaining rows. Only closing stops a long result.
-            (lease.connection).take_if(|one| !one.becomes_idle(Duration::from_millis(50)));
+            lease
+                .connection
+                .take_if(|one| !one.becomes_idle(Duration::from_millis(50)));
         }
         Ok(())
     }

@@ -90,7 +90,9 @@ impl Store {
             if Arc::strong_count(&sink) > 2 {
                 // It waits for running queries, which must not delay other virtual hosts.
                 drop(sinks);
-                return (sink.as_sqlite()).map_or(Ok(()), |one| one.remove_if(is_unwanted));
+                return sink
+                    .as_sqlite()
+                    .map_or(Ok(()), |one| one.remove_if(is_unwanted));
             }
             sinks.remove(&vhost);
         }

@@ -112,7 +112,10 @@ impl Sqlite {
                 None => slot.insert(self.open_writer()?),
             };
             let result = writer.transaction(change)?;
-            match (self.inventory).update(&self.name, |entry| entry.commits = writer.commits) {
+            match self
+                .inventory
+                .update(&self.name, |entry| entry.commits = writer.commits)
+            {
                 // The first entry needs space, which only a deletion can make.
                 Err(error) if error == errors::full() => Ok(result),
                 listed => listed.map(|()| result),

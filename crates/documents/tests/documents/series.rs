@@ -138,7 +138,9 @@ fn each_reading_counts_once_while_earlier_documents_are_filled_in(store: &Store)
 #[test]
 fn series_that_change_while_they_are_copied_count_each_reading_once() {
     let (directories, name) = ([(); 2].map(|()| TempDir::new().unwrap()), name("c"));
-    let [source, copy] = (directories.each_ref()).map(|one| opened(&Store::sqlite(one.path())));
+    let [source, copy] = directories
+        .each_ref()
+        .map(|one| opened(&Store::sqlite(one.path())));
     let [own, other] = [&source, &copy].map(|sink| Series::new(sink.database().unwrap(), &name));
     let mut fleet = Fleet::new(2);
     own.configure(&settings()).unwrap();

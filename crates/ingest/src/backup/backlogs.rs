@@ -106,7 +106,9 @@ impl Backlogs {
         });
         if is_damaged {
             // The count is unknown, so the ids alone must decide which rows are later.
-            (self.all.values_mut()).for_each(|backlog| backlog.later.in_snapshot = u64::MAX);
+            self.all
+                .values_mut()
+                .for_each(|backlog| backlog.later.in_snapshot = u64::MAX);
         }
         read.map_err(io::Error::other)
     }
@@ -188,7 +190,11 @@ impl Backlogs {
                 }
             }
         } else if is_deletion(fact) {
-            for (_, backlog) in (self.all.iter_mut()).filter(|(id, _)| deletes(shard, fact, **id)) {
+            for (_, backlog) in self
+                .all
+                .iter_mut()
+                .filter(|(id, _)| deletes(shard, fact, **id))
+            {
                 backlog.later.deleted.get_or_insert(index);
             }
         }

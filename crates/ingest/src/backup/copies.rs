@@ -63,5 +63,7 @@ fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<Back
 fn stored(ingest: &Ingest, vhost: &Name, name: &CollectionName) -> io::Result<u64> {
     let (vhost, no_rows) = (text_of(vhost.as_bytes()), i64::MAX.cast_unsigned());
     let page = ingest.store.export(&vhost, name, no_rows);
-    Ok((page.map_err(io::Error::other)?).map_or(0, |(cursor, _)| cursor.sequence))
+    Ok(page
+        .map_err(io::Error::other)?
+        .map_or(0, |(cursor, _)| cursor.sequence))
 }

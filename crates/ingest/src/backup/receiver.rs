@@ -56,7 +56,8 @@ impl Receiver {
             file
         } else {
             create_directory(&self.directory)?;
-            (self.documents).insert(create(&self.directory.join(DOCUMENTS))?)
+            self.documents
+                .insert(create(&self.directory.join(DOCUMENTS))?)
         };
         let bytes = frame.encode()?;
         if let Frame::Indexes(_) | Frame::Rules(_) = frame {

@@ -74,7 +74,9 @@ pub fn move_file(from: &Path, to: &Path, vhost: &Name) -> io::Result<()> {
     let (source, directory) = (sqlite_directory(from).join(&name), sqlite_directory(to));
     let store = Store::sqlite_with_inventory(&directory).map_err(io::Error::other)?;
     if directory.join(&name).exists() {
-        (store.remove_file(&name, &|| true)).map_err(io::Error::other)?;
+        store
+            .remove_file(&name, &|| true)
+            .map_err(io::Error::other)?;
     }
     if !source.exists() {
         return Ok(());
@@ -278,7 +280,8 @@ impl<'a> Table<'a> {
     }
 
     fn commit(&mut self, cursor: Cursor) -> Result<(), Error> {
-        (self.sink).append(&self.name, &self.rows, self.cursor, cursor)?;
+        self.sink
+            .append(&self.name, &self.rows, self.cursor, cursor)?;
         self.rows.clear();
         (self.cursor, self.bytes) = (cursor, 0);
         Ok(())

@@ -108,8 +108,9 @@ impl Staging {
             "SELECT sequence, receipt, first_chunk, chunks, fact FROM messages \
              WHERE shard = ? AND queue = ? AND sequence > ? ORDER BY sequence",
         )?;
-        let mut select_chunk =
-            (self.0).prepare("SELECT record FROM chunks WHERE shard = ? AND position = ?")?;
+        let mut select_chunk = self
+            .0
+            .prepare("SELECT record FROM chunks WHERE shard = ? AND position = ?")?;
         let mut rows = select.query(params![shard.0, queue.number(), after])?;
         while let Some(row) = rows.next()? {
             let (sequence, receipt, first, count, fact): (u64, u64, u64, u64, Vec<u8>) =

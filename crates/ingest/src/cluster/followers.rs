@@ -117,7 +117,10 @@ impl Leader {
     pub(super) fn has_opened_all(&self) -> bool {
         let (generations, followers) = (self.generations(), self.followers.lock());
         generations.iter().all(|(name, generation)| {
-            (followers.opened.get(name)).is_some_and(|opened| opened.generation == *generation)
+            followers
+                .opened
+                .get(name)
+                .is_some_and(|opened| opened.generation == *generation)
                 || followers.impossible.contains(generation)
         })
     }

@@ -45,7 +45,9 @@ impl Leader {
         }
         for to in self.members().unwrap_or_default().all() {
             if !followers.reports.contains_key(&to) && self.needs_link(to) {
-                (followers.reports).insert(to, Err("it has not answered yet".to_owned()));
+                followers
+                    .reports
+                    .insert(to, Err("it has not answered yet".to_owned()));
                 let leader = Arc::clone(self);
                 spawn("ingest-link", move || Link::run(&leader, to));
             }
@@ -53,7 +55,8 @@ impl Leader {
     }
 
     fn needs_link(&self, to: NodeId) -> bool {
-        let is_other = (self.cluster())
+        let is_other = self
+            .cluster()
             .is_ok_and(|cluster| to != cluster.me() && cluster.view().alive.contains(&to));
         is_other && !self.is_over() && self.members().is_some_and(|all| all.contains(to))
     }
@@ -121,7 +124,9 @@ impl<'a> Link<'a> {
             }
             let is_idle = |all: &mut Followers| all.revision == revision && !all.is_closed;
             let mut followers = leader.followers.lock();
-            let waited = (leader.changed).wait_while_for(&mut followers, is_idle, CHECK_EVERY);
+            let waited = leader
+                .changed
+                .wait_while_for(&mut followers, is_idle, CHECK_EVERY);
             if waited.timed_out() {
                 break;
             }
@@ -141,7 +146,8 @@ impl<'a> Link<'a> {
             self.leader.sync()?;
             self.sent.remove(&copy.generation);
             self.theirs.retain(|one| one.name != copy.name);
-            (self.connection).states(&Request::Remove(copy.name, copy.generation))?;
+            self.connection
+                .states(&Request::Remove(copy.name, copy.generation))?;
         }
         Ok(())
     }
@@ -190,13 +196,16 @@ impl<'a> Link<'a> {
     }
 
     fn report(&self, report: Result<Vec<CopyState>, String>) {
-        (self.leader.followers.lock().reports).insert(self.to, report);
+        self.leader.followers.lock().reports.insert(self.to, report);
         self.leader.changed.notify_all();
         self.leader.approve_voters();
     }
 
     fn warn(&self, error: &Error) {
-        let name = (self.leader.cluster()).map(|cluster| node_name(cluster, self.to));
+        let name = self
+            .leader
+            .cluster()
+            .map(|cluster| node_name(cluster, self.to));
         log::warn(
             "cannot share collections with a cluster node; retrying",
             &[

@@ -91,7 +91,11 @@ impl Sender {
         let all = all
             .into_iter()
             .map(|(group, backlog, id)| (Generation { group, backlog }, id));
-        (leader.followers.lock().counted).insert(connection.to, all.collect());
+        leader
+            .followers
+            .lock()
+            .counted
+            .insert(connection.to, all.collect());
         Ok(())
     }
 
@@ -126,10 +130,16 @@ impl Sender {
             return Err(malformed());
         };
         if state.has_gap {
-            (self.transfers.entry(generation)).or_insert_with(|| Position::start(Some(&state)));
+            self.transfers
+                .entry(generation)
+                .or_insert_with(|| Position::start(Some(&state)));
         }
         let mut followers = leader.followers.lock();
-        (followers.counted.entry(connection.to).or_default()).insert(generation, state.counted_id);
+        followers
+            .counted
+            .entry(connection.to)
+            .or_default()
+            .insert(generation, state.counted_id);
         drop(followers);
         leader.approve_voters();
         Ok(has_more || state.has_gap)
@@ -190,8 +200,10 @@ impl Leader {
         let series = Series::new(&database, name);
         let own = series.state()?;
         let mut followers = self.followers.lock();
-        let all =
-            (followers.counted.iter()).filter_map(|(id, all)| Some((*all.get(&generation)?, *id)));
+        let all = followers
+            .counted
+            .iter()
+            .filter_map(|(id, all)| Some((*all.get(&generation)?, *id)));
         let needs = |(counted, _): &(u64, NodeId)| {
             own.as_ref()
                 .is_none_or(|own| own.has_gap && own.counted_id < *counted)
@@ -199,8 +211,10 @@ impl Leader {
         let Some((_, from)) = all.max().filter(needs) else {
             return Ok(());
         };
-        let earlier =
-            (followers.pulls.remove(&generation)).filter(|(id, _)| *id == from && own.is_some());
+        let earlier = followers
+            .pulls
+            .remove(&generation)
+            .filter(|(id, _)| *id == from && own.is_some());
         drop(followers);
         let mut next = Some(earlier.map_or_else(|| Position::start(own.as_ref()), |(_, at)| at));
         let mut connection = Connection::new(self, from);
@@ -212,7 +226,10 @@ impl Leader {
             series.put(&page)?;
             next = page.next;
             if let Some(position) = next.filter(|_| Instant::now() >= deadline) {
-                (self.followers.lock().pulls).insert(generation, (from, position));
+                self.followers
+                    .lock()
+                    .pulls
+                    .insert(generation, (from, position));
                 return Err(Error::Unavailable(
                     "copying the series from another node: not finished yet".to_owned(),
                 ));

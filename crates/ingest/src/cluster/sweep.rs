@@ -127,14 +127,20 @@ fn remove_listed(ingest: &Ingest, cluster: &Cluster) -> Result<bool, Error> {
     let catalog = node.catalog.read();
     let exists = |id: u64| catalog.groups.iter().any(|(_, group)| group.id == id);
     let view = cluster.view();
-    if (view.claims.keys()).any(|group| *group != GroupId::CATALOG && !exists(group.0)) {
+    if view
+        .claims
+        .keys()
+        .any(|group| *group != GroupId::CATALOG && !exists(group.0))
+    {
         // The deleted virtual host's leader could create its tables again.
         return Ok(false);
     }
     let marks = CommitMarks::Leader(leadership);
     for ([vhost], ()) in catalog.deleted_collections.iter() {
         let fence = fence(node, cluster, &marks);
-        (ingest.store).drop_vhost_fenced(&text_of(vhost.as_bytes()), fence)?;
+        ingest
+            .store
+            .drop_vhost_fenced(&text_of(vhost.as_bytes()), fence)?;
         let forgotten = changes::change(node, &Name::from("menzil"), |draft| {
             // After a change of leader, the entry may be that of a later deletion.
             Ok(!marks.is_over() && draft.catalog.deleted_collections.remove([vhost]))

@@ -93,7 +93,10 @@ impl<D: Disk> Journal<D> {
         let mut locations = write_lock(&self.locations);
         let mut ends: BTreeMap<u32, u64> = BTreeMap::new();
         ends.extend(checkpoints.iter().map(|(shard, index)| (shard.0, *index)));
-        for (shard, run) in (locations.file_entries()).flat_map(|entry| &entry.contents.runs) {
+        for (shard, run) in locations
+            .file_entries()
+            .flat_map(|entry| &entry.contents.runs)
+        {
             let end = ends.entry(shard.0).or_default();
             *end = run.last.max(*end);
         }
@@ -170,7 +173,7 @@ impl<D: Disk> Tail<'_, D> {
     pub fn bytes_behind(&self) -> u64 {
         let locations = read_lock(&self.journal.locations);
         let due = segments_from(&locations, self.mark.floor);
-        due.map(|entry| (entry.contents.end).saturating_sub(self.mark.start_in(entry)))
+        due.map(|entry| entry.contents.end.saturating_sub(self.mark.start_in(entry)))
             .sum()
     }
 
@@ -183,7 +186,10 @@ impl<D: Disk> Tail<'_, D> {
         let Some(entry) = due.min_by_key(|entry| entry.contents.first_number) else {
             return Ok(None);
         };
-        let mut mark = (self.mark.follow(entry, &locations)).ok_or(BackupError::Overtaken)?;
+        let mut mark = self
+            .mark
+            .follow(entry, &locations)
+            .ok_or(BackupError::Overtaken)?;
         let extent = Extent::of(entry, self.mark.start_in(entry), mark.floor);
         drop(locations);
         mark.checksum = self.checksum(&extent, mark.offset)?;
@@ -288,7 +294,9 @@ impl<D: Disk> Base<'_, D> {
             return None;
         };
         let locations = read_lock(&self.tail.journal.locations);
-        let entry = (locations.file_entry(id)).filter(|_| id != self.tail.mark.segment)?;
+        let entry = locations
+            .file_entry(id)
+            .filter(|_| id != self.tail.mark.segment)?;
         let bytes = sidecar::encode(id, extent.salt, &entry.contents);
         Some((FileName::Sidecar(id).to_string(), bytes))
     }
@@ -381,7 +389,9 @@ fn read_pages<'a, F: DiskFile>(
 ) -> io::Result<&'a [u8]> {
     let start = range.start - range.start % PAGE;
     let end = range.end.next_multiple_of(PAGE).min(extent.length);
-    let pages = (buffer.bytes_mut()).get_mut(..to_usize(end.saturating_sub(start)));
+    let pages = buffer
+        .bytes_mut()
+        .get_mut(..to_usize(end.saturating_sub(start)));
     let pages = pages.ok_or(io::ErrorKind::InvalidInput)?;
     extent.file.read_sectors_at(pages, start)?;
     let wanted = pages.get(to_usize(range.start - start)..to_usize(range.end - start));

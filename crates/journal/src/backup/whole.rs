@@ -54,7 +54,10 @@ pub fn restore_whole(
         link(first)?;
         checkpoint_file::write(target, copy, &[payload])?;
     }
-    let cold = (listing.cold.iter()).map(|one| (one, FileName::Cold(one.segment.id)));
+    let cold = listing
+        .cold
+        .iter()
+        .map(|one| (one, FileName::Cold(one.segment.id)));
     let sealed = listing.used.iter();
     let sealed = sealed.filter(|one| one.number <= end.batch && one.segment.id != end.segment);
     for (file, name) in cold.chain(sealed.map(|one| (one, FileName::Segment(one.segment.id)))) {

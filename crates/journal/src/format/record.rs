@@ -108,7 +108,8 @@ impl RecordHeader {
 /// Whether `record` starts with a header whose checksum is valid for this offset in the file.
 #[inline]
 pub(crate) fn has_valid_header_checksum(record: &[u8], offset: u64, salt: u64) -> bool {
-    (record.first_chunk::<HEADER>())
+    record
+        .first_chunk::<HEADER>()
         .is_some_and(|header| u32_at(header, HEADER_CRC) == Some(header_crc(header, offset, salt)))
 }
 

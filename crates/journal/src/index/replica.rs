@@ -17,7 +17,9 @@ impl<F> LocationIndex<F> {
     /// Whether any of these records of the shard must be kept for replication
     /// (`keep_records_from_index`).
     pub(crate) fn must_keep_records(&self, shard: ShardId, run: &ShardRecords) -> bool {
-        (self.kept_from.get(&shard)).is_some_and(|first| run.last >= *first)
+        self.kept_from
+            .get(&shard)
+            .is_some_and(|first| run.last >= *first)
     }
 
     pub(crate) fn has_shard_records(&self, shard: ShardId) -> bool {

@@ -209,7 +209,7 @@ pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
     // Add headroom, so that the reserve files are not recreated for each new segment while a
     // backlog grows.
     let made = wanted.saturating_add(expected / 2);
-    let made = (made.checked_next_multiple_of(PAGE)).unwrap_or(made);
+    let made = made.checked_next_multiple_of(PAGE).unwrap_or(made);
     let most = if trim { made } else { u64::MAX };
     for (_, reserve) in journal.checkpoint_reserve_files() {
         ensure_reserve_file(journal, reserve, wanted..=most, made)?;

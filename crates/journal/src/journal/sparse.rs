@@ -137,7 +137,9 @@ impl<D: Disk> Journal<D> {
     ) -> Vec<RecordReadRequest<D::File>> {
         let (mut guessed, mut missed) = (Vec::with_capacity(wanted.len()), Vec::new());
         for one in wanted {
-            match (self.offsets.take_cached_byte_range(&one.extent))
+            match self
+                .offsets
+                .take_cached_byte_range(&one.extent)
                 .or_else(|| one.extent.predict_record_byte_range())
             {
                 Some(bytes) => guessed.push((one, bytes)),

@@ -171,7 +171,8 @@ impl<D: Disk> Journal<D> {
         let mut writer = lock_mutex(&self.writer);
         self.check_not_failed()?;
         let mut commit = Commit::default();
-        (self.commit_batch(&mut writer, &mut commit)).map_err(|error| self.mark_failed(error))?;
+        self.commit_batch(&mut writer, &mut commit)
+            .map_err(|error| self.mark_failed(error))?;
         Ok((commit, writer.progress.is_some()))
     }
 
@@ -258,7 +259,7 @@ impl<D: Disk> Journal<D> {
             None => self.roll_segment(writer, 0)?,
         };
         loop {
-            (writer.builder).fill_from_buffer(
+            writer.builder.fill_from_buffer(
                 &read_lock(&self.in_flight),
                 &mut progress.cursor,
                 target,
@@ -348,7 +349,8 @@ impl<D: Disk> Journal<D> {
         *typical_bytes = (*typical_bytes * 7 + round_up_to_sector(builder.length)) / 8;
         let write_end = active.write_end_with_padding(next, *typical_bytes);
         let start = Instant::now();
-        (active.write_zeros_ahead(next, write_end))
+        active
+            .write_zeros_ahead(next, write_end)
             .and_then(|batch_end| {
                 let slices = builder.io_slices(&header, &in_flight, batch_end.saturating_sub(end));
                 file.write_sectors_at(&slices, target.offset)

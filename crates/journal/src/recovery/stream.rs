@@ -47,7 +47,9 @@ impl ReadWindow {
             self.memory = AlignedBuffer::new(length + to_usize(PAGE));
         }
         let bytes = self.memory.bytes_mut().get_mut(..length);
-        (from.segment.file).read_sectors_at(bytes.unwrap_or_default(), self.start)
+        from.segment
+            .file
+            .read_sectors_at(bytes.unwrap_or_default(), self.start)
     }
 
     /// The bytes from that offset in the segment to the end of the window.

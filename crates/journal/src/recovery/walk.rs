@@ -233,7 +233,9 @@ impl FullLogScan {
         {
             segment_file.read_into(&mut bytes).map_err(failed())?;
             let mut emit = |event: &ScanEvent| emit(event, event.payload(&bytes));
-            scan = (segment_file.scanner(&bytes)).scan_from(scan, next.is_none(), &mut emit);
+            scan = segment_file
+                .scanner(&bytes)
+                .scan_from(scan, next.is_none(), &mut emit);
         }
         outcome?;
         self.segments_read += 1;

@@ -156,7 +156,9 @@ fn a_deferred_record_is_committed_once_it_is_awaited() {
     let (journal, _) = directory.open();
     let is_due = || journal.wait_pending(Duration::ZERO);
     let append = || -> Position {
-        (journal.batch()).append_deferred(SHARD, Class::Message, 1, |bytes| bytes.push(1))
+        journal
+            .batch()
+            .append_deferred(SHARD, Class::Message, 1, |bytes| bytes.push(1))
     };
     let first = append();
     assert!(!is_due());

@@ -27,7 +27,9 @@ impl Address {
         let bracketed = host.strip_prefix('[').and_then(|one| one.strip_suffix(']'));
         let host = bracketed.unwrap_or(host);
         let is_allowed = |one: char| one.is_ascii_alphanumeric() || ".-_:%".contains(one);
-        let port = (port.parse::<u16>().ok())
+        let port = port
+            .parse::<u16>()
+            .ok()
             .filter(|port| *port > 0 && !host.is_empty() && host.chars().all(is_allowed))
             .ok_or("write HOST or HOST:PORT")?;
         let scheme = if is_tls { "mqtts" } else { "mqtt" };

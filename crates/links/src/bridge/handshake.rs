@@ -180,7 +180,9 @@ impl<'a> Handshake<'a> {
 
     /// Changes the next CONNECT as the answer demands. Returns whether to send it now.
     fn adapt(&mut self, answer: &ConnAck<'_>) -> bool {
-        let assigned = (answer.properties).bytes(PropertyId::AssignedClientIdentifier);
+        let assigned = answer
+            .properties
+            .bytes(PropertyId::AssignedClientIdentifier);
         let assigned = assigned.filter(|id| !id.is_empty() && *id != self.client_id());
         let reason = ReasonCode::new(answer.code);
         let is_id_unusable = assigned.is_some() || reason == Some(ReasonCode::ClientIdNotValid);

@@ -52,7 +52,9 @@ impl<'a> Local<'a> {
     pub(super) fn open(&mut self, receive_max: u16) -> Session {
         let bridge = self.bridge;
         let client_id = bridge.local_client_id.as_bytes();
-        let old = (self.shard).inspect(|shard| shard.view_subscriptions(client_id, usize::MAX));
+        let old = self
+            .shard
+            .inspect(|shard| shard.view_subscriptions(client_id, usize::MAX));
         let old = old.filter(|_| !bridge.is_locally_clean);
         self.is_new |= old.is_none();
         let mut old: Vec<Bytes> = old.into_iter().flatten().map(|one| one.filter).collect();

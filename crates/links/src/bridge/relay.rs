@@ -142,11 +142,17 @@ impl<'a, 'b> Relay<'a, 'b> {
         if self.is_stopping {
             return Ok(None);
         }
-        if (self.retained_at.take_if(|at| *at <= Instant::now())).is_some() {
+        if self
+            .retained_at
+            .take_if(|at| *at <= Instant::now())
+            .is_some()
+        {
             self.local.send_retained(&self.session);
         }
         let is_in_use = |packet_id| self.outgoing.uses(packet_id);
-        let retry_at = (self.subscriptions).subscribe(is_in_use, self.transport.output())?;
+        let retry_at = self
+            .subscriptions
+            .subscribe(is_in_use, self.transport.output())?;
         if !self.is_running && self.subscriptions.is_settled() {
             self.local.announce(&self.session, b"1");
             self.send_state(b"1")?;
@@ -323,10 +329,12 @@ impl<'a, 'b> Relay<'a, 'b> {
             {
                 // When the bridge stops, the others stay in the session.
                 Some(SessionOutput::Copy(copy)) if !self.is_stopping || copy.qos == 0 => {
-                    (self.outgoing).publish(&self.session, copy, self.transport.output());
+                    self.outgoing
+                        .publish(&self.session, copy, self.transport.output());
                 }
                 Some(SessionOutput::Release { packet_id, .. }) => {
-                    (self.outgoing).release(&self.session, packet_id, self.transport.output())?;
+                    self.outgoing
+                        .release(&self.session, packet_id, self.transport.output())?;
                 }
                 _ => {}
             }

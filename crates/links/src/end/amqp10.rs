@@ -194,8 +194,9 @@ impl Remote {
                 let mut attach =
                     Self::attach(consume.consumer_tag.as_bytes(), true, [&source, &[]]);
                 if let Some(Field::LongString(name)) = consume.arguments.find(ARGUMENT.as_bytes()) {
-                    attach =
-                        (attach.values(&[Value::Null; 3])).property(ARGUMENT, Value::String(name));
+                    attach = attach
+                        .values(&[Value::Null; 3])
+                        .property(ARGUMENT, Value::String(name));
                 }
                 attach.write(self.transport.output());
                 self.is_consuming = true;
@@ -216,7 +217,8 @@ impl Remote {
                 };
                 let id = |tag: u64| Value::U32(receiver.first_id.wrapping_add(serial(tag - 1)));
                 let fields = [Value::Bool(true), id(first), id(last), Value::Bool(true)];
-                (Performative::of(code::DISPOSITION, &fields).list(code::ACCEPTED, &[]))
+                Performative::of(code::DISPOSITION, &fields)
+                    .list(code::ACCEPTED, &[])
                     .write(self.transport.output());
                 if *multiple {
                     receiver.settled = last;
@@ -240,14 +242,19 @@ impl Remote {
         };
         let fields = [
             receiver.first_count.wrapping_add(serial(self.count)),
-            (receiver.prefetch).saturating_sub(serial(self.count - receiver.settled)),
+            receiver
+                .prefetch
+                .saturating_sub(serial(self.count - receiver.settled)),
         ];
-        (self.flow().values(&fields.map(Value::U32))).write(self.transport.output());
+        self.flow()
+            .values(&fields.map(Value::U32))
+            .write(self.transport.output());
     }
 
     /// No transfer waits, because there is [room](Remote::room).
     fn identify(&mut self, identify: &Identify) {
-        (self.flow().values(&[Value::U32(serial(self.count))]))
+        self.flow()
+            .values(&[Value::U32(serial(self.count))])
             .values(&[Value::Null; 4])
             .property(ARGUMENT, Value::Binary(&identify.encode()))
             .write(self.transport.output());

@@ -73,7 +73,8 @@ impl Local {
     }
 
     pub(super) fn is_stream(&self, queue: &Name) -> bool {
-        (self.shard).inspect(|shard| shard.stream_id(queue.as_bytes()).is_some())
+        self.shard
+            .inspect(|shard| shard.stream_id(queue.as_bytes()).is_some())
     }
 
     pub(super) async fn call(&mut self, request: Request) -> Result<u32, Fault> {

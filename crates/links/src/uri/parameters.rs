@@ -18,7 +18,8 @@ impl Uri {
                     .bytes()
                     .all(|one| one.is_ascii_alphanumeric() || b"_-.".contains(&one))
         };
-        let (name, value) = (parameter.split_once('='))
+        let (name, value) = parameter
+            .split_once('=')
             .filter(|(name, _)| is_name(name))
             .ok_or("write each parameter as NAME=VALUE, and & in a value as %26")?;
         let value = percent_decode_str(value)

@@ -162,7 +162,10 @@ impl Names {
         }
         let mut ids = Ids::default();
         ids.of(&fact);
-        let queues = (ids.queues.into_iter()).filter_map(|id| self.queue(shard, id, "is"));
+        let queues = ids
+            .queues
+            .into_iter()
+            .filter_map(|id| self.queue(shard, id, "is"));
         let exchanges = ids.exchanges.into_iter().filter_map(|id| {
             let name = self.exchanges.get(&(shard, id))?;
             Some(format!("exchange {id} is {}", quoted(name.as_bytes())))

@@ -75,7 +75,8 @@ impl Needed {
             if let Fact::Catalogued { section, key, .. } = fact
                 && section.as_bytes() == b"group"
             {
-                (self.elsewhere).extend(key.into_iter().filter(|name| !here.contains(name)));
+                self.elsewhere
+                    .extend(key.into_iter().filter(|name| !here.contains(name)));
             }
         }
         Ok(())
@@ -93,7 +94,9 @@ impl Needed {
 
     /// The backlogs of the collections of each virtual host.
     pub(crate) fn backlogs(&self) -> impl Iterator<Item = (Name, Vec<BacklogView>)> {
-        (self.shards.values()).map(|shard| (shard.name().clone(), shard.backlogs()))
+        self.shards
+            .values()
+            .map(|shard| (shard.name().clone(), shard.backlogs()))
     }
 
     /// The names that sound records give to numbers.

@@ -182,7 +182,8 @@ fn is_loss(event: &Event) -> bool {
 }
 
 fn start_offset(text: &str) -> Result<FieldValue, &'static str> {
-    let is_age = (text.strip_suffix(['s', 'm', 'h', 'D', 'M', 'Y']))
+    let is_age = text
+        .strip_suffix(['s', 'm', 'h', 'D', 'M', 'Y'])
         .is_some_and(|count| count.parse::<u32>().is_ok_and(|count| count > 0));
     if is_age || matches!(text, "first" | "last" | "next") {
         return Ok(text.into());

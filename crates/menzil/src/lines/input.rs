@@ -202,7 +202,9 @@ impl Splitter {
             if bytes == 0 {
                 break;
             }
-            let ended = (buffer.strip_suffix(b"\r\n")).or_else(|| buffer.strip_suffix(&[end]));
+            let ended = buffer
+                .strip_suffix(b"\r\n")
+                .or_else(|| buffer.strip_suffix(&[end]));
             self.push(number, bytes, ended.unwrap_or(&buffer))?;
         }
         Ok(())

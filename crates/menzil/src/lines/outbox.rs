@@ -171,7 +171,10 @@ impl Writer<'_> {
         }
         let first_unread = self.run.report.borrow_mut().next_line.take();
         if first_unread > Some(1) {
-            (self.outbox.clear_last_number().await).map_err(|error| error.text)?;
+            self.outbox
+                .clear_last_number()
+                .await
+                .map_err(|error| error.text)?;
         }
         Ok(())
     }
@@ -203,7 +206,9 @@ impl Writer<'_> {
         let Some((result, added)) = result.zip(self.adding.take()) else {
             return Ok(());
         };
-        let row_ids = (result.map_err(|error| error.to_string())?).map_err(|error| error.text)?;
+        let row_ids = result
+            .map_err(|error| error.to_string())?
+            .map_err(|error| error.text)?;
         let totals = self.totals;
         if !row_ids.is_empty() {
             totals

@@ -104,7 +104,11 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             "text needs a destination: pass --queue, or --key with an optional --exchange",
         ));
     }
-    if (arguments.file.as_ref()).is_some_and(|path| path.to_string_lossy().contains("://")) {
+    if arguments
+        .file
+        .as_ref()
+        .is_some_and(|path| path.to_string_lossy().contains("://"))
+    {
         return Err(Failure::usage(
             "the input must be a file: pass a URL with --url",
         ));
@@ -158,7 +162,8 @@ fn open_input(arguments: &Arguments, urls: &[String], uses_socket: bool) -> Resu
     let exchange = arguments.queue.as_ref().map(|_| "");
     let decoder = Decoder {
         format: arguments.format,
-        exchange: (exchange.or(arguments.exchange.as_deref()))
+        exchange: exchange
+            .or(arguments.exchange.as_deref())
             .map(|name| if name == "amq.default" { "" } else { name }.into()),
         key: key.map(Into::into),
         skips_empty: arguments.skip_empty,
@@ -308,8 +313,12 @@ impl Run {
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
-    let seconds = (text.parse().ok()).and_then(|number| Duration::try_from_secs_f64(number).ok());
-    (seconds.or_else(|| humantime::parse_duration(text).ok()))
+    let seconds = text
+        .parse()
+        .ok()
+        .and_then(|number| Duration::try_from_secs_f64(number).ok());
+    seconds
+        .or_else(|| humantime::parse_duration(text).ok())
         .filter(|time| !time.is_zero())
         .ok_or("expected a time above zero, such as 90, 30s or 5m")
 }

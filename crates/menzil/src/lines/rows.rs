@@ -111,7 +111,11 @@ impl<'a> Rows<'a> {
 
     /// A row that an application added has no line number.
     fn fail(&self, row_id: i64, line: Option<u64>, reason: &str) {
-        let is_new = (self.totals.first_row.get()).is_some_and(|first| row_id >= first);
+        let is_new = self
+            .totals
+            .first_row
+            .get()
+            .is_some_and(|first| row_id >= first);
         let mut report = self.run.report.borrow_mut();
         match line {
             Some(line) if is_new => report.fail(line, reason),

@@ -101,7 +101,9 @@ fn swapped(byte: u8) -> u8 {
 #[inline(never)]
 fn with_sparkplug(text: &[u8], dot: &[u8], separator: u8, new_dot: &[u8]) -> Vec<u8> {
     let after_major = || {
-        let version = (text.strip_prefix(b"spAv")).or_else(|| text.strip_prefix(b"spBv"))?;
+        let version = text
+            .strip_prefix(b"spAv")
+            .or_else(|| text.strip_prefix(b"spBv"))?;
         let rest = after_digits(version)?;
         let minor = rest.strip_prefix(dot)?;
         (after_digits(minor)?.first() == Some(&separator))

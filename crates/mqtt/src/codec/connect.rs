@@ -45,7 +45,11 @@ pub struct Connect<'a> {
 impl Connect<'_> {
     /// Whether the client resends a refused publish.
     pub(crate) fn repeats_refused(&self) -> bool {
-        !self.version.is_5() || (self.properties.iter()).any(|one| one == Property::REPEATS_REFUSED)
+        !self.version.is_5()
+            || self
+                .properties
+                .iter()
+                .any(|one| one == Property::REPEATS_REFUSED)
     }
 }
 

@@ -123,12 +123,16 @@ impl KeptInput {
     /// Handles PUBACK or PUBREC. Answers are in order, so no earlier publish will get one.
     pub(super) fn on_publish_answered(&mut self, packet_id: u16, qos: u8, is_refusal: bool) {
         let wanted = (packet_id, qos);
-        if let Some(at) =
-            (self.unanswered.iter()).position(|one| (one.packet_id, one.qos) == wanted)
+        if let Some(at) = self
+            .unanswered
+            .iter()
+            .position(|one| (one.packet_id, one.qos) == wanted)
         {
             self.unanswered.drain(..=at);
-        } else if let Some(at) =
-            (self.publishes.iter()).position(|one| (one.packet_id, one.qos) == wanted)
+        } else if let Some(at) = self
+            .publishes
+            .iter()
+            .position(|one| (one.packet_id, one.qos) == wanted)
         {
             self.unanswered.clear();
             for _ in 0..=at {
@@ -210,7 +214,7 @@ impl KeptInput {
         in_flight.publishes = self.executed;
         in_flight.resent_publishes = self.publishes.len() as u64;
         in_flight.requests = self.requests_answered;
-        in_flight.repeated_requests = (self.requests_executed).saturating_sub(in_flight.requests);
+        in_flight.repeated_requests = self.requests_executed.saturating_sub(in_flight.requests);
         Ok(())
     }
 

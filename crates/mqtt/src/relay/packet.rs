@@ -38,7 +38,9 @@ impl<'a> RawPacket<'a> {
 
     /// The packet identifier of any packet that has one, except PUBLISH.
     pub(super) fn packet_id(&self) -> u16 {
-        (self.body.first_chunk()).map_or(0, |bytes| u16::from_be_bytes(*bytes))
+        self.body
+            .first_chunk()
+            .map_or(0, |bytes| u16::from_be_bytes(*bytes))
     }
 
     /// Whether a PUBREC has a reason code of failure.

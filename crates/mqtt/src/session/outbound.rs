@@ -541,7 +541,8 @@ impl Outbound {
     #[cold]
     fn withhold(&mut self, copy: &Copy<'_>) {
         self.credit += copy.credit_bytes();
-        (self.requests).extend(acknowledgement_of_withheld(copy.packet_id, copy.qos));
+        self.requests
+            .extend(acknowledgement_of_withheld(copy.packet_id, copy.qos));
     }
 
     #[inline]

@@ -33,12 +33,15 @@ impl Rate {
 
     /// Returns how long it takes to pay off the units taken so far.
     pub(super) fn debt_ns(&self, now_ms: u64) -> u64 {
-        (self.paid_off_ns).saturating_sub(now_ms.saturating_mul(MILLISECOND_NS))
+        self.paid_off_ns
+            .saturating_sub(now_ms.saturating_mul(MILLISECOND_NS))
     }
 
     /// Continues from another limiter's [`Rate::debt_ns`].
     pub(super) fn set_debt_ns(&mut self, now_ms: u64, debt_ns: u64) {
-        self.paid_off_ns = (now_ms.saturating_mul(MILLISECOND_NS)).saturating_add(debt_ns);
+        self.paid_off_ns = now_ms
+            .saturating_mul(MILLISECOND_NS)
+            .saturating_add(debt_ns);
     }
 
     fn cost_ns(&self, count: u64) -> u64 {

@@ -306,7 +306,8 @@ impl Broker {
             fetches: Vec::new(),
             ended: Vec::new(),
         };
-        (self.shard).execute(self.now, command, &mut self.log, &mut dispatcher);
+        self.shard
+            .execute(self.now, command, &mut self.log, &mut dispatcher);
         self.shard.finish(&mut self.log);
         let Dispatcher { fetches, ended, .. } = dispatcher;
         self.finish_effects(fetches, ended);
@@ -319,7 +320,7 @@ impl Broker {
             ended: Vec::new(),
         };
         let connection = ConnectionId(id);
-        (self.shard).publish_topic(
+        self.shard.publish_topic(
             self.now,
             connection,
             publish,

@@ -49,7 +49,11 @@ fn operate(
 ) -> Vec<String> {
     let packet_id = u16::from(choice % 8) + 1;
     let filter = [pick(&FILTERS, choice)];
-    let is_gone = (clients.broker.peers.get(peer)).is_none_or(|peer| peer.closed.is_some());
+    let is_gone = clients
+        .broker
+        .peers
+        .get(peer)
+        .is_none_or(|peer| peer.closed.is_some());
     match kind % 20 {
         0 => clients.broker.advance_clock(u64::from(choice) * 100),
         1 => clients.broker.commits = flags & 1 == 0,

@@ -130,13 +130,18 @@ impl Owner {
     /// The topic permission to bind with `#` to every exchange whose name a pattern matches.
     pub fn check_reads_all_topics(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
         let restricted: Vec<Name> = self.users.look(|all| {
-            let own = (all.catalog.topic_permissions).under(self.identity.name.as_bytes());
+            let own = all
+                .catalog
+                .topic_permissions
+                .under(self.identity.name.as_bytes());
             own.filter(|([_, other, _], _)| other.as_bytes() == vhost)
                 .map(|([.., exchange], _)| exchange.clone())
                 .collect()
         });
         let pattern = Pattern::stored(pattern);
-        (restricted.iter().map(Name::as_bytes))
+        restricted
+            .iter()
+            .map(Name::as_bytes)
             .filter(|exchange| pattern.is_match(exchange))
             .try_for_each(|exchange| self.check_binds(vhost, exchange, b"#"))
     }

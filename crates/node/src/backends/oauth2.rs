@@ -65,7 +65,10 @@ struct Header {
 
 impl OAuth2 {
     pub(super) fn new(settings: &Settings) -> Result<Self, String> {
-        let servers = (settings.oauth2.each()).map(|own| ResourceServer::new(settings, &own));
+        let servers = settings
+            .oauth2
+            .each()
+            .map(|own| ResourceServer::new(settings, &own));
         Ok(Self {
             servers: servers.collect::<Result<_, _>>()?,
         })
@@ -77,7 +80,8 @@ impl OAuth2 {
             return Ok(only);
         }
         let (claims, all) = (json(token.payload).unwrap_or_default(), self.servers.iter());
-        let mut found: Vec<_> = (all.clone())
+        let mut found: Vec<_> = all
+            .clone()
             .filter(|one| one.expectations.is_audience_of(&claims))
             .collect();
         if found.is_empty() {

@@ -146,7 +146,9 @@ impl Grant {
     fn decode(reader: &mut Reader<'_>) -> Option<Self> {
         let right = reader.short_string().ok()?;
         Some(Self {
-            right: (RIGHTS.into_iter()).find(|one| one.name().as_bytes() == right)?,
+            right: RIGHTS
+                .into_iter()
+                .find(|one| one.name().as_bytes() == right)?,
             vhost: Pattern::decode(reader)?,
             name: Pattern::decode(reader)?,
             key: Pattern::decode(reader)?,

@@ -145,7 +145,9 @@ impl Record {
     /// Adds a detail. A long value is shortened.
     pub fn add_detail(&mut self, name: &str, value: impl Into<Value>) {
         let mut value: Value = value.into();
-        let text = (value.as_str()).map_or_else(|| value.to_string(), str::to_owned);
+        let text = value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned);
         if text.len() > TEXT_BYTES_MAX {
             value = shortened(text).into();
         }

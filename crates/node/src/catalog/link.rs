@@ -62,7 +62,9 @@ impl Catalog {
     /// The users whose tags or permissions the pending changes may affect.
     pub(crate) fn users_with_changed_rights(&self) -> BTreeSet<&Name> {
         let topics = self.topic_permissions.changes();
-        (self.users.changes().map(|([user], _)| user))
+        self.users
+            .changes()
+            .map(|([user], _)| user)
             .chain(self.retired.changes().map(|([user], _)| user))
             .chain(self.permissions.changes().map(|([user, _], _)| user))
             .chain(topics.map(|([user, ..], _)| user))

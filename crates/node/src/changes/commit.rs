@@ -195,7 +195,9 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
 /// Notifies the shards and connections that the change affects.
 fn publish(node: &Node, changed: &Catalog) {
     if changed.cluster.changes().next().is_some() && changed.cluster_entry().feature_level >= 2 {
-        (node.shards.all()).for_each(|shard| shard.enable_quorum_priorities());
+        node.shards
+            .all()
+            .for_each(|shard| shard.enable_quorum_priorities());
         if changed.cluster_entry().feature_level >= 3 {
             node.shards
                 .all()

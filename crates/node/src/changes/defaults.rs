@@ -60,7 +60,10 @@ impl CatalogDraft<'_> {
                 ),
                 (Limits::QUEUES, limits.and_then(|one| one.max_queues)),
             ] {
-                (entry.limits.0).extend(limit.map(|limit| (name.to_owned(), limit)));
+                entry
+                    .limits
+                    .0
+                    .extend(limit.map(|limit| (name.to_owned(), limit)));
             }
         })?;
         for (name, user) in &settings.default_users {
@@ -107,7 +110,9 @@ pub fn check_defaults(settings: &Settings) -> Result<(), String> {
         super::draft::name_of(&key, name)?;
         super::check_new_name("default_users", name)?;
         compile(&key, &user.vhost_pattern)?;
-        (permission_of(user).check()).map_err(|why| format!("{key}.{why}"))?;
+        permission_of(user)
+            .check()
+            .map_err(|why| format!("{key}.{why}"))?;
     }
     first_policies(settings).map(drop)
 }
@@ -136,7 +141,10 @@ fn policy_of(name: &str, policy: &DefaultPolicy) -> Result<PolicyDefinition, Str
         name: name.as_bytes(),
         is_operator: true,
         pattern: Some(Value::LongString(policy.queue_pattern.as_bytes())),
-        apply_to: (policy.apply_to.as_ref()).map(|kind| Value::LongString(kind.as_bytes())),
+        apply_to: policy
+            .apply_to
+            .as_ref()
+            .map(|kind| Value::LongString(kind.as_bytes())),
         priority: None,
         definition: Some(Value::Table(keys.fields())),
     };

@@ -186,7 +186,10 @@ pub fn delete_vhost(node: &Node, by: &Actor, name: &str) -> Result<(), ChangeErr
     // A schema outlives its last collection, while a SQLite file does not.
     if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
         // The sink may be down, and a later virtual host of this name must not inherit documents.
-        (draft.catalog.deleted_collections).set([shard.name.clone()], ());
+        draft
+            .catalog
+            .deleted_collections
+            .set([shard.name.clone()], ());
         turn.commit(draft)?;
         draft = turn.draft();
     }

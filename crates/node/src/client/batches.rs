@@ -40,7 +40,10 @@ impl Client {
         })
         .await?;
         self.published += count;
-        (self.node.log.wait_for_turn(&self.shard.marks, &self.turn)).await;
+        self.node
+            .log
+            .wait_for_turn(&self.shard.marks, &self.turn)
+            .await;
         Ok(())
     }
 

@@ -157,7 +157,10 @@ impl Session {
 
     /// Completes when the session may publish again. It is cancel safe.
     pub async fn wait_for_turn(&self) {
-        (self.node.log.wait_for_turn(&self.shard.marks, &self.turn)).await;
+        self.node
+            .log
+            .wait_for_turn(&self.shard.marks, &self.turn)
+            .await;
     }
 
     /// Counts a message that is dropped because it is too large for the other broker.
@@ -168,7 +171,8 @@ impl Session {
     /// The reason why publishing is blocked, if it is.
     pub fn why_blocked(&self) -> Option<&'static str> {
         let node = &self.node;
-        (node.refuses_in_process().then_some(MAINTENANCE))
+        node.refuses_in_process()
+            .then_some(MAINTENANCE)
             .or_else(|| node.blocked_reason())
             .or_else(|| node.is_journal_behind().then_some("the disk is behind"))
     }

@@ -114,10 +114,12 @@ impl Inbox {
     /// is closed; no other thread steps then.
     pub(crate) fn begin_step(&self, until: Instant) -> Option<Step<'_>> {
         let mut state = self.state.lock();
-        (self.arrived).wait_while_until(&mut state, |state| !state.is_woken, until);
+        self.arrived
+            .wait_while_until(&mut state, |state| !state.is_woken, until);
         // This keeps other threads from delaying a tick with further steps.
         state.is_woken = true;
-        (self.arrived).wait_while(&mut state, |state| state.is_stepping);
+        self.arrived
+            .wait_while(&mut state, |state| state.is_stepping);
         (state.is_woken, state.is_stepping) = (false, true);
         (!state.is_closed).then(|| Step {
             inbox: self,

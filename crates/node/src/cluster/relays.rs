@@ -109,7 +109,11 @@ impl Relays {
     /// closed by that leader.
     pub fn close_of_user(&self, user: &[u8], reason: &str) {
         for client in self.clients.lock().values_mut() {
-            if (client.user.as_ref()).is_some_and(|name| name.as_bytes() == user) {
+            if client
+                .user
+                .as_ref()
+                .is_some_and(|name| name.as_bytes() == user)
+            {
                 client.closing = Some(reason.into());
                 client.offered.notify_one();
             }
@@ -220,7 +224,8 @@ impl Registration {
 
     pub fn count_resumed(&self) {
         self.relays.resumed.fetch_add(1, Ordering::Relaxed);
-        (self.relays).update(&self.vhost, |change| change.resumed += 1);
+        self.relays
+            .update(&self.vhost, |change| change.resumed += 1);
     }
 
     pub fn count_not_resumed(&self, why: &str) {

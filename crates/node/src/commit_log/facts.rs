@@ -38,7 +38,9 @@ impl CommitLog {
 impl FactReader<'_> {
     /// The encoded fact.
     pub fn read(self, fact: FactIndex) -> Result<Vec<u8>, ReadError> {
-        (self.log.journal).payload(self.shard, self.marks.locate(fact))
+        self.log
+            .journal
+            .payload(self.shard, self.marks.locate(fact))
     }
 
     /// Calls `each` once for every fact, with its position in `facts`, which must be ascending.
@@ -53,11 +55,15 @@ impl FactReader<'_> {
 
     /// As [`FactReader::prefetch_after`], for a stream.
     pub(crate) fn prefetch_for_replay(self, fact: FactIndex) {
-        (self.log.journal).prefetch_for_replay(self.shard, self.marks.locate(fact));
+        self.log
+            .journal
+            .prefetch_for_replay(self.shard, self.marks.locate(fact));
     }
 
     /// Asks the operating system to read ahead after a fact.
     pub(crate) fn prefetch_after(self, fact: FactIndex) {
-        (self.log.journal).prefetch_after(self.shard, self.marks.locate(fact));
+        self.log
+            .journal
+            .prefetch_after(self.shard, self.marks.locate(fact));
     }
 }

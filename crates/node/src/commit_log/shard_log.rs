@@ -170,7 +170,11 @@ impl Log for ShardLog<'_> {
             bytes +=
                 leadership.buffered_bytes() + self.proposal.as_ref().map_or(0, Proposal::bytes);
         }
-        let uncounted = (self.batch.borrow().as_ref()).map_or(0, ShardBatch::uncounted_bytes);
+        let uncounted = self
+            .batch
+            .borrow()
+            .as_ref()
+            .map_or(0, ShardBatch::uncounted_bytes);
         let space = self.journal.space();
         if space == Space::Ample && self.journal.fits(bytes.saturating_add(uncounted)) {
             return true;

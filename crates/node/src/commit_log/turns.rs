@@ -126,7 +126,9 @@ impl Turn {
         if index == 0 {
             return;
         }
-        if (tokio::time::timeout(WAIT_MAX, committed(index)).await).is_err()
+        if tokio::time::timeout(WAIT_MAX, committed(index))
+            .await
+            .is_err()
             && let Some(backlog) = &mut *self.backlog.lock()
         {
             backlog.runs.clear();

@@ -54,7 +54,7 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<CheckpointReque
         trimmed_ms: node.clock.now_ms(),
     };
     loop {
-        let of_followers = (node.cluster.as_ref()).map_or(0, replicas::checkpoint_bytes);
+        let of_followers = node.cluster.as_ref().map_or(0, replicas::checkpoint_bytes);
         let expected: u64 = node
             .shards
             .all()
@@ -96,7 +96,9 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<CheckpointReque
 /// checkpointed after this many journal bytes. `None` in a cluster, because a follower that lags
 /// behind a checkpoint needs a snapshot.
 pub(crate) fn early_checkpoint_bytes(node: &Node) -> Option<u64> {
-    (node.cluster.is_none()).then_some(node.settings.checkpoint_bytes.0 / 8)
+    node.cluster
+        .is_none()
+        .then_some(node.settings.checkpoint_bytes.0 / 8)
 }
 
 impl LastCheckpoint {
@@ -112,8 +114,10 @@ impl LastCheckpoint {
         // Do not rewrite a large state for a small gain.
         let costs = self.size.saturating_mul(2);
         let unneeded = node.journal.unneeded_bytes();
-        let has_dropped_replica =
-            (node.cluster.as_ref()).is_some_and(|one| one.engine().wants_release());
+        let has_dropped_replica = node
+            .cluster
+            .as_ref()
+            .is_some_and(|one| one.engine().wants_release());
         let is_early = |early: u64| state_bytes <= early && bytes >= early.saturating_add(costs);
         bytes >= node.settings.checkpoint_bytes.0.saturating_add(costs)
             || early_checkpoint_bytes(node).is_some_and(is_early)
@@ -210,7 +214,9 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
             ("held_ms", &held_ms),
         ],
     );
-    (node.log.committed_blocking(&shard.marks, index)).map_err(|why| why.to_string())?;
+    node.log
+        .committed_blocking(&shard.marks, index)
+        .map_err(|why| why.to_string())?;
     // Delivery counts are dropped if space is short: only they grow without reserving space, and no
     // message depends on them.
     if counts.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {

@@ -290,7 +290,11 @@ impl LockedOutbounds {
         touched: &mut FlushList,
     ) -> Option<&mut OutboundGuard> {
         self.recent = link.locked_index.load(Ordering::Relaxed);
-        if (self.held.get(self.recent)).is_none_or(|(held, _)| *held != link.id) {
+        if self
+            .held
+            .get(self.recent)
+            .is_none_or(|(held, _)| *held != link.id)
+        {
             if self.held.len() >= HELD_MAX {
                 self.held.clear();
             }

@@ -255,7 +255,7 @@ pub(crate) fn read_now(
     if !postponed.is_empty() {
         let mut read = messages.into_iter().peekable();
         let all = fetch.wanted.iter().map(|one| {
-            (read.next_if(|(sequence, _)| *sequence == one.sequence))
+            read.next_if(|(sequence, _)| *sequence == one.sequence)
                 .unwrap_or((one.sequence, None))
         });
         messages = all.collect();

@@ -239,7 +239,9 @@ impl ConnectionHandle {
 
     /// The client's host name if it is known, and otherwise its address.
     pub fn peer_host(&self) -> String {
-        (self.peer_name.get()).map_or_else(|| self.peer.ip().to_string(), ToString::to_string)
+        self.peer_name
+            .get()
+            .map_or_else(|| self.peer.ip().to_string(), ToString::to_string)
     }
 
     /// The log fields that identify the connection, followed by `more`.
@@ -292,7 +294,10 @@ impl ConnectionHandle {
     pub fn local(&self) -> std::io::Result<SocketAddr> {
         match &self.tunnel_origin {
             Some(entry) => Ok(entry.local),
-            None => (self.socket().ok_or(std::io::ErrorKind::NotConnected)?).local_addr(),
+            None => self
+                .socket()
+                .ok_or(std::io::ErrorKind::NotConnected)?
+                .local_addr(),
         }
     }
 
@@ -419,7 +424,11 @@ impl ConnectionHandle {
 
     /// Tells the connection's task that the shard refused a request.
     pub(crate) fn push_refusal(&self, refused: Refused) {
-        (self.notices.lock().get_or_insert_default().refusals).push(refused);
+        self.notices
+            .lock()
+            .get_or_insert_default()
+            .refusals
+            .push(refused);
         self.has_refusals.store(true, Ordering::Release);
         self.wake.notify_one();
     }

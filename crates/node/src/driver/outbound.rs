@@ -171,7 +171,8 @@ impl Outbound {
 
     /// Takes the pending requests for the shard.
     pub(crate) fn take_requests(&mut self) -> Vec<SessionRequest> {
-        (self.busy_mqtt()).map_or_else(Vec::new, menzil_mqtt::Outbound::take_requests)
+        self.busy_mqtt()
+            .map_or_else(Vec::new, menzil_mqtt::Outbound::take_requests)
     }
 
     /// Moves encoded bytes to `sending`, if that is empty.

@@ -133,7 +133,9 @@ impl ShardDriver {
     #[inline]
     pub fn now_ms(&self, node: &Node) -> u64 {
         let now_ms = node.clock.now_ms();
-        (self.marks.leadership()).map_or(now_ms, |one| one.time_ms(now_ms))
+        self.marks
+            .leadership()
+            .map_or(now_ms, |one| one.time_ms(now_ms))
     }
 
     /// Converts a shard time to system time, in milliseconds since 1970.
@@ -213,7 +215,9 @@ impl ShardDriver {
         let mut from = 0;
         loop {
             let state = self.state.lock();
-            let has_more = (state.shard).summarize_queues(from, &mut summary, &mut queues);
+            let has_more = state
+                .shard
+                .summarize_queues(from, &mut summary, &mut queues);
             state.unlock_fair();
             if !has_more {
                 break;

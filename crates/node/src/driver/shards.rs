@@ -115,7 +115,9 @@ impl Shards {
         self.remove(node, driver);
         was.needs(&mut |first, count, references| {
             for _ in 0..references {
-                (node.log.of(driver.id, &driver.marks)).release_run(first, count);
+                node.log
+                    .of(driver.id, &driver.marks)
+                    .release_run(first, count);
             }
         });
         self.vacant.lock().insert(driver.id);

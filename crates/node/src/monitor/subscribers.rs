@@ -13,7 +13,9 @@ pub(crate) fn adjust(node: &Node) {
         return;
     }
     // Publishers are throttled at 80 % of the watermark, so the pool ends at 70 %.
-    let other_bytes = (reading.memory_used).saturating_sub(memory.queued_bytes.load(Relaxed));
+    let other_bytes = reading
+        .memory_used
+        .saturating_sub(memory.queued_bytes.load(Relaxed));
     let free_bytes = (watermark / 10 * 7).saturating_sub(other_bytes);
     let pool_bytes = free_bytes.min(watermark / 5 * 2).max(watermark / 25).max(1);
     memory.pool_bytes.store(pool_bytes, Relaxed);

@@ -51,7 +51,7 @@ pub(super) async fn collect<K, T>(
             Ok(given) => Some(given),
             Err(TryRecvError::Closed) => None,
             Err(TryRecvError::Empty) => {
-                (timeout_at(deadline, answer).await.ok()).and_then(Result::ok)
+                timeout_at(deadline, answer).await.ok().and_then(Result::ok)
             }
         };
         answers.extend(given.map(|given| (key, given)));

@@ -30,7 +30,9 @@ pub async fn hand_over(node: &Node) {
 
 /// Call it before the links are stopped. See [`menzil_core::Shard::interrupt`].
 pub fn interrupt_in_process_clients(node: &Node) {
-    (node.shards.all()).for_each(|shard| shard.interrupt_in_process_clients());
+    node.shards
+        .all()
+        .for_each(|shard| shard.interrupt_in_process_clients());
 }
 
 /// Lets each drain close connections once the leaderships have moved. Runs until the server stops.

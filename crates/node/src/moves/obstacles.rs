@@ -60,8 +60,9 @@ fn find(node: &Node, groups: &[u64]) -> Obstacles {
     }
     let found = groups.iter().filter_map(|&group| {
         let shard = node.shards.of_group(GroupId(group))?;
-        let why =
-            (estimate(node, &shard).err()).or_else(|| recent_failure(node, GroupId(group)))?;
+        let why = estimate(node, &shard)
+            .err()
+            .or_else(|| recent_failure(node, GroupId(group)))?;
         Some((group, why))
     });
     found.collect()

@@ -229,7 +229,10 @@ impl Move {
     async fn await_commit(&self, fact: u64) -> bool {
         let leadership = &self.plan.leadership;
         let is_committed = || leadership.committed() >= fact;
-        let decided = (self.node.log).wait_until(|| is_committed() || leadership.has_ended());
+        let decided = self
+            .node
+            .log
+            .wait_until(|| is_committed() || leadership.has_ended());
         let _ = timeout(COMMIT_PATIENCE, decided).await;
         is_committed()
     }

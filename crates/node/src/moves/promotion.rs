@@ -30,7 +30,10 @@ pub(super) struct Kept<'a> {
 
 pub(super) fn keep(node: &Node, group: GroupId, handoff: Handoff) -> Kept<'_> {
     let (term, mut handoffs) = (handoff.position.term, node.moves.handoffs.lock());
-    if (handoffs.get(&group)).is_none_or(|other| other.position.term < term) {
+    if handoffs
+        .get(&group)
+        .is_none_or(|other| other.position.term < term)
+    {
         handoffs.insert(group, handoff);
     }
     Kept { node, group, term }
@@ -52,7 +55,9 @@ impl Kept<'_> {
     }
 
     fn is_in(&self, handoffs: &BTreeMap<GroupId, Handoff>) -> bool {
-        (handoffs.get(&self.group)).is_some_and(|one| one.position.term == self.term)
+        handoffs
+            .get(&self.group)
+            .is_some_and(|one| one.position.term == self.term)
     }
 }
 
@@ -151,7 +156,8 @@ pub(crate) fn report_loss(node: &Node, name: &Name, term: u64) {
          in durable queues survive the failure of a node",
         &[("virtual_host", name), ("term", &term)],
     );
-    (node.events).raise("vhost.transient_loss", &[("name", name), ("term", &term)]);
+    node.events
+        .raise("vhost.transient_loss", &[("name", name), ("term", &term)]);
     node.moves.counters.lock().transient_losses += 1;
     let mut losses = node.moves.transient_losses.lock();
     losses.retain(|name, _| node.has_vhost(name.as_bytes()));

@@ -205,7 +205,9 @@ async fn receive(
     let clients = read_part(node, stream, left).await?;
     let (position, clients) =
         decode_clients(term, &clients).ok_or_else(|| unreadable("the clients' state"))?;
-    let shard = (decoded.await.map_err(io::Error::other)?)
+    let shard = decoded
+        .await
+        .map_err(io::Error::other)?
         .map_err(|why| unreadable(&format!("the handoff: {why}")))?;
     let handoff = Handoff {
         position,

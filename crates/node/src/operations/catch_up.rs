@@ -59,7 +59,10 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
         let mut by_leader: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
         let unasked = behind.iter().filter(|one| !targets.contains_key(&one.0));
         for claim in unasked.filter_map(|group| view.claims.get(group)) {
-            (by_leader.entry(claim.leader).or_default()).push(claim.group.0);
+            by_leader
+                .entry(claim.leader)
+                .or_default()
+                .push(claim.group.0);
         }
         for (leader, groups) in by_leader {
             targets.extend(if leader == cluster.me() {
@@ -94,7 +97,9 @@ fn behind(node: &Node, cluster: &Cluster, targets: &BTreeMap<u64, u64>) -> Vec<G
 /// Commits an entry in those of the groups that this node leads.
 async fn commit(node: &Node, groups: &[u64]) -> Indexes {
     let cluster = node.cluster.as_ref();
-    let leaderships = (groups.iter()).filter_map(|group| cluster?.leadership(GroupId(*group)));
+    let leaderships = groups
+        .iter()
+        .filter_map(|group| cluster?.leadership(GroupId(*group)));
     let begun: Vec<_> = leaderships.map(|one| (one.sync(), one)).collect();
     let mut committed = Vec::new();
     let wait = async {

@@ -24,7 +24,11 @@ pub fn check_drain(node: &Node) -> Result<(), String> {
 
 fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
     let catalog = node.catalog.read();
-    let Some(cluster) = (node.cluster.as_ref()).filter(|_| catalog.members.iter().len() > 1) else {
+    let Some(cluster) = node
+        .cluster
+        .as_ref()
+        .filter(|_| catalog.members.iter().len() > 1)
+    else {
         return Ok(());
     };
     let (view, placements, me) = (cluster.view(), catalog.placements(), cluster.me());
@@ -36,11 +40,14 @@ fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
             let is_behind = claim.is_some_and(|claim| claim.behind.contains(&id));
             id != me && is_alive(id) && !is_behind && !absent.contains(&id)
         };
-        (claim.map(|claim| &claim.members).or(intended)).is_some_and(|members| {
-            members.voters.contains(&me)
-                && members.has_quorum(is_alive)
-                && !members.has_quorum(stays)
-        })
+        claim
+            .map(|claim| &claim.members)
+            .or(intended)
+            .is_some_and(|members| {
+                members.voters.contains(&me)
+                    && members.has_quorum(is_alive)
+                    && !members.has_quorum(stays)
+            })
     };
     name_groups(&catalog, is_critical).map_or(Ok(()), |groups| {
         Err(format!(

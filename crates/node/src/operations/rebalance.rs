@@ -40,17 +40,21 @@ type Obstacles = BTreeMap<GroupId, String>;
 
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
-    (cluster.peers).answer(TRANSFER, move |_, transfers: Vec<(u64, NodeId)>| {
-        if let Some(cluster) = &node.cluster {
-            transfer_here(cluster, &transfers);
-        }
-        std::future::ready(())
-    });
+    cluster
+        .peers
+        .answer(TRANSFER, move |_, transfers: Vec<(u64, NodeId)>| {
+            if let Some(cluster) = &node.cluster {
+                transfer_here(cluster, &transfers);
+            }
+            std::future::ready(())
+        });
 }
 
 /// Takes the next step. Blocks the thread.
 pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeError> {
-    (cluster.catalog_leader()).map_err(|why| ChangeError::Unavailable(why.to_string()))?;
+    cluster
+        .catalog_leader()
+        .map_err(|why| ChangeError::Unavailable(why.to_string()))?;
     let nodes = in_service(&node.catalog.read(), cluster);
     let obstacles = ask_obstacles(node, cluster, all_groups(&node.catalog.read()));
     let view = cluster.view();
@@ -83,7 +87,9 @@ fn all_groups(catalog: &Catalog) -> BTreeSet<GroupId> {
 /// Takes the next step for the leaders of these virtual hosts alone. No replica moves. Blocks the
 /// thread.
 pub fn step_of(node: &Node, cluster: &Cluster, vhosts: &[String]) -> Result<Step, ChangeError> {
-    (cluster.catalog_leader()).map_err(|why| ChangeError::Unavailable(why.to_string()))?;
+    cluster
+        .catalog_leader()
+        .map_err(|why| ChangeError::Unavailable(why.to_string()))?;
     let catalog = node.catalog.read();
     let groups = vhosts.iter().filter_map(|name| catalog.groups.get([name]));
     let groups: BTreeSet<_> = groups.map(|one| GroupId(one.id)).collect();
@@ -116,7 +122,10 @@ fn spread_leaders(
     if let Some(groups) = name_groups(catalog, lacks_leader) {
         return Step::Waiting(groups);
     }
-    let claims: Vec<_> = (groups.iter().filter_map(|group| view.claims.get(group))).collect();
+    let claims: Vec<_> = groups
+        .iter()
+        .filter_map(|group| view.claims.get(group))
+        .collect();
     let is_fixed = |group: GroupId| obstacles.contains_key(&group);
     let mut moves = plan::leaders(&claims, &nodes, is_fixed);
     let movable = claims.iter().filter(|one| !is_fixed(one.group));
@@ -178,7 +187,9 @@ fn in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
 fn leave_alarm(claim: &Claim, view: &View, nodes: &[NodeId]) -> Option<(GroupId, NodeId)> {
     let is_fit = |id: &&NodeId| nodes.contains(id) && !claim.behind.contains(id);
     let to = claim.members.voters.iter().find(is_fit)?;
-    (view.alarmed.contains(&claim.leader)).then_some((claim.group, *to))
+    view.alarmed
+        .contains(&claim.leader)
+        .then_some((claim.group, *to))
 }
 
 /// Plans a rebalance of voters in the catalog. Returns whether any replica moves.
@@ -211,7 +222,10 @@ fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
     let mut by_leader: BTreeMap<NodeId, Vec<(u64, NodeId)>> = BTreeMap::new();
     for (group, to) in moves {
         if let Some(claim) = view.claims.get(group) {
-            (by_leader.entry(claim.leader).or_default()).push((group.0, *to));
+            by_leader
+                .entry(claim.leader)
+                .or_default()
+                .push((group.0, *to));
         }
     }
     for (leader, transfers) in by_leader {

@@ -89,7 +89,10 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
         .into());
     }
     Ok(Plan {
-        node: (catalog.member(*source).map(|one| one.peer.name.clone())).unwrap_or_default(),
+        node: catalog
+            .member(*source)
+            .map(|one| one.peer.name.clone())
+            .unwrap_or_default(),
         last_change_ms: node.clock.by_calendar(replica.time_ms),
         lost_nodes: lost.into_iter().map(|one| one.peer.name).collect(),
         other_groups: name_groups(&catalog, |one| {

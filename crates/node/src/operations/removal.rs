@@ -46,10 +46,13 @@ pub fn begin(
         draft.place_groups(&view);
         let after = draft.catalog.placements();
         let lost = name_groups(&draft.catalog, |group| {
-            (before.get(&group).zip(after.get(&group))).is_some_and(|(before, after)| {
-                before.members.contains(id)
-                    && !after.members.has_quorum(|id| view.alive.contains(&id))
-            })
+            before
+                .get(&group)
+                .zip(after.get(&group))
+                .is_some_and(|(before, after)| {
+                    before.members.contains(id)
+                        && !after.members.has_quorum(|id| view.alive.contains(&id))
+                })
         });
         // The intended members can all be running, while the actual ones have no majority.
         let lacks_leader = after.keys().any(|group| !view.claims.contains_key(group));

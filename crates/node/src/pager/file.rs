@@ -175,7 +175,9 @@ impl PagingFile {
 
     /// The message of a record that is not written yet.
     pub(super) fn unwritten(&self, address: Address) -> Option<&Arc<Message>> {
-        let at = (self.pending).binary_search_by_key(&address, |(address, _)| *address);
+        let at = self
+            .pending
+            .binary_search_by_key(&address, |(address, _)| *address);
         self.pending.get(at.ok()?).map(|(_, message)| message)
     }
 

@@ -82,7 +82,8 @@ impl Pager {
         let (file, offset) = found.ok_or(io::ErrorKind::NotFound)?;
         let mut bytes = vec![0; group.iter().map(|one| one.address.bytes as usize).sum()];
         file.read_exact_at(&mut bytes, offset)?;
-        (self.read_bytes).fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        self.read_bytes
+            .fetch_add(bytes.len() as u64, Ordering::Relaxed);
         Ok(bytes.into())
     }
 }

@@ -91,7 +91,7 @@ impl Pager {
     /// Writes some messages of the next file after `last_file` that has any.
     pub(super) fn write_some(&self, buffer: &mut Vec<u8>, last_file: &mut u64) -> io::Result<()> {
         let state = self.state.lock();
-        let mut files = (state.files.range(*last_file + 1..)).chain(&state.files);
+        let mut files = state.files.range(*last_file + 1..).chain(&state.files);
         let Some((&number, file)) = files.find(|(_, file)| file.pending_bytes() > 0) else {
             return Ok(());
         };
@@ -128,7 +128,8 @@ impl Pager {
         let mut flush = |buffer: &mut Vec<u8>| {
             file.write_all_at(buffer, offset)?;
             offset += buffer.len() as u64;
-            (self.written_bytes).fetch_add(buffer.len() as u64, Ordering::Relaxed);
+            self.written_bytes
+                .fetch_add(buffer.len() as u64, Ordering::Relaxed);
             buffer.clear();
             Ok(())
         };

@@ -60,7 +60,7 @@ fn symptom(cluster: &Cluster, view: &View, group: GroupId) -> Option<Symptom> {
     };
     let committed = leadership.committed();
     let is_waiting = leadership.appended() > committed
-        || !(claim.members).has_quorum(|id| !claim.behind.contains(&id));
+        || !claim.members.has_quorum(|id| !claim.behind.contains(&id));
     is_waiting.then_some(Symptom::Waiting(committed))
 }
 
@@ -78,7 +78,11 @@ pub async fn check_commits(node: &Node, cluster: &Cluster, vhost: &Name) -> Resu
         return Ok(());
     }
     // If the leadership ends meanwhile, opening the virtual host reports that.
-    if !is_stalled && (timeout(COMMIT_PATIENCE, node.log.sync(&shard.marks)).await).is_ok() {
+    if !is_stalled
+        && timeout(COMMIT_PATIENCE, node.log.sync(&shard.marks))
+            .await
+            .is_ok()
+    {
         return Ok(());
     }
     Err(format!(
@@ -92,6 +96,10 @@ fn is_degraded(cluster: &Cluster, leadership: &Leadership) -> bool {
     let view = cluster.view();
     view.claims.get(&leadership.group).is_none_or(|claim| {
         let engine = cluster.engine();
-        (claim.members.voters.iter()).any(|id| claim.behind.contains(id) || !engine.has_room(*id))
+        claim
+            .members
+            .voters
+            .iter()
+            .any(|id| claim.behind.contains(id) || !engine.has_room(*id))
     })
 }

@@ -88,7 +88,8 @@ fn run_step(
 ) {
     let (alarms, now_ms) = (&node.alarms, node.clock.now_ms());
     engine.set_alarms(alarms.has_disk_room(), alarms.is_raised(Alarm::Memory));
-    let received = (step.take_inputs())
+    let received = step
+        .take_inputs()
         .into_iter()
         .try_for_each(|one| receive(&mut engine, one, now_ms));
     if ticks {
@@ -123,7 +124,10 @@ fn resources(node: &Node) -> Resources {
     let (reading, segment) = (node.alarms.reading(), node.settings.segment_bytes.0);
     // Publishers are throttled below twice the limit and two segments. A checkpoint comes too late
     // for up to two more.
-    let reserved = (reading.disk_free_limit.saturating_mul(2)).saturating_add(4 * segment);
+    let reserved = reading
+        .disk_free_limit
+        .saturating_mul(2)
+        .saturating_add(4 * segment);
     Resources {
         has_room: node.alarms.has_disk_room(),
         has_memory_alarm: node.alarms.is_raised(Alarm::Memory),
@@ -265,7 +269,9 @@ fn warn(node: &Node, group: GroupId, follower: NodeId, what: &Warning) {
 pub(super) fn update_view(cluster: &Cluster) {
     let members = cluster.peers.members();
     let nodes = members.iter().map(|peer| peer.id);
-    let known = (nodes.clone()).filter_map(|id| Some((id, cluster.peers.version_of(id)?)));
+    let known = nodes
+        .clone()
+        .filter_map(|id| Some((id, cluster.peers.version_of(id)?)));
     let outdated = versions::outdated(&known.collect::<Vec<_>>());
     // The engine stays locked, so that an older view never replaces a newer one.
     let mut engine = cluster.engine();

@@ -59,7 +59,9 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         token.map(drop).ok_or_else(|| WRONG_TOKEN.to_owned())
     });
     let own = Arc::clone(node);
-    (cluster.peers).on_join(move |request| decide(Arc::clone(&own), request));
+    cluster
+        .peers
+        .on_join(move |request| decide(Arc::clone(&own), request));
 }
 
 /// Returns all members, or the reason to show to the node.
@@ -79,7 +81,10 @@ async fn decide(node: Arc<Node>, request: JoinRequest) -> Result<Vec<Peer>, Stri
             Ok(members.map(|member| member.peer.clone()).collect())
         })
     });
-    (admitted.await.map_err(|error| error.to_string())?).map_err(|error| error.to_string())
+    admitted
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| error.to_string())
 }
 
 async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {

@@ -117,7 +117,10 @@ struct Receiving {
 }
 
 async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), String> {
-    let incoming = (node.cluster.as_ref()).map(|cluster| cluster.engine().begin_snapshot());
+    let incoming = node
+        .cluster
+        .as_ref()
+        .map(|cluster| cluster.engine().begin_snapshot());
     let mut receiving = Receiving { node, incoming };
     while receiving.incoming.is_some() {
         let piece = timeout(PATIENCE, read_frame(&mut stream, PIECE_BYTES_MAX));

@@ -29,7 +29,9 @@ struct Room {
 impl Room {
     /// The bytes that are lacking for `needed` more, once `freed` have been given up.
     fn shortage(&self, needed: u64, freed: u64) -> u64 {
-        (needed.saturating_add(self.reserved)).saturating_sub(self.free.saturating_add(freed))
+        needed
+            .saturating_add(self.reserved)
+            .saturating_sub(self.free.saturating_add(freed))
     }
 
     /// Whether a new replica would fit in place of the old one, or is clearly smaller. The second

@@ -51,7 +51,11 @@ pub(super) async fn watch(node: Arc<Node>) {
 /// Gives each group that this node leads to a voter that has the current catalog.
 async fn hand_over(cluster: &Cluster) {
     let view = cluster.view();
-    let led = || (view.claims.values()).filter(|claim| claim.leader == cluster.me());
+    let led = || {
+        view.claims
+            .values()
+            .filter(|claim| claim.leader == cluster.me())
+    };
     if led().next().is_none() {
         return;
     }

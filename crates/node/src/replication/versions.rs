@@ -6,7 +6,9 @@ use menzil_peers::Version;
 /// The nodes whose version is not the newest.
 pub(super) fn outdated(versions: &[(NodeId, Version)]) -> Vec<NodeId> {
     let newest = versions.iter().map(|(_, version)| rank(version)).max();
-    let older = (versions.iter()).filter(|(_, version)| Some(rank(version)) != newest);
+    let older = versions
+        .iter()
+        .filter(|(_, version)| Some(rank(version)) != newest);
     older.map(|(id, _)| *id).collect()
 }
 

@@ -99,7 +99,9 @@ pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
 pub(crate) fn mark_stored_sessions(node: &Node) {
     let is_unmarked = |stored: &Name| {
         is_anonymous_name(node, stored)
-            && (node.users).look(|all| all.account(stored.as_bytes()).is_none())
+            && node
+                .users
+                .look(|all| all.account(stored.as_bytes()).is_none())
     };
     for shard in node.shards.all() {
         shard.change_sessions(node, is_unmarked, |client, batch, touched| {

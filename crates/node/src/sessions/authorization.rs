@@ -184,7 +184,9 @@ impl Authorization {
     /// Whether the client may publish to the topic.
     pub fn may_publish(&mut self, topic: &[u8]) -> bool {
         !is_reserved(topic)
-            && (self.permissions.as_mut())
+            && self
+                .permissions
+                .as_mut()
                 .is_none_or(|all| all.may(Right::Write, topic) == Some(true))
             && self
                 .topics
@@ -194,8 +196,10 @@ impl Authorization {
 
     /// The permission that the client lacks for a denied filter or topic.
     pub fn lacking(&mut self, right: Right, text: &[u8]) -> String {
-        let is_permitted =
-            (self.permissions.as_mut()).is_none_or(|all| all.may(right, text) == Some(true));
+        let is_permitted = self
+            .permissions
+            .as_mut()
+            .is_none_or(|all| all.may(right, text) == Some(true));
         let is_dynamic = self
             .topics
             .as_ref()

@@ -76,7 +76,7 @@ impl<'a> Bridges<'a> {
 
     /// Whether the bridge that would continue a session with this identifier already has one.
     pub(super) fn is_occupied(&self, client_id: &str) -> bool {
-        (self.bridge_for(client_id.as_bytes()))
+        self.bridge_for(client_id.as_bytes())
             .is_some_and(|bridge| self.find(&self.stored(), &bridge.client_id).is_some())
     }
 
@@ -96,7 +96,8 @@ impl<'a> Bridges<'a> {
         client_id: &str,
     ) -> Option<&'s SessionSummary> {
         let is_own = |one: &&SessionSummary| {
-            (self.bridge_for(&one.client_id)).is_some_and(|bridge| bridge.client_id == client_id)
+            self.bridge_for(&one.client_id)
+                .is_some_and(|bridge| bridge.client_id == client_id)
         };
         stored.iter().filter(is_own).max_by_key(|one| {
             let is_current = one.client_id == client_id.as_bytes();
@@ -106,11 +107,15 @@ impl<'a> Bridges<'a> {
 
     /// Host names and bridge names can both contain dots, so the longest bridge name wins.
     fn bridge_for(&self, client_id: &[u8]) -> Option<&Bridge> {
-        let exact = (self.all.iter()).find(|one| one.client_id.as_bytes() == client_id);
+        let exact = self
+            .all
+            .iter()
+            .find(|one| one.client_id.as_bytes() == client_id);
         exact.or_else(|| {
             let rest = client_id.strip_prefix(b"local.")?;
             let fits = |suffix: &String| rest.ends_with(suffix.as_bytes());
-            (self.all.iter())
+            self.all
+                .iter()
                 .filter(|one| one.suffix.as_ref().is_some_and(fits))
                 .max_by_key(|one| one.client_id.len())
         })

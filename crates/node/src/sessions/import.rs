@@ -101,7 +101,9 @@ pub fn import(
     request: &Request,
 ) -> Result<Outcome, ImportError> {
     let exchange = Subject::exchange(node.settings.mqtt_exchange.as_bytes(), Right::Write);
-    (caller.check(shard.name.as_bytes(), exchange)).map_err(ImportError::Denied)?;
+    caller
+        .check(shard.name.as_bytes(), exchange)
+        .map_err(ImportError::Denied)?;
     let mut import = Import {
         node,
         shard,
@@ -252,7 +254,9 @@ impl Import<'_> {
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        let done = (self.shard).with_batch(node, |batch, touched| batch.import_mqtt(step, touched));
+        let done = self
+            .shard
+            .with_batch(node, |batch, touched| batch.import_mqtt(step, touched));
         done.map_err(|refusal| match refusal {
             Refusal::Exists => Failure::LeftOut(Reason::Exists),
             Refusal::Limit => Failure::LeftOut(Reason::Limit),

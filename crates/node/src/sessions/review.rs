@@ -211,7 +211,12 @@ pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
 /// In a cluster, applies the deletions of users that are new to the shard. True if sessions ended.
 pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog: &Catalog) -> bool {
     let applied = shard.inspect(Shard::users_deleted_through);
-    let new = || (catalog.deleted_users.iter()).filter(|(_, number)| **number > applied);
+    let new = || {
+        catalog
+            .deleted_users
+            .iter()
+            .filter(|(_, number)| **number > applied)
+    };
     let Some(last) = new().map(|(_, number)| *number).max() else {
         return false;
     };
@@ -299,7 +304,8 @@ fn is_refused_by_files(node: &Node, client: &SessionClient) -> bool {
 /// the messages and forbid only the filter, so such a subscription must be suspended.
 pub fn forbids_filter(rights: Option<&TopicRights>, right: Right, text: &[u8]) -> bool {
     right == Right::Read
-        && (rights.and_then(|rights| rights.ordered.as_deref()))
+        && rights
+            .and_then(|rights| rights.ordered.as_deref())
             .is_some_and(|rules| !rules.may_subscribe(text))
 }
 
@@ -379,7 +385,9 @@ fn apply_permissions(
             if forbids_filter(rights, right, text) {
                 return Some(false);
             }
-            (permissions.as_mut()).map_or(Some(true), |all| all.may(right, text))
+            permissions
+                .as_mut()
+                .map_or(Some(true), |all| all.may(right, text))
         },
         touched,
     );

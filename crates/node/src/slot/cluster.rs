@@ -32,7 +32,7 @@ pub(crate) async fn watch(node: Arc<Node>) {
         let usages = ask(&node, &connected_users_with_limits(&node)).await;
         let taken = &mut *node.connection_counts.0.lock();
         taken.elsewhere.extend(usages);
-        (taken.elsewhere).retain(|user, _| taken.users.of(user) > 0);
+        taken.elsewhere.retain(|user, _| taken.users.of(user) > 0);
     }
 }
 

@@ -38,7 +38,8 @@ pub(super) fn add_first_entries(draft: &mut CatalogDraft<'_>) -> Result<(), Stri
             .map_err(|error| format!("cannot create the default user: {error}"))?;
     }
     for name in &settings.virtual_hosts {
-        (draft.add_defaults(name))
+        draft
+            .add_defaults(name)
             .map_err(|error| format!("cannot create the virtual host {name:?}: {error}"))?;
     }
     Ok(())

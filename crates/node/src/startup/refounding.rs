@@ -56,7 +56,9 @@ impl Refounding {
         catalog.add_member(me.clone());
         let mut entry = catalog.cluster_entry();
         // A replica that the catalog does not know yet must not become a later virtual host's.
-        entry.next_group = (entry.next_group).max(kept.last().map_or(0, |last| last.0 + 1));
+        entry.next_group = entry
+            .next_group
+            .max(kept.last().map_or(0, |last| last.0 + 1));
         for (key, group) in self.catalog.groups.iter() {
             let mut group = group.clone();
             (group.founders, group.voters) = (Vec::new(), vec![me.id]);
@@ -68,7 +70,8 @@ impl Refounding {
         }
         catalog.cluster.set([], entry);
         let change = Fact::Group(catalog.take_changes());
-        (self.replicas).force_single_voter(&self.journal, me.id, &change)?;
+        self.replicas
+            .force_single_voter(&self.journal, me.id, &change)?;
         Ok(self.journal)
     }
 }

@@ -30,7 +30,10 @@ pub fn reset(node: &Node, by: &Actor, is_forced: bool) -> Result<(), ChangeError
         }
         if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
             for draft in [&mut marked, &mut fresh] {
-                (draft.catalog.deleted_collections).set([shard.name.clone()], ());
+                draft
+                    .catalog
+                    .deleted_collections
+                    .set([shard.name.clone()], ());
             }
         }
     }

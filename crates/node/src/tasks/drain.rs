@@ -32,7 +32,9 @@ impl Node {
     pub fn other_server(&self, link: &ConnectionHandle) -> Option<String> {
         let is_sent_away = self.maintenance.closes_connections() && is_own_client(link);
         let cluster = self.cluster.as_ref().filter(|_| is_sent_away)?;
-        (cluster.drain).counterpart(&listeners(self, cluster), link.local().ok()?, link.id.0)
+        cluster
+            .drain
+            .counterpart(&listeners(self, cluster), link.local().ok()?, link.id.0)
     }
 }
 

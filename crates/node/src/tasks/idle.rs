@@ -15,7 +15,10 @@ pub(super) async fn compact_loop(node: Arc<Node>) {
 
 /// Compacts all idle MQTT connections and sessions. It blocks, so async tasks must not call it.
 fn compact_idle_clients(node: &Node) {
-    let links: Vec<_> = (node.connections.lock().values())
+    let links: Vec<_> = node
+        .connections
+        .lock()
+        .values()
         .filter(|link| link.protocol.is_mqtt())
         .cloned()
         .collect();

@@ -29,7 +29,11 @@ pub(super) async fn watch(node: Arc<Node>) {
         let Some(answers) = node.until_stopped(answers).await else {
             return;
         };
-        (limits.queues).set_elsewhere(answers.values().map(|(queues, _)| queues).sum());
-        (limits.exchanges).set_elsewhere(answers.values().map(|(_, exchanges)| exchanges).sum());
+        limits
+            .queues
+            .set_elsewhere(answers.values().map(|(queues, _)| queues).sum());
+        limits
+            .exchanges
+            .set_elsewhere(answers.values().map(|(_, exchanges)| exchanges).sum());
     }
 }

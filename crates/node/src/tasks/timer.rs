@@ -28,7 +28,10 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
             if due_ms == u64::MAX {
                 std::future::pending::<()>().await;
             }
-            let offset_ms = (shard.marks.leadership()).map_or(0, |one| one.clock_offset_ms);
+            let offset_ms = shard
+                .marks
+                .leadership()
+                .map_or(0, |one| one.clock_offset_ms);
             node.clock
                 .sleep_until(due_ms.saturating_sub_signed(offset_ms))
                 .await;

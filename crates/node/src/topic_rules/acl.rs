@@ -108,7 +108,10 @@ fn rule(
 
 /// Warns if a `pattern deny` overrides a user's own rule, which wins in mosquitto.
 fn check_overlap(denying: &Pattern, rules: &RuleSet, place: Place<'_>) {
-    let named = (rules.by_user.iter()).map(|(user, own)| (Some(user.as_slice()), own));
+    let named = rules
+        .by_user
+        .iter()
+        .map(|(user, own)| (Some(user.as_slice()), own));
     for (user, own) in named.chain([(None, &rules.of_anonymous)]) {
         let Some(denied) = for_any_client(denying, user) else {
             continue;

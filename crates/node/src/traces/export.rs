@@ -26,7 +26,8 @@ impl Exporter {
         let room = STEPS_MAX.saturating_sub(self.steps.len());
         self.dropped += exported.dropped + exported.steps.len().saturating_sub(room) as u64;
         let steps = exported.steps.into_iter().take(room);
-        (self.steps).extend(steps.map(|(envelope, step)| (vhost.clone(), envelope, step)));
+        self.steps
+            .extend(steps.map(|(envelope, step)| (vhost.clone(), envelope, step)));
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -98,7 +99,8 @@ fn span(vhost: &Name, envelope: &Envelope, step: &Step, end: u64) -> Option<Span
             step.kind,
             StepKind::Unroutable | StepKind::Nacked | StepKind::Refused | StepKind::Dropped
         ),
-        attributes: (attributes.into_iter())
+        attributes: attributes
+            .into_iter()
             .filter_map(|(key, value)| Some((key, value?)))
             .collect(),
     })

@@ -116,7 +116,10 @@ fn who(client: &Client) -> String {
     let Some(peer) = client.peer.get() else {
         return format!("user '{user}' (HTTP API or link)");
     };
-    let name = (peer.client_name.as_ref()).map(|name| format!(", '{}'", Escaped(name.as_bytes())));
+    let name = peer
+        .client_name
+        .as_ref()
+        .map(|name| format!(", '{}'", Escaped(name.as_bytes())));
     let (protocol, name) = (peer.protocol, name.unwrap_or_default());
     format!("user '{user}' ({protocol}, {}{name})", peer.connection)
 }

@@ -140,7 +140,9 @@ impl UserTable {
         if login.is_disabled {
             return Some("the client is disabled in the dynamic security file");
         }
-        (login.client_id.as_ref())
+        login
+            .client_id
+            .as_ref()
             .filter(|own| own.as_bytes() != client_id)
             .map(|_| "the dynamic security file gives this user another client identifier")
     }

@@ -89,7 +89,9 @@ impl FrameHandler for Connection {
     fn on_input(&mut self, bytes: &[u8]) {
         if self.is_open() && self.framed.input.is_empty() {
             let used = self.execute(bytes);
-            (self.framed.input).extend_from_slice(bytes.get(used..).unwrap_or_default());
+            self.framed
+                .input
+                .extend_from_slice(bytes.get(used..).unwrap_or_default());
         } else {
             self.framed.input.extend_from_slice(bytes);
             self.execute_input();

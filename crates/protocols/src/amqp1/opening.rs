@@ -164,7 +164,9 @@ impl Connection {
     pub(super) async fn open(&mut self, open: Open) {
         let default =
             Some(&*self.state.node.settings.default_vhost).filter(|name| !name.is_empty());
-        let virtual_host = (open.virtual_host.clone())
+        let virtual_host = open
+            .virtual_host
+            .clone()
             .unwrap_or_else(|| Name::cut(default.unwrap_or("/").as_bytes()));
         let why = match self.state.open_virtual_host(&virtual_host).await {
             Ok(()) => return self.enter_shard(&open, &virtual_host),

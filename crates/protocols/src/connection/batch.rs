@@ -52,7 +52,9 @@ impl<'a> LazyBatch<'a> {
     /// Whether the commands so far have used up the work of one turn.
     #[inline]
     pub(crate) fn is_overdrawn(&self) -> bool {
-        (self.locked.as_ref()).is_some_and(|batch| batch.shard().is_overdrawn())
+        self.locked
+            .as_ref()
+            .is_some_and(|batch| batch.shard().is_overdrawn())
     }
 
     /// Unlocks the shard, lets whoever waits for it go first, and sends the output so far.

@@ -78,5 +78,7 @@ impl Boundary {
 }
 
 pub(crate) fn big_endian(bytes: &[u8]) -> usize {
-    (bytes.iter()).fold(0, |sum, byte| sum << 8 | usize::from(*byte))
+    bytes
+        .iter()
+        .fold(0, |sum, byte| sum << 8 | usize::from(*byte))
 }

@@ -151,7 +151,8 @@ impl ResumableTunnel {
         };
         let relay = self.upstream.relay();
         if !relay.is_closed() {
-            (self.downstream).push(handler.closing_bytes(relay.is_open(), &why));
+            self.downstream
+                .push(handler.closing_bytes(relay.is_open(), &why));
         }
         (self.downstream, why)
     }
@@ -209,7 +210,9 @@ impl ResumableTunnel {
         let cluster = node.cluster.as_ref().ok_or(End::Lost)?;
         self.reviewed = self.upstream.stage();
         let (vhost, view) = (self.registration.vhost(), cluster.view());
-        let group = (cluster.group_of(vhost.as_bytes())).filter(|group| group.0 == self.group);
+        let group = cluster
+            .group_of(vhost.as_bytes())
+            .filter(|group| group.0 == self.group);
         let claim = group.and_then(|group| view.claims.get(&group));
         let (is_replaced, prospect) = self.upstream.compare(
             view.alive.contains(&self.upstream.leader()),
@@ -283,7 +286,8 @@ impl ResumableTunnel {
         }
         let has_read = self.pass_output(cx, state, now_ms) | self.pass_input(cx, state, now_ms);
         let held = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
-        (self.memory).count(&state.node, &mut self.registration, held)?;
+        self.memory
+            .count(&state.node, &mut self.registration, held)?;
         if self.due_ms(now_ms).is_some_and(|due_ms| due_ms <= now_ms) {
             self.on_timer(state, now_ms)?;
             // The timer's output is sent at the next step. Other tasks run first.
@@ -345,7 +349,8 @@ impl ResumableTunnel {
         }
         let has_room = self.upstream.wants_input() && self.downstream.may_reply();
         if !has_room || !self.memory.allows_read(now_ms, self.wait.is_some()) {
-            (self.stall_check_ms).get_or_insert_with(|| now_ms + stall_interval_ms(&state.node));
+            self.stall_check_ms
+                .get_or_insert_with(|| now_ms + stall_interval_ms(&state.node));
             return false;
         }
         if self.stall_check_ms.take().is_some() {
@@ -393,7 +398,8 @@ impl ResumableTunnel {
         let silent_ms = now_ms.saturating_sub(self.heard_ms.max(wait.since_ms()));
         let limit_ms = self.upstream.relay().silence_ms_max();
         if self.stall_check_ms.is_none() && limit_ms.is_some_and(|limit_ms| silent_ms > limit_ms) {
-            (self.downstream).abandon(&state.link, "the client fell silent during a leader change");
+            self.downstream
+                .abandon(&state.link, "the client fell silent during a leader change");
         }
         self.review_wait(state, now_ms)
     }

@@ -258,7 +258,8 @@ impl<P: FrameHandler> Handler for P {
         self.state().release_limits();
         if self.mark_ended() {
             let connection = self.state().link.id;
-            (self.state()).leave_shard(Some(Command::ConnectionClosed { connection }));
+            self.state()
+                .leave_shard(Some(Command::ConnectionClosed { connection }));
         }
     }
 

@@ -192,7 +192,9 @@ impl Start {
         review(handler).await.map_err(LoginRefused::retry_text)?;
         let (connection, bytes) = (link.id, u64::MAX);
         let state = handler.state();
-        (shard.batch(node)).execute(Command::Drained { connection, bytes }, &mut state.touched);
+        shard
+            .batch(node)
+            .execute(Command::Drained { connection, bytes }, &mut state.touched);
         state.flush();
         Ok(())
     }
@@ -234,7 +236,10 @@ async fn await_promotion(node: &Node, shard: &ShardDriver) {
 /// Checks the access to the virtual host, as for a new login.
 async fn check_access(node: &Node, link: &ConnectionHandle, vhost: &Name) -> Result<(), String> {
     let opened = link.opened.lock().clone();
-    let (identity, opened) = (link.identity().zip(opened)).ok_or("the connection has ended")?;
+    let (identity, opened) = link
+        .identity()
+        .zip(opened)
+        .ok_or("the connection has ended")?;
     let client_id = match &opened.handshake.client {
         ClientInfo::Id(client_id) => Some(client_id.as_ref()),
         ClientInfo::Properties(_) | ClientInfo::Container(..) => None,

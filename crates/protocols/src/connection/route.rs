@@ -90,12 +90,15 @@ impl Recording {
 impl<R> ConnectionState<R> {
     /// Whether [`Self::route`] has yet to decide.
     pub(crate) fn needs_route(&self) -> bool {
-        (self.recording.as_ref()).is_some_and(|recording| recording.admission.is_none())
+        self.recording
+            .as_ref()
+            .is_some_and(|recording| recording.admission.is_none())
     }
 
     /// The client has opened its virtual host, or has failed to.
     pub(super) fn end_admission(&mut self) {
-        (self.recording).take_if(|recording| recording.admission.is_some());
+        self.recording
+            .take_if(|recording| recording.admission.is_some());
     }
 
     #[inline]
@@ -262,7 +265,9 @@ async fn open(
     is_resumable: bool,
 ) -> io::Result<Accepted> {
     if !node.has_feature_level(2) {
-        return (open_connection(cluster, leader, client).await).map(Accepted::Plain);
+        return open_connection(cluster, leader, client)
+            .await
+            .map(Accepted::Plain);
     }
     let substream = cluster.trunks.open(leader).await?;
     // Each attempt has a number of its own, because an earlier one may have left a record.
@@ -337,6 +342,7 @@ fn deadline() -> Instant {
 }
 
 fn logged(node: &Node, link: &ConnectionHandle, why: String) -> String {
-    (node.logins).log_refusal(node.clock.uptime_ms(), &link.fields(&[("why", &why)]));
+    node.logins
+        .log_refusal(node.clock.uptime_ms(), &link.fields(&[("why", &why)]));
     why
 }

@@ -70,7 +70,10 @@ impl<R> ConnectionState<R> {
             link.wake.notify_one();
         }
         Self {
-            recording: (node.cluster.is_some()).then(|| Box::new(Recording::new(listener))),
+            recording: node
+                .cluster
+                .is_some()
+                .then(|| Box::new(Recording::new(listener))),
             tunnel: None,
             node: Arc::clone(node),
             link,
@@ -99,7 +102,9 @@ impl<R> ConnectionState<R> {
         };
         let since_ms = self.link.opened.lock().as_ref().map(|opened| opened.at_ms);
         let ticket_ms = self.link.resumption().map(|one| one.connected_at_ms);
-        let at_ms = (since_ms.or(ticket_ms)).unwrap_or_else(menzil_base::clock::system_ms);
+        let at_ms = since_ms
+            .or(ticket_ms)
+            .unwrap_or_else(menzil_base::clock::system_ms);
         let opened = Arc::new(ConnectionInfo {
             at_ms,
             local,

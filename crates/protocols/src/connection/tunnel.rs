@@ -250,7 +250,8 @@ impl Tunnel {
             self.has_leader_closed = bytes.is_empty() && self.writer.is_closed_by_peer();
             let read_head = |boundary: &mut Boundary| handler.read_frame_head(boundary);
             let passed = self.boundary.pass(read_head, bytes, stops);
-            (self.to_client).push(link.writer(), bytes.get(..passed).unwrap_or_default());
+            self.to_client
+                .push(link.writer(), bytes.get(..passed).unwrap_or_default());
             link.bytes_out.fetch_add(passed as u64, Ordering::Relaxed);
             Poll::Ready(!bytes.is_empty())
         })

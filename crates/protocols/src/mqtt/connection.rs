@@ -131,7 +131,9 @@ impl Handler for Connection {
     }
 
     fn wants_authentication(&self) -> bool {
-        (self.pending.as_ref()).is_some_and(|pending| pending.login.is_some())
+        self.pending
+            .as_ref()
+            .is_some_and(|pending| pending.login.is_some())
     }
 
     async fn authenticate(&mut self) {
@@ -313,7 +315,11 @@ impl Connection {
         }
         let inbound = Inbound::new(Arc::clone(&service.config), state.link.id, state.now_ms());
         Self {
-            websocket: (service.websocket.clone().map(WebSocket::with_options)).map(Box::new),
+            websocket: service
+                .websocket
+                .clone()
+                .map(WebSocket::with_options)
+                .map(Box::new),
             pending: None,
             inbound: CompactInbound::new(inbound),
             access: Authorization::before_login(),

@@ -79,7 +79,10 @@ impl<'a> Executor<'a> {
 
     /// Whether the client can continue on another leader.
     fn has_record(&self) -> bool {
-        (self.batch.link.resumption()).is_some_and(Resumption::is_registered)
+        self.batch
+            .link
+            .resumption()
+            .is_some_and(Resumption::is_registered)
     }
 
     #[inline(never)]
@@ -170,7 +173,8 @@ impl Sink for Executor<'_> {
             after = batch.count_discarded_publish(connection, reason.number());
         }
         if let Some(answer) = answer {
-            (self.batch).send(|out| out.mqtt().map(|mqtt| mqtt.send_after(after, answer)));
+            self.batch
+                .send(|out| out.mqtt().map(|mqtt| mqtt.send_after(after, answer)));
         }
     }
 

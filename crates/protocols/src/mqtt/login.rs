@@ -160,7 +160,11 @@ async fn admit(
         let mut backends = node.settings.auth_backends.iter();
         !password.is_empty() && backends.any(|backend| backend != "internal")
     };
-    let Some(user) = (login.user.as_ref()).filter(|user| !user.is_empty() || is_token()) else {
+    let Some(user) = login
+        .user
+        .as_ref()
+        .filter(|user| !user.is_empty() || is_token())
+    else {
         // A password without a user name (MQTT 5.0) identifies nobody.
         return Ok(Progress::Proved(anonymous(node, service, from)?, None));
     };
@@ -228,7 +232,10 @@ pub(crate) fn claimed_user<'a>(
     certificate: Option<&'a Certificate>,
 ) -> &'a [u8] {
     match certificate.filter(|_| service.certificate_login) {
-        Some(certificate) => (certificate.user_names.first()).map_or(&[][..], Name::as_bytes),
+        Some(certificate) => certificate
+            .user_names
+            .first()
+            .map_or(&[][..], Name::as_bytes),
         None => login.user.as_deref().unwrap_or_default(),
     }
 }

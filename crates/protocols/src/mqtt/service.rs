@@ -202,7 +202,10 @@ impl Service {
     /// Returns the last login's identity if it is interchangeable with this one. A user with topic
     /// permissions is not shared, because its identity caches an expression for one client.
     pub(super) fn share_identity(&self, identity: Identity, vhost: &Name) -> Arc<Identity> {
-        if !(identity.authority).allows_every_topic(vhost.as_bytes(), self.exchange.as_bytes()) {
+        if !identity
+            .authority
+            .allows_every_topic(vhost.as_bytes(), self.exchange.as_bytes())
+        {
             return Arc::new(identity);
         }
         let mut last = self.last_identity.lock();

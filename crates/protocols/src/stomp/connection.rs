@@ -80,7 +80,9 @@ impl FrameHandler for Connection {
             self.execute_input();
         } else if self.framed.input.is_empty() {
             let used = self.execute(bytes);
-            (self.framed.input).extend_from_slice(bytes.get(used..).unwrap_or_default());
+            self.framed
+                .input
+                .extend_from_slice(bytes.get(used..).unwrap_or_default());
         } else {
             self.on_input(bytes);
         }
@@ -179,7 +181,11 @@ impl Connection {
             stage: Stage::Opening,
             user: Name::empty(),
             heartbeat_seconds: 0,
-            websocket: (service.websocket.clone().map(WebSocket::with_options)).map(Box::new),
+            websocket: service
+                .websocket
+                .clone()
+                .map(WebSocket::with_options)
+                .map(Box::new),
             websocket_end: None,
             framing: service.framing,
             framed: Framed::new(state.now_ms()),

@@ -65,7 +65,10 @@ impl<'a> Executor<'a> {
         let Some(guard) = &mut self.guard else {
             return Ok(());
         };
-        match (self.batch).permit(guard, (self.channel, request), check, &mut self.denied) {
+        match self
+            .batch
+            .permit(guard, (self.channel, request), check, &mut self.denied)
+        {
             Some(true) => Ok(()),
             None => Err(Stop::Permissions),
             Some(false) => {
@@ -106,7 +109,11 @@ impl Broker for Executor<'_> {
         if alarms.needs_consumers() && alarms.blocked_reason(flow).is_some() {
             return Err(Stop::Room);
         }
-        if (self.guard.as_mut()).is_none_or(|guard| guard.is_open(publish.exchange)) {
+        if self
+            .guard
+            .as_mut()
+            .is_none_or(|guard| guard.is_open(publish.exchange))
+        {
             return Ok(());
         }
         let channel = self.channel;
@@ -120,7 +127,10 @@ impl Broker for Executor<'_> {
             return false;
         };
         let mut may = |subject: Subject<'_>| guard.may(subject) != Some(false);
-        (batch.shard().permit(self.channel, request, &mut may)).is_err()
+        batch
+            .shard()
+            .permit(self.channel, request, &mut may)
+            .is_err()
     }
 
     fn hold_queue(&mut self, name: &[u8]) {

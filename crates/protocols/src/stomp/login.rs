@@ -46,7 +46,10 @@ impl Connection {
         let settings = &self.state.node.settings;
         let default = Some(&settings.stomp_virtual_host).filter(|name| !name.is_empty());
         let default = default.or_else(|| settings.virtual_hosts.first());
-        let asked = (connect.host.as_deref()).or_else(|| default.map(String::as_bytes));
+        let asked = connect
+            .host
+            .as_deref()
+            .or_else(|| default.map(String::as_bytes));
         // No virtual host has an empty name.
         let vhost = asked.and_then(Name::new).unwrap_or_else(Name::empty);
         match self.state.open_virtual_host(&vhost).await {
@@ -66,9 +69,17 @@ impl Connection {
     async fn log_in(&mut self, connect: &mut Connect) -> Option<&'static str> {
         let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
         let password = Secret::new(connect.passcode.take().unwrap_or_else(|| GUEST.into()));
-        let of_upgrade = (self.websocket.as_deref_mut()).and_then(WebSocket::take_credentials);
-        let of_frame = (connect.login.take()).map(|user| Credentials { user, password });
-        let certificate = (link.certificate()).filter(|_| node.settings.stomp_certificate_login);
+        let of_upgrade = self
+            .websocket
+            .as_deref_mut()
+            .and_then(WebSocket::take_credentials);
+        let of_frame = connect
+            .login
+            .take()
+            .map(|user| Credentials { user, password });
+        let certificate = link
+            .certificate()
+            .filter(|_| node.settings.stomp_certificate_login);
         let (mechanism, user, claim) = match (of_upgrade.map(|one| *one).or(of_frame), certificate)
         {
             (Some(one), _) => ("stomp_headers", Name::cut(&one.user), Claim::Password(one)),
@@ -82,7 +93,9 @@ impl Connection {
             }
         };
         let why_foreign = self.websocket.as_deref().and_then(WebSocket::why_foreign);
-        let why_foreign = (why_foreign.filter(|_| is_loopback(link.peer.ip()))).map(str::to_owned);
+        let why_foreign = why_foreign
+            .filter(|_| is_loopback(link.peer.ip()))
+            .map(str::to_owned);
         let from = match why_foreign {
             Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             None => link.peer.ip(),
@@ -120,7 +133,12 @@ impl Connection {
     }
 
     fn enter_shard(&mut self, connect: &Connect, auth_mechanism: &'static str) {
-        if let Some(Err(why)) = (self.state.slot.as_mut()).map(|slot| slot.open_channel(CHANNEL)) {
+        if let Some(Err(why)) = self
+            .state
+            .slot
+            .as_mut()
+            .map(|slot| slot.open_channel(CHANNEL))
+        {
             if let Some(shard) = self.state.link.shard()
                 && let Some(identity) = self.state.link.identity()
             {

@@ -281,7 +281,7 @@ impl Connection {
         (handshake.stage, handshake.is_replayed) = (Stage::Open, false);
         if let Some(shard) = state.link.shard() {
             let chunk_bytes = CHUNK_BYTES.min(handshake.frame_max - FRAME_BYTES_LEAST / 8);
-            (shard.batch(&state.node)).open_stream_client(
+            shard.batch(&state.node).open_stream_client(
                 &state.link,
                 handshake.user.clone(),
                 chunk_bytes.into(),
@@ -331,8 +331,9 @@ fn endpoint(node: &Node, link: &ConnectionHandle) -> (String, u16) {
             .unwrap_or_default();
     } else if link.tunnel_origin.is_some() {
         let listening = node.listening.lock();
-        let own =
-            (listening.iter()).find(|one| one.protocol == Protocol::Stream && one.is_tls == is_tls);
+        let own = listening
+            .iter()
+            .find(|one| one.protocol == Protocol::Stream && one.is_tls == is_tls);
         port = own.map_or(port, |own| own.address.port());
     }
     let advertised = if is_tls {

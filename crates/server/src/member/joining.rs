@@ -123,7 +123,10 @@ pub(crate) async fn wait_for_second_voter(node: &Node, stop: &mut Signals) -> bo
         );
     }
     while waits() {
-        if (tokio::time::timeout(CHECK_EVERY, stop.next(|| ())).await).is_ok() {
+        if tokio::time::timeout(CHECK_EVERY, stop.next(|| ()))
+            .await
+            .is_ok()
+        {
             return false;
         }
     }

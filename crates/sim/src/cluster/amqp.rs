@@ -130,9 +130,9 @@ impl Role for Publisher {
                     Ok(())
                 }
             }
-            Some(Output::Reply(Reply::TxCommitOk)) => (std::mem::take(&mut self.unconfirmed)
-                .into_values())
-            .try_for_each(|number| context.confirmed(number)),
+            Some(Output::Reply(Reply::TxCommitOk)) => std::mem::take(&mut self.unconfirmed)
+                .into_values()
+                .try_for_each(|number| context.confirmed(number)),
             _ => Ok(()),
         }
     }

@@ -56,8 +56,10 @@ impl World {
     pub(super) fn audit_all(&mut self) -> CheckResult {
         for host in self.hosts.values() {
             for group in self.plan().virtual_hosts() {
-                let leading =
-                    (host.drivers.get(&group)).map(|one| (&*one.shard, one.leadership.committed()));
+                let leading = host
+                    .drivers
+                    .get(&group)
+                    .map(|one| (&*one.shard, one.leadership.committed()));
                 if let Some((shard, fact)) = leading.or_else(|| host.engine.follower_shard(group)) {
                     self.states.compare(group, fact, host.id, shard)?;
                     host.check_records(group, shard)?;

@@ -103,13 +103,18 @@ impl<'a> ClientContext<'a> {
     pub(super) fn new_message(&mut self, targets: &[Target]) -> MessageNumber {
         let (prng, chunk_bytes) = (&mut self.env.prng, self.env.scenario.shard.chunk_bytes);
         let length_max = if prng.one_in(25) { 4 * chunk_bytes } else { 40 };
-        let number = (self.env.history).send(self.group, targets, 8 + prng.index(length_max));
+        let number = self
+            .env
+            .history
+            .send(self.group, targets, 8 + prng.index(length_max));
         self.env.history.message(number).publisher = Some(self.connection.0);
         number
     }
 
     pub(super) fn body(&mut self, number: MessageNumber) -> Vec<Bytes> {
-        (self.env.history).body(number, self.env.scenario.shard.chunk_bytes)
+        self.env
+            .history
+            .body(number, self.env.scenario.shard.chunk_bytes)
     }
 
     pub(super) fn confirmed(&mut self, number: MessageNumber) -> CheckResult {
@@ -186,7 +191,9 @@ impl Client {
                 self.role.receive(effect, &mut context)?;
             }
             if bytes > 0 {
-                (context.inputs).push(Input::Command(Command::Drained { connection, bytes }));
+                context
+                    .inputs
+                    .push(Input::Command(Command::Drained { connection, bytes }));
             }
             context.closes |= is_outdated || context.env.is_recovering && !link.opened_after_faults;
             if !context.closes {
@@ -217,7 +224,9 @@ impl Client {
 
     fn choose(&self, hosts: &BTreeMap<NodeId, Host>, env: &mut Env) -> Option<Connection> {
         let leads = |host: &&Host| {
-            (host.drivers.get(&self.group)).is_some_and(|one| !one.leadership.is_over())
+            host.drivers
+                .get(&self.group)
+                .is_some_and(|one| !one.leadership.is_over())
         };
         let leaders: Vec<NodeId> = hosts.values().filter(leads).map(|host| host.id).collect();
         let is_back = env.is_recovering || env.step >= self.offline_until;

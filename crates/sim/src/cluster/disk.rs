@@ -127,7 +127,9 @@ impl DiskFile for NodeFile {
         let bytes = slices.iter().map(|one| &**one).collect::<Vec<_>>().concat();
         let numbers = bodies_in(&bytes).into_iter().map(|(_, number)| number);
         self.unsynced.lock().expect("one thread").extend(numbers);
-        (self.file.write_vectored_at(slices, offset)).inspect_err(|_| self.note_synced())
+        self.file
+            .write_vectored_at(slices, offset)
+            .inspect_err(|_| self.note_synced())
     }
 
     fn padding(&self) -> u64 {
@@ -167,7 +169,9 @@ fn bodies_in(bytes: &[u8]) -> Vec<(usize, MessageNumber)> {
     let (mut found, mut at) = (Vec::new(), 0);
     while at < bytes.len() {
         if bytes[at] == MARKER[0]
-            && let Some(number) = (bytes[at..].strip_prefix(&MARKER)).and_then(<[u8]>::first_chunk)
+            && let Some(number) = bytes[at..]
+                .strip_prefix(&MARKER)
+                .and_then(<[u8]>::first_chunk)
         {
             found.push((at, u64::from_be_bytes(*number)));
         }

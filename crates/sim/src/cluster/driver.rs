@@ -194,7 +194,8 @@ impl<'a> GroupLog<'a> {
     }
 
     fn proposal(&mut self) -> &mut Proposal<'a> {
-        (self.proposal).get_or_insert_with(|| self.leadership.propose())
+        self.proposal
+            .get_or_insert_with(|| self.leadership.propose())
     }
 }
 
@@ -236,7 +237,8 @@ impl Log for GroupLog<'_> {
         let leadership = self.leadership;
         if self.is_early(index) {
             let record = leadership.offsets.record_of(index);
-            (self.journal).adjust(leadership.shard, record, 1, -i64::from(count));
+            self.journal
+                .adjust(leadership.shard, record, 1, -i64::from(count));
         } else {
             self.proposal().release(index, count);
         }

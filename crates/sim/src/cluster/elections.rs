@@ -57,7 +57,9 @@ impl Elections {
 
     /// A replica whose term is below that of its last vote could vote in that term again.
     pub(super) fn check_term(&self, group: GroupId, node: NodeId, term: u64) -> CheckResult {
-        let mut later = (self.votes).range((group, node, term + 1)..=(group, node, u64::MAX));
+        let mut later = self
+            .votes
+            .range((group, node, term + 1)..=(group, node, u64::MAX));
         later.next().map_or(Ok(()), |((_, _, voted), _)| {
             Err(format!(
                 "node {node} has forgotten its vote in term {voted} of {group:?}"

@@ -104,8 +104,10 @@ impl World {
             return;
         }
         let leaders = self.hosts.values().filter(|host| !host.drivers.is_empty());
-        let likely: Vec<NodeId> =
-            (leaders.flat_map(|host| [host.id; 3]).chain(nodes.clone())).collect();
+        let likely: Vec<NodeId> = leaders
+            .flat_map(|host| [host.id; 3])
+            .chain(nodes.clone())
+            .collect();
         let (prng, step) = (&mut self.env.prng, self.env.step);
         let (id, other) = (prng.pick(&likely), prng.pick(&nodes));
         let resumes = self.env.scenario.resumes;
@@ -188,7 +190,8 @@ impl World {
             }
             Fault::NewPlan => self.change_plan(),
         };
-        (self.env).note(format_args!("{kind}: node {id}, {other}, until {until}"));
+        self.env
+            .note(format_args!("{kind}: node {id}, {other}, until {until}"));
         self.env.report.note(kind, 1);
         self.env.report.note("faults and changes", 1);
         self.damage_one(id);
@@ -278,7 +281,9 @@ impl World {
     fn cut_power_during_writes(&mut self, id: NodeId) -> &'static str {
         let host = self.hosts.get_mut(&id).expect("it runs");
         let operations_max = self.env.prng.pick(&[3, 40]);
-        (host.disk.memory).power_off_after(self.env.prng.below(operations_max));
+        host.disk
+            .memory
+            .power_off_after(self.env.prng.below(operations_max));
         host.checkpoint_all();
         // The first error is the loss of power.
         if host.journal.step().is_ok() && host.journal.reclaim_step().is_ok() {
@@ -293,7 +298,7 @@ impl World {
         let (prng, step) = (&mut self.env.prng, self.env.step);
         let machine = self.machines.get_mut(&id).expect("it exists");
         if let Some(host) = self.hosts.remove(&id) {
-            (self.env.report).note(
+            self.env.report.note(
                 "records evacuated",
                 host.journal.counters().records_evacuated,
             );

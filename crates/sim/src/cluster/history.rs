@@ -135,7 +135,10 @@ impl History {
 
     pub(super) fn body(&mut self, number: MessageNumber, chunk_bytes: usize) -> Vec<Bytes> {
         let whole = [&MARKER, &*body::body(number, self.message(number).length)].concat();
-        (whole.chunks(chunk_bytes).map(Bytes::copy_from_slice)).collect()
+        whole
+            .chunks(chunk_bytes)
+            .map(Bytes::copy_from_slice)
+            .collect()
     }
 
     /// Checks that the body is intact, and returns the message number.
@@ -224,7 +227,10 @@ impl History {
     /// transaction was confirmed or delivered, each of its messages must have been acknowledged in
     /// every target.
     pub(super) fn check_drained(&self, exists: impl Fn(GroupId) -> bool) -> CheckResult {
-        let known = (self.messages.iter()).filter(|sent| sent.is_confirmed || sent.delivered != 0);
+        let known = self
+            .messages
+            .iter()
+            .filter(|sent| sent.is_confirmed || sent.delivered != 0);
         let committed: menzil_model::Set<_> = known.map(|sent| sent.transaction).collect();
         for (number, sent) in self.messages.iter().enumerate() {
             let missing = sent.targets & !sent.acknowledged;

@@ -174,7 +174,8 @@ impl Host {
             }
         }
         for ((to, _), frame) in frames {
-            (env.network).send((self.id, to), &frame.into(), env.step, &mut env.prng);
+            env.network
+                .send((self.id, to), &frame.into(), env.step, &mut env.prng);
         }
         Ok(())
     }
@@ -237,7 +238,8 @@ impl Host {
                         .into_iter()
                         .flat_map(|one| one.facts);
                     let stale = facts.filter(|(index, _)| *index > leadership.committed());
-                    (env.stale_facts).insert(group, stale.map(|(_, fact)| fact).collect());
+                    env.stale_facts
+                        .insert(group, stale.map(|(_, fact)| fact).collect());
                 }
             }
             Some(Event::Catalog { facts, .. }) => {
@@ -248,7 +250,8 @@ impl Host {
                     self.plan = Some(version);
                     let plan = &env.plans[version];
                     self.engine.set_nodes(&plan.nodes);
-                    (self.engine).set_groups(plan.placements.clone(), plan.next_group)?;
+                    self.engine
+                        .set_groups(plan.placements.clone(), plan.next_group)?;
                 }
             }
             _ => {}
@@ -280,7 +283,9 @@ impl Host {
     /// Reads a record on behalf of a replica that cannot read its own copy.
     pub(super) fn copy_of(&self, group: GroupId, fact: u64) -> RecordCopy {
         match self.engine.locate(group, fact) {
-            Some(at) => (self.journal.payload(at.shard, RecordIndex(at.index)))
+            Some(at) => self
+                .journal
+                .payload(at.shard, RecordIndex(at.index))
                 .map_or(RecordCopy::Damaged, RecordCopy::Found),
             None => RecordCopy::Unknown,
         }

@@ -108,7 +108,7 @@ fn connect(context: &mut ClientContext<'_>, client_id: String, expiry: u32) {
         rights: None,
     }));
     let connection = context.connection;
-    (context.inputs).push(Input::Command(Command::Session {
+    context.inputs.push(Input::Command(Command::Session {
         connection,
         request,
     }));
@@ -276,7 +276,13 @@ impl Subscriber {
 impl Role for Subscriber {
     fn connect(&mut self, context: &mut ClientContext<'_>) {
         self.session.connect(context, format!("{:?}", self.target));
-        if !(context.env.history.group(context.group).subscribers).contains(&self.target) {
+        if !context
+            .env
+            .history
+            .group(context.group)
+            .subscribers
+            .contains(&self.target)
+        {
             subscribe(context, b"t/#");
         }
     }
@@ -284,7 +290,12 @@ impl Role for Subscriber {
     fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
         match self.session.receive(effect, context)? {
             Some(SessionOutput::Subscribed { codes, .. }) if codes == [2] => {
-                (context.env.history.group(context.group).subscribers).push(self.target);
+                context
+                    .env
+                    .history
+                    .group(context.group)
+                    .subscribers
+                    .push(self.target);
             }
             Some(SessionOutput::Copy(copy)) => self.receive_publish(&copy, context)?,
             Some(SessionOutput::Release { packet_id, .. }) => {

@@ -64,7 +64,10 @@ impl Network {
 
     /// Removes and returns the next input that has arrived at `node`.
     pub(super) fn take(&mut self, node: NodeId, step: u64) -> Option<Input> {
-        let (&key, _) = (self.inputs.range((node, 0, 0)..(node, step + 1, 0))).next()?;
+        let (&key, _) = self
+            .inputs
+            .range((node, 0, 0)..(node, step + 1, 0))
+            .next()?;
         self.inputs.remove(&key)
     }
 }

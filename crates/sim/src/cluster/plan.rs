@@ -102,7 +102,8 @@ impl World {
             0..3 if groups.len() < GROUPS_MAX => {
                 let (group, founders) = (plan.next_group, members.voters.clone());
                 self.env.history.note_voters(group, founders.clone());
-                (plan.placements).insert(group, Placement { founders, members });
+                plan.placements
+                    .insert(group, Placement { founders, members });
                 plan.next_group.0 += 1;
                 "groups created"
             }
@@ -129,7 +130,7 @@ impl World {
             }
         };
         let version = self.env.plans.len();
-        (self.env).note(format_args!("plan {version}: {plan:?}"));
+        self.env.note(format_args!("plan {version}: {plan:?}"));
         self.env.plans.push(plan);
         self.follow_plan();
         kind
@@ -138,7 +139,10 @@ impl World {
     /// Proposes the last plan until it is committed.
     pub(super) fn run_operator(&mut self) {
         if let Some((version, node, leadership, index)) = &self.operator.proposed {
-            let current = (self.hosts.get(node)).and_then(|host| host.catalog_leadership.as_ref());
+            let current = self
+                .hosts
+                .get(node)
+                .and_then(|host| host.catalog_leadership.as_ref());
             if leadership.committed() >= *index {
                 self.operator.committed = *version;
             } else if current.is_some_and(|current| Arc::ptr_eq(current, leadership)) {
@@ -169,7 +173,10 @@ impl World {
         let has_left = |group: &GroupId| {
             let mut hosts = self.hosts.values().filter(|host| host.id != old);
             hosts.all(|host| {
-                (host.engine.claims().get(group)).is_some_and(|one| !one.members.contains(old))
+                host.engine
+                    .claims()
+                    .get(group)
+                    .is_some_and(|one| !one.members.contains(old))
             })
         };
         let is_known = self.hosts.len() > 1 && self.operator.committed + 1 == self.env.plans.len();

@@ -35,9 +35,12 @@ impl World {
                 .and_then(|()| world.check_resuming_clients())
         })?;
         let plan = self.plan();
-        (plan.virtual_hosts().into_iter())
+        plan.virtual_hosts()
+            .into_iter()
             .try_for_each(|one| self.env.ledger.check_drained(one))?;
-        (self.env.history).check_drained(|group| plan.placements.contains_key(&group))?;
+        self.env
+            .history
+            .check_drained(|group| plan.placements.contains_key(&group))?;
         self.wait_for(|world| world.check_converged().and_then(|()| world.check_space()))?;
         self.audit_all()
     }
@@ -52,7 +55,7 @@ impl World {
         for group in self.plan().virtual_hosts() {
             self.wait_for(|world| {
                 let is_idle = |host: &Host| {
-                    (host.drivers.get(&group)).is_some_and(|one| {
+                    host.drivers.get(&group).is_some_and(|one| {
                         !one.leadership.is_over()
                             && one.leadership.committed() == one.leadership.appended()
                     })
@@ -103,7 +106,9 @@ impl World {
     }
 
     fn check_resuming_clients(&self) -> CheckResult {
-        (self.resuming.iter()).try_for_each(|client| client.check_done(&self.env.ledger))
+        self.resuming
+            .iter()
+            .try_for_each(|client| client.check_done(&self.env.ledger))
     }
 
     fn check_converged(&self) -> CheckResult {
@@ -112,7 +117,7 @@ impl World {
             "a node is down".into()
         })?;
         for group in plan.placements.keys() {
-            (self.check_group(*group))
+            self.check_group(*group)
                 .map_err(|why| format!("{group:?} {why}{}", self.statuses(*group)))?;
         }
         ensure(self.hosts.keys().all(|id| plan.nodes.contains(id)), || {
@@ -120,7 +125,9 @@ impl World {
         })?;
         for host in self.hosts.values() {
             let is_planned = |group: &GroupId| {
-                (plan.placements.get(group)).is_some_and(|one| one.members.contains(host.id))
+                plan.placements
+                    .get(group)
+                    .is_some_and(|one| one.members.contains(host.id))
             };
             ensure(host.plan == Some(self.env.plans.len() - 1), || {
                 format!("node {} has an old catalog", host.id)

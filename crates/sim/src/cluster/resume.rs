@@ -101,7 +101,9 @@ impl ResumingClient {
             return Ok(());
         };
         let id = connection.id.number;
-        let is_open = (connection.run(hosts, env)).map_err(|why| format!("client {id}: {why}"))?;
+        let is_open = connection
+            .run(hosts, env)
+            .map_err(|why| format!("client {id}: {why}"))?;
         if !is_open || !env.is_recovering && env.prng.one_in(2000) {
             env.note(format_args!("client {id} ends"));
             env.ledger.resumable.remove(&id);

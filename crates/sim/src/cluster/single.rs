@@ -43,10 +43,14 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
         }
         shard.finish(&mut log);
         journal.step().map_err(|why| why.to_string())?;
-        (effects.into_iter()).try_for_each(|effect| publisher.receive(effect, &mut context))?;
+        effects
+            .into_iter()
+            .try_for_each(|effect| publisher.receive(effect, &mut context))?;
         if round == checkpoint_round {
             let mut payload = Vec::new();
-            (shard.freeze()).write(&mut |fact| write_checkpoint_fact(fact, &mut payload));
+            shard
+                .freeze()
+                .write(&mut |fact| write_checkpoint_fact(fact, &mut payload));
             let installed = journal.install_checkpoint(journal.freeze(SHARD), &[&payload]);
             installed.map_err(|why| why.to_string())?;
         }
@@ -56,10 +60,9 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
 
 impl Log for SingleLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
-        (self
-            .0
-            .append(self.1, fact.class(), references, |out| fact.encode(out)))
-        .index
+        self.0
+            .append(self.1, fact.class(), references, |out| fact.encode(out))
+            .index
     }
 
     fn append_lazy(&mut self, fact: &Fact) -> u64 {

@@ -58,7 +58,9 @@ impl Host {
     pub(super) fn checkpoint_all(&mut self) {
         let checkpoints = self.engine.groups().into_iter().map(Job::Checkpoint);
         let releases = self.engine.vacant_shards().into_iter().map(Job::Release);
-        (self.storage.jobs).extend(checkpoints.chain(releases).chain([Job::RenewReserve]));
+        self.storage
+            .jobs
+            .extend(checkpoints.chain(releases).chain([Job::RenewReserve]));
     }
 
     pub(super) fn run_storage(&mut self, env: &mut Env) -> CheckResult {
@@ -77,9 +79,10 @@ impl Host {
 
     fn begin(&mut self, job: Job) -> CheckResult<Option<Stage>> {
         Ok(match job {
-            Job::Checkpoint(group) => {
-                (self.engine.wants_checkpoint(group)).then_some(Stage::Freeze(group))
-            }
+            Job::Checkpoint(group) => self
+                .engine
+                .wants_checkpoint(group)
+                .then_some(Stage::Freeze(group)),
             Job::Release(shard) => {
                 let is_removed = unless_full(shard.release(&self.journal))?;
                 is_removed.map(|is_removed| Stage::Released(shard, is_removed))

@@ -53,7 +53,7 @@ impl World {
                 }
                 Ok(true) => true,
                 Err(why) => {
-                    (self.env).note(format_args!(
+                    self.env.note(format_args!(
                         "snapshot of {group:?} from {from} to {to}: {why}"
                     ));
                     ensure(
@@ -76,7 +76,9 @@ impl World {
     }
 
     fn host_unless_restarted(&mut self, (id, started): (NodeId, u64)) -> Option<&mut Host> {
-        (self.hosts.get_mut(&id)).filter(|host| host.started == started)
+        self.hosts
+            .get_mut(&id)
+            .filter(|host| host.started == started)
     }
 
     /// Returns whether the snapshot is installed. An error only ends the transfer.
@@ -87,7 +89,9 @@ impl World {
                 let sender = self
                     .host_unless_restarted(transfer.from)
                     .ok_or("the sender is down")?;
-                (sender.engine).check_snapshot_source(group, &transfer.outgoing)?;
+                sender
+                    .engine
+                    .check_snapshot_source(group, &transfer.outgoing)?;
                 ensure(self.env.network.connects(from, to), || {
                     "no connection".into()
                 })?;
@@ -97,7 +101,9 @@ impl World {
                     (has_asked, is_lossy) = (true, is_lossy || copy == RecordCopy::Damaged);
                     copy
                 };
-                let piece = (transfer.outgoing).next_piece(&self.hosts[&from].journal, &mut ask);
+                let piece = transfer
+                    .outgoing
+                    .next_piece(&self.hosts[&from].journal, &mut ask);
                 // Only a full disk lets the sender free records during a snapshot.
                 let is_allowed = self.env.scenario.has_damage
                     || self.env.has_lossy_snapshot
@@ -122,8 +128,10 @@ impl World {
         }
         if let Some(staged) = transfer.staged.take() {
             transfer.incoming = None;
-            (host.engine.install_snapshot(staged)).expect("a snapshot makes a valid replica");
-            (self.env).note(format_args!(
+            host.engine
+                .install_snapshot(staged)
+                .expect("a snapshot makes a valid replica");
+            self.env.note(format_args!(
                 "node {to} has a snapshot of {group:?} from {from}"
             ));
             self.env.report.note("snapshots", 1);
@@ -141,7 +149,10 @@ impl World {
         };
         let others = status.members.voters.into_iter().filter(|id| *id != asker);
         RecordCopy::best(others.map(|id| {
-            let other = (self.hosts.get(&id)).filter(|_| self.env.network.connects(asker, id));
+            let other = self
+                .hosts
+                .get(&id)
+                .filter(|_| self.env.network.connects(asker, id));
             other.map_or(RecordCopy::Unknown, |other| other.copy_of(group, fact))
         }))
     }
@@ -166,7 +177,9 @@ impl World {
             let driver = host.drivers.get_mut(&group).expect("it leads");
             if let Some(messages) = messages {
                 driver.fetches.pop_front();
-                (driver.queued).push(Input::Command(Command::Fetched { queue, messages }));
+                driver
+                    .queued
+                    .push(Input::Command(Command::Fetched { queue, messages }));
                 self.env
                     .report
                     .note("records read from another replica", repairs);

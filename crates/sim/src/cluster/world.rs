@@ -202,7 +202,8 @@ impl World {
                 self.clients[at].run(&mut self.hosts, &mut self.env)?;
             } else {
                 let id = self.env.prng.pick(&nodes);
-                (self.run_thread(id)).map_err(|why| format!("node {id}: {why}"))?;
+                self.run_thread(id)
+                    .map_err(|why| format!("node {id}: {why}"))?;
             }
         }
         self.run_transfers()?;
@@ -228,9 +229,10 @@ impl World {
             if env.step >= machine.starts_at {
                 env.note(format_args!("node {id} starts"));
                 machine.disk.memory.set_capacity(None);
-                let host = (machine.disk)
+                let host = machine
+                    .disk
                     .undamaged(|| Host::start(id, &machine.disk, machine.epoch_ms, env));
-                (self.hosts).insert(
+                self.hosts.insert(
                     id,
                     host.map_err(|why| format!("node {id} does not start: {why}"))?,
                 );
@@ -279,7 +281,7 @@ impl World {
                 if is_due && host.storage.is_idle() {
                     host.checkpoint_all();
                 } else if env.prng.one_in(10) {
-                    (host.journal.reclaim_step()).map_err(|why| why.to_string())?;
+                    host.journal.reclaim_step().map_err(|why| why.to_string())?;
                 }
             }
             _ => {}

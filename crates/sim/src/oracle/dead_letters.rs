@@ -12,7 +12,9 @@ impl Oracle {
         self.is_expired(entry.may_expire_at)
             || self.queues[queue].may_be_dropped(queue, entry)
             || (entry.is_rejected && QUEUES[queue].dead_letters())
-            || (QUEUES[queue].delivery_limit).is_some_and(|limit| entry.failures > limit)
+            || QUEUES[queue]
+                .delivery_limit
+                .is_some_and(|limit| entry.failures > limit)
             || (entry.is_transient_when_due && self.is_expired(entry.not_before))
     }
 

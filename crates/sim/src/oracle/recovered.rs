@@ -293,7 +293,9 @@ impl Oracle {
         let is_here = is_found(queue, number);
         let letters = QUEUES[queue].dead_letter_queues;
         let may_move = Self::find_downstream(queue, number, is_found).is_some()
-            && (letters.iter()).any(|target| self.queues[*target].is_potential_dead_letter(number));
+            && letters
+                .iter()
+                .any(|target| self.queues[*target].is_potential_dead_letter(number));
         let source = self.source_holding(queue, number);
         if !is_here && !may_move && source.is_none() {
             let model = &mut self.queues[queue];

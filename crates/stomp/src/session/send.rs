@@ -72,7 +72,9 @@ impl Session {
             return Ok(());
         };
         let bytes = publish.total_bytes() + receipt.map_or(0, <[u8]>::len) as u64;
-        let transaction = (self.transactions).grow(id, bytes, self.config.transaction_bytes_max)?;
+        let transaction = self
+            .transactions
+            .grow(id, bytes, self.config.transaction_bytes_max)?;
         let operation = Operation::Publish(publish.to_owned(), destination.kind == Kind::Queue);
         transaction.add(operation, self.config.transaction_frames_max)?;
         transaction.receipts.extend(receipt.map(Box::from));
@@ -152,7 +154,11 @@ impl Session {
             broker.request(request)?;
             self.progress.reply_queue = broker.outbound(Outbound::take_declared_queue).flatten();
         }
-        let queue = (self.progress.reply_queue.clone()).unwrap_or_else(Name::empty);
+        let queue = self
+            .progress
+            .reply_queue
+            .clone()
+            .unwrap_or_else(Name::empty);
         let subscription = subscription(AckMode::Automatic, queue.clone());
         let request = consume(&tag, &subscription, Table::empty(), broker);
         broker.permit(&request)?;

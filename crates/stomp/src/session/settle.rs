@@ -22,7 +22,9 @@ impl Session {
     ) -> Result<(), Stop> {
         let settlement = self.settlement_of(frame, requeue, broker)?;
         if let Some(id) = frame.header("transaction") {
-            let transaction = (self.transactions).grow(id, 0, self.config.transaction_bytes_max)?;
+            let transaction = self
+                .transactions
+                .grow(id, 0, self.config.transaction_bytes_max)?;
             transaction.add(
                 Operation::Settle(settlement),
                 self.config.transaction_frames_max,
@@ -52,7 +54,9 @@ impl Session {
             let detail = format!("\"{command}\" must include {which} \"{header}\" header\n");
             Fault::new(message, detail)
         };
-        let id = (frame.header(header)).ok_or_else(|| lacks("Missing header", "the"))?;
+        let id = frame
+            .header(header)
+            .ok_or_else(|| lacks("Missing header", "the"))?;
         let (tag, session, delivery_tag) =
             parse_message_id(id).ok_or_else(|| lacks("Invalid header", "a valid"))?;
         // A delivery tag of an earlier connection would settle another message.

@@ -48,7 +48,8 @@ struct Host {
 
 impl Host {
     fn execute(&mut self, command: Command) -> Result<(), Stop> {
-        (self.shard).execute(0, command, &mut self.log, &mut self.effects);
+        self.shard
+            .execute(0, command, &mut self.log, &mut self.effects);
         self.outcome()
     }
 
@@ -103,13 +104,15 @@ impl Broker for Host {
 
     fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop> {
         let refused = self.shard.counters().refused;
-        (self.shard).publish_in_place(0, KEY, publish, &mut self.log, &mut self.effects);
+        self.shard
+            .publish_in_place(0, KEY, publish, &mut self.log, &mut self.effects);
         self.outcome()?;
         Ok(self.shard.counters().refused == refused)
     }
 
     fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop> {
-        (self.shard).acknowledge_each(0, KEY, tags, &mut self.log, &mut self.effects);
+        self.shard
+            .acknowledge_each(0, KEY, tags, &mut self.log, &mut self.effects);
         self.outcome()
     }
 

@@ -83,7 +83,9 @@ impl Broker {
             damaged: None,
         };
         broker.shard.start(0, &Name::from("/"), &mut broker.log);
-        (broker.shard).open_stream_client(PUBLISHER, Name::from("guest"), 0);
+        broker
+            .shard
+            .open_stream_client(PUBLISHER, Name::from("guest"), 0);
         let (stream, arguments) = (STREAM, Vec::new());
         broker.request(PUBLISHER.0, &StreamAction::Create { stream, arguments });
         let declare = StreamAction::DeclarePublisher {
@@ -97,7 +99,8 @@ impl Broker {
 
     fn request(&mut self, connection: u64, action: &StreamAction<'_>) {
         let (request, mut effects) = ((ConnectionId(connection), 0, action), Vec::new());
-        (self.shard).stream_request(0, request, &mut |_| Some(true), &mut self.log, &mut effects);
+        self.shard
+            .stream_request(0, request, &mut |_| Some(true), &mut self.log, &mut effects);
         self.handle(effects);
     }
 
@@ -116,12 +119,14 @@ impl Broker {
             filter: None,
             entry: StreamEntry::read(&mut reader).unwrap(),
         });
-        (self.shard).publish_to_stream(0, (PUBLISHER, 0), &all, &mut self.log, &mut effects);
+        self.shard
+            .publish_to_stream(0, (PUBLISHER, 0), &all, &mut self.log, &mut effects);
         self.handle(effects);
     }
 
     fn subscribe(&mut self, reader: u64, offset: u64, credit: u16) {
-        (self.shard).open_stream_client(ConnectionId(reader), Name::from("guest"), 100_000);
+        self.shard
+            .open_stream_client(ConnectionId(reader), Name::from("guest"), 100_000);
         self.received.insert(reader, Received::default());
         let subscribe = StreamAction::Subscribe {
             subscription: 0,
@@ -146,7 +151,10 @@ impl Broker {
         let (queue, wanted) = self.pending_reads.remove(at);
         self.entries_read += wanted.len();
         let read = |one: &FetchRequest| {
-            let chunks = (one.chunks.indexes()).map(|at| read_chunk(self.log.get(at)).unwrap());
+            let chunks = one
+                .chunks
+                .indexes()
+                .map(|at| read_chunk(self.log.get(at)).unwrap());
             let record = self.log.get(one.origin.index);
             let message = read_message(record, one.origin.part, chunks.collect()).unwrap();
             let is_intact = self.damaged != Some(one.sequence.0);
@@ -203,7 +211,9 @@ impl Broker {
         let received = self.received.get_mut(&reader).unwrap();
         for slice in slices {
             bytes.put(&slice);
-            (received.addresses).extend((slice.len() > 4096).then_some(slice.as_ptr().addr()));
+            received
+                .addresses
+                .extend((slice.len() > 4096).then_some(slice.as_ptr().addr()));
         }
         let (frame, rest) = split_frame(&bytes, u32::MAX).unwrap().unwrap();
         assert!(rest.is_empty());

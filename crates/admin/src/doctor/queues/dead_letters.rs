@@ -25,8 +25,9 @@ pub(super) fn sources_by_target<'a>(
         let Some((exchange, key)) = source.dead_letter_route() else {
             continue;
         };
-        let mut targets =
-            (host.shard).inspect(|shard| shard.dead_letter_targets(exchange, key, &mut scratch));
+        let mut targets = host
+            .shard
+            .inspect(|shard| shard.dead_letter_targets(exchange, key, &mut scratch));
         targets.sort_unstable();
         targets.dedup();
         for target in targets {

@@ -44,7 +44,8 @@ impl OldMessages {
         if let Some((exchange, key)) = queue.dead_letter_route()
             && self.dead_letter_routes.len() < ROUTES_MAX
         {
-            (self.dead_letter_routes).insert((exchange.clone(), key.cloned()));
+            self.dead_letter_routes
+                .insert((exchange.clone(), key.cloned()));
         }
         if let Some(oldest) = OldestEntry::of(queue)
             && oldest.arrival.age(self.now_ms) >= OLD_SECONDS
@@ -68,7 +69,8 @@ impl OldMessages {
         });
         if self.queues.iter().any(|queue| queue.consumers == 0) {
             let targets = self.dead_letter_targets(host);
-            (self.queues).retain(|queue| queue.consumers > 0 || !targets.contains(&queue.id));
+            self.queues
+                .retain(|queue| queue.consumers > 0 || !targets.contains(&queue.id));
         }
         self.queues.sort_unstable_by_key(|queue| queue.oldest);
         for queue in &self.queues {
@@ -81,7 +83,7 @@ impl OldMessages {
     fn dead_letter_targets(&self, host: &Host<'_>) -> Set<QueueId> {
         let mut scratch = Targets::new();
         let targets = self.dead_letter_routes.iter().flat_map(|(exchange, key)| {
-            (host.shard)
+            host.shard
                 .inspect(|shard| shard.dead_letter_targets(exchange, key.as_ref(), &mut scratch))
         });
         targets.collect()

@@ -41,7 +41,8 @@ struct SignOn {
 impl SignOnOptions {
     pub(crate) fn of(node: &Node) -> Self {
         let settings = &node.settings.oauth2;
-        let sign_on: Vec<_> = (settings.each())
+        let sign_on: Vec<_> = settings
+            .each()
             .filter(|one| one.client_id.is_some() || one.portal_url.is_some())
             .map(|one| SignOn {
                 resource_server: one.resource_server_id.unwrap_or_default(),
@@ -81,7 +82,9 @@ pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply 
     let challenge = Base64UrlUnpadded::encode_string(&Sha256::digest(&code_verifier));
     let server = server(&node, query.text("resource_server"))?;
     let redirect_uri = callback_uri(server, redirect_uri);
-    let url = (server.authorization_url(&redirect_uri, &state, &challenge)).await?;
+    let url = server
+        .authorization_url(&redirect_uri, &state, &challenge)
+        .await?;
     ok(&Authorization {
         url,
         state,
@@ -178,7 +181,13 @@ pub(crate) async fn callback(uri: Uri) -> Reply {
 /// Takes an access token from a portal's form, and passes a session on to the console. The fragment
 /// that carries it is sent to no server.
 pub(crate) async fn log_in_from_portal(State(admin): State<Admin>, request: Request) -> Reply {
-    if !(admin.node.settings.oauth2.each()).any(|one| one.portal_url.is_some()) {
+    if !admin
+        .node
+        .settings
+        .oauth2
+        .each()
+        .any(|one| one.portal_url.is_some())
+    {
         return Err(ApiError::not_found());
     }
     let (parts, body) = request.into_parts();

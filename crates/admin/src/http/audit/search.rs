@@ -97,7 +97,9 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     menzil_node::audit::collect(&node).await;
     blocking(move || {
         let catalog = node.catalog.read();
-        let mut found: Vec<_> = (catalog.audit.records())
+        let mut found: Vec<_> = catalog
+            .audit
+            .records()
             .filter(|(_, record)| times.contains(&record.time_ms) && is_selected(&query, record))
             .map(|(id, record)| Found(id, record))
             .collect();

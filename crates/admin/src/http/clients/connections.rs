@@ -96,7 +96,9 @@ pub(crate) async fn close_of_user(
             if let Some(cluster) = &request.node.cluster
                 && request.caller.has(Tag::Administrator)
             {
-                (cluster.relays).close_of_user(user.as_bytes(), &close_reason(&headers));
+                cluster
+                    .relays
+                    .close_of_user(user.as_bytes(), &close_reason(&headers));
             }
             close_all(&request.caller, of_user(request, &user), &headers)
         })

@@ -67,7 +67,8 @@ fn all(request: &ReadRequest) -> Reply {
         all.extend(streams::as_consumers(&request.node, shard, stream));
         all.retain(|(ConsumerView { channel: key, .. }, _)| {
             connection.is_none_or(|id| id == key.connection)
-                && (selection.channel)
+                && selection
+                    .channel
                     .is_none_or(|number| number == u64::from(key.channel.number()))
         });
         all.sort_by(|(a, _), (b, _)| (&a.queue, &a.tag).cmp(&(&b.queue, &b.tag)));

@@ -87,7 +87,9 @@ pub(crate) async fn recover_vhost(
     if is_accepted {
         recovery::carry_out(&node, cluster, &caller.identity.name, &plan).await?;
         // The election continues if it takes longer.
-        let _ = (cluster.wait_for(ELECTION_PATIENCE, || cluster.leader_of(vhost.as_bytes()))).await;
+        let _ = cluster
+            .wait_for(ELECTION_PATIENCE, || cluster.leader_of(vhost.as_bytes()))
+            .await;
     }
     ok(&json!({
         "recovered": is_accepted,
@@ -234,7 +236,9 @@ async fn step(node: Arc<Node>, by: menzil_model::Name) -> Result<Step, ApiError>
 }
 
 fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
-    (node.cluster.as_ref()).ok_or_else(|| ApiError::bad_request("this node is not in a cluster"))
+    node.cluster
+        .as_ref()
+        .ok_or_else(|| ApiError::bad_request("this node is not in a cluster"))
 }
 
 /// 409, for a drain or a stop that was not forced.

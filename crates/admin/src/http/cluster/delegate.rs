@@ -78,7 +78,8 @@ impl Delegate {
         Self {
             name: identity.name.as_bytes().to_vec(),
             tags: identity.tags.names().to_vec(),
-            expires_in_ms: (identity.expires_at_ms)
+            expires_in_ms: identity
+                .expires_at_ms
                 .map(|at| at.saturating_sub(node.clock.now_ms())),
             has_account: identity.stamp.is_some(),
             is_owner: identity.is_owner,
@@ -103,11 +104,15 @@ impl Delegate {
         }
         let mut identity = access::absent(&node.users, &Name::cut(&self.name));
         identity.tags = self.tags.into_iter().collect();
-        identity.expires_at_ms =
-            (self.expires_in_ms).map(|ms| node.clock.now_ms().saturating_add(ms));
+        identity.expires_at_ms = self
+            .expires_in_ms
+            .map(|ms| node.clock.now_ms().saturating_add(ms));
         if self.has_account {
-            identity.stamp =
-                Some((node.users.stamp(&self.name)).ok_or_else(ApiError::login_refused)?);
+            identity.stamp = Some(
+                node.users
+                    .stamp(&self.name)
+                    .ok_or_else(ApiError::login_refused)?,
+            );
         }
         let mut granted = Vec::new();
         if let Some((key, entered)) = self.backend {

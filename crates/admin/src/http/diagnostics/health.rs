@@ -137,7 +137,10 @@ pub(crate) async fn check_certificates(
 pub(crate) async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
     let settings = &node.settings;
     let target = settings.cluster_size_hint.max(settings.cluster_peers.len());
-    let members = (node.cluster.as_ref()).map_or(1, |one| one.peers.members().len());
+    let members = node
+        .cluster
+        .as_ref()
+        .map_or(1, |one| one.peers.members().len());
     if members >= target {
         return passed();
     }

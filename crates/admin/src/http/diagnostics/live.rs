@@ -78,7 +78,11 @@ pub(crate) async fn live(
     let permit = permit.map_err(|_| {
         ApiError::unavailable("this user has too many live streams; close some console tabs")
     })?;
-    let Watchable(router) = (parts.extensions.get().cloned()).ok_or_else(ApiError::not_found)?;
+    let Watchable(router) = parts
+        .extensions
+        .get()
+        .cloned()
+        .ok_or_else(ApiError::not_found)?;
     let (events, mut receiver) = mpsc::channel(1);
     let watches = uris.into_iter().map(|uri| Watch {
         uri,
@@ -104,7 +108,9 @@ pub(crate) async fn live(
     });
     let mut response = streamed("text/event-stream", move |cx| receiver.poll_recv(cx))?;
     // nginx would otherwise hold the events back.
-    (response.headers_mut()).insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
+        .headers_mut()
+        .insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
 }
 
@@ -160,7 +166,10 @@ impl Stream {
         loop {
             let now = Instant::now();
             for (number, watch) in self.watches.iter_mut().enumerate() {
-                if (watch.checked).is_some_and(|checked| now < checked + watch.share.interval()) {
+                if watch
+                    .checked
+                    .is_some_and(|checked| now < checked + watch.share.interval())
+                {
                     continue;
                 }
                 // No answer is built while a slow client has not read the previous one.
@@ -191,8 +200,10 @@ async fn answer(router: &mut Router, caller: &Caller, watched: &Watched, uri: &U
     request.extensions_mut().insert(watched.clone());
     let Ok(response) = router.call(request).await;
     let (head, body) = response.into_parts();
-    let is_json =
-        (head.headers.get(header::CONTENT_TYPE)).is_some_and(|kind| kind == "application/json");
+    let is_json = head
+        .headers
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|kind| kind == "application/json");
     if is_json && let Ok(body) = axum::body::to_bytes(body, BODY_BYTES_MAX).await {
         return Answer {
             status: head.status,

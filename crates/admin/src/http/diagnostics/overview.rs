@@ -38,7 +38,11 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
             shard.inspect(Shard::summary_of_objects),
         );
         readings.push(Reading::of_virtual_host(shard, lengths));
-        oldest.extend((lengths.oldest).and_then(|one| one.describe(shard, rates.now_ms(shard))));
+        oldest.extend(
+            lengths
+                .oldest
+                .and_then(|one| one.describe(shard, rates.now_ms(shard))),
+        );
         queues += lengths.queues;
         exchanges += objects.exchanges;
         channels += objects.channels;

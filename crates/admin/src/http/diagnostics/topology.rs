@@ -180,7 +180,9 @@ fn map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
     let shown = |kind| nodes.iter().filter(|node| node.kind == kind).count();
     let others = shown(TopologyNodeKind::Collection) + shown(TopologyNodeKind::Link);
     TopologyMap {
-        omitted_exchanges: (exchanges.count()).saturating_sub(shown(TopologyNodeKind::Exchange)),
+        omitted_exchanges: exchanges
+            .count()
+            .saturating_sub(shown(TopologyNodeKind::Exchange)),
         omitted_others: graph.others.len().saturating_sub(others),
         omitted_queues: graph
             .queues

@@ -70,7 +70,7 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
                 .flat_map(|shard| summaries(request, shard, rates.now_ms(shard)))
                 .collect();
             all.sort_by(|a, b| {
-                (b.dropped_rate.total_cmp(&a.dropped_rate)).then_with(|| {
+                b.dropped_rate.total_cmp(&a.dropped_rate).then_with(|| {
                     (b.dropped, &a.vhost, &a.name).cmp(&(a.dropped, &b.vhost, &b.name))
                 })
             });

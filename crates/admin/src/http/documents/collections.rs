@@ -81,7 +81,9 @@ pub(crate) async fn delete(
     let name = collections.permitted(&name, Right::Configure).await?;
     blocking(move || {
         collections.sink_of(&name)?;
-        (collections.ingest).drop_collection(&collections.change.shard, &name)?;
+        collections
+            .ingest
+            .drop_collection(&collections.change.shard, &name)?;
         log_change("collection deleted", &collections, &name, &[]);
         no_content()
     })
@@ -128,7 +130,9 @@ pub(crate) async fn create_index(
     let name = collections.with_configurable_table(&name).await?;
     blocking(move || {
         let is_new = query::create_index(&*collections.sink_of(&name)?, &name, &path)?;
-        (collections.ingest).replicate_indexes(&collections.change.shard, &name)?;
+        collections
+            .ingest
+            .replicate_indexes(&collections.change.shard, &name)?;
         if is_new {
             log_change("index created", &collections, &name, &[("path", &path)]);
         }
@@ -153,7 +157,9 @@ pub(crate) async fn delete_index(
     let name = collections.with_configurable_table(&name).await?;
     blocking(move || {
         collections.sink_of(&name)?.drop_index(&name, &path)?;
-        (collections.ingest).replicate_indexes(&collections.change.shard, &name)?;
+        collections
+            .ingest
+            .replicate_indexes(&collections.change.shard, &name)?;
         log_change("index deleted", &collections, &name, &[("path", &path)]);
         no_content()
     })
@@ -178,7 +184,9 @@ fn readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
             not_json: flaws.not_json.total,
             bad_times: flaws.times.total,
             series_skipped: flaws.skipped.total,
-            error: (backlog.error).or_else(|| failure.as_ref().map(Error::to_string)),
+            error: backlog
+                .error
+                .or_else(|| failure.as_ref().map(Error::to_string)),
             ..Collection::default()
         };
         all.insert(backlog.collection, one);

@@ -103,8 +103,9 @@ pub(crate) async fn put(
     .await?;
     check_current(&at, &name).await?;
     let collection = [rule.collection.as_str()];
-    if let Some((_, why)) =
-        (at.shard).inspect(|shard| ingest_rules::case_conflict(shard, collection))
+    if let Some((_, why)) = at
+        .shard
+        .inspect(|shard| ingest_rules::case_conflict(shard, collection))
     {
         return Err(invalid(why));
     }

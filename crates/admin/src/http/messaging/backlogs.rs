@@ -122,7 +122,9 @@ pub(crate) async fn of_session(
     query: Query,
 ) -> Reply {
     let id = client_id.as_bytes();
-    let found = (change.shard).inspect(|shard| shard.view_session(id).zip(shard.session_queue(id)));
+    let found = change
+        .shard
+        .inspect(|shard| shard.view_session(id).zip(shard.session_queue(id)));
     let (_, queue) = found
         .filter(|(session, _)| reach(&change.node, &change.caller, Tag::Monitoring)(session))
         .ok_or_else(|| missing_object("MQTT session", id, &text(&change.shard.name)))?;

@@ -199,7 +199,9 @@ fn grouped(cursor: &mut Cursor) -> DeadLetterGroups {
     let groups = tallies.into_iter().map(|(cause, tally)| DeadLetterGroup {
         cause,
         count: tally.count,
-        oldest_at: (tally.oldest).map(|seconds| timestamp(seconds.saturating_mul(1000))),
+        oldest_at: tally
+            .oldest
+            .map(|seconds| timestamp(seconds.saturating_mul(1000))),
         failed_again: tally.failed_again,
         from_clients: tally.from_clients,
     });

@@ -253,9 +253,12 @@ fn peeked(
         id: cursor.id_of(entry).to_string(),
         state,
         holder: None,
-        arrived_at: (entry.arrival_time().filter(|one| one.is_exact))
+        arrived_at: entry
+            .arrival_time()
+            .filter(|one| one.is_exact)
             .map(|one| timestamp(cursor.shard.to_system_time(&cursor.node, one.at))),
-        retry_at: (entry.retry_at)
+        retry_at: entry
+            .retry_at
             .map(|at| timestamp(cursor.shard.to_system_time(&cursor.node, at))),
         message: QueueMessage {
             message_count,

@@ -38,10 +38,13 @@ impl MessageConditions {
     pub(super) fn filter(&self) -> Result<Filter, ApiError> {
         let (given, mut pairs) = (json!(self), Vec::new());
         for (name, value) in given.as_object().into_iter().flatten() {
-            let values =
-                (value.as_array()).map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
+            let values = value
+                .as_array()
+                .map_or_else(|| std::slice::from_ref(value), Vec::as_slice);
             for value in values.iter().filter(|value| !value.is_null()) {
-                let text = (value.as_str()).map_or_else(|| value.to_string(), str::to_owned);
+                let text = value
+                    .as_str()
+                    .map_or_else(|| value.to_string(), str::to_owned);
                 if text.is_empty() {
                     return Err(ApiError::bad_request(format_args!(
                         "filter.{name}: must not be empty; omit it to select every message"

@@ -105,7 +105,10 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
     let search = Search::of(&request.query)?;
     request
         .answer(move |request, _| {
-            let records = (request.shards.iter()).map(|shard| record(request, shard, &search));
+            let records = request
+                .shards
+                .iter()
+                .map(|shard| record(request, shard, &search));
             let vhosts = records
                 .filter_map(Result::transpose)
                 .collect::<Result<_, _>>()?;

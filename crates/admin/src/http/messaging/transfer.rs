@@ -269,7 +269,11 @@ async fn prepare(
     let lists_counted = kind == Kind::Delete
         && asked.dry_run == Some(true)
         && (asked.ids.is_some() || filter.reads_delivery_counts());
-    let is_gone = |id| (change.shard).inspect(|shard| shard.next_arrival(id).is_none());
+    let is_gone = |id| {
+        change
+            .shard
+            .inspect(|shard| shard.next_arrival(id).is_none())
+    };
     selection::check_may_read(change, name).await?;
     if resumed
         .as_ref()
@@ -429,7 +433,7 @@ fn stopped_at_once(stop: TransferStop, name: &Short, asked: &TransferRequest) ->
 fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> TransferResult {
     let to = asked.to.as_ref().map(Short::as_bytes).unwrap_or_default();
     let skipped_details = skipped_details(&done, to);
-    let explained = (done.stopped).map(|stop| explain(stop, name.as_bytes(), to));
+    let explained = done.stopped.map(|stop| explain(stop, name.as_bytes(), to));
     let (stopped, reason) = explained.unzip();
     TransferResult {
         affected: done.affected,

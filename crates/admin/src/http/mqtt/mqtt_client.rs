@@ -51,7 +51,10 @@ impl<'a> MqttClient<'a> {
                 .ok_or(LoginRefused::Unreachable)?,
             "the user has no permissions in this virtual host: grant them with set_permissions",
         )?;
-        let objection = (node.users.table()).objection(identity.name.as_bytes(), &[], &client_id);
+        let objection = node
+            .users
+            .table()
+            .objection(identity.name.as_bytes(), &[], &client_id);
         if let Some(why) = objection.filter(|_| identity.stamp.is_some()) {
             return Err(ApiError::not_authorised(why));
         }

@@ -134,7 +134,8 @@ fn properties(settings: &Settings, all: &[UserProperty]) -> Result<PropertyList,
         list.push(Property::User { name, value });
     }
     let is_short = |one: &UserProperty| one.name.len().max(one.value.len()) <= STRING_BYTES_MAX;
-    let is_valid = (list.check(Place::PublishFromServer, text_policy(settings)))
+    let is_valid = list
+        .check(Place::PublishFromServer, text_policy(settings))
         .is_ok_and(|encoded| encoded.as_bytes().len() <= PROPERTIES_BYTES_MAX);
     if is_valid && all.iter().all(is_short) {
         return Ok(list);

@@ -58,7 +58,8 @@ fn page(request: &ReadRequest) -> Reply {
     let shard = request.shard()?;
     let items = levels.into_iter().map(|level| TopicLevel {
         name: text_of(&level.name),
-        retained: (level.retained)
+        retained: level
+            .retained
             .map(|one| shown((&request.node, shard), &one, payloads.next().flatten())),
         topics_below: level.topics_below,
         more: level.has_more,

@@ -41,7 +41,7 @@ pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
     ok(&Maintenance {
         being_drained: node.maintenance.is_draining(),
         connections: node.client_count(),
-        handing_over: (node.cluster.as_ref()).map(|cluster| {
+        handing_over: node.cluster.as_ref().map(|cluster| {
             node.maintenance.is_deferred()
                 || node.maintenance.closes_connections() && cluster.engine().is_handing_over()
         }),

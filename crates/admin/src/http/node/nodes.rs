@@ -103,7 +103,8 @@ async fn figures_of_others(request: &ReadRequest, only: Option<&str>) -> Vec<Val
     let view = cluster.view();
     let described = others.into_iter().map(|(id, name)| {
         let running = view.alive.contains(&id);
-        (answers.remove(&id))
+        answers
+            .remove(&id)
             .unwrap_or_else(|| json!({"name": name, "type": "disc", "running": running}))
     });
     described.collect()

@@ -96,8 +96,11 @@ fn old_bindings(shard: &ShardDriver, source: &Name, key: &Name) -> Vec<BindingVi
         .split(|byte| *byte == b'.')
         .any(|word| word == b"#")
     {
-        let matching = shard
-            .inspect(|shard| (shard.topology()).matching_bindings(source, key, BINDINGS_MAX + 1));
+        let matching = shard.inspect(|shard| {
+            shard
+                .topology()
+                .matching_bindings(source, key, BINDINGS_MAX + 1)
+        });
         let is_new = |binding: &BindingView| binding.source != *source || binding.key != *key;
         all.extend(matching.into_iter().filter(is_new));
     }

@@ -218,7 +218,8 @@ async fn find_shovel(
     let mut shovels = find(admin, caller, Family::Shovel, Some(vhost))
         .await
         .into_iter();
-    (shovels.find(|link| link.key.name.as_bytes() == name.as_bytes()))
+    shovels
+        .find(|link| link.key.name.as_bytes() == name.as_bytes())
         .ok_or_else(ApiError::not_found)
 }
 
@@ -273,7 +274,14 @@ pub(crate) async fn delete_shovel(
         )));
     }
     let key = [vhost.as_str(), SHOVEL, name.as_str()];
-    if (admin.node.catalog.read().parameters.get(key)).is_some_and(menzil_links::is_protected) {
+    if admin
+        .node
+        .catalog
+        .read()
+        .parameters
+        .get(key)
+        .is_some_and(menzil_links::is_protected)
+    {
         return Err(ApiError::new(
             StatusCode::METHOD_NOT_ALLOWED,
             "protected",

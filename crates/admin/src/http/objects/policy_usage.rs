@@ -24,13 +24,19 @@ pub(super) fn count(
     let in_time = || (Instant::now() < deadline).then_some(());
     for (_, queue) in snapshot.queues() {
         in_time()?;
-        for name in (snapshot.policies).used_by_queue(&queue.definition, is_operator) {
+        for name in snapshot
+            .policies
+            .used_by_queue(&queue.definition, is_operator)
+        {
             all.entry(name.clone()).or_default().queues += 1;
         }
     }
     for exchange in views::exchanges(shard) {
         in_time()?;
-        for name in (snapshot.policies).used_by_exchange(&exchange.definition.name, is_operator) {
+        for name in snapshot
+            .policies
+            .used_by_exchange(&exchange.definition.name, is_operator)
+        {
             all.entry(name.clone()).or_default().exchanges += 1;
         }
     }

@@ -311,7 +311,8 @@ impl Listed for Item<'_> {
         match PLAIN.iter().find(|(field, _)| *field == path) {
             Some((_, of)) => Some(of(self)),
             None => MessageAges::field(path, || ages(self)).or_else(|| {
-                (self.rates).field(&Reading::of_queue(self.shard.id, self.queue), path)
+                self.rates
+                    .field(&Reading::of_queue(self.shard.id, self.queue), path)
             }),
         }
     }

@@ -162,10 +162,14 @@ impl IntoResponse for ApiError {
         }
         if self.challenges {
             let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
-            (response.headers_mut()).insert(header::WWW_AUTHENTICATE, challenge);
+            response
+                .headers_mut()
+                .insert(header::WWW_AUTHENTICATE, challenge);
         }
         if self.lag.is_some() {
-            (response.headers_mut()).insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         response
     }

@@ -221,7 +221,7 @@ impl Query {
         let is_reversed = self.flag("sort_reverse");
         let keys: Vec<_> = self.text("sort").map_or_else(Vec::new, |path| {
             let key = |item: &'i T| {
-                (item.known_sort_key())
+                item.known_sort_key()
                     .map_or_else(|| Cow::Owned(item.sort_key(path)), Cow::Borrowed)
             };
             items.iter().map(key).collect()

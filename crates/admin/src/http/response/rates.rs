@@ -56,7 +56,10 @@ impl<'a> Rates<'a> {
 
     /// The moment of the answer by that shard's clock.
     pub(crate) fn now_ms(&self, shard: &ShardDriver) -> u64 {
-        (shard.marks.leadership()).map_or(self.node_ms, |one| one.time_ms(self.node_ms))
+        shard
+            .marks
+            .leadership()
+            .map_or(self.node_ms, |one| one.time_ms(self.node_ms))
     }
 
     /// Adds an object's to it. As in RabbitMQ it has no `message_stats` before its first message.

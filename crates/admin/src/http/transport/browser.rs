@@ -20,9 +20,9 @@ pub(crate) fn refuse_forgery(method: &Method, headers: &HeaderMap) -> Result<(),
 pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
     match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
         (Some(site), _) => matches!(site, "same-origin" | "none"),
-        (None, Some(origin)) => {
-            (origin.split_once("://")).is_some_and(|(_, host)| Some(host) == text(headers, "host"))
-        }
+        (None, Some(origin)) => origin
+            .split_once("://")
+            .is_some_and(|(_, host)| Some(host) == text(headers, "host")),
         (None, None) => true,
     }
 }
@@ -47,7 +47,9 @@ pub(crate) fn protect(headers: &mut HeaderMap) {
         (header::REFERRER_POLICY, "same-origin"),
         (header::CACHE_CONTROL, "no-store"),
     ] {
-        (headers.entry(name)).or_insert_with(|| HeaderValue::from_static(value));
+        headers
+            .entry(name)
+            .or_insert_with(|| HeaderValue::from_static(value));
     }
 }
 

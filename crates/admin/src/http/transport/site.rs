@@ -90,7 +90,11 @@ impl Site {
         let kind = headers.get(header::CONTENT_TYPE);
         let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
         let may_be_form = method == Method::POST && !is_json;
-        if (visit.origin.as_ref()).is_some_and(|origin| origin != "*" || !may_be_form) {
+        if visit
+            .origin
+            .as_ref()
+            .is_some_and(|origin| origin != "*" || !may_be_form)
+        {
             return None;
         }
         let refused = browser::refuse_forgery(method, headers).err()?;
@@ -129,7 +133,9 @@ fn preflight(request: &HeaderMap) -> Response {
     ]
     .into_response();
     if let Some(asked) = request.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
-        (response.headers_mut()).insert(header::ACCESS_CONTROL_ALLOW_HEADERS, asked.clone());
+        response
+            .headers_mut()
+            .insert(header::ACCESS_CONTROL_ALLOW_HEADERS, asked.clone());
     }
     response
 }

@@ -83,7 +83,9 @@ impl Entry {
 
     pub(super) fn try_crash(&mut self, progress: ChannelProgress) -> Result<Resumed, String> {
         let (mut out, channels) = (RelayOutput::default(), vec![progress]);
-        let state = (self.relay).resume(self.now, &Progress { channels }, &mut out)?;
+        let state = self
+            .relay
+            .resume(self.now, &Progress { channels }, &mut out)?;
         Ok(Resumed {
             state: ClientState::decode(&mut Reader::new(&state)).unwrap(),
             answers: names(&out.to_client),

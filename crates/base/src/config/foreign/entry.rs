@@ -59,7 +59,9 @@ impl Entry {
     }
 
     pub(super) fn number(&self) -> Result<u64, ConfigError> {
-        (self.word().parse()).map_err(|_| self.invalid("a whole number"))
+        self.word()
+            .parse()
+            .map_err(|_| self.invalid("a whole number"))
     }
 
     /// A number for which 0, -1 and `infinity` mean no limit.
@@ -71,7 +73,8 @@ impl Entry {
     }
 
     pub(super) fn port(&self, text: &str) -> Result<u16, ConfigError> {
-        (text.parse()).map_err(|_| self.invalid("a port from 0 to 65535"))
+        text.parse()
+            .map_err(|_| self.invalid("a port from 0 to 65535"))
     }
 
     /// A relative path starts at the working directory, as in the original. If nothing is there, it

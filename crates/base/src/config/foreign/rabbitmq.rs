@@ -154,7 +154,8 @@ pub(in crate::config) fn translate(
     variables::read(environment, &mut entries, &mut out)?;
     out.assume("mqtt_translation", "plain");
     out.assume("mqtt_anonymous_user", "guest");
-    let file = (environment.get("RABBITMQ_ENABLED_PLUGINS_FILE"))
+    let file = environment
+        .get("RABBITMQ_ENABLED_PLUGINS_FILE")
         .map_or_else(|| path.with_file_name("enabled_plugins"), PathBuf::from);
     let mut enabled = plugins::read(&file)?;
     if let Some(enabled) = &mut enabled {

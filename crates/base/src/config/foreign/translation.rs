@@ -72,7 +72,8 @@ impl Translation {
             return Ok(());
         }
         if let Some(rule) = rule(setting) {
-            (rule.check(setting, &value)).map_err(|what| entry.error(what))?;
+            rule.check(setting, &value)
+                .map_err(|what| entry.error(what))?;
         }
         self.places.insert(setting.to_owned(), entry.place.clone());
         self.assume(setting, value);

@@ -16,13 +16,13 @@ async fn main() -> Outcome {
     let channel = connection.open_channel(None).await?;
     let (sender, mut last_ack) = watch::channel(0);
     channel.register_callback(Acks(Some(sender))).await?;
-    (channel.confirm_select(ConfirmSelectArguments::default())).await?;
+    channel.confirm_select(ConfirmSelectArguments::default()).await?;
     let mut sequence = 0;
     let publish = async || {
         let mut properties = BasicProperties::default();
         properties.with_delivery_mode(load.delivery_mode);
         let destination = BasicPublishArguments::new("", QUEUE);
-        (channel.basic_publish(properties, BODY.to_vec(), destination)).await?;
+        channel.basic_publish(properties, BODY.to_vec(), destination).await?;
         sequence += 1;
         Ok(sequence)
     };

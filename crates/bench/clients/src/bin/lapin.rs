@@ -9,7 +9,7 @@ async fn main() -> Outcome {
     let load = Load::from_arguments()?;
     let connection = Connection::connect(&load.url(), ConnectionProperties::default()).await?;
     let channel = connection.create_channel().await?;
-    (channel.confirm_select(ConfirmSelectOptions::default())).await?;
+    channel.confirm_select(ConfirmSelectOptions::default()).await?;
     let publish = async || {
         let properties = BasicProperties::default().with_delivery_mode(load.delivery_mode);
         let options = BasicPublishOptions::default();

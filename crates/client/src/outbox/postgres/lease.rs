@@ -178,8 +178,11 @@ impl Store for Leases {
             table = self.outbox.table,
             delay = self.options.retry_delay.as_secs_f64(),
         );
-        let failed = (outcomes.failed.iter()).map(|row| (row.row_id, Some(row.reason.as_str())));
-        let postponed = (outcomes.postponed.iter()).map(|(row, _)| (row.row_id, None));
+        let failed = outcomes
+            .failed
+            .iter()
+            .map(|row| (row.row_id, Some(row.reason.as_str())));
+        let postponed = outcomes.postponed.iter().map(|(row, _)| (row.row_id, None));
         let (row_ids, failures): (Vec<_>, Vec<_>) = failed.chain(postponed).unzip();
         let lease = self.lease;
         let parameters: &Parameters<'_> = &[

@@ -214,11 +214,13 @@ fn shrink(file: &Connection) -> Result<()> {
 pub(super) fn settle(file: &mut Connection, confirmed: &[i64], failed: &[FailedRow]) -> Result<()> {
     let transaction = file.transaction()?;
     for run in confirmed.chunk_by(|one, next| one + 1 == *next) {
-        (transaction.prepare_cached("DELETE FROM outbox WHERE id BETWEEN ? AND ?")?)
+        transaction
+            .prepare_cached("DELETE FROM outbox WHERE id BETWEEN ? AND ?")?
             .execute([run.first(), run.last()])?;
     }
     for row in failed {
-        (transaction.prepare_cached("UPDATE outbox SET failure = ? WHERE id = ?")?)
+        transaction
+            .prepare_cached("UPDATE outbox SET failure = ? WHERE id = ?")?
             .execute(params![row.reason, row.row_id])?;
     }
     transaction.commit()

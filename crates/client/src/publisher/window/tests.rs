@@ -148,7 +148,9 @@ impl Model {
             return;
         };
         let multiple = self.random.bool();
-        (self.window.confirm(last, multiple, is_ack, self.now)).unwrap();
+        self.window
+            .confirm(last, multiple, is_ack, self.now)
+            .unwrap();
         let is_covered = |one: &mut (u64, usize)| one.0 == last || multiple && one.0 < last;
         for (_, index) in self
             .unconfirmed

@@ -302,6 +302,9 @@ async fn a_missing_exchange_is_not_tried_again_for_each_open_message() {
     }
     assert_eq!(broker.read_body().await, "d");
     let errors = errors(missing).await;
-    let found: Vec<_> = (errors.iter().map(|one| (one.reply_code, one.may_be_stored))).collect();
+    let found: Vec<_> = errors
+        .iter()
+        .map(|one| (one.reply_code, one.may_be_stored))
+        .collect();
     assert_eq!(found, [(Some(404), false); 3]);
 }

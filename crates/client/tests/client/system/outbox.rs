@@ -263,7 +263,9 @@ async fn a_batch_is_limited_in_bytes() {
     let (publisher, port) = (setup.publisher(), setup.postgres.port);
     let mut options = options(PATIENCE);
     options.batch_bytes = 20_000;
-    let _relay = (setup.outbox).relay(move || connect(port), publisher.clone(), options, drop);
+    let _relay = setup
+        .outbox
+        .relay(move || connect(port), publisher.clone(), options, drop);
     until(|| publisher.counts().waiting >= 2).await;
     let sql = "SELECT count(lease), count(lease) FILTER (WHERE key IS NULL) FROM outbox";
     let leased = setup.client.query_one(sql, &[]).await.unwrap();

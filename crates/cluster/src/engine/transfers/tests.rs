@@ -48,7 +48,9 @@ fn start(node: NodeId) -> (Engine<MemoryDisk>, Arc<Journal<MemoryDisk>>) {
     };
     engine.set_nodes(&NODES);
     engine.set_prepares_transfers(true);
-    (engine.set_groups([(GROUP, placement)].into(), GroupId(2))).unwrap();
+    engine
+        .set_groups([(GROUP, placement)].into(), GroupId(2))
+        .unwrap();
     (engine, journal)
 }
 
@@ -134,7 +136,9 @@ impl Cluster {
 
 fn append(leadership: &Leadership) -> u64 {
     let name = Name::from("/");
-    (leadership.propose()).append(&Fact::VirtualHostCreated { name }, 0)
+    leadership
+        .propose()
+        .append(&Fact::VirtualHostCreated { name }, 0)
 }
 
 #[test]

@@ -67,7 +67,9 @@ impl QueueIndex {
     pub(crate) fn apply_requeue(&mut self, returned: &Returned) -> bool {
         let sequence = returned.sequence;
         let waiting = self.delayed.as_deref_mut();
-        let found = (self.unsettled.remove(sequence))
+        let found = self
+            .unsettled
+            .remove(sequence)
             .or_else(|| waiting?.remove(sequence))
             .or_else(|| {
                 let loaded = self.take_ready_entry(sequence)?;
@@ -194,7 +196,8 @@ impl QueueIndex {
     /// The delivery counts of entries that are not in an index page, for a checkpoint.
     pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
         let ready = self.requeued.values().chain(&self.head).chain(&self.tail);
-        let mut all: Vec<Returned> = (ready.chain(self.unsettled.iter()))
+        let mut all: Vec<Returned> = ready
+            .chain(self.unsettled.iter())
             .filter(|loaded| loaded.item.has_delivery_counts())
             .map(|loaded| loaded.item.to_requeue_record(None))
             .collect();

@@ -59,12 +59,20 @@ impl QueueIndex {
         let tail = self.decoded_tail_items();
         let tail = tail.take_while(move |_| may_be_transient);
         let encoded = paged.chain(tail.map(|item| LoadedItem::new(item, None)));
-        let listed = (self.head.iter().chain(&self.tail)).chain(self.requeued.values());
+        let listed = self
+            .head
+            .iter()
+            .chain(&self.tail)
+            .chain(self.requeued.values());
         let listed = listed.filter(move |loaded| is_moved(loaded)).cloned();
         let ready = listed.chain(encoded.filter(is_moved));
         let unacked = self.unsettled.iter().cloned();
-        let delayed = (self.delayed.iter()).flat_map(|all| all.iter_from(Sequence(0)));
-        (ready.map(|loaded| (loaded, Placement::Ready)))
+        let delayed = self
+            .delayed
+            .iter()
+            .flat_map(|all| all.iter_from(Sequence(0)));
+        ready
+            .map(|loaded| (loaded, Placement::Ready))
             .chain(unacked.map(|loaded| (loaded, Placement::Unacked)))
             .chain(delayed.map(|(at, loaded)| (loaded.clone(), Placement::Delayed(*at))))
     }

@@ -102,7 +102,7 @@ impl QueueIndex {
     fn insert_into_index_page(&mut self, at: usize, loaded: LoadedItem) {
         let (entries_max, sequence) = (2 * self.entries_per_index_page(), loaded.sequence());
         let beside_max = (self.entries_per_index_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
-        let is_behind = (self.pages.get(at)).is_some_and(|page| page.first > sequence);
+        let is_behind = self.pages.get(at).is_some_and(|page| page.first > sequence);
         let before = at.checked_sub(1).filter(|_| is_behind);
         let has_room = |at: &usize| {
             let page = self.pages.get(*at);

@@ -51,7 +51,10 @@ impl QueueIndex {
     pub(crate) fn oldest_unsettled(&self, order: DeliveryOrder) -> Option<u64> {
         lowest_counter(order, |from| {
             let (mut slots, mut late) = self.unsettled.iter_from(from);
-            let delayed = (self.delayed.as_deref()).and_then(|all| all.iter_from(from).next());
+            let delayed = self
+                .delayed
+                .as_deref()
+                .and_then(|all| all.iter_from(from).next());
             let firsts = [slots.next(), late.next(), delayed.map(|(_, loaded)| loaded)];
             firsts.into_iter().flatten().map(LoadedItem::sequence).min()
         })
@@ -67,15 +70,18 @@ impl QueueIndex {
         self.last_ready_sequence().filter(|last| *last >= from)?;
         let is_before = |loaded: &LoadedItem| loaded.sequence() < from;
         let in_list = |list: &VecDeque<LoadedItem>| {
-            (list.get(list.partition_point(is_before))).map(LoadedItem::sequence)
+            list.get(list.partition_point(is_before))
+                .map(LoadedItem::sequence)
         };
         let in_pages = || {
-            let page = (self.pages).get(self.pages.partition_point(|page| page.last < from))?;
+            let page = self
+                .pages
+                .get(self.pages.partition_point(|page| page.last < from))?;
             match &page.form {
                 _ if page.first >= from => Some(page.first),
-                IndexPageContent::Plain(entries) => {
-                    (entries.get(entries.partition_point(is_before))).map(LoadedItem::sequence)
-                }
+                IndexPageContent::Plain(entries) => entries
+                    .get(entries.partition_point(is_before))
+                    .map(LoadedItem::sequence),
                 IndexPageContent::Packed(packed) => {
                     encoded.push(packed.clone());
                     Some(page.last)
@@ -86,7 +92,8 @@ impl QueueIndex {
             let mut all = self.packed_tail.entries().map(|entry| entry.sequence);
             all.find(|sequence| *sequence >= from)
         };
-        (in_list(&self.head).or_else(in_pages))
+        in_list(&self.head)
+            .or_else(in_pages)
             .or_else(in_packed_tail)
             .or_else(|| in_list(&self.tail))
     }

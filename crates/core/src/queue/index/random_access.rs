@@ -150,7 +150,10 @@ impl QueueIndex {
 
     /// Decodes the queue's first entries, up to `sequence` or the limit on decoded entries.
     fn decode_entries_up_to(&mut self, sequence: Sequence) {
-        while (self.head.back()).is_none_or(|last| last.sequence() < sequence)
+        while self
+            .head
+            .back()
+            .is_none_or(|last| last.sequence() < sequence)
             && self.head.len() < HEAD_PAGES_MAX * self.entries_per_index_page()
             && self.decode_next_index_page()
         {}

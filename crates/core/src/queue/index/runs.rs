@@ -26,7 +26,7 @@ impl QueueIndex {
             0
         };
         let front = front.get(..count).unwrap_or(front);
-        (front.iter().zip(first.0..)).map_while(|(loaded, sequence)| {
+        front.iter().zip(first.0..).map_while(|(loaded, sequence)| {
             let item = &loaded.item;
             let is_new = item.sequence.0 == sequence
                 && !item.redelivered

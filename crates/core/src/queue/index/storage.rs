@@ -58,7 +58,12 @@ impl QueueIndex {
                 }
             }
         }
-        ready.visit((self.head.iter().chain(&self.tail)).chain(self.requeued.values()));
+        ready.visit(
+            self.head
+                .iter()
+                .chain(&self.tail)
+                .chain(self.requeued.values()),
+        );
         others.visit(self.unsettled.iter());
         others.visit(self.delayed.iter().flat_map(|delayed| delayed.iter()));
         // The remaining ready entries are encoded, so their messages are only on disk.

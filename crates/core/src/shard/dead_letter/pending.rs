@@ -185,7 +185,7 @@ impl Queues {
         if pending_letters.is_missing_from_journal(attempt)
             && queue.index.is_unacked_and_durable(attempt.sequence)
         {
-            (self.settle_batch).add_dead_letter(
+            self.settle_batch.add_dead_letter(
                 id,
                 attempt.sequence,
                 attempt.reason.to_removal_reason(),

@@ -82,7 +82,9 @@ impl DeadLetterState {
 
     /// Whether a nack for the connection waits for dead-letter copies.
     pub(in crate::shard) fn holds_nack_of(&self, connection: ConnectionId) -> bool {
-        (self.held_nacks.values()).any(|held| held.channel.connection == connection)
+        self.held_nacks
+            .values()
+            .any(|held| held.channel.connection == connection)
     }
 
     /// Iterates over the refused publishes that wait to be dead-lettered, each with the queue that
@@ -90,7 +92,9 @@ impl DeadLetterState {
     pub(in crate::shard) fn refused_publishes(
         &self,
     ) -> impl Iterator<Item = (QueueId, &Arc<Message>, bool)> {
-        (self.refused.iter()).map(|one| (one.by, &one.message, one.was_durable))
+        self.refused
+            .iter()
+            .map(|one| (one.by, &one.message, one.was_durable))
     }
 
     /// Whether any queue or refused publish has work left for the next call into the shard.
@@ -149,7 +153,9 @@ impl DeadLetterState {
     ) {
         let queue = queues.by_id.get(&id);
         let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_length_limit(1, bytes));
-        let woken = (self.waiting).extract_if(.., |one| one.by == id && fits(one.weight));
+        let woken = self
+            .waiting
+            .extract_if(.., |one| one.by == id && fits(one.weight));
         let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
         for source in woken {
             let Some(queue) = queues.by_id.get_mut(&source) else {

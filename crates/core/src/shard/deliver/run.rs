@@ -34,7 +34,9 @@ impl DeliveryTarget<'_> {
         (queue, slot): (&mut Queue, SlotIndex),
         outcome: &mut DeliveryContext<'_>,
     ) -> bool {
-        let room = (queue.index.ready_count())
+        let room = queue
+            .index
+            .ready_count()
             .min(self.consumer.remaining_prefetch())
             .min(self.channel.remaining_prefetch());
         if room < RUN_MESSAGES_MIN

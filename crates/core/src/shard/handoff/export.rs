@@ -32,7 +32,7 @@ impl Shard {
         let Some(open) = open.filter(|open| !open.is_interrupted) else {
             return Some("it is closing");
         };
-        let session = (open.session).and_then(|(id, _)| self.queues.by_id.get(&id));
+        let session = open.session.and_then(|(id, _)| self.queues.by_id.get(&id));
         let session = session.and_then(|queue| queue.role.session());
         if self.streams.clients.contains_key(&connection)
             || session.is_some_and(|session| session.patterns.is_some())
@@ -192,7 +192,9 @@ impl Exporter<'_> {
         };
         let transaction = transaction.map(|open| MovedTransaction {
             publishes: open.publishes.iter().map(|one| self.publish(one)).collect(),
-            settles: (open.settles.iter())
+            settles: open
+                .settles
+                .iter()
                 .map(|held| (moved_delivery(&held.delivery), held.verdict))
                 .collect(),
             bytes: open.bytes,
@@ -206,7 +208,9 @@ impl Exporter<'_> {
             transaction,
             reads_streams: channel.reads_streams,
             last_queue: channel.last_queue.clone(),
-            replies: (channel.replies.as_ref())
+            replies: channel
+                .replies
+                .as_ref()
                 .map(|one| (one.consumer_tag.clone(), one.name.clone())),
             deliveries: channel.deliveries.iter().map(moved_delivery).collect(),
             get_timeouts: gets.map(|gets| gets.timeouts.clone()).unwrap_or_default(),

@@ -69,7 +69,7 @@ impl Shard {
             if let Some(message) = messages.get(moved.message) {
                 let (queues, watch) = (&mut self.queues, &mut self.watch);
                 let message = (message, moved.was_durable);
-                (self.dead_letter_state).schedule_dead_letter_copies(
+                self.dead_letter_state.schedule_dead_letter_copies(
                     queues,
                     watch,
                     &[moved.by],
@@ -93,7 +93,7 @@ impl Shard {
             open.channels = moved.channels.keys().copied().collect();
         }
         for &channel in moved.channels.keys() {
-            (clients.channels).insert(
+            clients.channels.insert(
                 ChannelKey {
                     connection,
                     channel,
@@ -164,7 +164,9 @@ impl Shard {
             delivered: moved.delivered,
             is_in_rotation: false,
             role: ReaderProtocol::Consumer {
-                consumer: (consumers.slot_of(&id)).map(|slot| ConsumerRef { consumer: id, slot }),
+                consumer: consumers
+                    .slot_of(&id)
+                    .map(|slot| ConsumerRef { consumer: id, slot }),
                 messages: None,
                 selector: menzil_amqp1_codec::Selector::default(),
                 progress: moved.progress,
@@ -206,7 +208,9 @@ impl Shard {
             let gets = channel.get_timeouts.get_or_insert_default();
             gets.timeouts = moved.get_timeouts;
             gets.timer = gets.deadline().map(|(at, _)| at);
-            (clients.channel_timers).extend(gets.timer.map(|at| (at, key)));
+            clients
+                .channel_timers
+                .extend(gets.timer.map(|at| (at, key)));
         }
     }
 
@@ -316,7 +320,9 @@ impl Shard {
         let reach = queues.content.queue_memory_limit(!queue.settings.is_lazy);
         queue.index.restore_entries(&moved.entries, messages, reach);
         let (marks, below) = (&moved.recovered, moved.recovered.below.clone());
-        (queue.index).set_delivered_before_crash(below, marks.sent_bits, marks.end);
+        queue
+            .index
+            .set_delivered_before_crash(below, marks.sent_bits, marks.end);
         queue.next_sequence = queue.next_sequence.max(moved.next_sequence);
         queue.unused_since = moved.unused_since.map_or(now, |since| since.min(now));
         queue.replace_arrivals(&moved.arrivals);

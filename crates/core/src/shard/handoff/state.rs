@@ -219,12 +219,16 @@ impl State {
     pub(super) fn rename_connections(&mut self, ids: &BTreeMap<ConnectionId, ConnectionId>) {
         let rename = |id: &mut ConnectionId| ids.get(id).map(|new| *id = *new).is_some();
         self.connections.retain_mut(|one| rename(&mut one.id));
-        (self.consumers).retain_mut(|one| rename(&mut one.channel.connection));
+        self.consumers
+            .retain_mut(|one| rename(&mut one.channel.connection));
         for queue in &mut self.queues {
             queue.owner.take_if(|owner| !rename(owner));
         }
         if !self.readers.is_empty() {
-            let channels = (self.connections.iter()).flat_map(|one| one.channels.values());
+            let channels = self
+                .connections
+                .iter()
+                .flat_map(|one| one.channels.values());
             let deliveries = channels.flat_map(MovedChannel::all_deliveries);
             let mut used: BTreeSet<_> = deliveries.filter_map(|one| one.consumer).collect();
             used.extend(self.consumers.iter().map(|one| one.id));
@@ -242,13 +246,17 @@ impl MovedChannel {
     /// Iterates over the unacknowledged deliveries, including those that a transaction settles.
     pub(super) fn all_deliveries(&self) -> impl Iterator<Item = &MovedDelivery> {
         let settles = self.transaction.iter().flat_map(|open| &open.settles);
-        (self.deliveries.iter()).chain(settles.map(|(delivery, _)| delivery))
+        self.deliveries
+            .iter()
+            .chain(settles.map(|(delivery, _)| delivery))
     }
 }
 
 impl MovedQueue {
     pub(super) fn entry(&self, sequence: Sequence) -> Option<&MovedEntry> {
-        let at = (self.entries).binary_search_by_key(&sequence, |entry| entry.sequence);
+        let at = self
+            .entries
+            .binary_search_by_key(&sequence, |entry| entry.sequence);
         self.entries.get(at.ok()?)
     }
 }

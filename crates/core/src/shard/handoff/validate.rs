@@ -201,7 +201,9 @@ impl Validator<'_> {
         let is_sorted = entries.is_sorted_by(|a, b| a.sequence < b.sequence);
         ensure(is_sorted, "entries are out of order")?;
         self.check_messages(entries.iter().filter_map(|entry| entry.message))?;
-        let found = (queue.index).contains_each(entries.iter().map(|entry| entry.sequence));
+        let found = queue
+            .index
+            .contains_each(entries.iter().map(|entry| entry.sequence));
         for (entry, is_found) in entries.iter().zip(found) {
             let is_durable = entry.message.is_none();
             ensure(

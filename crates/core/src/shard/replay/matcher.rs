@@ -58,7 +58,9 @@ impl ReplayMatcher<'_> {
             self.queues.content.disk_read_batch_bytes()
         };
         let entries = truncate_to_one_disk_read(entries, run_bytes, replay.backward_scan.is_some());
-        let wanted: Vec<FetchRequest> = (entries.iter().filter(|entry| is_away(entry)))
+        let wanted: Vec<FetchRequest> = entries
+            .iter()
+            .filter(|entry| is_away(entry))
             .map(|entry| FetchRequest {
                 sequence: entry.item.sequence,
                 origin: entry.item.origin,
@@ -153,9 +155,13 @@ impl ReplayMatcher<'_> {
                 InsertPosition::Before | InsertPosition::After => &mut replay.found,
                 InsertPosition::Live => &mut replay.live,
             };
-            let message = (entry.content.as_deref()).filter(|_| of_queue.order.has_priorities());
+            let message = entry
+                .content
+                .as_deref()
+                .filter(|_| of_queue.order.has_priorities());
             let priority = message.and_then(|one| Properties::of_stored(one.properties()).priority);
-            let class = (of_queue.order)
+            let class = of_queue
+                .order
                 .effective_priority(priority.unwrap_or_default(), || priority.is_some());
             let found = all.entry((*queue, class)).or_default();
             let before = side == InsertPosition::Before;

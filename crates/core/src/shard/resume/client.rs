@@ -56,9 +56,14 @@ impl Shard {
             };
             tracked.set_counts(Counts::new(progress, publishes));
         }
-        (self.clients.tracker.as_mut()?.clients).insert(connection, tracked);
+        self.clients
+            .tracker
+            .as_mut()?
+            .clients
+            .insert(connection, tracked);
         let mut changes = Vec::new();
-        (self.record_of(connection)?).describe(client, &mut |change| changes.push(change));
+        self.record_of(connection)?
+            .describe(client, &mut |change| changes.push(change));
         let mut index = self.resume.report_after;
         for change in changes {
             index = index.max(self.record_change(log, change));
@@ -157,7 +162,9 @@ impl Shard {
         record.progress = Progress { channels };
         record.queues.clone_from(&open.owned);
         record.session = open.session.map(|(id, _)| id);
-        record.clean_session = (record.session).and_then(|id| self.clean_session(id).map(Box::new));
+        record.clean_session = record
+            .session
+            .and_then(|id| self.clean_session(id).map(Box::new));
         Some(record)
     }
 

@@ -89,7 +89,8 @@ impl Counts {
 
 impl TrackedClient {
     fn position_of(&self, channel: u16) -> Result<usize, usize> {
-        (self.channels).binary_search_by_key(&channel, |counts| counts.progress.channel)
+        self.channels
+            .binary_search_by_key(&channel, |counts| counts.progress.channel)
     }
 
     pub(super) fn counts(&self, channel: u16) -> Option<&Counts> {
@@ -267,7 +268,10 @@ impl Clients {
             needs_fact |= std::mem::take(&mut counts.needs_fact) || !is_plain;
             let outcomes = counts.progress.outcomes.iter();
             written.channels.push(ChannelProgress {
-                outcomes: (outcomes.filter(|one| one.last > reported).copied()).collect(),
+                outcomes: outcomes
+                    .filter(|one| one.last > reported)
+                    .copied()
+                    .collect(),
                 ..counts.progress
             });
             report.channels.push(counts.progress.clone());
@@ -286,7 +290,11 @@ impl Shard {
         method: (u16, u16),
     ) {
         if matches!(method, PUBLISH | ACK | REJECT | NACK)
-            || (self.clients.channels.get(&key)).is_none_or(|open| open.blocked.is_some())
+            || self
+                .clients
+                .channels
+                .get(&key)
+                .is_none_or(|open| open.blocked.is_some())
         {
             return;
         }
@@ -314,7 +322,9 @@ impl Shard {
                 continue;
             };
             let (report, written, needs_fact) = self.clients.take_changes(of_client);
-            let Some(id) = (self.client_of(connection)).filter(|_| !report.channels.is_empty())
+            let Some(id) = self
+                .client_of(connection)
+                .filter(|_| !report.channels.is_empty())
             else {
                 continue;
             };
@@ -342,7 +352,9 @@ impl Shard {
     #[doc(hidden)]
     #[inline]
     pub fn take_progress(&mut self) -> Vec<(ConnectionId, u64, Progress)> {
-        (self.clients.tracker.as_mut())
+        self.clients
+            .tracker
+            .as_mut()
             .map_or_else(Vec::new, |tracker| std::mem::take(&mut tracker.reports))
     }
 }

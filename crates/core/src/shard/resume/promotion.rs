@@ -78,8 +78,13 @@ impl Shard {
     /// Whether a durable object has the name of a transient one, as after a repair of the journal.
     fn has_name_conflict(&self) -> bool {
         let (table, topology) = (&self.resume.table, &self.topology);
-        (table.exchanges.values()).any(|one| topology.exchange(one.name.as_bytes()).is_some())
-            || (table.queues.values())
+        table
+            .exchanges
+            .values()
+            .any(|one| topology.exchange(one.name.as_bytes()).is_some())
+            || table
+                .queues
+                .values()
                 .any(|one| topology.queue(one.definition.name.as_bytes()).is_some())
     }
 

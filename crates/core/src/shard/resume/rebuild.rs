@@ -40,13 +40,15 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> Result<(), &'static str> {
         let record = self.resume.pending.get(&client).map(Arc::clone);
-        let record = (record.filter(|record| record.session.is_none()))
+        let record = record
+            .filter(|record| record.session.is_none())
             .ok_or("the new leader has no record of the connection")?;
         if !is_valid(state) || self.clients.connections.contains_key(&connection) {
             return Err("the connection's state is invalid");
         }
         let cx = &mut Context { now, log, effects };
-        (self.clients).open_connection(&self.settings, connection, user, cancel_notify);
+        self.clients
+            .open_connection(&self.settings, connection, user, cancel_notify);
         if let Some(open) = self.clients.connections.get_mut(&connection) {
             open.credit = 0;
         }
@@ -138,7 +140,8 @@ impl Shard {
         self.queues.counters.channels_opened += 1;
         self.clients.last_channel = None;
         self.clients.channels.insert(key, channel);
-        (self.watch).emit_channel_event(&self.settings, "channel.created", key);
+        self.watch
+            .emit_channel_event(&self.settings, "channel.created", key);
     }
 
     fn resume_channel(
@@ -186,7 +189,11 @@ impl Shard {
         let queue = queue.and_then(|id| self.queues.by_id.get(&id));
         let argument = if queue.is_some_and(|queue| queue.role.is_stream()) {
             "x-stream-offset"
-        } else if (consumer.arguments.find(forwarding::ARGUMENT.as_bytes())).is_some() {
+        } else if consumer
+            .arguments
+            .find(forwarding::ARGUMENT.as_bytes())
+            .is_some()
+        {
             forwarding::ARGUMENT
         } else if has_nack_on_close(&consumer.arguments)
             && queue.is_some_and(|queue| {
@@ -274,7 +281,10 @@ fn is_valid(state: &ClientState) -> bool {
             ];
             numbers.insert(progress.channel)
                 && counts.iter().all(|count| *count < COUNT_MAX)
-                && (progress.outcomes.iter()).all(|one| one.last <= progress.publishes)
+                && progress
+                    .outcomes
+                    .iter()
+                    .all(|one| one.last <= progress.publishes)
         })
 }
 

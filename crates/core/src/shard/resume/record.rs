@@ -72,13 +72,19 @@ impl Record {
     }
 
     pub(super) fn set_extras(&mut self, extras: ChannelExtras) {
-        let at = (self.extras).binary_search_by_key(&extras.channel, |one| one.channel);
+        let at = self
+            .extras
+            .binary_search_by_key(&extras.channel, |one| one.channel);
         put(&mut self.extras, at, extras);
     }
 
     pub(super) fn extras_of(&self, channel: &ChannelProgress) -> Option<&ChannelExtras> {
-        let at = (self.extras).binary_search_by_key(&channel.channel, |one| one.channel);
-        (self.extras.get(at.ok()?)).filter(|extras| extras.opening == channel.opening)
+        let at = self
+            .extras
+            .binary_search_by_key(&channel.channel, |one| one.channel);
+        self.extras
+            .get(at.ok()?)
+            .filter(|extras| extras.opening == channel.opening)
     }
 
     /// Applies a change of the record's session, for which [`describes_clean_session`] holds.
@@ -147,7 +153,8 @@ impl Record {
 impl CleanSession {
     fn apply(&mut self, change: &SessionChange, filter_bytes: &mut usize) {
         let find = |filter: &Bytes| {
-            (self.subscriptions).binary_search_by(|subscription| subscription.filter.cmp(filter))
+            self.subscriptions
+                .binary_search_by(|subscription| subscription.filter.cmp(filter))
         };
         if let SessionChange::State(state) = change {
             self.state = state.clone();

@@ -90,11 +90,15 @@ impl Shard {
             }
         }
         for source in exchanges {
-            let mut bindings: Vec<_> = (self.topology.ranked_bindings_from(source.id))
+            let mut bindings: Vec<_> = self
+                .topology
+                .ranked_bindings_from(source.id)
                 .filter(|(_, binding)| !source.durable || self.has_transient_destination(binding))
                 .collect();
             bindings.sort_by_key(|(rank, _)| *rank);
-            let facts = (bindings.into_iter()).map(|(_, binding)| Fact::Bound(binding.clone()));
+            let facts = bindings
+                .into_iter()
+                .map(|(_, binding)| Fact::Bound(binding.clone()));
             changes.extend(facts.map(Change::Transient));
         }
         let tracked = self.clients.tracker.iter().flat_map(|one| &one.clients);
@@ -110,12 +114,15 @@ impl Shard {
 
     fn has_transient_destination(&self, binding: &Binding) -> bool {
         match binding.destination {
-            Destination::Queue(id) => {
-                (self.queues.by_id.get(&id)).is_some_and(|queue| !queue.is_durable())
-            }
-            Destination::Exchange(id) => {
-                (self.topology.exchange_by_id(id)).is_some_and(|exchange| !exchange.durable)
-            }
+            Destination::Queue(id) => self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(|queue| !queue.is_durable()),
+            Destination::Exchange(id) => self
+                .topology
+                .exchange_by_id(id)
+                .is_some_and(|exchange| !exchange.durable),
         }
     }
 }

@@ -235,7 +235,10 @@ impl Table {
 
     /// Asserts that the running totals are exact.
     pub(in crate::shard) fn check_invariants(&self) {
-        let arguments = (self.exchanges.values().map(|one| &one.arguments))
+        let arguments = self
+            .exchanges
+            .values()
+            .map(|one| &one.arguments)
             .chain(self.queues.values().map(|one| &one.definition.arguments))
             .chain(self.bindings.iter().map(|one| &one.arguments));
         let objects = arguments.map(|one| (OBJECT_BYTES + one.as_bytes().len()) as u64);

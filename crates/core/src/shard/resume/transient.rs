@@ -78,10 +78,17 @@ impl Shard {
         // The fast path notes only the messages that no queue stores.
         if !self.queues.has_transient_messages {
             let mut queues = route.target_queues();
-            self.queues.has_transient_messages =
-                queues.any(|id| (self.queues.by_id.get(&id)).is_some_and(|one| !one.is_durable()));
+            self.queues.has_transient_messages = queues.any(|id| {
+                self.queues
+                    .by_id
+                    .get(&id)
+                    .is_some_and(|one| !one.is_durable())
+            });
         }
-        (self.clients.tracker.as_mut()).is_some_and(|tracker| tracker.take_resent_publish(key))
+        self.clients
+            .tracker
+            .as_mut()
+            .is_some_and(|tracker| tracker.take_resent_publish(key))
     }
 
     /// Whether the previous leader may have held transient messages or `no-ack` deliveries, which

@@ -223,7 +223,7 @@ impl Sessions {
             },
             ..Settings::default()
         };
-        let limits = Arc::clone((self.queue_settings).get_or_insert_with(|| limits().into()));
+        let limits = Arc::clone(self.queue_settings.get_or_insert_with(|| limits().into()));
         let session = Session::new(client_id.clone(), user);
         let (entries, page_budget) = (settings.index_page_entries, Arc::clone(&queues.page_budget));
         let queue = Queue::for_mqtt_session(definition, limits, session, entries, page_budget);

@@ -219,7 +219,9 @@ impl Shard {
             self.queues.has_transient_messages |= !may_come_again;
         }
         if is_droppable_qos0(&item, false) {
-            (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
+            self.sessions
+                .qos0
+                .add(queue, item.sequence, item.extent.total_bytes);
         }
         queue
             .moved
@@ -478,7 +480,9 @@ impl AdmissionChecker<'_> {
         };
         let sequence = queue.sequence_for_new_message(flags.to_bits(), now, before);
         if published.qos == 0 || is_qos0_group && !is_stored {
-            (self.sessions.qos0).add(queue, sequence, publish.message.total_bytes());
+            self.sessions
+                .qos0
+                .add(queue, sequence, publish.message.total_bytes());
         }
         Some(Entry {
             queue: id,

@@ -349,7 +349,10 @@ fn is_head_unauthorized(queue: &Queue) -> bool {
     let is_own = head.is_some_and(|head| !DeliveryFlags::from_sequence(head.sequence).shared);
     let message = queue.index.head_message().filter(|_| is_own);
     let notes = message.and_then(|message| TopicNotes::read(message.notes()));
-    (queue.role.session().zip(notes))
+    queue
+        .role
+        .session()
+        .zip(notes)
         .is_some_and(|(session, notes)| session.subscriptions.matches_only_suspended(notes.topic))
 }
 

@@ -81,7 +81,7 @@ impl Sessions {
         };
         let mut steps = std::mem::take(&mut self.steps);
         steps.clear();
-        steps.extend((route.sessions.iter()).map_while(|target| {
+        steps.extend(route.sessions.iter().map_while(|target| {
             queues.choose_fast_path_action(clients, &settings.sessions, cx.now, publish, target)
         }));
         let is_fast = steps.len() == route.sessions.len()
@@ -152,7 +152,7 @@ impl Sessions {
             queue.mark_entry_non_durable(&mut item);
         }
         if DeliveryFlags::from_sequence(item.sequence).qos == 0 {
-            (self.qos0).add(queue, item.sequence, item.extent.total_bytes);
+            self.qos0.add(queue, item.sequence, item.extent.total_bytes);
         }
         let is_behind = queue.index.ready_count() > 0;
         queue.record_arrival(queues.arrival_second);
@@ -163,12 +163,17 @@ impl Sessions {
             &item,
             queue.has_consumer_or_mqtt_client(),
         );
-        (queue.index)
+        queue
+            .index
             .insert_with_lazy_message(item, reach, || Some(fast.shared_message(&mut queues.pool)));
         if let Some(session) = queue.role.session_mut() {
             session.record_enqueued_message(item.sequence);
         }
-        if is_behind && (item.expires_at).is_none_or(|at| queue.timer_covers_expiry(now, at)) {
+        if is_behind
+            && item
+                .expires_at
+                .is_none_or(|at| queue.timer_covers_expiry(now, at))
+        {
             queues.update_message_memory_usage(target.session, target.slot);
         } else {
             queues.schedule_queue_at_slot(target.session, target.slot);

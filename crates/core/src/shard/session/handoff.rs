@@ -127,7 +127,9 @@ impl Shard {
         session.in_flight.set_packet_id_offsets(moved.shifts, 0);
         for (sequence, is_released) in moved.in_flight {
             if let Some(item) = index.unacked_item(sequence) {
-                (session.in_flight).record_sent(sequence, item.extent.total_bytes, is_released);
+                session
+                    .in_flight
+                    .record_sent(sequence, item.extent.total_bytes, is_released);
             } else if owner.is_some() {
                 session.in_flight.restore_reservation(sequence, is_released);
             } else if index.find_ready_entry(sequence).is_some() {
@@ -177,7 +179,9 @@ impl Shard {
             if let Some(message) = entry.message.and_then(|number| messages.get(number))
                 && (is_all_qos0 || DeliveryFlags::from_sequence(entry.sequence).qos == 0)
             {
-                (self.sessions.qos0).add(queue, entry.sequence, message.total_bytes());
+                self.sessions
+                    .qos0
+                    .add(queue, entry.sequence, message.total_bytes());
             }
         }
         Some(())

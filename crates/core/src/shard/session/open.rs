@@ -339,7 +339,11 @@ impl Shard {
         let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            if (self.queues.session_by_id(id)).is_none_or(|session| session.connection.is_some()) {
+            if self
+                .queues
+                .session_by_id(id)
+                .is_none_or(|session| session.connection.is_some())
+            {
                 continue;
             }
             if self.pending_owner_of(id).is_some() {
@@ -354,7 +358,10 @@ impl Shard {
 
     /// Starts the timers of a session whose connection ended with an earlier process or leader.
     pub(in super::super) fn mark_session_offline(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let state = (self.queues.session_by_id(id)).map(|session| session.state.clone());
+        let state = self
+            .queues
+            .session_by_id(id)
+            .map(|session| session.state.clone());
         // A disconnect time in the future means that the clock was set back.
         let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > cx.now);
         if let Some(state) = state.filter(leaves_now) {

@@ -89,7 +89,10 @@ impl Shard {
             .get_by_slot(member.slot, id)
             .is_some_and(|queue| {
                 let next = mqtt_session_sequence(queue.next_sequence, 0);
-                (queue.role.session()).is_some_and(|session| session.can_send_entry(client, next))
+                queue
+                    .role
+                    .session()
+                    .is_some_and(|session| session.can_send_entry(client, next))
             });
         if !self
             .queues
@@ -129,7 +132,9 @@ impl Sessions {
         // Skip the search for the member if the shared subscription's queue is empty.
         queues.by_id.get_by_slot(queue.1, id)?.index.head()?;
         let (_, member) = rotation.find(|(id, _)| *id == session)?;
-        (queues.may_send_shared_message_early(now, queue, member)).then_some((queue, member))
+        queues
+            .may_send_shared_message_early(now, queue, member)
+            .then_some((queue, member))
     }
 }
 

@@ -42,7 +42,9 @@ impl Shard {
         let Some(at) = self.clients.session_of(connection) else {
             return;
         };
-        let is_resent = (self.sessions).take_resent(connection, |left| &mut left.publishes);
+        let is_resent = self
+            .sessions
+            .take_resent(connection, |left| &mut left.publishes);
         if publish.qos == 0 && !publish.retain {
             self.queues.has_transient_messages = true;
             if !is_resent || self.with_route(at, publish, Queues::stores_every_message) {
@@ -74,7 +76,8 @@ impl Shard {
     /// that reason code. Its answer, if it gets one, must wait for the commit of this batch.
     #[doc(hidden)]
     pub fn count_discarded_publish(&mut self, connection: ConnectionId, code: u8) {
-        (self.sessions).take_resent(connection, |left| &mut left.publishes);
+        self.sessions
+            .take_resent(connection, |left| &mut left.publishes);
         let code = Some(code).filter(|code| *code != 0);
         self.clients.count_session_publish(connection, true, code);
     }
@@ -82,7 +85,8 @@ impl Shard {
     /// Counts a SUBSCRIBE or UNSUBSCRIBE. Returns whether an earlier leader has executed it.
     pub(super) fn count_subscription_request(&mut self, connection: ConnectionId) -> bool {
         self.clients.count_session_request(connection);
-        (self.sessions).take_resent(connection, |left| &mut left.requests)
+        self.sessions
+            .take_resent(connection, |left| &mut left.requests)
     }
 
     /// Publishes a message that the previous leader may have delivered, unless it is stored.

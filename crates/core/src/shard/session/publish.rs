@@ -159,7 +159,8 @@ impl Shard {
         // client or publish its will again.
         let after = self.resume.closed_index;
         if after > 0 {
-            (self.queues).hold_transient_deliveries(&route, publish.qos, after);
+            self.queues
+                .hold_transient_deliveries(&route, publish.qos, after);
         }
         let cx = &mut Context {
             now: cx.now,
@@ -216,7 +217,7 @@ impl Shard {
         let sessions = &mut self.sessions;
         route.is_bridged = !route.queues.is_empty();
         route.is_single_use = route.is_bridged && sessions.bridge.was_last_route_random();
-        (self.ingest).find_ingest_queues_by_topic(
+        self.ingest.find_ingest_queues_by_topic(
             publish.topic,
             &mut sessions.scratch,
             &mut route.queues,
@@ -459,7 +460,7 @@ impl AdmissionChecker<'_> {
         let flags = DeliveryFlags { sent, ..flags };
         let sequence = queue.sequence_for_new_message(flags.to_bits(), cx.now, before);
         if qos == 0 {
-            (self.sessions.qos0).add(queue, sequence, bytes);
+            self.sessions.qos0.add(queue, sequence, bytes);
         }
         Some(Entry {
             queue: target.session,
@@ -518,7 +519,10 @@ impl Shard {
         if !route.is_bridged || settings.rules.stamps.is_none() {
             return message;
         }
-        let session = (queues.by_id.get(&publisher)).and_then(|queue| queue.role.session());
+        let session = queues
+            .by_id
+            .get(&publisher)
+            .and_then(|queue| queue.role.session());
         let client_id = session.map(|session| &*session.client_id);
         let Some(properties) = settings.stamped(now, message.properties(), client_id) else {
             return message;

@@ -63,7 +63,8 @@ impl Shard {
         if in_flight.publishes.max(in_flight.requests) >= COUNT_MAX {
             return Err("the connection's state is invalid");
         }
-        (self.clients).open_connection(&self.settings, connection, resumed.user, false);
+        self.clients
+            .open_connection(&self.settings, connection, resumed.user, false);
         if let Some(open) = self.clients.connections.get_mut(&connection) {
             open.credit = 0;
         }
@@ -103,7 +104,10 @@ impl Shard {
                 .iter()
                 .map(InFlightMessage::as_held)
                 .collect(),
-            has_earlier_releases: (session.released.iter()).all(|one| queue.index.is_unacked(*one)),
+            has_earlier_releases: session
+                .released
+                .iter()
+                .all(|one| queue.index.is_unacked(*one)),
             received: session.received.keys().copied().collect(),
             ..ClientInFlight::default()
         })
@@ -127,7 +131,8 @@ impl Queues {
         // A move lists the entries in flight. After a crash only durable ones are left, which are
         // delivered in order, and only after the journal has marked them.
         let listed = session.left_in_flight.iter();
-        let marked = (index.ready_items())
+        let marked = index
+            .ready_items()
             .filter(|item| DeliveryFlags::from_sequence(item.sequence).qos > 0)
             .take_while(|item| item.durable && index.is_exempt_from_expiry(item));
         let sent: Vec<_> = listed
@@ -149,7 +154,9 @@ impl Queues {
             }
             if is_held {
                 held.remove(&packet_id);
-                (session.in_flight).record_sent(sequence, item.extent.total_bytes, is_released);
+                session
+                    .in_flight
+                    .record_sent(sequence, item.extent.total_bytes, is_released);
             } else {
                 session.released.remove(&sequence);
                 completed.push(sequence);

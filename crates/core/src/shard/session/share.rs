@@ -535,7 +535,9 @@ impl Queues {
         sequence: Sequence,
         why: Why,
     ) {
-        let assignment = (self.by_id.get_mut(&id))
+        let assignment = self
+            .by_id
+            .get_mut(&id)
             .and_then(|queue| queue.role.session_mut()?.assigned.remove(&sequence));
         if let Some(assignment) = assignment {
             self.settle_in_shared_queue(assignment, why);
@@ -553,7 +555,10 @@ impl Queues {
             return;
         };
         let there = assignment.group_sequence;
-        let Some(durable) = (queue.index).settle(there, &mut self.releases, &mut self.pool) else {
+        let Some(durable) = queue
+            .index
+            .settle(there, &mut self.releases, &mut self.pool)
+        else {
             return;
         };
         let counters = &mut queue.counters;

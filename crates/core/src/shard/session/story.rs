@@ -39,8 +39,10 @@ impl Shard {
             properties: &properties,
             body_bytes: publish.payload_bytes(),
         };
-        let owner =
-            (self.queues.find_session(publisher)).map(|one| SessionOwner::decode(&one.user));
+        let owner = self
+            .queues
+            .find_session(publisher)
+            .map(|one| SessionOwner::decode(&one.user));
         let client = connection.zip(owner.as_ref().map(SessionOwner::name));
         let detail = match connection {
             None => Detail::Reason("a will"),
@@ -91,7 +93,11 @@ impl Shard {
         (id, sequence): (QueueId, Sequence),
     ) {
         let mut key = self.queues.followed_key(id, sequence);
-        let Some(recorder) = (self.watch.recorder.as_deref_mut()).filter(|one| one.follows(key))
+        let Some(recorder) = self
+            .watch
+            .recorder
+            .as_deref_mut()
+            .filter(|one| one.follows(key))
         else {
             return;
         };
@@ -150,7 +156,9 @@ impl Queues {
     fn followed_key(&self, id: QueueId, sequence: Sequence) -> (QueueId, Sequence) {
         let is_shared = DeliveryFlags::from_sequence(sequence).shared;
         let assigned = is_shared.then(|| self.find_session(id)?.assigned.get(&sequence));
-        (assigned.flatten()).map_or((id, sequence), |one| (one.group, one.group_sequence))
+        assigned
+            .flatten()
+            .map_or((id, sequence), |one| (one.group, one.group_sequence))
     }
 }
 

@@ -72,8 +72,11 @@ impl Shard {
             to_create: BTreeSet::new(),
             to_create_max,
         };
-        let mut room =
-            (self.settings.sessions.subscriptions_max).saturating_sub(session.subscriptions.len());
+        let mut room = self
+            .settings
+            .sessions
+            .subscriptions_max
+            .saturating_sub(session.subscriptions.len());
         for Filter {
             filter,
             options,
@@ -103,8 +106,10 @@ impl Shard {
             let handling = options.retain_handling();
             if handling == 0 || handling == 1 && (is_new || is_repeated) {
                 // A durable session still has the retained messages of the first execution.
-                let start =
-                    || (self.sessions).retained_delivery_start_record(at.0, &filter, options);
+                let start = || {
+                    self.sessions
+                        .retained_delivery_start_record(at.0, &filter, options)
+                };
                 wanted.extend((is_new || !(is_repeated && is_kept)).then(start).flatten());
                 of_system.extend(filter.starts_with(b"$SYS/").then(|| filter.clone()));
             }
@@ -152,7 +157,8 @@ impl Shard {
         };
         let mut gone = BTreeSet::new();
         let is_there = |filter: &Bytes| session.subscriptions.get(filter).is_some();
-        let were_there = (filters.into_iter())
+        let were_there = filters
+            .into_iter()
             .map(|filter| is_there(&filter) && gone.insert(filter) || is_repeated)
             .collect();
         let facts = self.facts_for_unsubscribe(at, &gone);

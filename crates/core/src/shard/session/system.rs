@@ -60,11 +60,13 @@ impl Shard {
             return;
         }
         let mut route = TopicRoute::default();
-        (sessions.tree).for_each_subscriber(topic.as_bytes(), &mut sessions.scratch, |found| {
-            route.add_recipient(found);
-        });
+        sessions
+            .tree
+            .for_each_subscriber(topic.as_bytes(), &mut sessions.scratch, |found| {
+                route.add_recipient(found);
+            });
         route.merge_duplicate_sessions();
-        (self.ingest).find_ingest_queues_by_topic(
+        self.ingest.find_ingest_queues_by_topic(
             topic.as_bytes(),
             &mut sessions.scratch,
             &mut route.queues,

@@ -185,7 +185,8 @@ impl Streams {
         let acknowledged = u64::from(verdict == Settlement::Acknowledge);
         queue.counters.acknowledged += acknowledged;
         queues.counters.acknowledged += acknowledged;
-        let reader = (delivery.consumer)
+        let reader = delivery
+            .consumer
             .and_then(|one| self.get_and_schedule_reader(delivery.queue, one.consumer));
         if let Some(ReaderProtocol::Consumer {
             progress: Some(progress),

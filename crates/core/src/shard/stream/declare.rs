@@ -185,7 +185,7 @@ impl Queues {
     ) -> Option<Vec<QueueId>> {
         let (exchange, mut targets) = (topology.exchange(exchange)?.id, Targets::default());
         let keys = RoutingKeys::one(routing_key);
-        let _routed = (topology).route(exchange, &keys, &Properties::default(), &mut targets);
+        let _routed = topology.route(exchange, &keys, &Properties::default(), &mut targets);
         let queues = targets.queues().iter().copied();
         Some(queues.filter(|id| self.stream(*id).is_some()).collect())
     }

@@ -324,7 +324,8 @@ impl StreamDispatcher<'_> {
                     selector.matches(subject, self.settings.to_wall_clock(cx.now), &mut steps);
                 self.budget.spend(steps);
                 if !matches {
-                    (self.budget).spend(CONVERSION_STEPS + message.body_bytes() / 8);
+                    self.budget
+                        .spend(CONVERSION_STEPS + message.body_bytes() / 8);
                     continue;
                 }
             }
@@ -404,7 +405,8 @@ impl StreamDispatcher<'_> {
         cx.effects.deliver(&delivering);
         if self.watch.observes_deliveries {
             if self.watch.is_tracing {
-                (self.watch).trace_delivery(to, &queue.definition.name, message, false);
+                self.watch
+                    .trace_delivery(to, &queue.definition.name, message, false);
             }
             if let Some(recorder) = &mut self.watch.recorder {
                 recorder.record_stream_delivery(id, offset..offset + 1, || {

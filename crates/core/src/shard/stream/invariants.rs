@@ -21,7 +21,8 @@ impl Streams {
             }
         }
         assert_eq!(self.rotations.len(), self.readers.len());
-        (self.shared).check_invariants(|stream| self.readers.contains_key(&stream));
+        self.shared
+            .check_invariants(|stream| self.readers.contains_key(&stream));
         for (id, readers) in &self.readers {
             assert!(!readers.is_empty(), "a stream has an empty map of readers");
             assert!(

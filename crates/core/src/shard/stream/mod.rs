@@ -188,7 +188,8 @@ impl Streams {
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += item.sequence.0.saturating_sub(start);
         queue.index.insert(item, None, 0);
-        (self.tails).add(id, start, item, message.filter(|_| is_only_target));
+        self.tails
+            .add(id, start, item, message.filter(|_| is_only_target));
         if let Some(message) = message {
             self.offer_appended_entry(queues, settings, (id, start), &item, message);
         }

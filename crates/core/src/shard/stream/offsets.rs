@@ -168,7 +168,9 @@ impl MonitoringState {
 fn consumer_offset_to_evict(stream: &Stream) -> Option<Name> {
     (stream.consumers.len() >= NAMES_MAX).then_some(())?;
     let mut count = 0;
-    let (oldest, _) = (stream.consumers.iter())
+    let (oldest, _) = stream
+        .consumers
+        .iter()
         .filter(|(name, _)| !is_link_name(name.as_bytes()))
         .inspect(|_| count += 1)
         .min_by_key(|(_, offset)| offset.wrapping_add(1))?;

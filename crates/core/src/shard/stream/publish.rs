@@ -42,8 +42,10 @@ impl Shard {
             let last_id = publisher
                 .as_ref()
                 .and_then(|one| self.queues.last_publishing_id(one));
-            let traced =
-                (publisher.as_ref().filter(|_| self.watch.recorder.is_some())).and_then(|one| {
+            let traced = publisher
+                .as_ref()
+                .filter(|_| self.watch.recorder.is_some())
+                .and_then(|one| {
                     Some((
                         one.stream,
                         self.queues.by_id.get(&one.stream)?.stream_end_offset(),

@@ -109,7 +109,9 @@ impl Streams {
         let (entry, end) = (LoadedEntry::new(message), item.sequence.0);
         let (mut slowest, mut nearest) = (u64::MAX, None);
         for reader in readers.values_mut().filter(|reader| reader.is_active()) {
-            (reader.cursor).buffer_appended_entry(start, item, &entry, run_bytes);
+            reader
+                .cursor
+                .buffer_appended_entry(start, item, &entry, run_bytes);
             let position = reader.cursor.read_ahead_end();
             slowest = slowest.min(position);
             if position < end {

@@ -157,13 +157,8 @@ impl Shard {
                     credit,
                     properties,
                 )?;
-                (self.streams).subscribe(
-                    &mut self.queues,
-                    &mut self.clients,
-                    key,
-                    stream,
-                    reader,
-                )?;
+                self.streams
+                    .subscribe(&mut self.queues, &mut self.clients, key, stream, reader)?;
             }
             StreamAction::Unsubscribe { subscription } => {
                 self.streams
@@ -314,7 +309,10 @@ impl Streams {
         stream: QueueId,
     ) {
         self.remove_stream_readers(stream);
-        let clients = (self.clients.iter()).filter(|(_, one)| one.streams.contains_key(&stream));
+        let clients = self
+            .clients
+            .iter()
+            .filter(|(_, one)| one.streams.contains_key(&stream));
         for connection in clients.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.detach_client_from_stream(topology_index, cx, connection, stream);
         }
@@ -360,7 +358,9 @@ impl Queues {
     }
 
     fn stream_names(&self, streams: Vec<QueueId>) -> impl Iterator<Item = &Name> {
-        (streams.into_iter()).filter_map(|id| Some(&self.by_id.get(&id)?.definition.name))
+        streams
+            .into_iter()
+            .filter_map(|id| Some(&self.by_id.get(&id)?.definition.name))
     }
 
     /// Whether the user has the permissions that RabbitMQ requires for a request.
@@ -446,7 +446,10 @@ impl Streams {
             .get_mut(&connection)
             .zip(queues.by_id.get(&stream));
         let (client, queue) = both.ok_or(StreamError::NoStream)?;
-        (client.streams.entry(stream)).or_insert_with(|| queue.definition.name.clone());
+        client
+            .streams
+            .entry(stream)
+            .or_insert_with(|| queue.definition.name.clone());
         Ok(client)
     }
 

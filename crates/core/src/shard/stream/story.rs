@@ -24,12 +24,18 @@ impl Shard {
         let Some((recorder, queue)) = recorder.zip(self.queues.by_id.get(&stream)) else {
             return;
         };
-        let count: u64 = (publishes.iter().map(|one| u64::from(one.entry.messages))).sum();
+        let count: u64 = publishes
+            .iter()
+            .map(|one| u64::from(one.entry.messages))
+            .sum();
         if is_stored && end_before + count != queue.stream_end_offset() {
             return;
         }
-        let publisher =
-            (self.clients.connections.get(&connection)).map(|one| (connection, &one.user));
+        let publisher = self
+            .clients
+            .connections
+            .get(&connection)
+            .map(|one| (connection, &one.user));
         let mut end = end_before;
         for publish in publishes {
             end += u64::from(publish.entry.messages);

@@ -25,10 +25,15 @@ impl Shard {
                 .readers_of(id)
                 .filter_map(|(_, one)| self.clients.reader_view(queue, one))
                 .collect(),
-            offsets: (stream.consumers.clone().into_iter())
+            offsets: stream
+                .consumers
+                .clone()
+                .into_iter()
                 .filter(|(_, offset)| *offset != BEFORE_FIRST)
                 .collect(),
-            sequences: (stream.publishers.iter())
+            sequences: stream
+                .publishers
+                .iter()
                 .map(|(name, last)| (name.clone(), last.id))
                 .collect(),
         })
@@ -114,7 +119,9 @@ impl Streams {
             first_offset,
             next_offset: queue.stream_end_offset(),
             bytes: queue.index.ready_total_bytes(),
-            first_time_ms: (queue.index.head())
+            first_time_ms: queue
+                .index
+                .head()
                 .and_then(|head| Some(settings.to_wall_clock(head.expires_at?))),
             lag_max: lags.max().unwrap_or(0),
         })

@@ -36,7 +36,10 @@ impl Shard {
                 messages: queue.index.len(),
                 consumers: queue.consumers.count() as u64,
                 has_traffic: queue.counters.entered > 0 || queue.counters.delivered > 0,
-                dead_letters: (queue.settings.dead_letters.as_ref())
+                dead_letters: queue
+                    .settings
+                    .dead_letters
+                    .as_ref()
                     .map(|to| (to.exchange.clone(), to.routing_key.clone())),
             });
         Some(flows.collect())

@@ -53,7 +53,10 @@ struct RoutingKeyCounter {
 impl FrequentUnroutableKeys {
     pub(super) fn count_key(&mut self, key: &[u8], fate: UnroutableFate, at: u64) {
         let hash = Set::<()>::default().hasher().hash_one(key);
-        let known = (self.entries.iter()).position(|entry| entry.hash == hash && entry.key == key);
+        let known = self
+            .entries
+            .iter()
+            .position(|entry| entry.hash == hash && entry.key == key);
         let index = known.unwrap_or_else(|| self.index_for_new_key());
         let Some(entry) = self.entries.get_mut(index) else {
             return;
@@ -90,7 +93,8 @@ impl FrequentUnroutableKeys {
     }
 
     fn sort_by_count(&mut self) {
-        (self.entries).sort_by_key(|entry| Reverse(entry.counts.total()));
+        self.entries
+            .sort_by_key(|entry| Reverse(entry.counts.total()));
     }
 
     /// The keys, the highest count first.

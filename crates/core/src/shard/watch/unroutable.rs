@@ -240,7 +240,11 @@ impl Shard {
         let mut queues = held.targets.iter().filter(|id| !id.is_store());
         if let (Some(id), None) = (queues.next(), queues.next())
             && let Some(queue) = self.queues.by_id.get(id)
-            && (queue.definition.name.as_bytes()).starts_with(CAPTURE_PREFIX.as_bytes())
+            && queue
+                .definition
+                .name
+                .as_bytes()
+                .starts_with(CAPTURE_PREFIX.as_bytes())
             && held.sessions.is_empty()
             && held.groups.is_empty()
             && !held.message.exchange().is_empty()
@@ -270,8 +274,10 @@ impl MonitoringState {
         publish: &PublishRef<'_>,
     ) {
         let from = key.connection;
-        let is_link =
-            (clients.channels.get(&key)).is_some_and(|channel| channel.publish_ids.is_some());
+        let is_link = clients
+            .channels
+            .get(&key)
+            .is_some_and(|channel| channel.publish_ids.is_some());
         let missed = UnroutableMessage {
             exchange: publish.exchange,
             key: publish.routing_key,
@@ -332,7 +338,7 @@ impl MonitoringState {
         let unroutable = &mut self.unroutable;
         let table = match unroutable.tables.get_mut(missed.exchange) {
             Some(table) => Some(table),
-            None => (topology.exchange(missed.exchange)).and_then(|exchange| {
+            None => topology.exchange(missed.exchange).and_then(|exchange| {
                 unroutable.start_tracking_exchange(&exchange.name, exchange.id, at)
             }),
         };

@@ -29,14 +29,20 @@ impl Topology {
             Object::Exchange(_) => true,
         };
         for (visit, _) in trace.steps.into_iter().filter_map(|step| step.listed) {
-            let is_random = (visit.choice).is_some_and(|choice| choice.by == ChosenBy::Chance);
+            let is_random = visit
+                .choice
+                .is_some_and(|choice| choice.by == ChosenBy::Chance);
             if !is_random {
                 found.omitted += visit.matched_count.saturating_sub(visit.matched.len());
             }
-            let matched = (visit.matched.into_iter())
+            let matched = visit
+                .matched
+                .into_iter()
                 .filter(|taken| !is_random || was_chosen(taken))
                 .map(|taken| (Some((taken.key, taken.arguments)), taken.to));
-            let alternate = (visit.alternate.filter(|alternate| alternate.is_taken))
+            let alternate = visit
+                .alternate
+                .filter(|alternate| alternate.is_taken)
                 .map(|alternate| (None, Object::Exchange(alternate.exchange)));
             for (condition, destination) in matched.chain(alternate) {
                 if found.listed.len() == BINDINGS_MAX {

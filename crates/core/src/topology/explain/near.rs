@@ -156,8 +156,9 @@ impl NearMissSearch {
             }
         };
         let pattern = candidate.key.as_bytes();
-        let near =
-            (keys.iter()).filter_map(|key| words::find_near_miss(pattern, key, is_topic, budget));
+        let near = keys
+            .iter()
+            .filter_map(|key| words::find_near_miss(pattern, key, is_topic, budget));
         let (cost, miss) = near.min_by_key(|(cost, _)| *cost)?;
         Some((cost, vec![miss]))
     }

@@ -74,7 +74,7 @@ impl Topology {
                 BindingIndex::Direct(_) | BindingIndex::Topic(_)
             ) {
                 let add = |end: IndexedBinding| found.push(end.binding);
-                (passed.index).for_each_match(
+                passed.index.for_each_match(
                     &keys,
                     &properties,
                     self.destination_filter(),

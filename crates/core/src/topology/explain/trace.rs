@@ -174,7 +174,10 @@ impl Traversal<'_, '_, '_> {
         };
         let is_random = choice.as_ref().is_some_and(|c| c.by == ChosenBy::Chance);
         let takes_alternate = matched.is_empty() && !is_stopped;
-        let alternate = (exchange.alternate.as_ref().filter(|_| takes_alternate))
+        let alternate = exchange
+            .alternate
+            .as_ref()
+            .filter(|_| takes_alternate)
             .and_then(|name| topology.exchange_names.get(name).copied());
         for end in &matched {
             if matches!(end.destination, Destination::Exchange(_)) && self.seen.insert(end.node) {

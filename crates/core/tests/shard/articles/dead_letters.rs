@@ -23,7 +23,8 @@ fn set_policy(world: &mut World, policy: &str, priority: i32, pattern: &'static 
     };
     let mut effects = Vec::new();
     let policy = request.check().unwrap();
-    (world.shard)
+    world
+        .shard
         .set_policy(world.now, policy, &mut world.log, &mut effects)
         .unwrap();
     world.tick(0);
@@ -230,7 +231,10 @@ fn transient_queues_and_messages_do_not_survive_a_restart() {
     world.publish_as("biz.orders", "known", "brief", false, Some(1), None);
     world.publish("biz.orders", "known", "lasting");
     world.restart();
-    let names: Vec<String> = (world.shard.queues().iter())
+    let names: Vec<String> = world
+        .shard
+        .queues()
+        .iter()
         .map(|queue| queue.name.to_string())
         .collect();
     assert!(!names.contains(&"brief".to_owned()), "{names:?}");
@@ -256,6 +260,10 @@ fn captured_messages_can_be_republished() {
         world.publish("biz.orders", "renamed", &body);
     }
     assert_eq!(world.drain("biz.q"), ["1", "2"]);
-    let queue = (world.shard.queues().into_iter()).find(|queue| queue.name == name("capture"));
+    let queue = world
+        .shard
+        .queues()
+        .into_iter()
+        .find(|queue| queue.name == name("capture"));
     assert_eq!(queue.unwrap().ready, 0);
 }

@@ -71,7 +71,8 @@ impl Leader {
 
     pub(super) fn execute(&mut self, command: Command) -> Vec<Effect> {
         let mut effects = Vec::new();
-        (self.shard).execute(self.now, command, &mut self.log, &mut effects);
+        self.shard
+            .execute(self.now, command, &mut self.log, &mut effects);
         self.settle(effects)
     }
 
@@ -90,7 +91,8 @@ impl Leader {
                 let read = |one| self.log.message(one, None);
                 let messages = wanted.iter().map(|one| (one.sequence, read(one))).collect();
                 let fetched = Command::Fetched { queue, messages };
-                (self.shard).execute(self.now, fetched, &mut self.log, &mut effects);
+                self.shard
+                    .execute(self.now, fetched, &mut self.log, &mut effects);
             } else if self.shard.deadline().is_some_and(|at| at <= self.now) {
                 self.shard.expire(self.now, &mut self.log, &mut effects);
             } else {
@@ -106,7 +108,8 @@ impl Leader {
             return self.execute(Command::Request { channel, request });
         };
         let (mut effects, publish) = (Vec::new(), publish.borrowed());
-        (self.shard).publish_in_place(self.now, channel, &publish, &mut self.log, &mut effects);
+        self.shard
+            .publish_in_place(self.now, channel, &publish, &mut self.log, &mut effects);
         self.settle(effects)
     }
 
@@ -130,10 +133,9 @@ impl Leader {
 
     fn register(&mut self, number: u64) {
         let (connection, client) = (self.id(number), ClientId { node: 1, number });
-        (self
-            .shard
-            .register_client(connection, client, &mut self.log))
-        .unwrap();
+        self.shard
+            .register_client(connection, client, &mut self.log)
+            .unwrap();
         self.connections.push(number);
     }
 
@@ -151,7 +153,8 @@ impl Leader {
         publish: &TopicPublish<'_>,
     ) -> Vec<Effect> {
         let (mut effects, connection) = (Vec::new(), self.id(connection));
-        (self.shard).publish_topic(self.now, connection, publish, &mut self.log, &mut effects);
+        self.shard
+            .publish_topic(self.now, connection, publish, &mut self.log, &mut effects);
         self.settle(effects)
     }
 
@@ -160,7 +163,7 @@ impl Leader {
         let ids: Vec<_> = connections.iter().map(|one| self.id(*one)).collect();
         let export = self.shard.export(&ids, &mut self.log);
         let read = |one| self.log.message(one, None);
-        let messages = (export.unread().iter()).map(|one| (one.sequence, read(one)));
+        let messages = export.unread().iter().map(|one| (one.sequence, read(one)));
         let messages = messages.collect();
         export.encode(messages).unwrap()
     }

@@ -531,10 +531,10 @@ fn prepare_channel(leader: &mut Leader, client: Client) -> Vec<Effect> {
         _ if QUEUES[usize::from(client.1) - 1].0 == "stream" => requests.push(Request::TxSelect),
         _ => requests.extend([qos(3, true), Request::TxSelect]),
     }
-    (requests
+    requests
         .into_iter()
-        .flat_map(|request| leader.request(client, request)))
-    .collect()
+        .flat_map(|request| leader.request(client, request))
+        .collect()
 }
 
 fn answer_to(output: &SessionOutput) -> Option<SessionRequest> {

@@ -64,7 +64,9 @@ fn reports(shard: &mut Shard) -> String {
     let mut owned = shard.sessions_of(|_| true);
     owned.sort_unstable();
     let (draft, mut facts) = (shard.draft(), Vec::new());
-    (shard.freeze_draft(draft)).write(&mut |fact| fact.encode(&mut facts));
+    shard
+        .freeze_draft(draft)
+        .write(&mut |fact| fact.encode(&mut facts));
     let (summary, bytes) = (shard.summary(), shard.checkpoint_bytes());
     format!("{stats:?} {sessions:?} {owned:?} {summary:?} {bytes} {facts:?}")
 }

@@ -39,8 +39,11 @@ impl<'a> Cells<'a> {
     }
 
     fn add(&mut self, path: String, value: &'a RawValue, fields: &[String], depth: usize) {
-        let is_below =
-            |field: &String| (field.strip_prefix(&path)).is_some_and(|rest| rest.starts_with('.'));
+        let is_below = |field: &String| {
+            field
+                .strip_prefix(&path)
+                .is_some_and(|rest| rest.starts_with('.'))
+        };
         let is_opened = if fields.is_empty() {
             value.get().starts_with('{') && depth < DEPTH_MAX
         } else {

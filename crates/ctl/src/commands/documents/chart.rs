@@ -124,7 +124,9 @@ impl Chart<'_> {
             numbers.fill(String::new());
             count = self.width - margin;
         }
-        let rows = (groups.values()).map(|group| self.columns(group.iter().copied(), count));
+        let rows = groups
+            .values()
+            .map(|group| self.columns(group.iter().copied(), count));
         let rows: Vec<_> = rows.collect();
         let means = || rows.iter().flatten().flatten().map(Summary::mean);
         let low = means().fold(f64::INFINITY, f64::min);
@@ -254,7 +256,9 @@ impl Scale {
         let power = 10_f64.powf((range / ROWS).log10().floor());
         // Every second row has a label, so labels are 1, 2 or 5 times a power of ten apart.
         let mut units = [1.0, 2.5, 5.0].into_iter().map(|factor| factor * power);
-        let unit = (units.find(|unit| range / unit <= ROWS)).unwrap_or(10.0 * power);
+        let unit = units
+            .find(|unit| range / unit <= ROWS)
+            .unwrap_or(10.0 * power);
         let first = (min / unit / 2.0).floor() * 2.0;
         let last = ((max / unit / 2.0).ceil() * 2.0).max(first + 2.0);
         let rows = index(last - first) + 1;

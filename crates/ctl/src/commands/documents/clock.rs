@@ -38,7 +38,9 @@ impl Clock {
     pub(super) fn parse(name: &str) -> Result<Self, &'static str> {
         let zone = if name == "Z" || name.starts_with(['+', '-']) {
             let time = format!("2000-01-01T00:00{name}");
-            let offset = (Pieces::parse(&time).ok()).and_then(|pieces| pieces.to_numeric_offset());
+            let offset = Pieces::parse(&time)
+                .ok()
+                .and_then(|pieces| pieces.to_numeric_offset());
             offset.map(Offset::to_time_zone)
         } else {
             TimeZone::get(name).ok().filter(|zone| !zone.is_unknown())
@@ -74,13 +76,16 @@ impl Clock {
 
     /// The end of the bucket that starts at `time`. `step` is such as `15m` or `1mo`.
     pub(super) fn after(&self, time: i64, step: &str) -> i64 {
-        let end = (step.parse::<Span>()).and_then(|span| self.local(time).checked_add(span));
+        let end = step
+            .parse::<Span>()
+            .and_then(|span| self.local(time).checked_add(span));
         end.map_or(time + 1, |end| end.timestamp().as_millisecond())
     }
 
     /// The round times from `start` to before `end` that are about `distance` apart, with labels.
     pub(super) fn ticks(&self, start: i64, end: i64, distance: i64) -> Vec<(i64, String)> {
-        let mut intervals = (INTERVALS.iter())
+        let mut intervals = INTERVALS
+            .iter()
             .flat_map(|(unit, counts)| counts.iter().map(move |count| (*unit, *count)));
         let interval = intervals.find(|(unit, count)| unit * count >= distance);
         let (unit, count) = interval.unwrap_or((MONTH, 1200));
@@ -96,7 +101,9 @@ impl Clock {
             (local.timestamp().as_millisecond(), label)
         };
         let earliest = self.local(start).datetime();
-        (first.at(0, 0, 0, 0).series(span))
+        first
+            .at(0, 0, 0, 0)
+            .series(span)
             .skip_while(|time| *time < earliest)
             .filter_map(|time| self.zone.to_zoned_datetime(time).ok())
             .map(labelled)

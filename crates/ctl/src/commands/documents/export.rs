@@ -144,7 +144,8 @@ impl Arguments {
     fn format(&self) -> Format {
         let extension = self.output.as_deref().and_then(Path::extension);
         let is_csv = extension.is_some_and(|one| one.eq_ignore_ascii_case("csv"));
-        (self.format).unwrap_or(if is_csv { Format::Csv } else { Format::Ndjson })
+        self.format
+            .unwrap_or(if is_csv { Format::Csv } else { Format::Ndjson })
     }
 
     fn writes_to_terminal(&self) -> bool {

@@ -92,7 +92,9 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn collections(&self) -> Result<Value, Error> {
-        (self.client.get(&["collections", &self.vhost])).map_err(|error| self.explain(error))
+        self.client
+            .get(&["collections", &self.vhost])
+            .map_err(|error| self.explain(error))
     }
 
     pub(super) fn count(&self, collection: &str, filter: Option<&Json>) -> Result<u64, Error> {
@@ -121,7 +123,9 @@ impl Server {
     ) -> Result<impl Read + use<>, Error> {
         let route = path(&["collections", &self.vhost, collection, operation]);
         let request = self.client.request("POST", &route);
-        (self.client.answer(request, body.as_bytes())).map_err(|error| self.explain(error))
+        self.client
+            .answer(request, body.as_bytes())
+            .map_err(|error| self.explain(error))
     }
 
     /// Explains the 404s that do not say what is missing.

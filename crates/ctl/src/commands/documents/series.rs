@@ -216,11 +216,15 @@ impl Selection {
         parameters: &[(&str, Option<&str>)],
     ) -> Result<Response, Error> {
         let topic = [("topic", self.topic.as_deref())];
-        let given = (parameters.iter().chain(&topic))
+        let given = parameters
+            .iter()
+            .chain(&topic)
             .filter_map(|(name, value)| Some(format!("{name}={}", path(&[(*value)?]))));
         let collection = path(&["series", &server.vhost, &self.collection]);
         let target = format!("{collection}{route}?{}", joined(given, "&"));
-        let (headers, body) = (server.client.get_with_headers(&target))
+        let (headers, body) = server
+            .client
+            .get_with_headers(&target)
             .map_err(|error| server.explain_missing(error, "series"))?;
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         Ok(Response {
@@ -290,7 +294,7 @@ fn print_json(results: &[Json]) {
 
 fn terminal_width() -> usize {
     let variable = std::env::var("COLUMNS").ok();
-    let columns = (variable.and_then(|text| text.parse().ok())).or_else(|| {
+    let columns = variable.and_then(|text| text.parse().ok()).or_else(|| {
         let size = io::stdout()
             .is_terminal()
             .then(crossterm::terminal::window_size);

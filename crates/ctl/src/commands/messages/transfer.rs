@@ -152,7 +152,8 @@ impl<'a> Job<'a> {
     ) -> Result<(), Error> {
         self.route = route;
         self.fields.insert("to".into(), json!(destination.to));
-        (self.fields).insert("to_vhost".into(), json!(destination.to_vhost));
+        self.fields
+            .insert("to_vhost".into(), json!(destination.to_vhost));
         if destination.allow_discard {
             self.fields.insert("allow_discard".into(), true.into());
         }

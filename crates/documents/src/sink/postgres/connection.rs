@@ -93,7 +93,10 @@ async fn connect(server: &Server) -> Result<Client, String> {
         login_failure(&first),
         SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
     );
-    let Some(fallback) = (server.fallback.as_ref()).filter(|_| first.code() == Some(&rejected))
+    let Some(fallback) = server
+        .fallback
+        .as_ref()
+        .filter(|_| first.code() == Some(&rejected))
     else {
         return Err(why);
     };

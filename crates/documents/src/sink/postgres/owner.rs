@@ -88,12 +88,16 @@ impl Owner {
             "SET LOCAL lock_timeout = '3s'; SELECT pg_advisory_lock({})",
             db.lock_key()
         );
-        (db.batch_execute(&lock).await).map_err(|error| lock_error(db, error))
+        db.batch_execute(&lock)
+            .await
+            .map_err(|error| lock_error(db, error))
     }
 
     /// Begins a transaction that may write once [`Owner::claim`] has succeeded.
     pub(super) async fn begin(&self, db: &Session, intent: Intent) -> Result<Begun, Error> {
-        (db.begin_write().await).map_err(|error| lock_error(db, error))?;
+        db.begin_write()
+            .await
+            .map_err(|error| lock_error(db, error))?;
         let Some(found) = schema::claim(db).await? else {
             return Ok(Begun::Absent);
         };

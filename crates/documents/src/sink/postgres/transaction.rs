@@ -61,11 +61,12 @@ impl Transaction for Open<'_> {
     }
 
     fn has_table(&mut self, name: &str) -> Result<bool, Error> {
-        (self.connection).run(self.timeout, async |db| schema::has_table(db, name).await)
+        self.connection
+            .run(self.timeout, async |db| schema::has_table(db, name).await)
     }
 
     fn execute(&mut self, sql: &str) -> Result<u64, Error> {
-        (self.connection).run(self.timeout, async |db| {
+        self.connection.run(self.timeout, async |db| {
             Ok(db.execute_typed(sql, &[]).await?)
         })
     }
@@ -112,7 +113,7 @@ impl Transaction for Open<'_> {
     }
 
     fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error> {
-        (self.connection).run(self.timeout, async |db| {
+        self.connection.run(self.timeout, async |db| {
             Ok(read::state(db, name).await?.cursor)
         })
     }
@@ -123,7 +124,7 @@ impl Transaction for Open<'_> {
         rows: &[Row],
         [from, to]: [Cursor; 2],
     ) -> Result<(), Error> {
-        (self.connection).run(self.timeout, async |db| {
+        self.connection.run(self.timeout, async |db| {
             write::append(db, name, rows, from, to).await
         })
     }
@@ -135,7 +136,7 @@ impl Transaction for Open<'_> {
         _: u64,
         id_max: i64,
     ) -> Result<u64, Error> {
-        (self.connection).run(self.timeout, async |db| {
+        self.connection.run(self.timeout, async |db| {
             write::trim(db, name, retention, id_max).await
         })
     }

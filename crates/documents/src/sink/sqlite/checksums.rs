@@ -52,7 +52,9 @@ impl<'a> Checker<'a> {
         let select = "SELECT entries FROM _checksums WHERE collection = ?1 AND first_id <= ?2 \
                       ORDER BY first_id DESC LIMIT 1";
         let key = params![self.name.as_str(), row.get::<_, i64>(0)?];
-        let chunk = (self.db.prepare_cached(select))
+        let chunk = self
+            .db
+            .prepare_cached(select)
             .and_then(|mut select| select.query_one(key, |row| row.get(0)));
         // Damage to this table is no reason to give up a document.
         self.chunk = chunk.unwrap_or_default();

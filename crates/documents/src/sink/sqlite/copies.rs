@@ -130,7 +130,9 @@ impl Copies {
     pub fn remove(&self, name: &CollectionName, generation: Generation) -> Result<(), Error> {
         self.sqlite()?.drop_if(name, |db| {
             db.execute_batch(SCHEMA)?;
-            Ok((self.state(db, name)?).is_some_and(|state| state.generation == generation))
+            Ok(self
+                .state(db, name)?
+                .is_some_and(|state| state.generation == generation))
         })
     }
 
@@ -284,7 +286,8 @@ impl Copies {
     }
 
     fn existing(&self, db: &Connection, name: &CollectionName) -> Result<CopyState, Error> {
-        (self.state(db, name)?).ok_or_else(|| errors::no_collection(name))
+        self.state(db, name)?
+            .ok_or_else(|| errors::no_collection(name))
     }
 
     fn state(&self, db: &Connection, name: &CollectionName) -> Result<Option<CopyState>, Error> {
@@ -334,7 +337,9 @@ impl OfGeneration<'_> {
 
 impl Database for OfGeneration<'_> {
     fn reading(&self, _: Instant, work: &mut Work<'_>) -> Result<(), Error> {
-        (self.0.sqlite()?).change(self.1, |db| work(&mut self.check(db)?))
+        self.0
+            .sqlite()?
+            .change(self.1, |db| work(&mut self.check(db)?))
     }
 
     fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {

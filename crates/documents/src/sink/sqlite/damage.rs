@@ -225,7 +225,8 @@ impl Sqlite {
     }
 
     pub(super) fn check_undamaged(&self) -> Result<(), Error> {
-        (self.damage()).map_or(Ok(()), |damage| Err(errors::damaged_file(&damage)))
+        self.damage()
+            .map_or(Ok(()), |damage| Err(errors::damaged_file(&damage)))
     }
 
     /// Fails if a read could miss documents.
@@ -244,7 +245,8 @@ impl Sqlite {
         let _writer = self.writer.lock();
         self.check_writable()?;
         if self.is_fetching() {
-            (self.inventory).update(&self.name, |entry| entry.is_fetching = false)?;
+            self.inventory
+                .update(&self.name, |entry| entry.is_fetching = false)?;
             file::remove(&file::quarantined(&self.path, 0))?;
         }
         Ok(())

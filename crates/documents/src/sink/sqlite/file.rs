@@ -125,7 +125,8 @@ impl Writer {
         let result = change(&db)?;
         let is_change = db.total_changes() != changes;
         if is_change {
-            (db.prepare_cached("UPDATE _commits SET count = ?1")?).execute([self.commits + 1])?;
+            db.prepare_cached("UPDATE _commits SET count = ?1")?
+                .execute([self.commits + 1])?;
             let grown = number(&db, "page_count")?;
             if grown > pages {
                 allocate(&self.file, grown * number(&db, "page_size")?)
@@ -150,14 +151,21 @@ impl Writer {
 
     /// Moves the log's pages to the database and truncates both, unless a read lasts too long.
     pub(super) fn empty_wal(&self) -> Result<(), Error> {
-        Ok((self.connection).execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
+        Ok(self
+            .connection
+            .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
     }
 
     /// Tries to make the next transaction begin at the start of a log of at least that size.
     pub(super) fn restart_wal(&self, bytes: u64) {
         // The next transaction reports what is wrong.
-        let _ = (File::options().write(true).open(&self.wal)).and_then(|wal| allocate(&wal, bytes));
-        let _ = (self.connection).execute_batch("PRAGMA wal_checkpoint(RESTART)");
+        let _ = File::options()
+            .write(true)
+            .open(&self.wal)
+            .and_then(|wal| allocate(&wal, bytes));
+        let _ = self
+            .connection
+            .execute_batch("PRAGMA wal_checkpoint(RESTART)");
     }
 
     /// Rewrites the file without unused pages, if the disk has room for the others.
@@ -167,7 +175,8 @@ impl Writer {
         let disk = rustix::fs::fstatvfs(&self.file);
         // One copy is in a temporary file, and one in the log.
         if disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) / 2 > used) {
-            (self.connection).execute_batch("PRAGMA auto_vacuum = INCREMENTAL; VACUUM")?;
+            self.connection
+                .execute_batch("PRAGMA auto_vacuum = INCREMENTAL; VACUUM")?;
             self.empty_wal()?;
         }
         Ok(())
@@ -298,7 +307,10 @@ pub(super) fn remove_quarantined(path: &Path) -> Result<(), Error> {
         .flatten()
         .map(|entry| entry.path())
     {
-        if (file.as_os_str().as_encoded_bytes()).starts_with(prefix.as_os_str().as_encoded_bytes())
+        if file
+            .as_os_str()
+            .as_encoded_bytes()
+            .starts_with(prefix.as_os_str().as_encoded_bytes())
         {
             remove(&file)?;
         }

@@ -92,7 +92,10 @@ impl Inventory {
     /// The default if the file is not listed.
     pub(super) fn entry(&self, name: &str) -> Entry {
         let state = self.state.lock();
-        (state.entries.get(name)).map_or_else(Entry::default, |(_, entry)| *entry)
+        state
+            .entries
+            .get(name)
+            .map_or_else(Entry::default, |(_, entry)| *entry)
     }
 
     /// Changes an entry durably. Setting it to the default unlists the file.
@@ -134,7 +137,11 @@ impl Inventory {
 
     /// Keeps the first reason that is given for a file.
     pub(super) fn note_damage(&self, name: &str, why: &str) {
-        (self.state.lock().damage.entry(name.to_owned())).or_insert_with(|| why.to_owned());
+        self.state
+            .lock()
+            .damage
+            .entry(name.to_owned())
+            .or_insert_with(|| why.to_owned());
         // Without the mark, the damage is found again after the next start.
         let _ = self.update(name, |entry| entry.is_suspect = true);
     }

@@ -129,7 +129,10 @@ fn series(
             "collection {name}: its series are lost, and are made again from its documents"
         )));
     }
-    (creates.iter().flatten()).try_for_each(|sql| new.execute_batch(sql))?;
+    creates
+        .iter()
+        .flatten()
+        .try_for_each(|sql| new.execute_batch(sql))?;
     new.execute_batch(&format!("PRAGMA user_version = {SERIES_SCHEMA_VERSION}"))?;
     let mut is_whole = true;
     for (table, key) in tables.iter().zip(["series", "time", "time", "time"]) {

@@ -90,7 +90,9 @@ pub(super) fn run(
     let calls_max = CALL_BYTES_MAX / i64::from(value_bytes_max);
     execute(&db, query, &access, calls_max).map_err(|error| {
         let refusal = access.refusal().or_else(|| interruption.get().cloned());
-        (refusal.or_else(|| hide_absence(&error, may_read))).unwrap_or(error)
+        refusal
+            .or_else(|| hide_absence(&error, may_read))
+            .unwrap_or(error)
     })
 }
 

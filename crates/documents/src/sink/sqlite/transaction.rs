@@ -60,7 +60,10 @@ impl Transaction for Open<'_> {
         each: &mut EachRecord<'_>,
     ) -> Result<(), Error> {
         let comparison = if keys.is_some() { " = ?1" } else { "" };
-        let mut select = (self.0.prepare(&format!("{sql}{comparison}"))).map_err(failed)?;
+        let mut select = self
+            .0
+            .prepare(&format!("{sql}{comparison}"))
+            .map_err(failed)?;
         for key in keys.unwrap_or(&[""]) {
             if keys.is_some() {
                 select.raw_bind_parameter(1, key)?;

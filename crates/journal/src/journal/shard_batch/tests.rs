@@ -41,7 +41,9 @@ fn shard_batches_give_the_same_records_references_and_commits_as_locked_batches(
     for seed in 0..3_u64 {
         let mut state = seed;
         let mut below = |bound: usize| {
-            state = (state.wrapping_mul(6_364_136_223_846_793_005)).wrapping_add(1);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             usize::try_from(state >> 33).unwrap() % bound
         };
         let (staged, locked) = (open(), open());
@@ -93,7 +95,9 @@ fn an_open_batch_delays_neither_other_shards_nor_the_writer() {
     let (marks, other_marks) = (journal.marks(SHARD), journal.marks(other));
     let mut batch = journal.shard_batch(SHARD, &marks);
     assert_eq!(batch.append(Class::Message, 0, filled(1, 10)), 1);
-    (journal.shard_batch(other, &other_marks)).append(Class::Message, 0, filled(2, 10));
+    journal
+        .shard_batch(other, &other_marks)
+        .append(Class::Message, 0, filled(2, 10));
     journal.step().unwrap();
     assert_eq!(other_marks.committed(), 1);
     assert_eq!((marks.appended(), marks.committed()), (1, 0));
@@ -148,7 +152,9 @@ fn a_panicking_encoder_leaves_no_partial_record() {
         batch.append(Class::Message, 0, |_| panic!("planned"));
     }));
     assert!(panicked.is_err());
-    (journal.shard_batch(SHARD, &marks)).append(Class::Message, 0, filled(2, 5));
+    journal
+        .shard_batch(SHARD, &marks)
+        .append(Class::Message, 0, filled(2, 5));
     assert_eq!(journal.step().unwrap().unwrap().records, 2);
     assert_eq!(read(&journal, SHARD, 2), [2; 5]);
 }

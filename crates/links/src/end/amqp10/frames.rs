@@ -163,7 +163,10 @@ pub(super) fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
 /// As [`split`]. A frame that ends something is a fault.
 pub(super) fn next(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
     let frame = split(transport)?;
-    (frame.as_ref().and_then(Frame::ending)).map_or(Ok(frame), Err)
+    frame
+        .as_ref()
+        .and_then(Frame::ending)
+        .map_or(Ok(frame), Err)
 }
 
 pub(super) async fn expect(transport: &mut Transport, code: u16) -> Result<Frame, Fault> {

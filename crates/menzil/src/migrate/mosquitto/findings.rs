@@ -133,14 +133,18 @@ pub(super) fn of_file(database: &Database<'_>, path: &Path) -> Vec<Finding> {
     ];
     let found = all.into_iter().filter(|(applies, ..)| *applies);
     let found = found.filter_map(|(_, check, object)| check.finding([object]));
-    let bridges = (database.sessions.values())
+    let bridges = database
+        .sessions
+        .values()
         .filter(|one| is_default_bridge(database, one))
         .map(|one| Object::named("session", &String::from_utf8_lossy(one.client.id)));
     found.chain(BRIDGES.finding(bridges)).collect()
 }
 
 pub(super) fn is_blocker(reason: &str) -> bool {
-    (REASONS.iter()).any(|(check, is_blocker)| *is_blocker && check.id == reason)
+    REASONS
+        .iter()
+        .any(|(check, is_blocker)| *is_blocker && check.id == reason)
 }
 
 /// Each count is a number of messages.

@@ -104,7 +104,10 @@ impl<'a> Owners<'a> {
         let name = session.client.id.rsplit(|byte| *byte == b'.').next();
         let alike = self.bridges.iter().filter(|other| {
             other.client.id.rsplit(|byte| *byte == b'.').next() == name
-                && (other.subscriptions.iter()).any(|one| session.subscriptions.contains(one))
+                && other
+                    .subscriptions
+                    .iter()
+                    .any(|one| session.subscriptions.contains(one))
         });
         let backlogs: Vec<_> = alike.map(|one| one.queue.len()).collect();
         backlogs.len() > 1 && backlogs.iter().any(|count| *count > 0)
@@ -125,7 +128,10 @@ pub(super) fn is_default_bridge(database: &Database<'_>, session: &Session<'_>) 
 
 fn has_bridge_options(session: &Session<'_>) -> bool {
     let bits = Options::BRIDGE.0;
-    (session.subscriptions.iter()).all(|one| one.options.0 & bits == bits)
+    session
+        .subscriptions
+        .iter()
+        .all(|one| one.options.0 & bits == bits)
 }
 
 /// The local end of a bridge has no listener, but neither has an offline client.

@@ -81,11 +81,17 @@ impl<'a> Progress<'a> {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        (self.record.missing.as_ref()).is_some_and(|missing| missing.0.is_empty())
+        self.record
+            .missing
+            .as_ref()
+            .is_some_and(|missing| missing.0.is_empty())
     }
 
     pub(super) fn is_missing(&self, position: usize) -> bool {
-        (self.record.missing.as_ref()).is_none_or(|missing| missing.contains(position))
+        self.record
+            .missing
+            .as_ref()
+            .is_none_or(|missing| missing.contains(position))
     }
 
     /// Records which sessions exist, before anything is sent.
@@ -169,8 +175,14 @@ impl<'a> Progress<'a> {
         name: &str,
         (position, queued): (usize, u64),
     ) -> (&'r str, u64) {
-        let is_new = (self.record.existing.as_ref()).is_some_and(|all| !all.contains(position));
-        let is_imported = (self.held.get(name))
+        let is_new = self
+            .record
+            .existing
+            .as_ref()
+            .is_some_and(|all| !all.contains(position));
+        let is_imported = self
+            .held
+            .get(name)
             .is_some_and(|held| !self.is_missing(position) || is_new && *held >= queued);
         match (reason, self.record.partial.get(&position)) {
             _ if is_imported => ("exists", 0),
@@ -190,7 +202,9 @@ impl<'a> Progress<'a> {
 
 impl Positions {
     fn contains(&self, position: usize) -> bool {
-        (self.0.get(position / 8)).is_some_and(|byte| byte & (1 << (position % 8)) != 0)
+        self.0
+            .get(position / 8)
+            .is_some_and(|byte| byte & (1 << (position % 8)) != 0)
     }
 
     fn insert(&mut self, position: usize) {

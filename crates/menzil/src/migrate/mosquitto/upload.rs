@@ -77,7 +77,10 @@ impl<'a> Upload<'a> {
     fn add_retained(&mut self, message: &Message<'_>) {
         // Format 3 does not have the publisher's user.
         let is_known = self.database.format > 3 && !message.publisher.id.is_empty();
-        let publisher = (self.owners.of_publisher(&message.publisher)).filter(|_| is_known);
+        let publisher = self
+            .owners
+            .of_publisher(&message.publisher)
+            .filter(|_| is_known);
         let rest = json!({ "qos": message.qos, "publisher": publisher });
         match self.message(message, rest) {
             Ok(item) => self.retained.push(item),

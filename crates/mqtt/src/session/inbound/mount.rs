@@ -34,5 +34,7 @@ pub(super) fn filter(config: &MqttConfig, filter: &TopicFilter<'_>) -> Option<By
 
 /// Whether the client sent this mounted topic as the state topic of a bridge.
 pub(super) fn is_state(config: &MqttConfig, topic: &[u8]) -> bool {
-    (topic.strip_prefix(config.mount_point.as_ref())).is_some_and(is_bridge_state)
+    topic
+        .strip_prefix(config.mount_point.as_ref())
+        .is_some_and(is_bridge_state)
 }

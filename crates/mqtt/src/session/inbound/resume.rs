@@ -48,7 +48,10 @@ impl Inbound {
     pub fn can_suspend(&self) -> bool {
         self.phase == Phase::Running
             && !self.is_scanning_for_disconnect()
-            && (self.authentication.as_ref()).is_none_or(|one| !one.is_challenged)
+            && self
+                .authentication
+                .as_ref()
+                .is_none_or(|one| !one.is_challenged)
     }
 
     /// Stops processing input without telling the core or the client. Returns the state for
@@ -107,7 +110,9 @@ impl Inbound {
         inbound.rules.has_auth = method.is_some();
         for (alias, topic) in &state.aliases {
             // An alias above the maximum stays unknown, so its use closes the connection.
-            let _ = (inbound.aliases).set(*alias, topic, inbound.config.topic_alias_max);
+            let _ = inbound
+                .aliases
+                .set(*alias, topic, inbound.config.topic_alias_max);
         }
         if let Some(throttle) = &mut inbound.throttle {
             throttle.set_debts_ns(now_ms, state.rate_debts_ns);

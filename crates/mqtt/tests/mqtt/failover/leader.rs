@@ -117,7 +117,7 @@ impl Leader {
         let handoff = Handoff::decode(&export.encode(read).unwrap()).unwrap();
         self.replace_shard(usize::MAX);
         let (name, ids) = (Name::from("/"), BTreeMap::new());
-        (self.shard)
+        self.shard
             .start_after_move(NOW, &name, handoff, &ids, &mut self.log)
             .unwrap();
         self.end_batch();
@@ -131,7 +131,8 @@ impl Leader {
         self.links.clear();
         self.shard = Shard::new(ShardSettings::default());
         for (index, bytes) in (1..).zip(&self.log.facts) {
-            (self.shard).apply(index, Fact::decode(bytes, Content::Keep).unwrap());
+            self.shard
+                .apply(index, Fact::decode(bytes, Content::Keep).unwrap());
         }
         self.shard.set_replicated();
         self.shard.set_resumable(true);
@@ -180,7 +181,8 @@ impl Leader {
             in_flight: &state.in_flight,
         };
         let (ids, mut effects) = ((ConnectionId(id), client_id(id)), Vec::new());
-        (self.shard).resume_session_client(NOW, ids, resumed, &mut self.log, &mut effects)?;
+        self.shard
+            .resume_session_client(NOW, ids, resumed, &mut self.log, &mut effects)?;
         self.dispatch(effects);
         let (connection, bytes) = (ConnectionId(id), u64::MAX);
         self.execute(Command::Drained { connection, bytes });
@@ -190,7 +192,8 @@ impl Leader {
 
     pub(super) fn abandon(&mut self, id: u64) {
         let mut effects = Vec::new();
-        (self.shard).abandon_client(NOW, client_id(id), &mut self.log, &mut effects);
+        self.shard
+            .abandon_client(NOW, client_id(id), &mut self.log, &mut effects);
         self.dispatch(effects);
         self.end_batch();
     }
@@ -270,7 +273,8 @@ impl Leader {
 
     fn execute(&mut self, command: Command) {
         let mut effects = Vec::new();
-        (self.shard).execute(NOW, command, &mut self.log, &mut effects);
+        self.shard
+            .execute(NOW, command, &mut self.log, &mut effects);
         self.dispatch(effects);
     }
 
@@ -324,20 +328,18 @@ impl Sink for Executor<'_> {
     fn publish(&mut self, publish: &TopicPublish<'_>) {
         let Self(leader, id) = self;
         let (from, mut effects) = ((ConnectionId(*id), leader.barrier()), Vec::new());
-        (leader.shard).publish_topic_with_progress(
-            NOW,
-            from,
-            publish,
-            &mut leader.log,
-            &mut effects,
-        );
+        leader
+            .shard
+            .publish_topic_with_progress(NOW, from, publish, &mut leader.log, &mut effects);
         leader.dispatch(effects);
     }
 
     fn discard(&mut self, reason: ReasonCode, answer: Option<Outgoing>) {
         let Self(leader, id) = self;
         let after = leader.barrier();
-        (leader.shard).count_discarded_publish(ConnectionId(*id), reason.number());
+        leader
+            .shard
+            .count_discarded_publish(ConnectionId(*id), reason.number());
         if let Some(answer) = answer {
             leader
                 .links

@@ -174,7 +174,9 @@ impl Queries {
     fn dn_pattern(&self) -> &str {
         let own = &self.settings;
         let pattern = own.user_dn_pattern.as_ref();
-        (pattern.or(own.user_bind_pattern.as_ref())).map_or(USERNAME, String::as_str)
+        pattern
+            .or(own.user_bind_pattern.as_ref())
+            .map_or(USERNAME, String::as_str)
     }
 
     fn group_pattern(&self) -> &str {

@@ -172,7 +172,10 @@ impl AuthorizationServer {
         let (endpoints, mut refusal) = (self.endpoints().await?, Refusal::default());
         for method in endpoints.methods {
             let (body, header) = self.token_request(grant, *method);
-            let response = (self.remote.post(&endpoints.token, body, header.as_deref())).await?;
+            let response = self
+                .remote
+                .post(&endpoints.token, body, header.as_deref())
+                .await?;
             let status = response.status();
             if status.is_success() {
                 let tokens = serde_json::from_slice(response.body());

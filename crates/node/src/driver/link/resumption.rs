@@ -157,7 +157,11 @@ impl Reports {
 fn supersedes(later: &Progress, earlier: &Progress) -> bool {
     let key = |one: &ChannelProgress| (one.channel, one.opening);
     earlier.channels.iter().all(|one| one.outcomes.is_empty())
-        && (earlier.channels.iter().map(key)).eq(later.channels.iter().map(key))
+        && earlier
+            .channels
+            .iter()
+            .map(key)
+            .eq(later.channels.iter().map(key))
 }
 
 impl ConnectionHandle {
@@ -168,7 +172,10 @@ impl ConnectionHandle {
     }
 
     pub fn has_move_request(&self) -> bool {
-        (self.notices.lock().as_ref()).is_some_and(|notices| notices.move_request.is_some())
+        self.notices
+            .lock()
+            .as_ref()
+            .is_some_and(|notices| notices.move_request.is_some())
     }
 
     /// Encodes all committed output without writing it, even if another thread is writing.
@@ -207,10 +214,9 @@ impl ConnectionHandle {
             Stage::Registered | Stage::Moving => leadership.sync(),
         };
         let is_committed = || leadership.committed() >= index;
-        (node
-            .log
-            .wait_until(|| is_committed() || leadership.has_ended()))
-        .await;
+        node.log
+            .wait_until(|| is_committed() || leadership.has_ended())
+            .await;
         is_committed()
     }
 
@@ -219,7 +225,11 @@ impl ConnectionHandle {
         let Some(resumption) = self.resumption() else {
             return;
         };
-        (resumption.reports.lock().progress).push_back((index, progress));
+        resumption
+            .reports
+            .lock()
+            .progress
+            .push_back((index, progress));
         // The connection's own batches have marked it, so its task is seldom woken.
         if !self.needs_flush.load(Ordering::Acquire) {
             self.wake.notify_one();
@@ -267,7 +277,10 @@ impl ConnectionHandle {
     /// Resets the substream, unless the virtual host was deleted and so has no next leader.
     #[cold]
     fn leave_to_successor(&self, node: &Node, shard: &ShardDriver, substream: &Substream) {
-        let group = (node.cluster.as_ref()).and_then(|one| one.group_of(shard.name.as_bytes()));
+        let group = node
+            .cluster
+            .as_ref()
+            .and_then(|one| one.group_of(shard.name.as_bytes()));
         if group != shard.marks.leadership().map(|one| one.group) {
             return;
         }

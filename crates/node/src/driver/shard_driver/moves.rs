@@ -43,7 +43,10 @@ impl ShardDriver {
     /// `None` once a move has begun: the caller then waits for the next leader.
     pub fn admit(&self) -> Option<Admission> {
         let guard = Arc::clone(&self.admissions).try_read_owned().ok()?;
-        let admits = (self.marks.leadership()).is_none_or(|one| one.admits_clients());
+        let admits = self
+            .marks
+            .leadership()
+            .is_none_or(|one| one.admits_clients());
         admits.then_some(Admission {
             _guard: guard,
             request: parking_lot::Mutex::default(),
@@ -133,7 +136,9 @@ impl ShardDriver {
         let connections: BTreeMap<_, _> = exported
             .filter_map(|id| connections.remove_entry(&id))
             .collect();
-        (state.connections).retain(|id, _| !connections.contains_key(id));
+        state
+            .connections
+            .retain(|id, _| !connections.contains_key(id));
         let (shard, totals) = self.vacate_locked(node, &mut state);
         let export = ShardExport {
             export,

@@ -55,7 +55,10 @@ impl Batch<'_> {
         };
         let mut touched = FlushList::new();
         let (shard, _outlet, log) = self.parts(&mut touched);
-        if (shard.register_client(link.id, resumption.client, log)).is_some() {
+        if shard
+            .register_client(link.id, resumption.client, log)
+            .is_some()
+        {
             resumption.set_registered();
         }
     }

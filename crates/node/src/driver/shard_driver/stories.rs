@@ -67,7 +67,9 @@ impl ShardDriver {
     fn replace_traces(&self, shard: &mut Shard, traces: &[MessageTrace]) {
         let traces = traces.iter().map(MessageTrace::to_core).collect();
         shard.set_traces(traces, menzil_base::spans::is_exported());
-        (self.stories.has_stories).store(shard.has_stories(), Ordering::Relaxed);
+        self.stories
+            .has_stories
+            .store(shard.has_stories(), Ordering::Relaxed);
     }
 
     pub(crate) fn has_stories(&self) -> bool {
@@ -89,7 +91,9 @@ impl ShardDriver {
     pub(crate) fn trim_stories(&self, node: &Node, bytes_max: usize) -> bool {
         let mut state = self.state.lock();
         let has_more = state.shard.trim_stories(self.now_ms(node), bytes_max);
-        (self.stories.has_stories).store(state.shard.has_stories(), Ordering::Relaxed);
+        self.stories
+            .has_stories
+            .store(state.shard.has_stories(), Ordering::Relaxed);
         state.unlock_fair();
         has_more
     }
@@ -116,8 +120,10 @@ impl Batch<'_> {
     pub(super) fn complete_traced_steps(&mut self) {
         let unfinished = self.state.shard.take_unfinished_steps();
         for client in unfinished.clients {
-            let left =
-                (self.removed_connection.as_ref()).filter(|link| link.id == client.connection);
+            let left = self
+                .removed_connection
+                .as_ref()
+                .filter(|link| link.id == client.connection);
             let link = left.or_else(|| self.state.connections.get(&client.connection));
             if let Some(view) = link.cloned().and_then(ConnectionView::of) {
                 client.peer.get_or_init(|| Peer {

@@ -18,7 +18,9 @@ impl Batch<'_> {
         chunk_bytes: u64,
     ) {
         self.add_connection(link);
-        (self.state.shard).open_stream_client(link.id, user, chunk_bytes);
+        self.state
+            .shard
+            .open_stream_client(link.id, user, chunk_bytes);
     }
 
     /// Whether the queue exists and is a stream.

@@ -13,8 +13,10 @@ type Counts = BTreeMap<NodeId, usize>;
 pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], fixed: &[(u64, NodeId)]) -> bool {
     let mut counts = count(nodes, groups.iter().flat_map(|group| &group.voters));
     let (mut has_moved, mut next) = (false, 0);
-    while let Some(((&from, &most), (&to, &least))) =
-        (counts.iter().max_by_key(|one| one.1)).zip(counts.iter().min_by_key(|one| one.1))
+    while let Some(((&from, &most), (&to, &least))) = counts
+        .iter()
+        .max_by_key(|one| one.1)
+        .zip(counts.iter().min_by_key(|one| one.1))
         && most > least + 1
     {
         // Resume after the last group used, which spreads the moves over the groups.
@@ -55,7 +57,10 @@ pub(super) fn leaders(
         claims,
     };
     while plan.improve() {}
-    let moved = (claims.iter().zip(plan.leaders)).filter(|(claim, to)| claim.leader != *to);
+    let moved = claims
+        .iter()
+        .zip(plan.leaders)
+        .filter(|(claim, to)| claim.leader != *to);
     moved.map(|(claim, to)| (claim.group, to)).collect()
 }
 

@@ -78,14 +78,19 @@ impl SessionAccess {
                 client,
                 identity.is_anonymous && identity.unverified_name.is_none(),
             ),
-            permissions: (guard.filter(|_| is_internal))
+            permissions: guard
+                .filter(|_| is_internal)
                 .map(|guard| Permissions::new(guard, exchange, translation, client_id)),
         })
     }
 
     pub(super) fn may_subscribe(&mut self, filter: &[u8]) -> bool {
-        (self.rights.as_ref()).is_none_or(|rights| rights.refusal(filter).is_none())
-            && (self.permissions.as_mut())
+        self.rights
+            .as_ref()
+            .is_none_or(|rights| rights.refusal(filter).is_none())
+            && self
+                .permissions
+                .as_mut()
                 .is_none_or(|all| all.may(Right::Read, filter) == Some(true))
     }
 
@@ -131,7 +136,12 @@ pub(super) fn may_publish(
 fn at_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener> {
     let suffix = format!(":{port}");
     let has_port = move |one: &Listener| {
-        port != 0 && (one.address.to_string().split(',')).any(|address| address.ends_with(&suffix))
+        port != 0
+            && one
+                .address
+                .to_string()
+                .split(',')
+                .any(|address| address.ends_with(&suffix))
     };
     let is_known = listeners.iter().any(&has_port);
     listeners
@@ -169,7 +179,9 @@ fn choose<'a>(
                 && settings.mqtt_acl_file == own.settings.mqtt_acl_file
                 && settings.mqtt_dynamic_security_file == own.settings.mqtt_dynamic_security_file
     });
-    (is_clear.then_some((login, own, identity))).ok_or(Reason::Listener)
+    is_clear
+        .then_some((login, own, identity))
+        .ok_or(Reason::Listener)
 }
 
 /// The identity that a successful login under this name would have.

@@ -33,7 +33,8 @@ impl Connection {
             Err(refused) if refused.is_temporary() => self.refuse_for_now(refused.retry_text()),
             verdict => {
                 let verdict = verdict.map_err(auth_error);
-                (self.inbound).authenticated(now_ms, verdict, &mut self.actions);
+                self.inbound
+                    .authenticated(now_ms, verdict, &mut self.actions);
                 self.send_ticket();
             }
         }
@@ -66,7 +67,8 @@ impl Connection {
         if verdict == Err(OpenError::Down) {
             self.refuse_for_now(LoginRefused::Unreachable.retry_text());
         } else {
-            (self.inbound).opened(self.state.now_ms(), verdict, &mut self.actions);
+            self.inbound
+                .opened(self.state.now_ms(), verdict, &mut self.actions);
         }
         if verdict.is_ok() && self.state.is_resumable() {
             self.register().await;
@@ -79,7 +81,7 @@ impl Connection {
     /// leader can resume a client that has received it.
     async fn register(&mut self) {
         self.send_ticket();
-        let reply = (self.actions).pop_if(|last| matches!(last, Action::Send(_)));
+        let reply = self.actions.pop_if(|last| matches!(last, Action::Send(_)));
         self.execute_actions();
         let ConnectionState { node, link, .. } = &self.state;
         if let Some(shard) = link.shard() {

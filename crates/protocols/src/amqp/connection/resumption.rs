@@ -31,7 +31,9 @@ impl Connection {
         let listing = handshake(inbound.negotiated());
         let (mut state, start) = arrival.into_state(Protocol::Amqp, outbound, listing);
         if let Some(slot) = &mut state.slot {
-            (session.open_channels()).for_each(|channel| slot.resume_channel(channel));
+            session
+                .open_channels()
+                .for_each(|channel| slot.resume_channel(channel));
         }
         start.spawn(Self {
             state,
@@ -87,8 +89,11 @@ impl Connection {
 
     fn rejoin_shard(&mut self) -> Result<(), &'static str> {
         let state = &mut self.state;
-        let (rejoining, shard) =
-            (self.rejoining.take().zip(state.link.shard())).ok_or(UNREADABLE)?;
+        let (rejoining, shard) = self
+            .rejoining
+            .take()
+            .zip(state.link.shard())
+            .ok_or(UNREADABLE)?;
         let login = (self.user.clone(), rejoining.cancel_notify);
         let mut batch = shard.batch(&state.node);
         let resumed = batch.resume_client(&state.link, login, &rejoining.state, &mut state.touched);

@@ -59,7 +59,8 @@ impl Downstream {
     }
 
     pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
-        (self.has_link_output).then_some(now_ms + LINK_CHECK_INTERVAL_MS)
+        self.has_link_output
+            .then_some(now_ms + LINK_CHECK_INTERVAL_MS)
     }
 
     /// Reads once, and gives `take` the protocol's bytes. Returns the number of bytes read.
@@ -110,7 +111,8 @@ impl Downstream {
     /// Queues bytes of the protocol.
     pub(super) fn push(&mut self, bytes: Vec<u8>) {
         let is_framed = self.websocket.is_some() && !bytes.is_empty();
-        (self.output).push(if is_framed { frame(&bytes) } else { bytes });
+        self.output
+            .push(if is_framed { frame(&bytes) } else { bytes });
     }
 
     /// As [`Downstream::push`], for what the relay answers by itself.

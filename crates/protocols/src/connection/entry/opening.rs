@@ -116,7 +116,7 @@ impl<R> ConnectionState<R> {
             return self.abort("the connection has no virtual host in a cluster");
         };
         let link = &self.link;
-        let registration = (cluster.relays).register(moved.client.number, &shard.name);
+        let registration = cluster.relays.register(moved.client.number, &shard.name);
         // The leader lists and counts the connection from now on.
         *link.opened.lock() = None;
         link.flow.publisher.store(false, Ordering::Relaxed);
@@ -170,7 +170,9 @@ impl Start {
             }
         };
         Some(Box::new(ResumableTunnel {
-            group: (cluster.group_of(registration.vhost().as_bytes())).map_or(0, |group| group.0),
+            group: cluster
+                .group_of(registration.vhost().as_bytes())
+                .map_or(0, |group| group.0),
             registration,
             reviewed: upstream.stage(),
             downstream,

@@ -113,7 +113,8 @@ impl Scene {
         self.trunk.flush().await;
         self.upstream.drain_control(0)?;
         self.upstream.set_replaced(0, false)?;
-        (self.upstream).poll_send(&mut Context::from_waker(Waker::noop()), self.has_left);
+        self.upstream
+            .poll_send(&mut Context::from_waker(Waker::noop()), self.has_left);
         self.trunk.flush().await;
         Ok(())
     }

@@ -201,7 +201,8 @@ impl Upstream {
 
     /// Takes input that the leader has received with `Open`.
     pub(super) fn on_handshake(&mut self, now_ms: u64, bytes: &[u8]) {
-        (self.relay).on_client_input(now_ms, bytes, &mut RelayOutput::default());
+        self.relay
+            .on_client_input(now_ms, bytes, &mut RelayOutput::default());
     }
 
     pub(super) fn on_timer(&mut self, now_ms: u64) {
@@ -216,7 +217,9 @@ impl Upstream {
             return;
         };
         let write = |slices: &[std::io::IoSlice<'_>]| substream.try_write(slices);
-        let sent = (self.unsent).poll_flush(cx, write, |cx| substream.poll_write_ready(cx));
+        let sent = self
+            .unsent
+            .poll_flush(cx, write, |cx| substream.poll_write_ready(cx));
         // A failure is a reset, which `poll_control` reports. A waiting relay may hold input back.
         if is_last && !self.is_relay_waiting && matches!(sent, Poll::Ready(Ok(()))) {
             if let Some(message) = &self.last_message {

@@ -229,7 +229,10 @@ impl Connection {
     pub(super) fn other_server(&self) -> Option<String> {
         let (node, link) = (&self.state.node, &self.state.link);
         let reloadable = node.is_drained(link).then(|| self.service.reloadable())?;
-        (reloadable.server_reference.clone()).or_else(|| node.other_server(link))
+        reloadable
+            .server_reference
+            .clone()
+            .or_else(|| node.other_server(link))
     }
 
     /// Redirects the client if another server is known, and otherwise disconnects it.

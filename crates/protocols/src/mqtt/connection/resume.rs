@@ -91,7 +91,10 @@ impl Connection {
     /// Whether the client is connected, and is not re-authenticating or closing.
     pub(super) fn may_move_now(&self) -> bool {
         self.inbound.busy().is_none_or(Inbound::can_suspend)
-            && (self.pending.as_ref()).is_none_or(|pending| pending.websocket_end.is_none())
+            && self
+                .pending
+                .as_ref()
+                .is_none_or(|pending| pending.websocket_end.is_none())
     }
 
     pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
@@ -114,7 +117,7 @@ impl Connection {
 
     fn rejoin_shard(&mut self) -> Result<(), &'static str> {
         let mut in_flight = self.pending().in_flight.take().ok_or(UNREADABLE)?;
-        in_flight.receive_max = (in_flight.receive_max).min(self.service.config.in_flight_max);
+        in_flight.receive_max = in_flight.receive_max.min(self.service.config.in_flight_max);
         let limits = self.inbound.expand().receive_limits();
         let resumed = ResumedSessionClient {
             user: self.inbound.expand().user().clone(),

@@ -151,7 +151,8 @@ impl Connection {
             env.prng.index(output.len() + 1),
             env.prng.index(progress.len() + 1),
         );
-        (env.report).note("bytes of output lost", (output.len() - length) as u64);
+        env.report
+            .note("bytes of output lost", (output.len() - length) as u64);
         output.truncate(length);
         progress.truncate(count);
     }
@@ -182,7 +183,10 @@ impl Connection {
             }
         }
         if env.step >= self.progress_held_until && env.relay_bug != Some(RelayBug::ResentPublish) {
-            (self.served.progress.drain(..)).for_each(|one| relay.on_progress(&one));
+            self.served
+                .progress
+                .drain(..)
+                .for_each(|one| relay.on_progress(&one));
         }
         if env.step >= self.output_held_until {
             let bytes = take_some(&mut self.served.output, &mut env.prng);
@@ -244,7 +248,8 @@ impl Connection {
         }
         let moved = driver.moved.remove(&self.id).expect("a moved client");
         let leader = (node, driver.leadership.term);
-        (self.served).switch(leader, moved.connection, Origin::Move(&moved.state));
+        self.served
+            .switch(leader, moved.connection, Origin::Move(&moved.state));
         self.served.input.splice(..0, moved.input);
         self.is_moved = false;
         give_credit(driver, moved.connection, env.scenario.shard.credit_bytes);
@@ -276,16 +281,20 @@ impl Connection {
         if env.relay_bug == Some(RelayBug::StaleTag) {
             let state = ClientState::decode(&mut Reader::new(&state)).expect("an AMQP state");
             let channels = state.channels.iter();
-            self.stale_tags = (channels.map(|one| (one.progress.channel, one.last_tag))).collect();
+            self.stale_tags = channels
+                .map(|one| (one.progress.channel, one.last_tag))
+                .collect();
         }
         env.report.note("connections resumed", 1);
-        (env.report).note(
+        env.report.note(
             "crashes during a resumption",
             self.served.must_rebuild.into(),
         );
-        (env.report).note("bytes sent again", out.to_leader.len() as u64);
+        env.report
+            .note("bytes sent again", out.to_leader.len() as u64);
         let (leader, connection) = ((node, driver.leadership.term), driver.add_relayed(env));
-        (self.served).switch(leader, connection, Origin::Crash(&state));
+        self.served
+            .switch(leader, connection, Origin::Crash(&state));
         self.served.input.clear();
         self.is_moved = false;
         self.unread.push_back(None);
@@ -295,7 +304,9 @@ impl Connection {
 
     pub(super) fn check_done(&self, ledger: &Ledger) -> CheckResult {
         let id = self.id.number;
-        (self.application.check_done(ledger)).map_err(|why| format!("client {id}: {why}"))?;
+        self.application
+            .check_done(ledger)
+            .map_err(|why| format!("client {id}: {why}"))?;
         let is_idle = self.socket.is_empty() && self.served.input.is_empty();
         ensure(is_idle, || format!("client {id} has unread input"))
     }

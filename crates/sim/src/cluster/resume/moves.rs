@@ -106,7 +106,7 @@ impl World {
             }
             None => driver.planned_move = None,
         }
-        (self.env).note(format_args!("node {node} exports {group:?}"));
+        self.env.note(format_args!("node {node} exports {group:?}"));
         Ok(())
     }
 
@@ -134,7 +134,9 @@ impl World {
         let read = self.read_messages(node, group, unread, &mut repairs)?;
         let handoff = Rc::new(StoredHandoff {
             position: exported.log.position,
-            shard: (exported.export).encode(read.ok_or("a handoff's messages are unreadable")?)?,
+            shard: exported
+                .export
+                .encode(read.ok_or("a handoff's messages are unreadable")?)?,
             clients,
         });
         let is_sent = self.env.network.connects(node, successor) && !self.env.prng.one_in(8);
@@ -148,7 +150,8 @@ impl World {
         } else {
             host.engine.cancel_transfer(&leadership);
         }
-        (self.env).note(format_args!("node {node} hands {group:?} over: {is_sent}"));
+        self.env
+            .note(format_args!("node {node} hands {group:?} over: {is_sent}"));
         Ok(())
     }
 }

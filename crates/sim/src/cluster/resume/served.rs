@@ -111,7 +111,9 @@ impl Served {
 }
 
 pub(super) fn give_credit(driver: &mut Driver, connection: ConnectionId, bytes: u64) {
-    (driver.queued).push(Input::Command(Command::Drained { connection, bytes }));
+    driver
+        .queued
+        .push(Input::Command(Command::Drained { connection, bytes }));
 }
 
 /// Removes and returns the start of a byte stream: often all of it.

@@ -76,7 +76,11 @@ pub(crate) async fn check_elected(
 /// Fails on a node that has joined and has yet to receive the catalog.
 pub(crate) async fn check_catalog(State(node): State<Arc<Node>>) -> Reply {
     let catalog = node.catalog.read();
-    if (node.cluster.as_ref()).is_none_or(|cluster| catalog.member(cluster.me()).is_some()) {
+    if node
+        .cluster
+        .as_ref()
+        .is_none_or(|cluster| catalog.member(cluster.me()).is_some())
+    {
         return passed();
     }
     failed(&json!({"status": "failed", "reason": "this node has not received the catalog yet"}))

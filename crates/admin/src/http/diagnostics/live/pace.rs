@@ -36,7 +36,9 @@ impl Share {
     pub(super) fn record(&mut self, cost: Duration) {
         let cost_us = u64::from(u32::try_from(cost.as_micros()).unwrap_or(u32::MAX));
         let before = std::mem::replace(&mut self.cost_us, cost_us);
-        (self.pace.cost_us).fetch_add(cost_us.wrapping_sub(before), Relaxed);
+        self.pace
+            .cost_us
+            .fetch_add(cost_us.wrapping_sub(before), Relaxed);
     }
 
     /// Requests of more than average cost share one interval. Cheaper ones repeat sooner, so that an

@@ -30,7 +30,10 @@ impl Graph<'_> {
         }
         let suspended = rule_checker(node).suspended(&shard.name);
         for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name) {
-            if (suspended.iter()).any(|(name, _)| name.as_bytes() == rule.name().as_bytes()) {
+            if suspended
+                .iter()
+                .any(|(name, _)| name.as_bytes() == rule.name().as_bytes())
+            {
                 continue;
             }
             let (exchange, key) = match (&rule.topic, rule.exchange.as_deref()) {
@@ -47,7 +50,10 @@ impl Graph<'_> {
 
     /// Adds the links that the virtual host defines, and those that have an end in it.
     pub(super) fn add_links(&mut self, vhost: &Name, around: &Surroundings<'_>) {
-        let mqtt = (self.exchanges.get(around.settings.mqtt_exchange.as_bytes())).copied();
+        let mqtt = self
+            .exchanges
+            .get(around.settings.mqtt_exchange.as_bytes())
+            .copied();
         for link in &around.links {
             let ends = link.endpoints();
             let [source, destination] = [&ends.source, &ends.destination]

@@ -130,7 +130,9 @@ impl Generator<'_> {
     }
 
     fn subscriptions(&mut self, client: &[u8]) -> ControlFlow<()> {
-        let all = (self.shard).inspect(|shard| shard.view_subscriptions(client, usize::MAX));
+        let all = self
+            .shard
+            .inspect(|shard| shard.view_subscriptions(client, usize::MAX));
         all.into_iter().flatten().try_for_each(|one| {
             (self.emit)(json!({
                 "_kind": "sub",
@@ -256,9 +258,9 @@ fn is_durable(shard: &Shard, binding: &BindingView) -> bool {
     is_durable_exchange(&binding.source)
         && match &binding.destination {
             Object::Exchange(name) => is_durable_exchange(name),
-            Object::Queue(name) => {
-                (shard.view_queue(name.as_bytes())).is_some_and(|one| one.definition.durable)
-            }
+            Object::Queue(name) => shard
+                .view_queue(name.as_bytes())
+                .is_some_and(|one| one.definition.durable),
         }
 }
 

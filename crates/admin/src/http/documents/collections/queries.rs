@@ -37,21 +37,27 @@ const TRUNCATED: &str = "menzil-truncated";
     request_body = schemas::FindQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
 pub(crate) async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, Some(LIMIT_DEFAULT));
-    (reader.answer(body, parse, Format::Array, Some(LIMIT_DEFAULT))).await
+    reader
+        .answer(body, parse, Format::Array, Some(LIMIT_DEFAULT))
+        .await
 }
 
 /// Counts the documents that match a MongoDB filter.
 #[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/count", tag = "documents",
     request_body = schemas::CountQuery, responses((status = 200, body = schemas::DocumentCount))))]
 pub(crate) async fn count(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
-    (reader.answer(body, DocumentQuery::count, Format::Object, None)).await
+    reader
+        .answer(body, DocumentQuery::count, Format::Object, None)
+        .await
 }
 
 /// Runs a MongoDB aggregation pipeline.
 #[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/aggregate", tag = "documents",
     request_body = schemas::AggregateQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
 pub(crate) async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
-    (reader.answer(body, DocumentQuery::aggregate, Format::Array, None)).await
+    reader
+        .answer(body, DocumentQuery::aggregate, Format::Array, None)
+        .await
 }
 
 /// Like `find`, but streams one document per line, with no default limit and no time limit.
@@ -107,7 +113,9 @@ impl Reader {
         // A large query takes long to parse, and a wrong one must not wait for the sink.
         let (query, body) = blocking(move || Ok((parse(body.get())?, body))).await?;
         if let Source::Stored(name) = &self.source {
-            (self.collections.catch_up(std::slice::from_ref(name))).await?;
+            self.collections
+                .catch_up(std::slice::from_ref(name))
+                .await?;
         }
         let change = &self.collections.change;
         let turn = match format {
@@ -144,7 +152,9 @@ impl Reader {
         })
         .await?;
         if is_truncated.load(Ordering::SeqCst) {
-            (response.headers_mut()).insert(TRUNCATED, HeaderValue::from_static("true"));
+            response
+                .headers_mut()
+                .insert(TRUNCATED, HeaderValue::from_static("true"));
         }
         Ok(response)
     }

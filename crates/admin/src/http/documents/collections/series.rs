@@ -61,7 +61,9 @@ pub(crate) async fn buckets(request: Request) -> Reply {
                 .iter()
                 .map(|key| groups.binary_search(key).unwrap_or(0));
             let members: Vec<_> = found.latest.iter().zip(numbers).collect();
-            let plan = (found.series).plan(&found.state, &members, &range, found.deadline)?;
+            let plan = found
+                .series
+                .plan(&found.state, &members, &range, found.deadline)?;
             let step = HeaderValue::try_from(plan.step.to_string()).map_err(ApiError::internal)?;
             let mut all = HeaderMap::new();
             all.insert("menzil-step", step);
@@ -220,7 +222,10 @@ impl FromRequestParts<Admin> for Request {
 impl Request {
     fn require_field(&self) -> Result<(), ApiError> {
         let fix = "field is missing: name a numeric field, such as field=celsius; the route /fields lists them";
-        (self.query.text("field").map(drop)).ok_or_else(|| ApiError::bad_request(fix))
+        self.query
+            .text("field")
+            .map(drop)
+            .ok_or_else(|| ApiError::bad_request(fix))
     }
 
     fn by(&self) -> Result<Option<String>, ApiError> {
@@ -293,7 +298,9 @@ impl Request {
         let change = &self.collections.change;
         let patience =
             Instant::now() + Duration::from_secs(change.node.settings.ingest_wait_seconds);
-        (self.collections.catch_up(std::slice::from_ref(&self.name))).await?;
+        self.collections
+            .catch_up(std::slice::from_ref(&self.name))
+            .await?;
         let (turn, stopping) = (
             Turn::of_query(&change.caller).await?,
             change.node.stopping.subscribe(),

@@ -101,9 +101,10 @@ impl<'a> StoryReader<'a> {
             PlaceKind::Queue | PlaceKind::Stream | PlaceKind::Collection => {
                 Ok(self.may_use(place.owner) && self.may(Subject::Queue(name, Right::Read))?)
             }
-            PlaceKind::Session | PlaceKind::SharedSubscription => {
-                (place.topic.as_ref()).map_or(Ok(false), |topic| self.topics.may_read(topic))
-            }
+            PlaceKind::Session | PlaceKind::SharedSubscription => place
+                .topic
+                .as_ref()
+                .map_or(Ok(false), |topic| self.topics.may_read(topic)),
             PlaceKind::Delay | PlaceKind::Retention => {
                 Ok(may_subscribe && self.may(Subject::exchange(name, Right::Read))?)
             }

@@ -50,7 +50,9 @@ impl Search {
         Ok(Self {
             text: text.map(str::to_owned),
             trace_id: digits.and_then(|digits| u128::from_str_radix(digits, 16).ok()),
-            ids: (query.number("id")?).map_or(0..before, |id| id..id.saturating_add(1)),
+            ids: query
+                .number("id")?
+                .map_or(0..before, |id| id..id.saturating_add(1)),
             limit,
         })
     }
@@ -110,6 +112,8 @@ fn equals(value: Field<'_>, text: &str) -> bool {
     } else if let Field::Bool(flag) = value {
         text.parse() == Ok(flag)
     } else {
-        (value.as_integer()).is_some_and(|number| text.parse() == Ok(number))
+        value
+            .as_integer()
+            .is_some_and(|number| text.parse() == Ok(number))
     }
 }

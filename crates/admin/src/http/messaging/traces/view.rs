@@ -111,7 +111,10 @@ impl TracedMessage {
 
 fn gaps(story: &Story, hidden: usize) -> Vec<String> {
     let (steps, headers) = (story.omitted_steps, story.envelope.omitted_headers);
-    let has_publish = (story.steps.first()).is_some_and(|step| step.kind == StepKind::Published);
+    let has_publish = story
+        .steps
+        .first()
+        .is_some_and(|step| step.kind == StepKind::Published);
     [
         (!has_publish).then(|| "Its publish and its earlier steps were not traced.".to_owned()),
         (steps > 0).then(|| format!("Steps or recipients that exceed a story's limits: {steps}.")),

@@ -30,7 +30,9 @@ pub(super) fn has_placeholder(value: &Value) -> bool {
 /// A URI continues the stored one that looks the same, or else the one at its position in a list
 /// of the same length. The caller must be allowed to read those passwords.
 pub(super) fn restore(value: &mut Value, stored: &Value) {
-    let stored = (stored.as_array()).map_or_else(|| std::slice::from_ref(stored), Vec::as_slice);
+    let stored = stored
+        .as_array()
+        .map_or_else(|| std::slice::from_ref(stored), Vec::as_slice);
     let uris = match value {
         Value::Array(all) => all.as_mut_slice(),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Object(_) => {

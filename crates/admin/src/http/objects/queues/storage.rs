@@ -34,7 +34,8 @@ impl StorageCounter {
             let storage = shard.inspect(|shard| shard.view_queue_storage(name, self.may_be_paged));
             let storage = storage.unwrap_or_default();
             persistent = storage.persistent.map(|one| (one.count, one.bytes));
-            in_memory = (storage.in_memory)
+            in_memory = storage
+                .in_memory
                 .map(|(ready, others)| (ready.count, others.count, ready.bytes + others.bytes));
         }
         if queue.kind != "classic" {

@@ -214,7 +214,9 @@ fn is_stream(connection: &ConnectionView) -> bool {
 }
 
 fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
-    let found = (connection.shard).inspect(|shard| shard.view_stream_client(connection.link.id));
+    let found = connection
+        .shard
+        .inspect(|shard| shard.view_stream_client(connection.link.id));
     found.unwrap_or_default()
 }
 

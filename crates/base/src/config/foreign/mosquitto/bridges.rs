@@ -27,7 +27,10 @@ pub(super) fn add(
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
     let (key, text) = (entry.key.as_str(), entry.value.as_str());
-    let words = || (text.split_whitespace()).take_while(|word| !word.starts_with('#'));
+    let words = || {
+        text.split_whitespace()
+            .take_while(|word| !word.starts_with('#'))
+    };
     // mosquitto raises a number that is too low.
     let number = |word: &str, min: i64| {
         let number = word.parse::<i64>().map(|number| number.max(min));

@@ -170,7 +170,8 @@ impl Listener {
         let address = take_address(entries)?;
         let mut own = Table::new();
         let tls = take_tls(entries, &mut own, out)?;
-        let access: BTreeMap<_, _> = (ACCESS.into_iter())
+        let access: BTreeMap<_, _> = ACCESS
+            .into_iter()
             .filter_map(|(option, key)| Some((key, entries.take(option)?)))
             .collect();
         if let Some(entry) = access.get("mount_point") {
@@ -233,17 +234,24 @@ impl Listener {
         }
         .to_owned();
         self.own.retain(|key, value| first.get(key) != Some(value));
-        (self.own).extend(
+        self.own.extend(
             self.connections_max
                 .map(|most| ("connections_max".into(), most.into())),
         );
-        let is_free = (out.table.get(&name)).is_none_or(|address| address.as_str() == Some("off"));
+        let is_free = out
+            .table
+            .get(&name)
+            .is_none_or(|address| address.as_str() == Some("off"));
         if is_free && self.own.is_empty() {
             out.assume(&name, self.address);
         } else {
             let port = self.address.rsplit(':').next().unwrap_or_default();
             let mut key = format!("port_{port}");
-            while (out.table.get("mqtt_listeners")).is_some_and(|all| all.get(&key).is_some()) {
+            while out
+                .table
+                .get("mqtt_listeners")
+                .is_some_and(|all| all.get(&key).is_some())
+            {
                 key.push('_');
             }
             let transport = if self.is_websocket {
@@ -282,8 +290,12 @@ fn take_address(entries: &mut Entries) -> Result<Option<String>, ConfigError> {
     if listener.is_some() && entry.word().contains(':') {
         return Err(entry.invalid("listener PORT ADDRESS"));
     }
-    let port = (listener.as_ref()).map_or(Ok(1883), |entry| entry.port(entry.word()))?;
-    let host = (bound.as_ref().map(Entry::word))
+    let port = listener
+        .as_ref()
+        .map_or(Ok(1883), |entry| entry.port(entry.word()))?;
+    let host = bound
+        .as_ref()
+        .map(Entry::word)
         .or_else(|| entry.value.split_whitespace().nth(1))
         .filter(|host| !host.starts_with('#'));
     let address = match host {
@@ -362,7 +374,11 @@ fn take_tls(
         let ca = ca.filter(|_| entries.get("certfile").is_some());
         let ca = ca.ok_or_else(|| required.error("set cafile, certfile and keyfile too"))?;
         tls.insert("client_ca".into(), ca.path().into());
-        tls.extend((entries.take("crlfile")).map(|crl| ("client_crl".into(), crl.path().into())));
+        tls.extend(
+            entries
+                .take("crlfile")
+                .map(|crl| ("client_crl".into(), crl.path().into())),
+        );
         for (key, field) in [
             ("use_subject_as_username", "distinguished_name"),
             ("use_identity_as_username", "common_name"),

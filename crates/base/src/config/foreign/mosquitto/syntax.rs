@@ -112,7 +112,9 @@ impl File {
                 self.add_plugin_file(entry, out)?;
             }
             ("plugin" | "global_plugin", _)
-                if (PLUGINS.iter()).any(|name| entry.value.contains(&format!("_{name}."))) => {}
+                if PLUGINS
+                    .iter()
+                    .any(|name| entry.value.contains(&format!("_{name}."))) => {}
             ("plugin" | "global_plugin" | "auth_plugin", _) => keys::report(&entry, out)?,
             (_, Scope::Bridge) => {
                 let outside = || entry.error("write `connection NAME` before this key");

@@ -46,7 +46,9 @@ fn credential_validator(entries: &mut Entries, out: &mut Translation) -> Result<
     };
     let mut needed = |key: &str| {
         let key = format!("credential_validator.{key}");
-        (entries.take(&key)).ok_or_else(|| backend.error(format_args!("set {key} too")))
+        entries
+            .take(&key)
+            .ok_or_else(|| backend.error(format_args!("set {key} too")))
     };
     match backend.value.strip_prefix("rabbit_credential_validator_") {
         Some("accept_everything") => Ok(()),
@@ -243,7 +245,8 @@ fn anonymous(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigE
         && text("default_pass").unwrap_or(GUEST) == password;
     let loopback = out.table.get("loopback_users");
     let loopback = loopback.or_else(|| out.fallback.get("loopback_users"));
-    let is_local = (loopback.and_then(|names| names.as_array()))
+    let is_local = loopback
+        .and_then(|names| names.as_array())
         .map_or(user == GUEST, |names| names.contains(&user.into()));
     if is_created && !is_local {
         return out.set("mqtt_anonymous", "always", &entry);

@@ -121,7 +121,9 @@ fn orders(entries: &mut Entries, out: &mut Translation) -> Result<Vec<String>, C
         ("http_dispatch.auth_backends", "http_auth_backends"),
     ]
     .map(|(prefix, setting)| (setting, entries.take_under(prefix)));
-    let has_cache = (lists.iter().flat_map(|(_, listed)| listed))
+    let has_cache = lists
+        .iter()
+        .flat_map(|(_, listed)| listed)
         .any(|(_, entry)| entry.value.ends_with("cache"));
     let cached = ["", ".authn", ".authz"].map(|role| {
         let key = has_cache.then(|| format!("auth_cache.cached_backend{role}"))?;
@@ -160,7 +162,8 @@ fn order(
             }
         }
     }
-    Ok((positions.into_values())
+    Ok(positions
+        .into_values()
         .filter_map(
             |[authn, authz]| match (authn.or(authz)?, authz.or(authn)?) {
                 (authn, authz) if authn == authz => Some(authn.to_owned()),
@@ -227,7 +230,9 @@ fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
     }
     let named_provider = |entry: Option<Entry>, default: &Table| match entry {
         None => Ok(default.clone()),
-        Some(entry) => (providers.get(&entry.value).cloned())
+        Some(entry) => providers
+            .get(&entry.value)
+            .cloned()
             .ok_or_else(|| entry.invalid("a name that auth_oauth2.oauth_providers has")),
     };
     let root_provider = provider(entries, "auth_oauth2", out);
@@ -427,14 +432,16 @@ fn texts(entries: &mut Entries, prefix: &str, keys: &[(&str, &str)]) -> Table {
 
 /// Reads `scope_aliases.ALIAS = SCOPES`, and `scope_aliases.N.alias` with `scope_aliases.N.scope`.
 fn scope_aliases(entries: &mut Entries, prefix: &str) -> Table {
-    let listed: BTreeMap<_, _> = (entries.take_under(&format!("{prefix}.scope_aliases")))
+    let listed: BTreeMap<_, _> = entries
+        .take_under(&format!("{prefix}.scope_aliases"))
         .into_iter()
         .collect();
     let alias_of = |name: &String| match name.strip_suffix(".scope") {
         Some(index) => Some(listed.get(&format!("{index}.alias"))?.value.clone()),
         None => Some(name.clone()).filter(|name| name.strip_suffix(".alias").is_none()),
     };
-    (listed.iter())
+    listed
+        .iter()
         .filter_map(|(name, entry)| Some((alias_of(name)?, words(entry).into())))
         .collect()
 }

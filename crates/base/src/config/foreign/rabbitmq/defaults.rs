@@ -83,7 +83,10 @@ fn policies(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigEr
 }
 
 fn integer(entry: &Entry) -> Result<i64, ConfigError> {
-    (entry.value.parse()).map_err(|_| entry.invalid("a whole number"))
+    entry
+        .value
+        .parse()
+        .map_err(|_| entry.invalid("a whole number"))
 }
 
 /// For this key, RabbitMQ reads `KB`, `MB` and `GB` as binary units.
@@ -100,7 +103,11 @@ fn milliseconds(entry: &Entry) -> Result<i64, ConfigError> {
         let duration = humantime::parse_duration(&entry.value).ok()?;
         duration.as_millis().try_into().ok()
     };
-    (entry.value.parse().ok().or_else(with_unit))
+    entry
+        .value
+        .parse()
+        .ok()
+        .or_else(with_unit)
         .ok_or_else(|| entry.invalid("a duration such as 500ms, 30s, 5m, 12h or 1d"))
 }
 

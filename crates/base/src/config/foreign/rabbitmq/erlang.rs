@@ -37,7 +37,8 @@ pub(super) fn check_files(
                 .to_owned(),
         });
     }
-    let advanced = (environment.get("RABBITMQ_ADVANCED_CONFIG_FILE"))
+    let advanced = environment
+        .get("RABBITMQ_ADVANCED_CONFIG_FILE")
         .map_or_else(|| config.with_file_name("advanced.config"), PathBuf::from);
     let classic = (!config.exists()).then(|| config.with_extension("config"));
     for path in classic.into_iter().chain([advanced]) {
@@ -109,10 +110,10 @@ pub(super) fn read_arguments(
     let mut words = variable.value.split_whitespace();
     while let Some(word) = words.next() {
         if word.starts_with(['-', '+']) {
-            prefix = (word
+            prefix = word
                 .strip_prefix("-rabbitmq_")
-                .map(|name| format!("{name}.")))
-            .or_else(|| (word == "-rabbit").then(String::new));
+                .map(|name| format!("{name}."))
+                .or_else(|| (word == "-rabbit").then(String::new));
         }
         let Some(prefix) = &prefix else {
             out.ignore(

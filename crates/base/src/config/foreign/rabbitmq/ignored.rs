@@ -137,7 +137,9 @@ const SENSITIVE: [&str; 9] = ["auth", "ssl", "tls", "listen", "loopback", "pass"
 fn known() -> impl Iterator<Item = &'static str> {
     let ignored = IGNORED.iter().flat_map(|(starts, _)| starts.iter());
     let refused = REFUSED.iter().map(|(start, _)| start);
-    let groups = (TRANSLATED.iter().chain(GUARDED))
+    let groups = TRANSLATED
+        .iter()
+        .chain(GUARDED)
         .chain(COMPLETE)
         .chain(&PLUGINS);
     groups.chain(refused).chain(ignored).copied()

@@ -100,7 +100,9 @@ fn file(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError>
         return Ok(());
     };
     let directory = entries.take("log.dir");
-    let directory = (directory.as_ref()).map_or("/var/log/rabbitmq", |one| &one.value);
+    let directory = directory
+        .as_ref()
+        .map_or("/var/log/rabbitmq", |one| &one.value);
     let path = Path::new(directory).join(&entry.value);
     out.set("log_file", path.display().to_string(), &entry)
 }

@@ -26,7 +26,8 @@ pub(super) fn read_all(
         entries: Entries::default(),
     };
     parser.parse(path, text, 0)?;
-    let more = (environment.get("RABBITMQ_CONFIG_FILES"))
+    let more = environment
+        .get("RABBITMQ_CONFIG_FILES")
         .map_or_else(|| path.with_file_name("conf.d"), PathBuf::from);
     let is_directory = more.is_dir() || more.extension().is_none_or(|end| end == "d");
     let pattern = if is_directory {

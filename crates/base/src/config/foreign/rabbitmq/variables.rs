@@ -31,7 +31,8 @@ pub(super) fn with_env_file(
     config: &Path,
     environment: Environment<'_>,
 ) -> Result<Vec<(String, String)>, ConfigError> {
-    let path = (environment.get("RABBITMQ_CONF_ENV_FILE"))
+    let path = environment
+        .get("RABBITMQ_CONF_ENV_FILE")
         .map_or_else(|| config.with_file_name("rabbitmq-env.conf"), PathBuf::from);
     let mut variables = Vec::new();
     let bytes = path.exists().then(|| read_file(&path)).transpose()?;

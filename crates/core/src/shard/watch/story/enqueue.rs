@@ -111,9 +111,14 @@ impl Recorder {
         } else {
             "it is full"
         };
-        let refused = (admission.refused_by.iter())
+        let refused = admission
+            .refused_by
+            .iter()
             .map(|queue| (queue, (StepKind::Refused, Detail::Reason(why))));
-        let duplicates = (admission.duplicates.queues.iter())
+        let duplicates = admission
+            .duplicates
+            .queues
+            .iter()
             .map(|queue| (queue, (StepKind::Deduplicated, Detail::None)));
         let mut others = refused.chain(duplicates);
         for (queue, step) in others.by_ref().take(RECIPIENTS_MAX) {
@@ -137,7 +142,8 @@ impl Recorder {
         } else {
             (StepKind::Enqueued, Detail::None)
         };
-        (self.record).add_step(story, step, Some(Arc::clone(&place)), None);
+        self.record
+            .add_step(story, step, Some(Arc::clone(&place)), None);
         let followed = Followed {
             story,
             place,
@@ -177,7 +183,8 @@ impl Recorder {
                 topic = topic.or_else(|| self.copy_topic(story, notes));
                 let place = self.place(queues, story, queue, topic.as_ref());
                 let why = Detail::Reason("it is full, or offline for a message with QoS 0");
-                (self.record).add_step(story, (StepKind::Dropped, why), place, None);
+                self.record
+                    .add_step(story, (StepKind::Dropped, why), place, None);
             }
         }
     }
@@ -226,7 +233,8 @@ impl Recorder {
             QueueRole::RetentionStore(_) => (PlaceKind::Retention, own_name()),
             QueueRole::CollectionBacklog => (PlaceKind::Collection, own_name()),
         };
-        (self.record).charge(story, PLACE_BYTES + name.as_bytes().len());
+        self.record
+            .charge(story, PLACE_BYTES + name.as_bytes().len());
         Some(Arc::new(Place {
             id,
             kind,

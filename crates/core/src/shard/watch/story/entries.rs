@@ -82,7 +82,9 @@ impl Recorder {
     ) -> impl Iterator<Item = EntryKey> {
         let (first, last) = range.into_inner();
         let entries = self.record.entries.range((queue, Sequence(first))..);
-        (entries.map(|(key, _)| *key)).take_while(move |key| *key <= (queue, Sequence(last)))
+        entries
+            .map(|(key, _)| *key)
+            .take_while(move |key| *key <= (queue, Sequence(last)))
     }
 
     /// Records the delivery of an entry, if it is followed.
@@ -112,7 +114,9 @@ impl Recorder {
         to: impl Fn() -> Option<Recipient<'a>>,
     ) {
         // An entry's sequence is the offset after it.
-        let keys: Vec<_> = (self.followed_in(stream, offsets.start + 1..=offsets.end)).collect();
+        let keys: Vec<_> = self
+            .followed_in(stream, offsets.start + 1..=offsets.end)
+            .collect();
         for key in keys {
             if let Some(to) = to() {
                 self.record_delivery(key, &to, false);
@@ -247,7 +251,8 @@ impl Recorder {
         for key in self.followed_in(queue, sequences).collect::<Vec<_>>() {
             if let Some(followed) = self.record.unfollow(key) {
                 let step = (StepKind::Dropped, Detail::Reason(reason));
-                (self.record).add_step(followed.story, step, Some(followed.place), None);
+                self.record
+                    .add_step(followed.story, step, Some(followed.place), None);
             }
         }
     }
@@ -265,8 +270,10 @@ impl Recorder {
             let Some(mut followed) = self.record.unfollow(key) else {
                 continue;
             };
-            let dead_letters =
-                (queues.by_id.get(&queue)).is_some_and(Queue::has_dead_letter_exchange);
+            let dead_letters = queues
+                .by_id
+                .get(&queue)
+                .is_some_and(Queue::has_dead_letter_exchange);
             let dropped = |reason| (StepKind::Dropped, Detail::Reason(reason));
             let (kind, detail) = match (followed.place.kind, why) {
                 (_, Why::Damaged) => dropped("its record is unreadable"),
@@ -302,8 +309,12 @@ impl Recorder {
 
     fn add_entry_step(&mut self, followed: &Followed, kind: StepKind, detail: Detail) {
         let place = Some(Arc::clone(&followed.place));
-        let client = (followed.holder.as_ref()).map(|holder| Arc::clone(&holder.client));
-        (self.record).add_step(followed.story, (kind, detail), place, client);
+        let client = followed
+            .holder
+            .as_ref()
+            .map(|holder| Arc::clone(&holder.client));
+        self.record
+            .add_step(followed.story, (kind, detail), place, client);
     }
 }
 

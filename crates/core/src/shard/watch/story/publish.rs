@@ -61,7 +61,13 @@ impl Shard {
             return;
         };
         let topic = TopicNotes::read(&route.notes).map(|notes| notes.topic);
-        let reaches = |id| (route.targets.iter().chain(&route.groups)).any(|one| one.0 == id);
+        let reaches = |id| {
+            route
+                .targets
+                .iter()
+                .chain(&route.groups)
+                .any(|one| one.0 == id)
+        };
         if !recorder.select(&self.topology, (Some(publish.exchange), topic), reaches) {
             return;
         }
@@ -98,15 +104,21 @@ impl Shard {
         let Some(recorder) = self.watch.recorder.as_deref_mut() else {
             return;
         };
-        let Some((story, before)) =
-            (recorder.current.as_mut()).and_then(|one| Some((one.story, one.before.take()?)))
+        let Some((story, before)) = recorder
+            .current
+            .as_mut()
+            .and_then(|one| Some((one.story, one.before.take()?)))
         else {
             return;
         };
         (route.is_fast_path, route.summary.allows_fast_path) = before.fast_path;
         if let Some(position) = before.uncommitted {
             if self.clients.uncommitted_publishes(key) > Some(position) {
-                (recorder.uncommitted.entry(key).or_default()).push((position, story));
+                recorder
+                    .uncommitted
+                    .entry(key)
+                    .or_default()
+                    .push((position, story));
             }
             recorder.current = None;
             return;
@@ -143,8 +155,10 @@ impl Shard {
         };
         let awaits_commit = admissions.iter().any(AdmissionResult::awaits_commit);
         for (position, story) in recorder.uncommitted.remove(&key).unwrap_or_default() {
-            if let Some((held, admission)) =
-                (transaction.publishes.get(position)).zip(admissions.get(position))
+            if let Some((held, admission)) = transaction
+                .publishes
+                .get(position)
+                .zip(admissions.get(position))
             {
                 recorder.record_admission(&self.queues, story, &held.message, admission);
                 if held.unroutable {
@@ -203,7 +217,8 @@ impl Recorder {
     ) -> u64 {
         let story = self.record.begin(message);
         let client = publisher.map(|(connection, user)| self.client(story, connection, user));
-        (self.record).add_step(story, (StepKind::Published, detail), None, client);
+        self.record
+            .add_step(story, (StepKind::Published, detail), None, client);
         self.current = Some(Publishing::of(story));
         story
     }
@@ -233,7 +248,8 @@ impl Recorder {
             |(_, bindings)| bindings,
         );
         if !bindings.listed.is_empty() {
-            (self.record).charge(story, bindings.listed.capacity() * size_of::<Binding>());
+            self.record
+                .charge(story, bindings.listed.capacity() * size_of::<Binding>());
             let detail = Detail::Bindings(Arc::clone(&bindings));
             self.add_plain_step(story, StepKind::Routed, detail);
         }

@@ -131,7 +131,9 @@ impl Record {
         };
         if self.exports_steps && story.envelope.parent.is_some() {
             if self.exported.steps.len() < EXPORTED_MAX {
-                (self.exported.steps).push((Arc::clone(&story.envelope), step.clone()));
+                self.exported
+                    .steps
+                    .push((Arc::clone(&story.envelope), step.clone()));
             } else {
                 self.exported.dropped += 1;
             }
@@ -214,7 +216,10 @@ impl Record {
             bytes: self.bytes,
             bytes_max: self.bytes_max,
             evicted: self.evicted,
-            oldest_at: (self.stories.front()).and_then(|story| Some(story.steps.first()?.at)),
+            oldest_at: self
+                .stories
+                .front()
+                .and_then(|story| Some(story.steps.first()?.at)),
         }
     }
 

@@ -58,7 +58,7 @@ impl Selection {
     }
 
     pub(super) fn traces(&self) -> Vec<Trace> {
-        (self.selectors.iter().map(|one| one.trace.clone())).collect()
+        self.selectors.iter().map(|one| one.trace.clone()).collect()
     }
 
     /// Whether a trace names this queue.

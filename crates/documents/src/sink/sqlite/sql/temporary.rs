@@ -49,7 +49,9 @@ fn written_bytes() -> Option<u64> {
 fn open_bytes() -> Option<u64> {
     let configured = ["SQLITE_TMPDIR", "TMPDIR"].map(env::var_os).into_iter();
     let fixed = ["/var/tmp", "/usr/tmp", "/tmp", "."].map(Into::into);
-    let directories: Vec<_> = (configured.flatten().chain(fixed))
+    let directories: Vec<_> = configured
+        .flatten()
+        .chain(fixed)
         .filter_map(|directory| fs::canonicalize(directory).ok())
         .collect();
     let sizes = fs::read_dir("/proc/self/fd").ok()?.filter_map(|entry| {

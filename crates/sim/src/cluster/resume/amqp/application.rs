@@ -75,7 +75,8 @@ impl AmqpApplication {
                     && !env.ledger.has_had_full_disk
                     && env.prng.one_in(4)
             {
-                (slot.openings).push_back(Channel::new(self.group, number, slot.role, env));
+                slot.openings
+                    .push_back(Channel::new(self.group, number, slot.role, env));
             }
             let channel = slot.openings.back_mut().expect("an opening");
             if slot.frames.len() < 200 {
@@ -201,7 +202,10 @@ impl Application for AmqpApplication {
         ensure(!self.is_blocked, || "the client stays blocked".into())?;
         self.slots.iter().try_for_each(|slot| {
             ensure(slot.frames.is_empty(), || "frames are unwritten".into())?;
-            (slot.openings.front().ok_or("a channel is not open")?).check_done()
+            slot.openings
+                .front()
+                .ok_or("a channel is not open")?
+                .check_done()
         })
     }
 }

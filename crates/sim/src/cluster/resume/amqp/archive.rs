@@ -72,7 +72,9 @@ impl Role for ArchiveReader {
 
 fn send(context: &mut ClientContext<'_>, request: Request) {
     let channel = channel_of(context);
-    (context.inputs).push(Input::Command(Command::Request { channel, request }));
+    context
+        .inputs
+        .push(Input::Command(Command::Request { channel, request }));
 }
 
 fn channel_of(context: &ClientContext<'_>) -> ChannelKey {

@@ -152,7 +152,8 @@ impl Channel {
         // A close drops a `basic.get` that waits for its message.
         while self.has_sent_close
             && !matches!(reply, Method::BasicGetOk(_) | Method::BasicGetEmpty(_))
-            && (self.unanswered)
+            && self
+                .unanswered
                 .pop_front_if(|one| one.id == BasicGet::ID)
                 .is_some()
         {}
@@ -202,7 +203,8 @@ impl Channel {
             format!("delivery {} has tag {tag}", self.last_tag)
         })?;
         let (number, queue) = (content.number, self.role.queue());
-        (env.ledger).delivered((number, queue), (self.id, self.crashes), is_redelivered)?;
+        env.ledger
+            .delivered((number, queue), (self.id, self.crashes), is_redelivered)?;
         env.report.note("redeliveries", is_redelivered.into());
         self.awaited.remove(&number);
         if queue != Queue::Own || content.reply_to.is_some() {
@@ -258,7 +260,7 @@ impl Channel {
             } else if !is_full {
                 env.ledger.set_fate(number, Fate::Absent)?;
             }
-            (env.report).note(
+            env.report.note(
                 ["messages refused", "messages confirmed"][usize::from(is_ack)],
                 1,
             );

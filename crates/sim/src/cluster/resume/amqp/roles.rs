@@ -291,7 +291,8 @@ impl Channel {
             out.put_u64(body.len() as u64);
             properties.write(out);
         });
-        (self.frames).extend([method_frame(number, &Method::BasicPublish(method)), header]);
+        self.frames
+            .extend([method_frame(number, &Method::BasicPublish(method)), header]);
         for part in body.chunks(payload_bytes) {
             let mut frame = Vec::new();
             write_frame(&mut frame, BODY, number, |out| out.put(part));

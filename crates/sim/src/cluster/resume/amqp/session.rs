@@ -123,7 +123,8 @@ impl Session for LeaderSession {
         }
         let record = driver.batch_with(now_ms, |shard, now, log, effects| {
             let each = commands.into_iter();
-            (each.filter_map(|one| execute(shard, now, (one, client), log, effects))).max()
+            each.filter_map(|one| execute(shard, now, (one, client), log, effects))
+                .max()
         });
         Ok(record.flatten())
     }
@@ -142,7 +143,8 @@ impl Session for LeaderSession {
                     message,
                     ..
                 } if !message.routing_key().starts_with(DIRECT_REPLY_TO) => {
-                    (self.unsettled).insert((channel, delivery_tag.0), number_of(message)?);
+                    self.unsettled
+                        .insert((channel, delivery_tag.0), number_of(message)?);
                 }
                 Output::Reply(Reply::ChannelOpened) => {
                     self.unsettled.retain(|key, _| key.0 != channel);
