@@ -43,7 +43,9 @@ impl Backups {
         archive: Archive,
     ) -> io::Result<()> {
         Uploader::announce(&archive, &self.monitor);
-        let (backups, node, ingest) = (Arc::clone(self), Arc::clone(node), Arc::clone(ingest));
+        let backups = Arc::clone(self);
+        let node = Arc::clone(node);
+        let ingest = Arc::clone(ingest);
         let seat = Arc::clone(&self.uploading).try_acquire_owned();
         let upload = move || {
             let uploader = Uploader {

@@ -106,8 +106,10 @@ impl ClusterStatus {
             findings: Vec::new(),
         };
         for member in groups.catalog.members_by_rank() {
-            let (id, name) = (member.peer.id, &member.peer.name);
-            let (running, report) = (groups.view.alive.contains(&id), reports.get(&id));
+            let id = member.peer.id;
+            let name = &member.peer.name;
+            let running = groups.view.alive.contains(&id);
+            let report = reports.get(&id);
             let version = cluster.peers.version_of(id).map(|version| version.release);
             let (is_draining, clock_offset_ms) = last_ping(cluster, id);
             let lags = status.groups().filter_map(|one| one.lag_entries.get(name));

@@ -138,7 +138,8 @@ impl Examination<'_> {
     /// The queues of a virtual host, which are examined as the caller iterates over them.
     pub(crate) fn queues(&mut self, shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
         let queues = &mut self.state.hosts.entry(shard.id).or_default().queues;
-        let (holders, now) = (&mut self.holders, self.now);
+        let holders = &mut self.holders;
+        let now = self.now;
         queues.begin(shard.now_ms(self.node));
         views::queues(shard).inspect(move |queue| {
             queues.observe(queue, now);
@@ -155,9 +156,12 @@ impl Examination<'_> {
         backup: &BackupSample,
         growth: impl Fn(ShardId, QueueId) -> Option<u64>,
     ) {
-        let (node, now, state) = (self.node, self.now, &mut *self.state);
+        let node = self.node;
+        let now = self.now;
+        let state = &mut *self.state;
         let mut report = Report::default();
-        let (mut hosts, mut consumers) = (Map::default(), Map::default());
+        let mut hosts = Map::default();
+        let mut consumers = Map::default();
         for shard in node.shards.all() {
             let shard = &*shard;
             let host = Host { node, shard, now };

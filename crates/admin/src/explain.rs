@@ -163,8 +163,11 @@ fn many(
     lines: &str,
     route: impl Fn(&str, &str) -> Result<Route, String>,
 ) -> Result<Answer, String> {
-    let (mut count, mut lost, mut destination) = (0, 0, "a queue");
-    let (mut text, mut is_bridged) = (String::new(), false);
+    let mut count = 0;
+    let mut lost = 0;
+    let mut destination = "a queue";
+    let mut text = String::new();
+    let mut is_bridged = false;
     let lines = Text::decode(lines.as_bytes());
     for line in lines.lossy().lines().filter_map(key_line) {
         let (exchange, key) = line
@@ -224,7 +227,8 @@ fn key_line(line: &str) -> Option<&str> {
 
 /// A shard that has what the file says, and what of it was left out.
 fn declared(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
-    let (mut log, mut effects) = (NullLog::default(), Vec::new());
+    let mut log = NullLog::default();
+    let mut effects = Vec::new();
     let name = Name::cut(vhost.as_bytes());
     let mut shard = new_shard(ShardSettings::default(), &name, &mut log);
     let mut notes = Vec::new();
@@ -232,7 +236,8 @@ fn declared(plan: &Plan, vhost: &str) -> (Shard, Vec<String>) {
         let Err(refusal) = shard.define(0, definition, &mut log, &mut effects) else {
             continue;
         };
-        let (place, why) = (plan.place(number), definitions::text_of(&refusal, vhost));
+        let place = plan.place(number);
+        let why = definitions::text_of(&refusal, vhost);
         // The code is for clients.
         let why = why.split_once(" - ").map_or(why.as_str(), |(_, why)| why);
         let plain = definition.queue().map(plain_queue);

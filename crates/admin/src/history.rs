@@ -165,12 +165,16 @@ pub(crate) async fn sample_loop(
     monitor: Arc<Monitor>,
     survey: Arc<Survey>,
 ) {
-    let (mut stopping, bytes_max) = (node.stopping.subscribe(), node.settings.history_bytes_max.0);
+    let mut stopping = node.stopping.subscribe();
+    let bytes_max = node.settings.history_bytes_max.0;
     while let Some(sampling) = node.due_round().await {
         let second =
             node.clock.by_calendar(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
-        let (own, history, doctor) = (Arc::clone(&node), Arc::clone(&history), Arc::clone(&doctor));
-        let (ingest, links) = (Arc::clone(&ingest), Arc::clone(&links));
+        let own = Arc::clone(&node);
+        let history = Arc::clone(&history);
+        let doctor = Arc::clone(&doctor);
+        let ingest = Arc::clone(&ingest);
+        let links = Arc::clone(&links);
         let backup = BackupSample::take(&node, &monitor, &survey).await;
         let sample = move || {
             let mut examination = doctor.examine(&own);

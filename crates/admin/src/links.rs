@@ -67,7 +67,8 @@ pub(crate) struct LinkEnd {
 
 impl LinkSummary {
     pub(crate) fn of(link: &Link, status: &Status) -> Self {
-        let (key, ends) = (&link.key, link.endpoints());
+        let key = &link.key;
+        let ends = link.endpoints();
         Self {
             id: key.address(),
             vhost: text(&key.vhost),

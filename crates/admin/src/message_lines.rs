@@ -57,7 +57,8 @@ pub fn read(line: &[u8]) -> Result<ParsedLine, String> {
     })?;
     let mut message = Message::new("", "", "");
     let mut mark = None;
-    let (mut is_base64, mut payload_bytes) = (false, None);
+    let mut is_base64 = false;
+    let mut payload_bytes = None;
     // Without this mark, `{"id": 1}` is more likely a body that was meant as a payload.
     let is_from_api = object.has("payload_bytes");
     object.each(|name, value| {

@@ -42,7 +42,9 @@ pub fn salvage(data_dir: &Path, lost: &LostShard<'_>) -> io::Result<Salvaged> {
     let remains = Remains::read(lost)?;
     let (path, file) = create(data_dir, lost.shard)?;
     let mut out = BufWriter::new(&file);
-    let (mut exported, mut settled, mut incomplete) = (0_u64, 0_u64, 0_u64);
+    let mut exported = 0_u64;
+    let mut settled = 0_u64;
+    let mut incomplete = 0_u64;
     for index in lost.records {
         let Ok(fact) = Fact::decode(&(lost.read)(*index)?, Content::Keep) else {
             continue;

@@ -108,7 +108,8 @@ async fn answer(
         Ok(body) => body,
         Err(error) => return Ok(error.into_response()),
     };
-    let (path, status) = (head.uri.path(), standby.status());
+    let path = head.uri.path();
+    let status = standby.status();
     Ok(match (access, head.method, path) {
         (Access::Metrics(own), Method::GET, _) if *own == *path || path == "/metrics" => {
             let text = format!(

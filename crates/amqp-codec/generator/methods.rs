@@ -37,7 +37,8 @@ pub(crate) fn generate(table: &str) -> String {
 }
 
 fn parse(table: &str) -> Vec<Method> {
-    let (mut class, mut class_name) = (0, "");
+    let mut class = 0;
+    let mut class_name = "";
     let mut methods = Vec::new();
     for line in table.lines() {
         let mut words = line.split_whitespace();
@@ -66,7 +67,9 @@ fn method<'a>(
         "b" => "Both",
         other => panic!("who sends {class_name}.{name}: {other}"),
     };
-    let (mut synchronous, mut content, mut fields) = (false, false, Vec::new());
+    let mut synchronous = false;
+    let mut content = false;
+    let mut fields = Vec::new();
     for word in words {
         match word.split_once(':') {
             None if word == "sync" => synchronous = true,
@@ -137,7 +140,8 @@ fn enumeration(out: &mut String, methods: &[Method]) {
     out.push_str("/// Any method, borrowed from its frame.\n");
     out.push_str("#[derive(Clone, Copy, Debug, PartialEq, Eq)]\npub enum Method<'a> {\n");
     for method in methods {
-        let (name, lifetime) = (&method.type_name, method.lifetime());
+        let name = &method.type_name;
+        let lifetime = method.lifetime();
         writeln!(
             out,
             "    /// `{}`\n    {name}({name}{lifetime}),",
@@ -162,7 +166,8 @@ fn decoder(out: &mut String, methods: &[Method]) {
         } else {
             format!("{name}::read(&mut reader)?")
         };
-        let (class, number) = (method.class, method.number);
+        let class = method.class;
+        let number = method.number;
         writeln!(
             out,
             "            ({class}, {number}) => Self::{name}({read}),"
@@ -216,7 +221,8 @@ fn descriptions(out: &mut String, methods: &[Method]) {
 }
 
 fn structure(out: &mut String, method: &Method) {
-    let (name, lifetime) = (&method.type_name, method.lifetime());
+    let name = &method.type_name;
+    let lifetime = method.lifetime();
     writeln!(out, "\n/// `{}`", method.full_name).unwrap();
     out.push_str("#[derive(Clone, Copy, Debug, PartialEq, Eq)]\n");
     writeln!(out, "pub struct {name}{lifetime} {{").unwrap();

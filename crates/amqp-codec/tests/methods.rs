@@ -76,7 +76,8 @@ fn fields(known: &str, seed: &mut impl FnMut() -> u64) -> Vec<u8> {
 }
 
 fn encode_fields(words: &[&str], seed: &mut impl FnMut() -> u64) -> Vec<u8> {
-    let (mut out, mut bits) = (Vec::new(), 0_u32);
+    let mut out = Vec::new();
+    let mut bits = 0_u32;
     let mut flags = 0_u8;
     for word in words {
         let Some((_, kind)) = word.split_once(':') else {
@@ -89,7 +90,8 @@ fn encode_fields(words: &[&str], seed: &mut impl FnMut() -> u64) -> Vec<u8> {
         }
         if bits > 0 {
             out.push(flags);
-            (bits, flags) = (0, 0);
+            bits = 0;
+            flags = 0;
         }
         let number = seed().to_be_bytes();
         let text = &b"some text of a field"[..usize::from(number[0] % 20)];

@@ -145,7 +145,8 @@ pub(crate) fn login_refused(mechanism: &str, error: AuthError) -> Violation {
 
 /// Returns the error for a failed `connection.open`.
 pub(crate) fn open_refused(error: OpenError, vhost: &Name, user: &Name) -> Violation {
-    let (vhost, user) = (vhost.as_bytes(), user.as_bytes());
+    let vhost = vhost.as_bytes();
+    let user = user.as_bytes();
     let access = [
         b"access to vhost '",
         vhost,

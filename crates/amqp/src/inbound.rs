@@ -291,7 +291,8 @@ impl Inbound {
                 input.len()
             }
             Split::BadEnd(frame, end) => {
-                let (kind, snippet) = (frame.kind, term::snippet(frame.payload));
+                let kind = frame.kind;
+                let snippet = term::snippet(frame.payload);
                 let text = format!("type {kind}, {snippet}: {{invalid_frame_end_marker,{end}}}");
                 self.close_after_framing_error(Violation::new(Code::FrameError, text), out);
                 input.len()
@@ -418,7 +419,8 @@ impl Inbound {
 
     /// Resumes input after the alarm clears or the connection ends. Call [`Inbound::receive`] next.
     pub fn unblock(&mut self) {
-        (self.has_alarm, self.is_blocked) = (false, false);
+        self.has_alarm = false;
+        self.is_blocked = false;
     }
 
     /// Whether the driver should read from the socket. False while input is paused or blocked.

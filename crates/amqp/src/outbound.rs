@@ -140,14 +140,17 @@ impl Outbound {
 
     /// Encodes deliveries up to the first that must wait or is large. Returns their number.
     fn encode_start_of_run(&mut self, run: &DeliveryRun<'_>) -> usize {
-        let (is_open, max) = (!self.is_closed_or_failed(), self.copied_bytes_max());
+        let is_open = !self.is_closed_or_failed();
+        let max = self.copied_bytes_max();
         let buffer = is_open.then(|| self.buffers.or_default(run.to.channel));
         let Some(buffer) = buffer.flatten().filter(|buffer| buffer.can_bypass()) else {
             return 0;
         };
-        let (start, committed) = (self.outbox.end(), self.committed);
+        let start = self.outbox.end();
+        let committed = self.committed;
         let template = buffer.template.get_or_insert_default();
-        let (mut count, mut credit) = (0_usize, 0);
+        let mut count = 0_usize;
+        let mut credit = 0;
         self.outbox.write(|out| {
             for (after, message) in run.messages {
                 let content = Content::of_message(message);
@@ -608,7 +611,8 @@ impl Outbound {
 }
 
 fn write_confirm(outbox: &mut Outbox, channel: ChannelId, frame: ConfirmFrame) {
-    let (delivery_tag, multiple) = (frame.sequence, frame.multiple);
+    let delivery_tag = frame.sequence;
+    let multiple = frame.multiple;
     let method = if frame.accepted {
         Method::BasicAck(BasicAck {
             delivery_tag,

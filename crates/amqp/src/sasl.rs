@@ -80,7 +80,9 @@ impl Drop for Secret {
 /// Parses `\0user\0password`. As in RabbitMQ, an authorization identity is not allowed.
 fn plain(response: &[u8]) -> Option<(Vec<u8>, Secret)> {
     let mut parts = response.split(|byte| *byte == 0);
-    let (before, user, password) = (parts.next()?, parts.next()?, parts.next()?);
+    let before = parts.next()?;
+    let user = parts.next()?;
+    let password = parts.next()?;
     (before.is_empty() && parts.next().is_none()).then(|| (user.to_vec(), Secret::new(password)))
 }
 

@@ -75,7 +75,8 @@ impl AmqpSession {
     /// Returns all bytes that can be sent now, and the credit of the deliveries among them.
     pub fn poll_transmit(&mut self, now_ms: u64) -> (Vec<u8>, u64) {
         self.outbound.flush();
-        let (mut bytes, mut credit) = (Vec::new(), self.outbound.advance(now_ms, 0));
+        let mut bytes = Vec::new();
+        let mut credit = self.outbound.advance(now_ms, 0);
         while self.outbound.pending_bytes() > 0 {
             let mut slices: Vec<IoSlice<'_>> = Vec::new();
             self.outbound.transmit(&mut slices);

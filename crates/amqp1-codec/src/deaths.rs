@@ -65,7 +65,9 @@ pub(crate) fn write_deaths<'a>(
     annotations: Items<'_>,
     out: &mut Vec<u8>,
 ) {
-    let (array, mut count, mut entries) = (Compound::array(out, 0xD1), 0, Vec::new());
+    let array = Compound::array(out, 0xD1);
+    let mut count = 0;
+    let mut entries = Vec::new();
     for death in deaths {
         let Field::Table(fields) = death else {
             continue;

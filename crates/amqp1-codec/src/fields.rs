@@ -52,7 +52,8 @@ impl<'a> Items<'a> {
             [0x40, rest @ ..] => (None, rest),
             bytes => read(bytes).ok_or(Malformed)?,
         };
-        (self.count, self.bytes) = (count, rest);
+        self.count = count;
+        self.bytes = rest;
         Ok(value)
     }
 

@@ -68,7 +68,8 @@ pub fn write_table(out: &mut Vec<u8>, fields: Fields<'_>) {
 }
 
 fn write_pairs<'a>(out: &mut Vec<u8>, pairs: impl Iterator<Item = (Value<'a>, Field<'a>)>) {
-    let (map, mut count) = (Compound::map(out), 0);
+    let map = Compound::map(out);
+    let mut count = 0;
     for (key, field) in pairs {
         write_value(out, key);
         write_field(out, field);

@@ -38,7 +38,8 @@ impl<'a> Original<'a> {
     pub(crate) fn of(stored: &'a [u8]) -> Option<Self> {
         let (annotations, rest) = split_annotations(stored)?;
         let mut reader = Reader::new(rest);
-        let (bare, footer) = (read_sized(&mut reader)?, read_sized(&mut reader)?);
+        let bare = read_sized(&mut reader)?;
+        let footer = read_sized(&mut reader)?;
         Some(Self {
             annotations,
             bare,
@@ -118,7 +119,8 @@ pub(crate) fn with_annotations(stored: Vec<u8>, entries: &[(&[u8], &[u8])]) -> V
     let others = before
         .encoded_pairs()
         .filter(|(key, _)| key.text().is_none_or(|name| !names.contains(name)));
-    let (mut pairs, mut count) = (Vec::new(), 0);
+    let mut pairs = Vec::new();
+    let mut count = 0;
     let new = entries
         .iter()
         .map(|(name, value)| (Value::Symbol(name), *value));

@@ -42,8 +42,10 @@ impl<'a> Sections<'a> {
     /// send the header last, but the body must be in one place and no other section may repeat.
     #[inline]
     pub fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
-        let (mut sections, mut reader) = (Self::default(), Reader::new(bytes));
-        let (mut seen, mut body) = (0_u16, 0..0);
+        let mut sections = Self::default();
+        let mut reader = Reader::new(bytes);
+        let mut seen = 0_u16;
+        let mut body = 0..0;
         while !reader.is_empty() {
             let start = bytes.len() - reader.rest().len();
             let (code, value) = read_section(&mut reader)?;

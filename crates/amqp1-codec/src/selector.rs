@@ -76,7 +76,8 @@ impl Selector {
     /// Whether a message from that exchange with those stored properties meets all conditions.
     /// Adds a measure of the effort to `work`.
     pub fn matches(&self, (exchange, stored): (&[u8], &[u8]), now_ms: u64, work: &mut u64) -> bool {
-        let (properties, mut converted) = (Properties::of_stored(stored), Vec::new());
+        let properties = Properties::of_stored(stored);
+        let mut converted = Vec::new();
         let bare = if let Some(original) = Original::of(stored) {
             original.bare
         } else {

@@ -50,7 +50,8 @@ pub fn from_stream(bytes: &[u8], stream: &[u8]) -> Message {
     if !all.pairs().any(|(key, _)| is_copies(key)) {
         return stored(&sections, b"", stream);
     }
-    let (mut others, mut count) = (Vec::new(), 0);
+    let mut others = Vec::new();
+    let mut count = 0;
     for (key, value) in all.encoded_pairs().filter(|(key, _)| !is_copies(*key)) {
         write_value(&mut others, key);
         others.put(value);
@@ -80,7 +81,8 @@ fn stored(sections: &Sections<'_>, exchange: &[u8], routing_key: &[u8]) -> Messa
 /// Stored properties with those headers that fit, in their order.
 fn shortened(stored: &[u8]) -> Vec<u8> {
     let properties = Properties::of_stored(stored);
-    let (mut headers, mut omitted) = (Vec::new(), 0);
+    let mut headers = Vec::new();
+    let mut omitted = 0;
     for (name, field) in properties.header_fields().encoded() {
         if name != OMITTED_HEADER && headers.len() + field.len() <= SHORTENED_BYTES_MAX {
             headers.put(field);

@@ -291,7 +291,8 @@ fn read_items<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Items<'a>, Malfor
         return Err(Malformed);
     }
     let code = (code >= 0xE0).then(|| read_constructor(&mut content));
-    let (code, bytes) = (code.transpose()?, content.rest());
+    let code = code.transpose()?;
+    let bytes = content.rest();
     if code.is_some_and(|code| code < 0x50) && count > EMPTY_ELEMENTS_MAX {
         return Err(Malformed);
     }

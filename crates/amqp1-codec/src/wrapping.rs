@@ -302,7 +302,8 @@ fn write_annotations(
     out: &mut Vec<u8>,
 ) {
     write_descriptor(out, MESSAGE_ANNOTATIONS);
-    let (map, mut count) = (Compound::map(out), 0);
+    let map = Compound::map(out);
+    let mut count = 0;
     let own = [
         ("x-routing-key", Some(envelope.routing_key)),
         ("x-exchange", Some(envelope.exchange)),

@@ -348,7 +348,8 @@ impl Session {
             .attaching
             .take_if(|one| one.place == (self.window.channel, handle))?;
         let attach = attaching.read()?;
-        let (end, slot) = (End::of(&attach).ok()?, self.slots.get_mut(handle as usize)?);
+        let end = End::of(&attach).ok()?;
+        let slot = self.slots.get_mut(handle as usize)?;
         let link = match slot {
             Slot::Incoming(incoming) => &mut incoming.link,
             Slot::Outgoing(outgoing) => &mut outgoing.link,
@@ -393,7 +394,8 @@ fn open(cx: &mut Context, place: Place, attach: &Attach<'_>) -> Result<Slot, Fau
     } else {
         Wishes::default()
     };
-    let (id, name) = (cx.allocate(place)?, Name::cut(attach.name));
+    let id = cx.allocate(place)?;
+    let name = Name::cut(attach.name);
     let link = Link {
         id,
         handle: attach.handle,

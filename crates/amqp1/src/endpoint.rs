@@ -155,7 +155,8 @@ impl Endpoint {
 
     #[inline(never)]
     fn control(&mut self, frame: Frame<'_>, code: u16, fields: Items<'_>) -> Result<(), Fault> {
-        let (channel, cx) = (frame.channel, &mut self.cx);
+        let channel = frame.channel;
+        let cx = &mut self.cx;
         if channel > cx.terms.channel_max {
             let why = format!(
                 "channel {channel} exceeds the channel-max of {}: see amqp1_sessions_max",

@@ -55,7 +55,8 @@ pub(crate) struct Envelope {
 impl Envelope {
     #[inline]
     pub(crate) fn address(&mut self, channel: ChannelKey, delivery: Option<u32>) {
-        (self.channel, self.delivery) = (Some(channel), delivery);
+        self.channel = Some(channel);
+        self.delivery = delivery;
     }
 
     /// The body of a message that differs from the last in nothing else.

@@ -56,7 +56,8 @@ pub fn split_frame(input: &[u8], bytes_max: u32) -> Result<Option<(Frame<'_>, &[
     let Some(&[a, b, c, d, offset, kind, high, low]) = input.first_chunk() else {
         return Ok(None);
     };
-    let (size, offset) = (u32::from_be_bytes([a, b, c, d]), u32::from(offset) * 4);
+    let size = u32::from_be_bytes([a, b, c, d]);
+    let offset = u32::from(offset) * 4;
     if size > bytes_max || !(8..=size).contains(&offset) {
         return Err(bad_header(size, bytes_max));
     }
@@ -96,7 +97,8 @@ pub(crate) fn write_frame(
     channel: u16,
     body: impl FnOnce(&mut Vec<u8>),
 ) {
-    let (start, [high, low]) = (out.len(), channel.to_be_bytes());
+    let start = out.len();
+    let [high, low] = channel.to_be_bytes();
     out.put(&[0, 0, 0, 0, 2, kind, high, low]);
     body(out);
     let size = u32::try_from(out.len() - start).unwrap_or(u32::MAX);

@@ -155,7 +155,8 @@ impl Handshake {
 
     fn init<'a>(&mut self, fields: Items<'a>, out: &mut Vec<u8>) -> Result<Progress<'a>, Fault> {
         let mut fields = Fields(fields);
-        let (chosen, response) = (fields.bytes()?, fields.bytes()?.unwrap_or_default());
+        let chosen = fields.bytes()?;
+        let response = fields.bytes()?.unwrap_or_default();
         let Some(&mechanism) = self
             .mechanisms
             .iter()

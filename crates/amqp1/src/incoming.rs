@@ -161,7 +161,8 @@ impl Incoming {
                 "the first frame of a delivery has no delivery-id",
             )
         })?;
-        (self.is_settled, self.is_unroutable) = (false, false);
+        self.is_settled = false;
+        self.is_unroutable = false;
         if matches!(self.target, Target::Anonymous) {
             part.tag
                 .get(..TAG_BYTES_MAX)

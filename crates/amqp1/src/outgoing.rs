@@ -77,7 +77,8 @@ impl Last {
     #[inline(never)]
     fn fill(&mut self, delivery: &Delivering<'_>) {
         // Properties are never empty, so no envelope has these lengths.
-        (self.number, self.lengths) = (None, (0, 0, 0));
+        self.number = None;
+        self.lengths = (0, 0, 0);
         let is_usual = !delivery.redelivered && delivery.properties.is_none();
         let (exchange, routing_key, properties) = match delivery.content {
             DeliveryContent::Passing { publish, envelope } => {
@@ -186,7 +187,8 @@ impl Outgoing {
     ) -> Result<(), Fault> {
         if message.len() as u64 > self.message_bytes_max {
             cx.wire.credit += head.credit;
-            let (size, limit) = (message.len(), self.message_bytes_max);
+            let size = message.len();
+            let limit = self.message_bytes_max;
             let why = format!(
                 "a message of {size} bytes exceeds the receiver's max-message-size of {limit}"
             );

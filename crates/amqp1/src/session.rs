@@ -146,7 +146,8 @@ impl Session {
 
     pub(crate) fn detach(&mut self, cx: &mut Context, fields: Items<'_>) -> Result<(), Fault> {
         let mut fields = Fields(fields);
-        let (handle, is_closed) = (fields.number()?, fields.flag()?);
+        let handle = fields.number()?;
+        let is_closed = fields.flag()?;
         if let Some(Slot::Outgoing(outgoing)) = self.slots.get(handle as usize) {
             cx.ask(outgoing.link.id, Request::Link(LinkRequest::Release));
             if outgoing.has_ids && is_closed {

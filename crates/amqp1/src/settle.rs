@@ -144,7 +144,9 @@ impl Return {
     #[inline(never)]
     fn of(cx: &Context, state: Option<(Option<u16>, Items<'_>)>) -> Result<Self, Fault> {
         state.map_or(Ok(()), |(_, fields)| fields.check())?;
-        let (mut has_failed, mut is_dead, mut annotations) = (false, false, Items::default());
+        let mut has_failed = false;
+        let mut is_dead = false;
+        let mut annotations = Items::default();
         match state {
             None | Some((Some(code::RECEIVED | code::RELEASED), _)) => {}
             Some((Some(code::REJECTED), _)) => is_dead = true,

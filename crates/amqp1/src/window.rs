@@ -96,18 +96,16 @@ impl Window {
     }
 
     pub(crate) fn receive_flow(&mut self, flow: &Flow) -> Result<(), Fault> {
-        let (seen, sent) = (
-            flow.next_incoming_id.unwrap_or_default(),
-            self.next_outgoing_id,
-        );
+        let seen = flow.next_incoming_id.unwrap_or_default();
+        let sent = self.next_outgoing_id;
         self.remote_incoming = remaining(flow.incoming_window, seen, sent).ok_or_else(|| {
             let why = format!(
                 "next-incoming-id is {seen}, but the next transfer of the broker is {sent}"
             );
             Fault::session(condition::WINDOW_VIOLATION, why)
         })?;
-        (self.next_incoming_id, self.remote_outgoing) =
-            (flow.next_outgoing_id, flow.outgoing_window);
+        self.next_incoming_id = flow.next_outgoing_id;
+        self.remote_outgoing = flow.outgoing_window;
         Ok(())
     }
 
@@ -203,7 +201,8 @@ impl Window {
                 .message
                 .len()
                 .min(sent + cx.client_frame_max as usize - head_bytes);
-            let (part, has_more) = (first.message.get(sent..end)?, end < first.message.len());
+            let part = first.message.get(sent..end)?;
+            let has_more = end < first.message.len();
             let transfer: &[u8] = match &first.tag {
                 None => &transfer(first.head, id, has_more),
                 Some(tag) => &tagged_transfer(first.head, (id, tag), has_more),
@@ -235,7 +234,8 @@ impl Window {
 /// The performative of a transfer. The delivery number is also the delivery tag.
 #[inline]
 fn transfer(head: Head, id: u32, has_more: bool) -> [u8; HEAD_BYTES - 8] {
-    let ([h0, h1, h2, h3], [i0, i1, i2, i3]) = (head.handle.to_be_bytes(), id.to_be_bytes());
+    let [h0, h1, h2, h3] = head.handle.to_be_bytes();
+    let [i0, i1, i2, i3] = id.to_be_bytes();
     let [settled, more] = [head.unsettled.is_none(), has_more].map(|flag| 0x42 - u8::from(flag));
     #[rustfmt::skip]
     return [

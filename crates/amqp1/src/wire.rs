@@ -144,9 +144,12 @@ impl Wire {
 
     /// Moves what is committed to the outbox.
     pub(crate) fn flush(&mut self) {
-        let (committed, mut bytes, mut credit) = (self.committed, 0, 0);
+        let committed = self.committed;
+        let mut bytes = 0;
+        let mut credit = 0;
         while let Some(part) = self.parts.pop_front_if(|part| part.after <= committed) {
-            (bytes, credit) = (bytes + part.bytes, credit + part.credit);
+            bytes = bytes + part.bytes;
+            credit = credit + part.credit;
         }
         if bytes > 0 {
             put(&mut self.outbox, credit, |out| {

@@ -120,7 +120,8 @@ impl Archive {
     }
 
     pub(crate) fn manifest(&self, id: &str, base: &BaseName) -> Result<Manifest, Error> {
-        let (key, mut body) = (base.key(id), Vec::new());
+        let key = base.key(id);
+        let mut body = Vec::new();
         self.get(&key, &mut body)?;
         decode(&key, &body)
     }
@@ -152,7 +153,8 @@ impl Archive {
 
     /// The bases after that one, oldest first.
     pub(crate) fn bases(&self, id: &str, after: Option<&BaseName>) -> Result<Vec<BaseName>, Error> {
-        let (after, mut bases) = (after.map(|base| base.key(id)), Vec::new());
+        let after = after.map(|base| base.key(id));
+        let mut bases = Vec::new();
         self.list((id, "base"), &after.unwrap_or_default(), &mut |key, _| {
             bases.extend(BaseName::parse(id, key));
             true
@@ -179,7 +181,8 @@ impl Archive {
         bases: std::ops::RangeInclusive<u64>,
     ) -> Result<Vec<String>, Error> {
         let after = names::block_key(id, &names::block_name(*bases.start(), ""));
-        let (prefix, mut blocks) = (names::block_key(id, ""), Vec::new());
+        let prefix = names::block_key(id, "");
+        let mut blocks = Vec::new();
         self.list((id, "block"), &after, &mut |key, _| {
             let name = key.strip_prefix(&prefix).unwrap_or_default();
             let base = names::parse_block(name).map(|(base, _)| base);

@@ -163,10 +163,8 @@ fn checksum(name: &str, body: &[u8]) -> [u8; 8] {
 
 /// HKDF-SHA256.
 fn derive(key: &[u8; 32], salt: &[u8], info: &[u8]) -> [u8; 32] {
-    let (secret, mut derived) = (
-        hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(key),
-        [0; 32],
-    );
+    let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(key);
+    let mut derived = [0; 32];
     let filled = secret
         .expand(&[info], hkdf::HKDF_SHA256)
         .and_then(|out| out.fill(&mut derived));

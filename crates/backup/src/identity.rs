@@ -45,7 +45,8 @@ pub fn forget_identity(data_dir: &Path) -> io::Result<()> {
 impl Identity {
     /// `owner` names the key and the cluster member. Nothing is written.
     pub(crate) fn load(data_dir: &Path, owner: &str) -> Self {
-        let (path, owner) = (data_dir.join(FILE), format!("{}-{owner}", stamp(data_dir)));
+        let path = data_dir.join(FILE);
+        let owner = format!("{}-{owner}", stamp(data_dir));
         let stored = fs::read(&path).ok();
         let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
         match stored.filter(|one| one.owner == owner && is_id(&one.id)) {
@@ -65,7 +66,9 @@ impl Identity {
 
     /// Leaves the writer's objects to another server.
     pub(crate) fn renew(&mut self) {
-        (self.id, self.runs, self.has_base) = (new_id(), Vec::new(), false);
+        self.id = new_id();
+        self.runs = Vec::new();
+        self.has_base = false;
     }
 
     /// Stores this process's run. `last` wrote the newest object, and must not be forgotten.

@@ -57,19 +57,15 @@ fn ranges(
         return Ok(());
     };
     let logs = log_from(archive, id, (last.generation, last.first_log), Until::End)?;
-    let (from_ms, to_ms) = (
-        first.time_ms + 1000,
-        end_ms(last, &logs).next_multiple_of(1000),
-    );
+    let from_ms = first.time_ms + 1000;
+    let to_ms = end_ms(last, &logs).next_multiple_of(1000);
     lines.push(format!(
         "  --to-time {} to {}",
         time_text(from_ms),
         time_text(to_ms)
     ));
-    let (starts, newest) = (
-        archive.manifest(id, first)?.state.mark.ends,
-        archive.manifest(id, last)?,
-    );
+    let starts = archive.manifest(id, first)?.state.mark.ends;
+    let newest = archive.manifest(id, last)?;
     let end = match logs.last() {
         Some((log, _)) => archive.log(id, log, &mut Vec::new())?.state,
         None => newest.state,

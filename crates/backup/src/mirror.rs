@@ -160,7 +160,8 @@ impl Download<'_> {
     /// Continues a mirror with these objects, until it has the record that `until` names. After an
     /// error it is at the last complete state.
     pub(crate) fn log(&self, mirror: &mut Mirror, logs: &Logs, until: Until) -> Result<(), Error> {
-        let (id, mut written) = (mirror.id.clone(), BTreeSet::new());
+        let id = mirror.id.clone();
+        let mut written = BTreeSet::new();
         let directory = self.root.map(|root| mirror.directory(root));
         let fetch = |(log, size): &(LogName, u64), bytes: &mut Vec<u8>| {
             let entry = self.archive.log(&id, log, bytes)?;
@@ -177,11 +178,13 @@ impl Download<'_> {
         let followed = parallel::in_order(logs, threads, fetch, |(log, _), entry| {
             if log.number != next.next_log {
                 let key = LogName::stem(&id, (log.generation, next.next_log));
-                let (key, what) = (format!("{key}-*"), "is missing");
+                let key = format!("{key}-*");
+                let what = "is missing";
                 return Err(Error::Damaged { key, what });
             }
             if !entry.pieces.iter().all(|piece| next.add(piece)) {
-                let (key, what) = (log.key(&id), "does not continue the log");
+                let key = log.key(&id);
+                let what = "does not continue the log";
                 return Err(Error::Damaged { key, what });
             }
             written.extend(entry.pieces.into_iter().map(|piece| piece.file));

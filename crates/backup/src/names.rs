@@ -55,7 +55,8 @@ impl BaseName {
 impl LogName {
     /// The beginning of the keys with that place. It sorts just before them.
     pub(crate) fn stem(id: &str, (generation, number): (u64, u64)) -> String {
-        let (thousands, rest) = (number / 1000, number % 1000);
+        let thousands = number / 1000;
+        let rest = number % 1000;
         format!("{id}/log/{generation:08}-{thousands:09}/{rest:03}")
     }
 

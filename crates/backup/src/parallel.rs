@@ -15,10 +15,13 @@ pub(crate) fn in_order<T: Sync, R: Send>(
     work: impl Fn(&T, &mut Vec<u8>) -> Result<R, Error> + Sync,
     mut each: impl FnMut(&T, R) -> Result<bool, Error>,
 ) -> Result<(), Error> {
-    let (next, (sender, receiver)) = (AtomicUsize::new(0), mpsc::channel());
+    let next = AtomicUsize::new(0);
+    let (sender, receiver) = mpsc::channel();
     thread::scope(|scope| {
         for _ in 0..threads.min(items.len()) {
-            let (sender, next, work) = (sender.clone(), &next, &work);
+            let sender = sender.clone();
+            let next = &next;
+            let work = &work;
             scope.spawn(move || {
                 let mut buffer = Vec::new();
                 let numbers = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
@@ -34,7 +37,8 @@ pub(crate) fn in_order<T: Sync, R: Send>(
             });
         }
         drop(sender);
-        let (mut early, mut due) = (BTreeMap::new(), items.iter().enumerate().peekable());
+        let mut early = BTreeMap::new();
+        let mut due = items.iter().enumerate().peekable();
         for (number, result) in receiver {
             early.insert(number, result);
             while let Some((number, item)) = due.next_if(|(number, _)| early.contains_key(number))

@@ -45,7 +45,8 @@ pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     let mut left: BTreeSet<u64> = groups.filter(|group| best(*group).is_some()).collect();
     let lost = catalog.groups.iter().filter(|one| !left.contains(one.0));
     let lost = lost.map(|(_, name)| name.clone()).collect();
-    let (mut primary, mut imports) = (forced, BTreeMap::new());
+    let mut primary = forced;
+    let mut imports = BTreeMap::new();
     while !left.is_empty() {
         let won = |at| {
             left.iter()

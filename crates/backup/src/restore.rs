@@ -149,7 +149,8 @@ impl Restore<'_> {
                 .as_ref()
                 .err()
                 .map(|error| format!(" ({error})"));
-            let (title, why) = (writer.title(), why.unwrap_or_default());
+            let title = writer.title();
+            let why = why.unwrap_or_default();
             (self.note)(&format!(
                 "not using the older {title}{why}; `--from ID` selects a backup"
             ));
@@ -179,7 +180,8 @@ impl Restore<'_> {
         if is_by_record {
             return Ok((writer, None));
         }
-        let (mut members, mut is_reached) = (Vec::new(), false);
+        let mut members = Vec::new();
+        let mut is_reached = false;
         for (at, one) in selection.writers.iter().enumerate() {
             if let Some((state, reaches)) = one.cluster_at(self.archive, self.until)? {
                 is_reached |= reaches && selection.forced.is_none_or(|forced| forced == at);
@@ -204,7 +206,8 @@ impl Restore<'_> {
         for writer in &selection.writers {
             let mut state = writer.cluster_at(self.archive, until)?.map(|one| one.0);
             if writer.id == mirror.id {
-                let (later, own) = (mirror.state.cluster.clone(), state.get_or_insert_default());
+                let later = mirror.state.cluster.clone();
+                let own = state.get_or_insert_default();
                 let later = later.unwrap_or_default();
                 own.members.extend(later.members);
                 own.replicas.extend(later.replicas);
@@ -265,8 +268,10 @@ impl Restore<'_> {
             root,
             progress: self.progress,
         };
-        let (bases, mut damage) = (self.bases_for(writer, until)?, Vec::new());
-        let (mut below, best) = (u64::MAX, bases.last().map(|base| base.generation));
+        let bases = self.bases_for(writer, until)?;
+        let mut damage = Vec::new();
+        let mut below = u64::MAX;
+        let best = bases.last().map(|base| base.generation);
         for base in bases.iter().rev() {
             if base.number >= below {
                 continue;
@@ -344,7 +349,8 @@ impl Restore<'_> {
         damage: &[String],
         is_harmless: bool,
     ) -> Result<(), Error> {
-        let (damage, time) = (damage.join(", and "), time_text(mirror.state.time_ms));
+        let damage = damage.join(", and ");
+        let time = time_text(mirror.state.time_ms);
         if damage.is_empty() {
             if self.until == Until::End
                 && writer.written_ms > writer.time_ms.max(mirror.state.time_ms)

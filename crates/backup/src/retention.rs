@@ -32,7 +32,8 @@ pub(crate) fn delete_before(
         }
         archive.delete(&key)
     };
-    let (bases, mut manifest) = (archive.bases(id, None)?, archive.manifest(id, kept)?);
+    let bases = archive.bases(id, None)?;
+    let mut manifest = archive.manifest(id, kept)?;
     let expired: Vec<_> = bases
         .iter()
         .filter(|base| base.number < kept.number)
@@ -53,7 +54,8 @@ pub(crate) fn delete_before(
     let needed: BTreeSet<String> = manifest.blocks.into_iter().map(|one| one.name).collect();
     let listed = BTreeSet::from_iter(archive.blocks(id, 0..=kept.number)?);
     if let Some(name) = needed.difference(&listed).next() {
-        let (key, what) = (block_key(id, name), "is missing, so older bases are kept");
+        let key = block_key(id, name);
+        let what = "is missing, so older bases are kept";
         return Err(Error::Damaged { key, what });
     }
     expired.iter().try_for_each(|base| delete(base.key(id)))?;
@@ -61,7 +63,8 @@ pub(crate) fn delete_before(
         .difference(&needed)
         .try_for_each(|name| delete(block_key(id, name)))?;
     // The last object before the base stays, because it may be the end of the log.
-    let (mut from, end) = ((0, 0), (kept.generation, kept.first_log.saturating_sub(1)));
+    let mut from = (0, 0);
+    let end = (kept.generation, kept.first_log.saturating_sub(1));
     loop {
         let mut logs = Vec::new();
         archive.logs(id, from, &mut |log, _| {

@@ -22,7 +22,8 @@ pub fn upload_stream(
     (node, is_member): (&str, bool),
     progress: &Progress,
 ) -> Result<(String, Vec<String>), Error> {
-    let (id, time_ms) = (new_id(), system_ms());
+    let id = new_id();
+    let time_ms = system_ms();
     let report = |bytes| {
         progress.done.fetch_add(bytes, Ordering::Relaxed);
         Ok(())

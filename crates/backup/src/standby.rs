@@ -136,10 +136,12 @@ impl Standby {
 
     /// Follows the backup until it is promoted or stopped.
     pub fn follow(&self) {
-        let (mut surveyed_at, mut shared) = (None::<Instant>, self.shared.lock());
+        let mut surveyed_at = None::<Instant>;
+        let mut shared = self.shared.lock();
         while !shared.is_stopped {
-            let (request, began, mut stored) =
-                (shared.requested, Instant::now(), shared.stored.clone());
+            let request = shared.requested;
+            let began = Instant::now();
+            let mut stored = shared.stored.clone();
             let is_last = request > shared.answered;
             let surveys = is_last
                 || shared.error.is_some()
@@ -166,7 +168,8 @@ impl Standby {
                     shared.current_at = began;
                 }
             }
-            (shared.error, shared.answered) = (error, request);
+            shared.error = error;
+            shared.answered = request;
             self.changed.notify_all();
             if shared.requested == request && !shared.is_stopped {
                 self.changed.wait_for(&mut shared, POLL_EVERY);
@@ -207,7 +210,8 @@ impl Standby {
         let mut shared = self.shared.lock();
         shared.requested += 1;
         self.changed.notify_all();
-        let (mut answers, mut heard_at) = (self.archive.answers(), Instant::now());
+        let mut answers = self.archive.answers();
+        let mut heard_at = Instant::now();
         while shared.answered < shared.requested {
             self.changed.wait_for(&mut shared, PATIENCE / 20);
             let has_answered = std::mem::replace(&mut answers, self.archive.answers()) != answers;

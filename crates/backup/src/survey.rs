@@ -101,9 +101,12 @@ impl Writer {
         let from = bases
             .last()
             .map_or((0, 0), |base| (base.generation, base.first_log));
-        let (mut logs, mut written_ms, mut last) = (Logs::new(), 0, None);
+        let mut logs = Logs::new();
+        let mut written_ms = 0;
+        let mut last = None;
         archive.logs(id, from, &mut |log, bytes| {
-            (written_ms, last) = (log.time_ms.max(written_ms), Some(log));
+            written_ms = log.time_ms.max(written_ms);
+            last = Some(log);
             logs.extend((log.generation == from.0).then_some((log, bytes)));
             true
         })?;

@@ -76,7 +76,8 @@ impl Uploader<'_> {
             member.unwrap_or(0)
         );
         let identity = Identity::load(&self.node.settings.data_dir, &owner);
-        let (mut reporter, run) = (Reporter::new(self, identity), new_run());
+        let mut reporter = Reporter::new(self, identity);
+        let run = new_run();
         for failures in 0.. {
             let is_last = self.is_finishing();
             tail.limit(self.room().min(LOG_BYTES_MAX));
@@ -108,7 +109,8 @@ impl Uploader<'_> {
     ) -> Result<(), Error> {
         let is_cancelled = AtomicBool::new(false);
         thread::scope(|scope| {
-            let (mut running, mut is_committed) = (None, false);
+            let mut running = None;
+            let mut is_committed = false;
             let mut follow = || loop {
                 if self.is_finishing() && !std::mem::replace(&mut is_committed, true) {
                     commit_all(self.node);

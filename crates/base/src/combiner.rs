@@ -48,8 +48,10 @@ mod tests {
     #[test]
     fn no_wish_is_lost_and_no_two_work_at_once() {
         let combiner = Combiner::default();
-        let (asked, done) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (inside, handed_on) = (AtomicU64::new(0), AtomicU64::new(0));
+        let asked = AtomicU64::new(0);
+        let done = AtomicU64::new(0);
+        let inside = AtomicU64::new(0);
+        let handed_on = AtomicU64::new(0);
         let work = || {
             assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
             done.store(asked.load(Ordering::SeqCst), Ordering::SeqCst);

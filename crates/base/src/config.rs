@@ -713,10 +713,8 @@ impl Settings {
         self.memory_high_watermark
             .check_of_memory()
             .map_err(|what| ("memory_high_watermark", what))?;
-        let (connection, node) = (
-            self.assembling_bytes_per_connection,
-            self.assembling_bytes_per_node,
-        );
+        let connection = self.assembling_bytes_per_connection;
+        let node = self.assembling_bytes_per_node;
         if connection < self.message_bytes_max {
             return Err((
                 "assembling_bytes_per_connection",

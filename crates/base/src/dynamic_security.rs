@@ -192,7 +192,8 @@ impl DynamicSecurity {
     }
 
     fn add_groups(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), String> {
-        let (mut names, mut memberships) = (BTreeMap::new(), Vec::new());
+        let mut names = BTreeMap::new();
+        let mut memberships = Vec::new();
         let groups = entries::<GroupEntry>(json, "groups")?;
         for (at, group) in groups.iter().enumerate() {
             let name = group.groupname.as_str();

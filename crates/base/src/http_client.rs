@@ -285,7 +285,9 @@ fn body_of_success(response: Response<Bytes>) -> Result<Bytes, Failure> {
 
 /// The URL that a `Location` header refers to (RFC 3986 §5.2). Dot segments are left to the server.
 fn resolve(base: &Uri, location: &str) -> Option<Uri> {
-    let (scheme, authority, path) = (base.scheme_str()?, base.authority()?, base.path());
+    let scheme = base.scheme_str()?;
+    let authority = base.authority()?;
+    let path = base.path();
     let first_segment = location.split(['/', '?']).next()?;
     let text = match location.as_bytes() {
         _ if first_segment.contains(':') => location.to_owned(),

@@ -144,7 +144,8 @@ fn export(items: &Receiver<Item>, send: impl Fn(String) -> Result<(), Failure>) 
     let mut is_failing = false;
     for first in items {
         std::thread::sleep(GATHER);
-        let (mut records, mut waiting) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut waiting = Vec::new();
         for item in std::iter::once(first).chain(items.try_iter().take(WAITING_MAX)) {
             match item {
                 Item::Record(record) => records.push(record),

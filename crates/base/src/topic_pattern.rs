@@ -72,7 +72,8 @@ impl Pattern {
                  last level"
             ));
         }
-        let (mut blanks, mut rest) = (Vec::new(), text);
+        let mut blanks = Vec::new();
+        let mut rest = text;
         loop {
             let found = words
                 .iter()

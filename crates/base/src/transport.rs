@@ -72,7 +72,8 @@ pub fn split_outgoing(stream: tokio_rustls::client::TlsStream<TcpStream>) -> (Re
 }
 
 fn split(socket: TcpStream, records: Option<Records>) -> (Reader, Writer) {
-    let ((reader, socket), records) = (socket.into_split(), records.map(Box::new));
+    let (reader, socket) = socket.into_split();
+    let records = records.map(Box::new);
     (Reader(Some(reader)), Writer::Socket { socket, records })
 }
 

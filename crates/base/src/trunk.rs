@@ -86,10 +86,8 @@ impl Trunk {
     pub fn in_process<A: Fn(Substream) + Send + Sync + 'static>(
         accept: A,
     ) -> (Self, impl Future<Output = ()> + Send + use<A>) {
-        let (near, far) = (
-            Self::new(true, Box::new(drop)),
-            Self::new(false, Box::new(accept)),
-        );
+        let near = Self::new(true, Box::new(drop));
+        let far = Self::new(false, Box::new(accept));
         let near_task = near.attach(Arc::new(Arc::downgrade(&far.0)));
         let far_task = far.attach(Arc::new(Arc::downgrade(&near.0)));
         let task = async move {

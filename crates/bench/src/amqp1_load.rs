@@ -91,11 +91,10 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
 }
 
 fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
-    let (confirms, accepts) = (
-        options.scenario == "confirm",
-        options.scenario == "manual-ack",
-    );
-    let (mut publisher, mut consumer) = (Client::open(options)?, Client::open(options)?);
+    let confirms = options.scenario == "confirm";
+    let accepts = options.scenario == "manual-ack";
+    let mut publisher = Client::open(options)?;
+    let mut consumer = Client::open(options)?;
     publisher.attach(0, false, address, !confirms)?;
     consumer.attach(0, true, address, !accepts)?;
     let received = AtomicU32::new(if confirms { u32::MAX } else { 0 });
@@ -135,7 +134,8 @@ fn publish(
         write_descriptor(out, code::DATA);
         write_value(out, Value::Binary(&vec![b'm'; options.size]));
     });
-    let (mut progress, mut confirmed) = (Progress::new("publish", options.quiet), 0);
+    let mut progress = Progress::new("publish", options.quiet);
+    let mut confirmed = 0;
     while client.sent < options.messages || confirms && confirmed < options.messages {
         let is_full = confirms && client.sent - confirmed >= UNCONFIRMED;
         if client.sent == options.messages || is_full || !client.may_send() {

@@ -207,8 +207,10 @@ mod tests {
 
     /// Feeds the bytes in pieces, as reads may bring them.
     fn feed(bytes: &[u8], piece_bytes: usize, acks: Acks) -> (Tally, Vec<u8>) {
-        let (mut consumer, mut tally) = (consumer(acks), Tally::new());
-        let (mut input, mut output) = (Vec::new(), Vec::new());
+        let mut consumer = consumer(acks);
+        let mut tally = Tally::new();
+        let mut input = Vec::new();
+        let mut output = Vec::new();
         for piece in bytes.chunks(piece_bytes) {
             input.extend_from_slice(piece);
             let left = walk(&input, &mut |frame: Frame<'_>| {

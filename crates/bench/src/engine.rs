@@ -168,7 +168,8 @@ pub(crate) trait Engine {
     fn run(&mut self, until: Until, progress: &mut Progress) -> Result<(), BenchError> {
         let mut counts = self.tally().counts();
         progress.begin(self.shown(), counts, until);
-        let (start, mut activity) = (Instant::now(), Activity::new(counts));
+        let start = Instant::now();
+        let mut activity = Activity::new(counts);
         loop {
             let mut wait = Duration::from_secs(1);
             match until {

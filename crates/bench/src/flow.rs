@@ -71,7 +71,8 @@ pub(crate) fn phase(
 ) -> Result<Row, BenchError> {
     let run = |engine: &mut AmqpEngine| engine.run(until, progress);
     let mut row = engine.measure(&options.common, unit, options.body_bytes, run)?;
-    (row.scenario, row.setup) = (options.scenario.name.to_owned(), setup(options));
+    row.scenario = options.scenario.name.to_owned();
+    row.setup = setup(options);
     Ok(row)
 }
 
@@ -89,7 +90,8 @@ pub(crate) fn setup(options: &Options) -> String {
             .filter(|one| one.0)
             .map(|one| one.1.to_owned()),
     );
-    let (publishers, consumers) = (options.publisher_count, options.consumer_count);
+    let publishers = options.publisher_count;
+    let consumers = options.consumer_count;
     parts.push(match options.queue_count {
         1 => format!("{publishers}→{consumers}"),
         queues => format!("{publishers}→{queues} queues→{consumers}"),
@@ -219,7 +221,8 @@ fn publisher(
             .message_count
             .map(|all| share(all, number, options.publisher_count)),
     };
-    let (exchange, addresses) = (topology.exchange(), topology.addresses());
+    let exchange = topology.exchange();
+    let addresses = topology.addresses();
     let frame_bytes_max = connection.frame_bytes_max();
     let expirations = expirations(options);
     let lives = expirations.iter().enumerate();
@@ -275,7 +278,8 @@ fn consumer(
     channel: u16,
     number: u64,
 ) -> Consumer {
-    let (queues, consumers) = (topology.queue_count(), options.consumer_count);
+    let queues = topology.queue_count();
+    let consumers = options.consumer_count;
     let names: Vec<String> = if consumers >= queues {
         vec![topology.queue(number % queues)]
     } else {

@@ -275,7 +275,9 @@ fn echo(mut input: &TcpStream, mut output: &TcpStream) -> Result<(), BenchError>
     epoll::add(&poll, output, epoll::EventData::new_u64(INPUT + 1), writes)?;
 
     let mut bytes = vec![0; ECHO_BYTES];
-    let (mut waiting, mut readable, mut writable) = (0..0, false, false);
+    let mut waiting = 0..0;
+    let mut readable = false;
+    let mut writable = false;
     let mut ended = false;
     let end = epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
     let mut events = Vec::with_capacity(2);

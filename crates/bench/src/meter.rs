@@ -114,7 +114,8 @@ impl Device {
     #[cfg(target_os = "linux")]
     fn of(dir: &Path) -> Option<Self> {
         let id = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(dir).ok()?);
-        let (major, minor) = (rustix::fs::major(id), rustix::fs::minor(id));
+        let major = rustix::fs::major(id);
+        let minor = rustix::fs::minor(id);
         let stat = PathBuf::from(format!("/sys/dev/block/{major}:{minor}/stat"));
         let before = written(&stat)?;
         Some(Self { stat, before })

@@ -75,7 +75,8 @@ impl Progress {
         self.shown = shown;
         self.counts = counts;
         self.until = Some(until);
-        (self.began, self.told) = (Instant::now(), Instant::now());
+        self.began = Instant::now();
+        self.told = Instant::now();
     }
 
     /// Tells rates, if it is time to.

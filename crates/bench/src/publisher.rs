@@ -87,7 +87,9 @@ impl Publisher {
         limits: Limits,
         marks: Marks,
     ) -> Result<Self, BenchError> {
-        let (mut template, mut message_bytes, mut messages) = (Vec::new(), 0, 0usize);
+        let mut template = Vec::new();
+        let mut message_bytes = 0;
+        let mut messages = 0usize;
         let mut channel = 1;
         let mut offsets = Offsets::default();
         for publish in round {

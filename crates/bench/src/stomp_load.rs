@@ -62,7 +62,8 @@ pub(crate) struct Options {
 pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
     let destination = format!("destination:/queue/bench.{:x}", fastrand::u64(..));
-    let (mut publisher, mut consumer) = (connect(&options)?, connect(&options)?);
+    let mut publisher = connect(&options)?;
+    let mut consumer = connect(&options)?;
     // With `confirm`, the consumer only makes the broker delete the queue at the end.
     let (confirms, acknowledges, mode) = match options.scenario.as_str() {
         "confirm" => (true, false, "client\nprefetch-count:1"),
@@ -134,8 +135,10 @@ fn publish(
 ) -> Result<(), BenchError> {
     let head = format!("SEND\n{destination}\ncontent-length:{}\n", options.size);
     let filler = vec![b'm'; options.size - 4];
-    let (mut progress, mut frame) = (Progress::new("publish", options.quiet), Vec::new());
-    let (mut sent, mut confirmed) = (0, 0);
+    let mut progress = Progress::new("publish", options.quiet);
+    let mut frame = Vec::new();
+    let mut sent = 0;
+    let mut confirmed = 0;
     while sent < options.messages || confirms && confirmed < sent {
         if sent == options.messages || confirms && sent - confirmed == UNCONFIRMED {
             // The window is refilled in batches, so that a receipt does not cost a write.

@@ -215,7 +215,8 @@ mod tests {
             }
         }
         stream.socket.set_nonblocking(false).unwrap();
-        let (mut received, mut buffer) = (Vec::new(), vec![0; 4 * RECORD_BYTES]);
+        let mut received = Vec::new();
+        let mut buffer = vec![0; 4 * RECORD_BYTES];
         while let size @ 1.. = stream.read(&mut buffer).unwrap() {
             received.extend_from_slice(&buffer[..size]);
         }

@@ -118,7 +118,9 @@ impl Options {
 
     fn row(&self, phase: &str, meter: Meter, counts: Counts) -> Result<Row, BenchError> {
         let done = counts.confirmed + counts.delivered;
-        let (size, batch, streams) = (self.size, self.batch, self.streams);
+        let size = self.size;
+        let batch = self.batch;
+        let streams = self.streams;
         Ok(Row {
             setup: format!("{size} B, {batch} per frame, streams: {streams}"),
             unit: "messages",
@@ -155,7 +157,8 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
     let total = options.messages * u64::from(options.streams);
     let mut progress = Progress::new("publish", options.quiet);
     let meter = Meter::of(options.pid, None)?;
-    let (mut sent, mut confirmed) = (0, 0);
+    let mut sent = 0;
+    let mut confirmed = 0;
     for first in (0..options.messages).step_by(length(options.batch)) {
         let batch = options.batch.min(options.messages - first);
         for publisher in 0..options.streams {

@@ -132,7 +132,8 @@ mod tests {
             let mut open: BTreeSet<u64> = (1..=5).collect();
             let mut code = case;
             for _ in 0..4 {
-                let (tag, multiple) = (code % 10 / 2 + 1, code % 2 == 1);
+                let tag = code % 10 / 2 + 1;
+                let multiple = code % 2 == 1;
                 code /= 10;
                 let gone: Vec<u64> = open
                     .iter()

@@ -433,7 +433,8 @@ mod tests {
 
     #[test]
     fn an_ack_is_the_same_frame_as_one_written_field_by_field() {
-        let (mut short, mut long) = (Vec::new(), Vec::new());
+        let mut short = Vec::new();
+        let mut long = Vec::new();
         put_ack(&mut short, 258, 1 << 40 | 7, true);
         put_method(&mut long, 258, id::BASIC_ACK, |out| {
             out.extend_from_slice(&(1u64 << 40 | 7).to_be_bytes());

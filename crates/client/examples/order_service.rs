@@ -40,10 +40,8 @@ async fn main() -> Result<(), Failure> {
         url,
         idle: Mutex::default(),
     });
-    let (outbox, inbox) = (
-        PostgresOutbox::new("outbox")?,
-        PostgresInbox::new("billing"),
-    );
+    let outbox = PostgresOutbox::new("outbox")?;
+    let inbox = PostgresInbox::new("billing");
     let mut client = database.take().await?;
     client.batch_execute(SCHEMA).await?;
     outbox.create_table(&mut client).await?;

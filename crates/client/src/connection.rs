@@ -134,7 +134,8 @@ impl Connection {
 
     /// Queues a message: the payload of its method, its encoded properties and its body.
     pub(crate) fn send_content(&mut self, method: &[u8], properties: &[u8], body: &[u8]) {
-        let (out, channel) = (&mut self.socket.output, self.channel);
+        let out = &mut self.socket.output;
+        let channel = self.channel;
         frame::write_frame(out, frame::METHOD, channel, |out| out.put(method));
         frame::write_frame(out, frame::HEADER, channel, |out| {
             out.put_u16(BASIC_CLASS);

@@ -148,7 +148,8 @@ impl<D: Disk> Engine<D> {
             self.shared.now_ms = now_ms;
             self.ping(from);
             self.wake_leaders();
-            (self.shared.has_new_claims, self.has_view_changed) = (true, true);
+            self.shared.has_new_claims = true;
+            self.has_view_changed = true;
         }
         match message.0 {
             Body::Raft(envelope) => return self.receive_raft(from, *envelope),

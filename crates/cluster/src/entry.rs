@@ -52,7 +52,9 @@ impl Summary {
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        let (first_fact, count, time_ms) = (reader.varint()?, reader.varint()?, reader.varint()?);
+        let first_fact = reader.varint()?;
+        let count = reader.varint()?;
+        let time_ms = reader.varint()?;
         let flags = reader.u8()?;
         let members = (flags & 2 != 0).then(|| Members::decode(reader));
         Ok(Self {
@@ -80,7 +82,9 @@ impl Point {
     /// Moves on by one entry.
     pub(crate) fn pass(&mut self, term: u64, summary: &Summary) {
         self.index += 1;
-        (self.term, self.fact, self.time_ms) = (term, summary.last_fact(), summary.time_ms);
+        self.term = term;
+        self.fact = summary.last_fact();
+        self.time_ms = summary.time_ms;
         if let Some(members) = &summary.members {
             self.members.clone_from(members);
         }

@@ -24,7 +24,8 @@ struct Extent {
 impl Logs {
     /// Reads the whole directory, without taking its lock.
     pub fn read<D: Disk>(disk: &D) -> Result<Self, OpenError> {
-        let (mut logs, mut ends) = (Self::default(), BTreeMap::new());
+        let mut logs = Self::default();
+        let mut ends = BTreeMap::new();
         dump_unlocked(disk, &mut |dumped| {
             if let Some((Position { shard, index }, payload)) = first_item(dumped) {
                 // Records that a checkpoint covers, and copies in cold files, come out of order.
@@ -70,7 +71,8 @@ impl Extent {
     fn follow(&mut self, index: u64, record: Record) {
         match record {
             Record::Start(start) => {
-                (self.offsets, self.last_fact) = (start.offsets, start.point.fact);
+                self.offsets = start.offsets;
+                self.last_fact = start.point.fact;
                 self.is_vacant = false;
             }
             Record::Trailer { summary, .. } => {

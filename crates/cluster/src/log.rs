@@ -187,7 +187,8 @@ impl Slots {
 impl<D: Disk> Log<D> {
     /// Appends an entry to the journal. `commit` is Raft's commit index.
     pub(crate) fn append(&mut self, entry: Entry, commit: u64, written: u64) -> Result<(), String> {
-        let (index, term) = (entry.index, entry.term);
+        let index = entry.index;
+        let term = entry.term;
         let summary = self.summary_of(&entry)?;
         if facts(&entry.data).count() as u64 != summary.count {
             return Err(format!(

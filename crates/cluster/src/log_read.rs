@@ -51,7 +51,8 @@ pub(crate) struct Reads {
 impl LogRead {
     /// Blocks the thread.
     pub fn run<D: Disk>(self, journal: &Journal<D>) -> LogData {
-        let (mut entries, mut failures) = (BTreeMap::new(), Vec::new());
+        let mut entries = BTreeMap::new();
+        let mut failures = Vec::new();
         for (index, slots) in self.runs {
             let mut records = slots.iter().map(|slot| slot.record);
             match read(journal, self.shard, &Vec::from_iter(&slots)) {

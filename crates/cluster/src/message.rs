@@ -98,7 +98,8 @@ impl Message {
 
     /// The messages of a frame from that node; `None` if it is malformed.
     pub fn decode_all(from: NodeId, frame: &Bytes) -> Option<Vec<Self>> {
-        let (mut reader, mut messages) = (Reader::new(frame), Vec::new());
+        let mut reader = Reader::new(frame);
+        let mut messages = Vec::new();
         while !reader.is_empty() {
             messages.push(Self(decode(from, frame, &mut reader).ok()?));
         }
@@ -126,14 +127,17 @@ fn decode(from: NodeId, frame: &Bytes, reader: &mut Reader<'_>) -> Result<Body, 
         code => {
             let msg_type = RAFT_TYPES.get(usize::from(code)).ok_or(Truncated)?;
             let mut envelope = Envelope::decode(frame, reader)?;
-            (envelope.raft.msg_type, envelope.raft.from) = (*msg_type, from);
+            envelope.raft.msg_type = *msg_type;
+            envelope.raft.from = from;
             Body::Raft(Box::new(envelope))
         }
     })
 }
 
 fn decode_claim(leader: NodeId, reader: &mut Reader<'_>) -> Result<(Claim, u64), Truncated> {
-    let (group, term, index) = (reader.varint()?, reader.varint()?, reader.varint()?);
+    let group = reader.varint()?;
+    let term = reader.varint()?;
+    let index = reader.varint()?;
     let claim = Claim {
         group: GroupId(group),
         leader,
@@ -179,7 +183,8 @@ impl Envelope {
 
     fn decode(frame: &Bytes, reader: &mut Reader<'_>) -> Result<Self, Truncated> {
         let (is_quiet, reject) = split_flags(reader.u8()?);
-        let (group, floor) = (GroupId(reader.varint()?), reader.varint()?);
+        let group = GroupId(reader.varint()?);
+        let floor = reader.varint()?;
         let mut raft = eraftpb::Message {
             reject,
             term: reader.varint()?,

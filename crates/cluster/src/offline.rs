@@ -32,7 +32,8 @@ impl Offline {
         let shards = shards.chain(recovered.singles.iter().map(|(shard, _)| *shard));
         let last_shard = shards.chain(recovered.vacant.into_keys()).max();
         all.sort_by_key(|one| (one.group, std::cmp::Reverse(one.applied.point.index)));
-        let (mut replicas, mut replaced) = (Vec::<Stored>::new(), Vec::new());
+        let mut replicas = Vec::<Stored>::new();
+        let mut replaced = Vec::new();
         for mut stored in all {
             if replicas.last().is_some_and(|one| one.group == stored.group) {
                 replaced.push(stored.shard);

@@ -195,7 +195,8 @@ impl<'a> Proposal<'a> {
     ) -> u64 {
         let buffer = &mut *self.buffer;
         let open = &mut buffer.open;
-        let (index, before) = (open.first_fact + open.count, open.data.len());
+        let index = open.first_fact + open.count;
+        let before = open.data.len();
         push_fact(&mut open.data, encode);
         open.count += 1;
         open.counts.add(index, 1, references);
@@ -251,7 +252,8 @@ impl Drop for Proposal<'_> {
         if self.is_split {
             self.mark_split(false);
         }
-        let (leadership, buffer) = (self.leadership, &mut *self.buffer);
+        let leadership = self.leadership;
+        let buffer = &mut *self.buffer;
         leadership
             .appended
             .store(buffer.appended(), Ordering::Release);

@@ -35,7 +35,8 @@ pub struct Reloaded {
 impl Reload {
     /// Reads the state and recounts its references. An error means that the replica is damaged.
     pub fn run<D: Disk>(self, journal: &Journal<D>) -> Result<Reloaded, String> {
-        let (group, shard) = (self.group, self.shard);
+        let group = self.group;
+        let shard = self.shard;
         let mut state = State::new(group, &self.settings);
         let stored = journal
             .read_checkpoint(shard)

@@ -140,7 +140,8 @@ impl Outgoing {
             .iter()
             .map(|fact| self.offsets.locate(FactIndex(*fact)));
         // Sizes are unknown before the read. What exceeds the piece is read again for the next.
-        let (mut read, mut bytes) = (vec![None; facts.len()], 0);
+        let mut read = vec![None; facts.len()];
+        let mut bytes = 0;
         journal.visit_payloads(self.shard, records, &mut |at, record| {
             if let Some(place) = read
                 .get_mut(at)
@@ -150,7 +151,8 @@ impl Outgoing {
                 *place = Some(record.map(<[u8]>::to_vec).ok());
             }
         });
-        let (mut piece, mut count) = (vec![RECORDS], 0);
+        let mut piece = vec![RECORDS];
+        let mut count = 0;
         for (fact, record) in facts.into_iter().zip(read.into_iter().map_while(|one| one)) {
             match record.map_or_else(|| ask(fact), RecordCopy::Found) {
                 RecordCopy::Found(record) => {
@@ -257,7 +259,8 @@ impl Incoming {
 
     fn add_records(&mut self, reader: &mut Reader<'_>) -> Result<(), Truncated> {
         while !reader.is_empty() {
-            let (fact, record) = (reader.varint()?, reader.long_string()?);
+            let fact = reader.varint()?;
+            let record = reader.long_string()?;
             self.records_bytes += record.len();
             self.received += 1;
             self.records.push((fact, record.to_vec()));
@@ -272,7 +275,8 @@ impl Incoming {
         let Some(begin) = self.begin.as_ref().filter(is_due) else {
             return Ok(());
         };
-        let (facts, mut state) = (&self.facts, State::new(begin.group, &self.settings));
+        let facts = &self.facts;
+        let mut state = State::new(begin.group, &self.settings);
         state.load(begin.point.fact, facts)?;
         journal.begin_after(self.shard, begin.point.fact);
         let freeze = journal.freeze_after(self.shard, begin.point.fact);
@@ -280,7 +284,8 @@ impl Incoming {
         journal
             .install_checkpoint(freeze, &payload)
             .map_err(|error| error.to_string())?;
-        (self.state, self.facts) = (Some(state), Vec::new());
+        self.state = Some(state);
+        self.facts = Vec::new();
         Ok(())
     }
 

@@ -185,7 +185,8 @@ fn backlog(what: &str, messages: u64, size: impl Fn(u64) -> usize) {
         nowait: false,
     });
     let purged = timed.elapsed();
-    let (mut slices, mut longest) = (0, std::time::Duration::ZERO);
+    let mut slices = 0;
+    let mut longest = std::time::Duration::ZERO;
     loop {
         let slice = Instant::now();
         world.shard.finish(&mut world.log);

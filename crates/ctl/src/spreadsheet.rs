@@ -34,7 +34,8 @@ impl Cell {
             return Self(text.to_owned());
         }
         // From the end, so that a long run of line breaks is read once.
-        let (mut reversed, mut is_formula) = (Vec::with_capacity(text.len()), false);
+        let mut reversed = Vec::with_capacity(text.len());
+        let mut is_formula = false;
         for character in text.chars().rev() {
             if is_formula && SEPARATORS.contains(&character) {
                 reversed.push('\'');

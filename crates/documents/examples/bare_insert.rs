@@ -23,7 +23,8 @@ fn main() -> Outcome<()> {
     let [place, count, padding] = arguments.as_slice() else {
         return Err("usage: bare_insert FILE_OR_URL COUNT PADDING".into());
     };
-    let (count, padding) = (count.parse()?, "x".repeat(padding.parse()?));
+    let count = count.parse()?;
+    let padding = "x".repeat(padding.parse()?);
     let started = if place.starts_with("postgresql:") {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build()?;
@@ -44,7 +45,8 @@ fn batches(count: i64) -> impl Iterator<Item = Range<i64>> {
 /// The `id`, `received_at` and `doc` of a row.
 fn row(number: i64, padding: &str) -> (i64, i64, String) {
     let id = FIRST_ID + number;
-    let (received_at, serial) = (id / 1000, 100_000_000 + number);
+    let received_at = id / 1000;
+    let serial = 100_000_000 + number;
     let doc = format!(
         r#"{{"serial":{serial},"device":"probe-17","temperature":4.25,"humidity":61,"battery":3.61,"door":"closed","position":{{"lat":41.0151,"lon":28.9795}},"note":"{padding}","_id":{id},"_topic":"{TOPIC}","_received_at":{received_at}}}"#
     );
@@ -85,7 +87,8 @@ async fn postgres(url: &str, count: i64, padding: &str) -> Outcome<Instant> {
         let mut data = b"PGCOPY\n\xff\r\n\0\0\0\0\0\0\0\0\0".to_vec();
         for (id, received_at, doc) in batch.map(|number| row(number, padding)) {
             data.put_i16(4);
-            let (id, received_at) = (id.to_be_bytes(), received_at.to_be_bytes());
+            let id = id.to_be_bytes();
+            let received_at = received_at.to_be_bytes();
             // The binary form of jsonb is its version, 1, and the text.
             let doc = [&[1], doc.as_bytes()].concat();
             for field in [&id, TOPIC.as_bytes(), &received_at, &doc] {

@@ -112,7 +112,8 @@ impl Memory {
     }
 
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Error> {
-        let (state, bytes) = (&self.control.0, bytes as u64);
+        let state = &self.control.0;
+        let bytes = bytes as u64;
         if bytes == 0 {
             return Ok(());
         }

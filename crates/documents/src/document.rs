@@ -123,7 +123,8 @@ fn from_json(json: Json, is_added: impl Fn(&str) -> bool) -> String {
         doc.pop();
         return doc;
     }
-    let (mut doc, mut original) = (String::from("{"), Vec::new());
+    let mut doc = String::from("{");
+    let mut original = Vec::new();
     for (key, member) in json.members() {
         if is_added(key) {
             original.push(member);

@@ -75,7 +75,8 @@ impl<'a> Series<'a> {
     /// Waits until the series have the documents that are stored now. Unless `is_on`, nothing is
     /// counting them.
     pub fn complete_state(self, is_on: bool, deadline: Instant) -> Result<State, Error> {
-        let (name, mut target) = (self.name, None);
+        let name = self.name;
+        let mut target = None;
         loop {
             let state = self.read(Instant::now() + READ_TIMEOUT, |tables| {
                 target = target.or(Some(tables.db.cursor(name)?.last_id));
@@ -139,7 +140,8 @@ impl<'a> Series<'a> {
         self.free(|tables, rows_max| {
             let before = tables.existing_state()?;
             let until = until.min(tables.db.cursor(self.name)?.last_id);
-            let (mut fold, mut bytes) = (Fold::new(before.clone()), 0);
+            let mut fold = Fold::new(before.clone());
+            let mut bytes = 0;
             for _ in 0..6 {
                 if fold.state.counted_id >= until || bytes >= tables::PAGE_BYTES * 4 {
                     break;

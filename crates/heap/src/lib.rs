@@ -23,11 +23,10 @@ pub fn set_receive_low_water(socket: BorrowedFd<'_>, bytes: u16) -> bool {
     use std::os::fd::AsRawFd as _;
 
     let bytes = libc::c_int::from(bytes);
-    let (value, length) = (
-        (&raw const bytes).cast(),
-        size_of_val(&bytes) as libc::socklen_t,
-    );
-    let (level, name) = (libc::SOL_SOCKET, libc::SO_RCVLOWAT);
+    let value = (&raw const bytes).cast();
+    let length = size_of_val(&bytes) as libc::socklen_t;
+    let level = libc::SOL_SOCKET;
+    let name = libc::SO_RCVLOWAT;
     // SAFETY: the descriptor is open, and `value` points to `length` bytes that outlive the call.
     *WAKES_ON_LOWERING
         && unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value, length) } == 0

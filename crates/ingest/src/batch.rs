@@ -87,7 +87,8 @@ impl Batch {
             self.has_more = false;
             return Ok(());
         };
-        (self.last, self.has_more) = (last.sequence(), last.behind > 0);
+        self.last = last.sequence();
+        self.has_more = last.behind > 0;
         entries.retain(|entry| entry.sequence().0 > self.cursor.sequence);
         self.rows.reserve(entries.len());
         ingest.with_journal(|| {
@@ -100,7 +101,8 @@ impl Batch {
                 let messages = peek::read_all(&ingest.node, shard, some.to_vec());
                 for peeked in messages.ok_or_else(|| out_of_reach(shard))? {
                     if self.is_full() {
-                        (self.last, self.has_more) = (Sequence(self.cursor.sequence), true);
+                        self.last = Sequence(self.cursor.sequence);
+                        self.has_more = true;
                         return Ok(());
                     }
                     self.add(rules, peeked);
@@ -121,7 +123,8 @@ impl Batch {
             is_split: entry.is_split(),
             message: &message,
         };
-        let (first, mut flaws) = (self.rows.len(), Vec::new());
+        let first = self.rows.len();
+        let mut flaws = Vec::new();
         rules.rows(id, entry, &mut self.rows, &mut flaws);
         self.flaws
             .extend(flaws.into_iter().map(|flaw| (flaw, first)));

@@ -52,10 +52,8 @@ pub(crate) struct Leader {
 impl Leader {
     /// `None` on a single node.
     pub(crate) fn new(ingest: &Ingest, shard: Arc<ShardDriver>) -> Option<Arc<Self>> {
-        let (cluster, vhost) = (
-            ingest.node.cluster.as_ref()?,
-            text_of(shard.name.as_bytes()),
-        );
+        let cluster = ingest.node.cluster.as_ref()?;
+        let vhost = text_of(shard.name.as_bytes());
         Some(Arc::new(Self {
             node: Arc::clone(&ingest.node),
             leadership: Arc::clone(shard.marks.leadership()?),
@@ -182,7 +180,8 @@ fn intended_voters(node: &Node, shard: &ShardDriver) -> Option<Vec<NodeId>> {
 }
 
 pub(crate) fn fence(node: &Arc<Node>, cluster: &Cluster, marks: &CommitMarks) -> Fence {
-    let (node, marks) = (Arc::clone(node), marks.clone());
+    let node = Arc::clone(node);
+    let marks = marks.clone();
     Fence {
         cluster: cluster_id(cluster),
         check: Box::new(move || sync(&node, &marks)),

@@ -55,7 +55,8 @@ impl Feeder {
             leader,
             ..Self::default()
         });
-        let (own, ingest) = (Arc::clone(&feeder), Arc::clone(ingest));
+        let own = Arc::clone(&feeder);
+        let ingest = Arc::clone(ingest);
         spawn("ingest", move || match &own.leader {
             Some(leader) => own.lead(&ingest, leader),
             None => own.run(&ingest, &vhost),
@@ -208,7 +209,8 @@ impl Feeder {
         let count = backlog.refused - last.map_or(0, |(count, _)| *count).min(backlog.refused);
         if count > 0 && last.is_none_or(|(_, at)| at.elapsed() >= REPORT_EVERY) {
             reported.insert(backlog.id, (backlog.refused, Instant::now()));
-            let (vhost, collection) = (&shard.name, &backlog.collection.as_str());
+            let vhost = &shard.name;
+            let collection = &backlog.collection.as_str();
             log::warn(
                 "publishes are refused: a collection's backlog has reached backlog_max, or the disk is full",
                 &[
@@ -264,7 +266,8 @@ pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) {
 }
 
 fn log_outcome(shard: &ShardDriver, backlog: &BacklogView, outcome: &Outcome, had_turn: bool) {
-    let (vhost, collection) = (&shard.name, &backlog.collection.as_str());
+    let vhost = &shard.name;
+    let collection = &backlog.collection.as_str();
     match outcome {
         Err(why) => log::warn(
             "cannot write to a collection; its messages wait in the journal",

@@ -99,7 +99,8 @@ impl Files {
     /// Lists the sound files, and returns the problems that prevent a start.
     fn prepare(&self) -> Result<Vec<Problem>, Error> {
         let mut problems = self.unlisted()?;
-        let (mut files, mut bytes) = (self.wanted()?, 0);
+        let mut files = self.wanted()?;
+        let mut bytes = 0;
         files.sort_by_key(|(_, file)| file.bytes());
         let mut sound = Vec::new();
         for (name, file) in files {
@@ -157,10 +158,8 @@ impl Files {
         if self.is_member || self.store.has_inventory() || identity::path(&self.data_dir).exists() {
             return Ok(Vec::new());
         }
-        let (known, is_certain) = (
-            self.store.files()?,
-            sqlite_directory(&self.data_dir).exists(),
-        );
+        let known = self.store.files()?;
+        let is_certain = sqlite_directory(&self.data_dir).exists();
         let missing = self.needed.iter().filter_map(|(name, need)| {
             (need.has_documents && !known.contains(name)).then_some(())?;
             let text = format!("collections/{name} is missing");
@@ -188,7 +187,8 @@ impl Files {
 
 /// The store of a node that has opened its journal. It fails if documents have been lost.
 pub fn open_store(node: &Node) -> Result<Store, String> {
-    let (data_dir, url) = (&node.settings.data_dir, &node.settings.ingest_url);
+    let data_dir = &node.settings.data_dir;
+    let url = &node.settings.ingest_url;
     if !url.is_empty() {
         let store = Store::postgres_as(url, identity::load(data_dir)?);
         return store.map_err(|error| format!("ingest_url: {error}"));

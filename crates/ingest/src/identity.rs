@@ -46,8 +46,10 @@ pub(crate) fn load(data_dir: &Path) -> Result<Identity, String> {
 }
 
 pub(crate) fn create(data_dir: &Path, is_restored: bool) -> io::Result<()> {
-    let (path, origin) = (path(data_dir), if is_restored { RESTORED } else { "new" });
-    let (temporary, mut options) = (path.with_extension("tmp"), File::options());
+    let path = path(data_dir);
+    let origin = if is_restored { RESTORED } else { "new" };
+    let temporary = path.with_extension("tmp");
+    let mut options = File::options();
     options.write(true).create(true).truncate(true).mode(0o600);
     let mut file = options.open(&temporary)?;
     writeln!(file, "{:032x} {origin}", entropy())?;

@@ -144,7 +144,8 @@ impl Ingest {
         cluster::approve_if_empty(&self.node, &shard);
         let is_over = shard.marks.is_over() || *self.node.stopping.borrow();
         if !is_over && self.feeder(&shard).is_none() && self.has_collections(&shard) {
-            let (vhost, leader) = (shard.name.clone(), Leader::new(self, shard));
+            let vhost = shard.name.clone();
+            let leader = Leader::new(self, shard);
             let mut feeders = self.feeders.lock();
             feeders.insert(vhost.clone(), Feeder::start(self, vhost, leader));
         }
@@ -262,10 +263,8 @@ impl Ingest {
         let Some(feeder) = self.feeder(shard) else {
             return BTreeMap::new();
         };
-        let (views, flaws) = (
-            shard.inspect(Shard::backlogs).into_iter(),
-            feeder.flaws.lock(),
-        );
+        let views = shard.inspect(Shard::backlogs).into_iter();
+        let flaws = feeder.flaws.lock();
         views
             .filter_map(|view| Some((view.collection, flaws.get(&view.id)?.clone())))
             .collect()

@@ -31,7 +31,8 @@ struct Monitor {
 
 /// Runs until the server stops.
 pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
-    let (node, mut monitor) = (&ingest.node, Monitor::default());
+    let node = &ingest.node;
+    let mut monitor = Monitor::default();
     while let Some(_round) = node.next_round(PAUSE).await {
         let mut has_more = ingest.store.has_listed_files();
         while has_more {
@@ -45,7 +46,8 @@ pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
 
 /// Reads all files from time to time, until the server stops.
 pub(crate) async fn check(ingest: Arc<Ingest>) -> Option<()> {
-    let (node, mut pause) = (&ingest.node, FIRST_CHECK_AFTER);
+    let node = &ingest.node;
+    let mut pause = FIRST_CHECK_AFTER;
     while let Some(_round) = node.next_round(pause).await {
         let began = Instant::now();
         for vhost in node.vhost_names() {
@@ -67,7 +69,8 @@ pub(crate) async fn check(ingest: Arc<Ingest>) -> Option<()> {
 impl Monitor {
     /// Returns whether more is to be done at once.
     fn round(&mut self, ingest: &Ingest) -> bool {
-        let (mut has_more, is_disk_low) = (false, ingest.node.alarms.is_disk_raised());
+        let mut has_more = false;
+        let is_disk_low = ingest.node.alarms.is_disk_raised();
         self.failures.retain(|_, at| at.elapsed() < RETRY_AFTER);
         for (vhost, file) in ingest.files() {
             if self.failures.contains_key(&vhost) {

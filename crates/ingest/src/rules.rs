@@ -128,7 +128,8 @@ impl Rules {
             receipt, message, ..
         } = entry;
         let notes = TopicNotes::read(message.notes());
-        let (exchange, routing_key) = (message.exchange(), message.routing_key());
+        let exchange = message.exchange();
+        let routing_key = message.routing_key();
         let (source, rule) = match notes.as_ref().filter(|_| receipt.is_by_topic) {
             Some(notes) => (Source::Topic(notes.topic), self.of_topic(notes.topic)),
             None => (

@@ -93,7 +93,8 @@ impl SeriesWriter {
         target: &Target<'_>,
         retention: Retention,
     ) -> Result<bool, Error> {
-        let (series, mut deleted) = (target.series()?, 0);
+        let series = target.series()?;
+        let mut deleted = 0;
         let id_max = self.deletable_id(target);
         if retention != Retention::default() {
             deleted += series.trim_documents(retention, id_max)?;

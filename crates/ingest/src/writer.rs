@@ -90,7 +90,8 @@ impl Writer {
                         .unwrap_or_else(|why| panic::resume_unwind(why))
                 })
             })?;
-            (cursor, has_more) = (batch.cursor, batch.has_more);
+            cursor = batch.cursor;
+            has_more = batch.has_more;
         }
         self.cursor = Some(cursor);
         Ok(has_more || self.trimmed_at.is_none() || self.series.is_filling(cursor))
@@ -232,7 +233,8 @@ impl Target<'_> {
     }
 
     pub(crate) fn warn(&self, message: &str) {
-        let (vhost, collection) = (&self.shard.name, &self.backlog.collection.as_str());
+        let vhost = &self.shard.name;
+        let collection = &self.backlog.collection.as_str();
         log::warn(
             message,
             &[("virtual_host", vhost), ("collection", collection)],

@@ -250,7 +250,8 @@ impl<F> LocationIndex<F> {
             if next < run.first {
                 elsewhere.push((next, run.first - 1));
             }
-            let (from, to) = (first.max(run.first), last.min(run.last));
+            let from = first.max(run.first);
+            let to = last.min(run.last);
             // A record that a repair dropped from the log may still have a copy in a cold
             // (compacted) file.
             needed += run

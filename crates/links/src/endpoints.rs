@@ -136,7 +136,8 @@ fn source_of(spec: &Spec) -> Endpoint {
 }
 
 fn destination_of(spec: &Spec) -> Endpoint {
-    let (exchange, key) = (spec.rewrite.exchange.clone(), spec.rewrite.key.clone());
+    let exchange = spec.rewrite.exchange.clone();
+    let key = spec.rewrite.key.clone();
     let is_default = exchange.as_ref().is_some_and(Name::is_empty);
     let declared = spec
         .destination

@@ -145,8 +145,10 @@ impl Bound {
 
     /// The arguments of a binding on the upstream, unless it has used its hops or comes from there.
     fn forwarded(&self, (upstream, peer): (&Upstream, &Peer), arguments: &[u8]) -> Option<Vec<u8>> {
-        let (own, mut arguments) = (&upstream.downstream, Headers(arguments.to_vec()));
-        let (path, mut hops) = (arguments.items(BOUND_FROM), i128::from(own.hops_max));
+        let own = &upstream.downstream;
+        let mut arguments = Headers(arguments.to_vec());
+        let path = arguments.items(BOUND_FROM);
+        let mut hops = i128::from(own.hops_max);
         if let Some(last) = path.first() {
             let there = peer
                 .cluster

@@ -39,7 +39,8 @@ pub(crate) async fn local_exchanges(
     };
     let mut uri = peer.uri.clone();
     uri.protocol = Protocol::Local;
-    let (mut end, mut found) = (End::open(&uri, &opener).await.ok()?, Vec::new());
+    let mut end = End::open(&uri, &opener).await.ok()?;
+    let mut found = Vec::new();
     for suffix in SUFFIXES {
         let check = declare_internal(upstream, internal_name(queue, suffix), true);
         found.push(end.try_call(check, NOT_FOUND).await.ok()?.is_some());

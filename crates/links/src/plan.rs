@@ -242,7 +242,8 @@ impl Planner<'_> {
             ..self.plan(spec, state, route)
         };
         if origin.is_static && state.is_none() {
-            (plan.work, plan.is_paused) = (Ok(Work::Register), false);
+            plan.work = Ok(Work::Register);
+            plan.is_paused = false;
         }
         plans.insert(self.named(kind, name), (plan, Bindings::default()));
     }
@@ -258,10 +259,8 @@ impl Planner<'_> {
     }
 
     fn add_federation(&self, plans: &mut Plans) {
-        let (policies, outline) = (
-            self.shard.inspect(Shard::view_policies),
-            self.shard.outline(),
-        );
+        let policies = self.shard.inspect(Shard::view_policies);
+        let outline = self.shard.outline();
         for exchange in &outline.exchanges {
             // RabbitMQ does not federate internal exchanges either.
             let selected = if exchange.internal {

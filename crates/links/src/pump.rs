@@ -288,19 +288,23 @@ impl Pump {
             Err(fault) => failed(fault),
         };
         let mut status = cx.link.status.lock();
-        (status.pending, status.rate, status.source_length) = (0, 0, None);
+        status.pending = 0;
+        status.rate = 0;
+        status.source_length = None;
         ending
     }
 
     /// An error is the source's.
     async fn pump(&mut self) -> Result<Ending, Fault> {
         let cx = Arc::clone(&self.cx);
-        let (mut bindings, mut interrupted) = (cx.bindings.clone(), Box::pin(cx.interrupted()));
+        let mut bindings = cx.bindings.clone();
+        let mut interrupted = Box::pin(cx.interrupted());
         bindings.mark_changed();
         if cx.spec.consumer.on_demand_of.is_some() {
             cx.link.enter(State::Running);
         }
-        let (mut deliveries, mut answers) = (Vec::new(), Vec::new());
+        let mut deliveries = Vec::new();
+        let mut answers = Vec::new();
         loop {
             if self.wanted == Some(0) && self.window.len() == 0 {
                 return Ok(Ending::Finished);
@@ -343,7 +347,8 @@ impl Pump {
                 () = until(Some(wake_at)) => {}
             }
             if self.sample().await? {
-                (deliveries, answers) = (Vec::new(), Vec::new());
+                deliveries = Vec::new();
+                answers = Vec::new();
             }
         }
     }
@@ -370,7 +375,8 @@ impl Pump {
             return Ok(());
         }
         self.is_consuming = is_wanted;
-        let (consumer_tag, nowait) = (consumer.tag.clone(), false);
+        let consumer_tag = consumer.tag.clone();
+        let nowait = false;
         if !is_wanted {
             return self
                 .source
@@ -531,7 +537,8 @@ impl Pump {
     }
 
     fn after_answers(&mut self, has_connected: bool) -> Option<Ending> {
-        let (link, spec) = (&self.cx.link, &self.cx.spec);
+        let link = &self.cx.link;
+        let spec = &self.cx.spec;
         // With messages to send, the first confirm shows that it works.
         if has_connected && self.window.len() == 0 {
             link.enter(State::Running);
@@ -575,7 +582,8 @@ impl Pump {
     fn replace_destination(&mut self, fault: &Fault) -> Option<Ending> {
         let why = self.cx.describe(Side::Destination, fault);
         let connecting = open_destination(Arc::clone(&self.cx), self.backoff.pause());
-        (self.destination, self.retry_at) = (Destination::Connecting(Box::pin(connecting)), None);
+        self.destination = Destination::Connecting(Box::pin(connecting));
+        self.retry_at = None;
         self.window.restart();
         // The new leader's shovel waits for this one, and the supervisor's next poll can be late.
         let is_replaced = handover::check_leadership(&self.cx).is_err();
@@ -607,7 +615,8 @@ impl Pump {
     fn report(&self, send_at: Option<Instant>) -> Instant {
         let pending = self.window.len() as u64;
         let mut status = self.cx.link.status.lock();
-        (status.pending, status.remaining) = (pending, self.wanted.map(|wanted| wanted + pending));
+        status.pending = pending;
+        status.remaining = self.wanted.map(|wanted| wanted + pending);
         if pending == 0 {
             status.blocked = None;
         }

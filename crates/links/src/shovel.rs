@@ -71,7 +71,8 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
                 .unwrap_or(Protocol::Amqp091),
         )
     };
-    let (from, to) = (protocol("src-protocol")?, protocol("dest-protocol")?);
+    let from = protocol("src-protocol")?;
+    let to = protocol("dest-protocol")?;
     let source_uris = keys.uris("src-uri", from, "/")?;
     let destination_uris = keys.uris("dest-uri", to, "/")?;
     let source = read_source(&mut keys, from, origin)?;

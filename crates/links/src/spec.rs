@@ -189,7 +189,8 @@ impl Spec {
 impl Upstream {
     /// The name is RabbitMQ's, so that a link takes over what RabbitMQ's link has left.
     fn queue(&self, vhost: &Name) -> Queue {
-        let (source, own) = (&self.exchange.name, &self.downstream);
+        let source = &self.exchange.name;
+        let own = &self.downstream;
         let mut name = [
             b"federation: ",
             source.as_bytes(),

@@ -238,7 +238,9 @@ impl Link {
         if status.state == state {
             return;
         }
-        (status.state, status.since_ms, status.blocked) = (state, clock::system_ms(), None);
+        status.state = state;
+        status.since_ms = clock::system_ms();
+        status.blocked = None;
         self.history.lock().record(state, None);
         drop(status);
         if state == State::Running {

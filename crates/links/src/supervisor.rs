@@ -233,7 +233,8 @@ impl Links {
         if planned.is_stopped {
             return;
         }
-        let (node, catalog) = (&self.node, self.node.catalog.read());
+        let node = &self.node;
+        let catalog = self.node.catalog.read();
         // First, so that a deleted shovel takes its auto-delete source with it.
         planned
             .sources
@@ -358,7 +359,8 @@ impl Links {
         }
         link.route.lock().clone_from(&plan.route);
         *link.endpoints.lock() = Arc::new(Endpoints::of(&self.node, &plan));
-        let (order, bindings) = (watch::Sender::new(Order::Run), watch::Sender::new(bindings));
+        let order = watch::Sender::new(Order::Run);
+        let bindings = watch::Sender::new(bindings);
         let inputs = (order.subscribe(), bindings.subscribe());
         let opener = Opener {
             node: Arc::clone(&self.node),
@@ -368,7 +370,8 @@ impl Links {
         if previous.is_none() {
             show(&link, &plan);
         }
-        let (own, own_plan) = (Arc::clone(&link), plan.clone());
+        let own = Arc::clone(&link);
+        let own_plan = plan.clone();
         let task = tokio::spawn(async move {
             if let Some(previous) = previous {
                 let _ = previous.task.await;
@@ -405,8 +408,8 @@ fn show(link: &Link, plan: &Plan) {
         };
         let mut status = link.status.lock();
         status.is_limited_to_one_hop = spec.source.is_limited_to_one_hop();
-        (status.source_uri, status.destination_uri) =
-            (first(&spec.source_uris), first(&spec.destination_uris));
+        status.source_uri = first(&spec.source_uris);
+        status.destination_uri = first(&spec.destination_uris);
     }
     match (&plan.work, &plan.suspension) {
         _ if plan.is_paused => link.enter(State::Paused),
@@ -438,7 +441,8 @@ impl Inputs {
 
     /// The dynamic shovels that have changed since `old`, or `None` if something else has too.
     fn changed_shovels(&self, old: &Self) -> Option<BTreeSet<Name>> {
-        let (catalog, vhost) = (&self.catalog, self.shard.0.name.as_bytes());
+        let catalog = &self.catalog;
+        let vhost = self.shard.0.name.as_bytes();
         let is_same = Arc::ptr_eq(&self.users, &old.users)
             && self.topic_rules.as_ref().map(Arc::as_ptr)
                 == old.topic_rules.as_ref().map(Arc::as_ptr)

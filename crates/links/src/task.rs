@@ -217,7 +217,8 @@ pub(crate) async fn run(
 
 /// Returns whether the link has reached the end of its lifetime.
 async fn work(cx: &Arc<Context>) -> bool {
-    let (link, delay) = (&cx.link, cx.spec.options.reconnect_delay);
+    let link = &cx.link;
+    let delay = cx.spec.options.reconnect_delay;
     let clock = &cx.opener.node.clock;
     log_warnings(link, &cx.spec);
     let mut backoff = Backoff::new(delay);
@@ -297,7 +298,8 @@ async fn delete_definition(cx: &Arc<Context>, plan: &Plan) {
         "shovel finished",
         Some(("forwarded", &forwarded)),
     );
-    let (own, definition) = (Arc::clone(cx), plan.definition.clone());
+    let own = Arc::clone(cx);
+    let definition = plan.definition.clone();
     let delete = move |[vhost, name]: [&str; 2]| {
         let node = &own.opener.node;
         // A shovel that is deleted must not have its last acknowledgements undone by a crash.

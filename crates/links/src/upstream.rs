@@ -169,7 +169,8 @@ impl Upstream {
         spec.consumer.name = consumer_name(site, &queue.name.to_string());
         spec.consumer.on_demand_of = Some(queue.name.clone());
         spec.destination.unroutable = Unroutable::Kept;
-        (spec.rewrite.exchange, spec.rewrite.key) = (Some(Name::empty()), Some(queue.name.clone()));
+        spec.rewrite.exchange = Some(Name::empty());
+        spec.rewrite.key = Some(queue.name.clone());
         Ok(spec)
     }
 

@@ -137,7 +137,9 @@ impl Window {
 
     /// The next messages to publish, which count as sent, and their identifiers.
     pub(crate) fn take(&mut self, count_max: usize) -> (Vec<&Publish>, Vec<u64>) {
-        let (mut batch, mut ids, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut ids = Vec::new();
+        let mut bytes = 0;
         if !self.can_send() {
             return (batch, ids);
         }
@@ -281,7 +283,8 @@ impl Window {
     /// As [`Window::retry`], on a new channel.
     pub(crate) fn restart(&mut self) {
         self.sent.clear();
-        (self.first_sequence, self.in_flight) = (1, 0);
+        self.first_sequence = 1;
+        self.in_flight = 0;
         for entry in &mut self.entries {
             entry.returned = None;
         }
@@ -351,8 +354,11 @@ mod tests {
     fn no_tag_is_acknowledged_before_its_message_is_stored() {
         for seed in 0..300 {
             let mut random = fastrand::Rng::with_seed(seed);
-            let (mut window, mut stored, mut delivered) = (Window::new(8), Vec::new(), 0);
-            let (mut sequence, mut answers) = (0, VecDeque::new());
+            let mut window = Window::new(8);
+            let mut stored = Vec::new();
+            let mut delivered = 0;
+            let mut sequence = 0;
+            let mut answers = VecDeque::new();
             let mut sent = std::collections::BTreeSet::new();
             while window.ack_tag(false) < 50 {
                 while delivered < 50 && window.len() < 8 {
@@ -378,7 +384,8 @@ mod tests {
                 }
                 if random.u8(..30) == 0 {
                     window.restart();
-                    (sequence, answers) = (0, VecDeque::new());
+                    sequence = 0;
+                    answers = VecDeque::new();
                 } else if window.refusal.is_some() && window.in_flight() == 0 {
                     window.retry();
                 }

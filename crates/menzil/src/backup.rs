@@ -297,7 +297,8 @@ fn choices(backup: &OsDisk, span: &Span) -> String {
     let _ = menzil_journal::dump_unlocked(backup, &mut |dumped| drop(names.follow(dumped)));
     let mut lines = "\n  the end of the backup".to_owned();
     if let Some(seconds) = &span.seconds {
-        let (first, last) = (time(*seconds.start()), time(*seconds.end()));
+        let first = time(*seconds.start());
+        let last = time(*seconds.end());
         let _ = write!(lines, "\n  --to-time {first} to {last}");
     }
     let option = if names.is_member {
@@ -306,7 +307,8 @@ fn choices(backup: &OsDisk, span: &Span) -> String {
         "--to-position"
     };
     for (shard, indexes) in &span.indexes {
-        let (first, last) = (indexes.start(), indexes.end());
+        let first = indexes.start();
+        let last = indexes.end();
         let _ = write!(
             lines,
             "\n  {option} {shard}:{first} to {shard}:{last} ({})",

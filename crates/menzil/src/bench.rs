@@ -53,7 +53,8 @@ fn server_flags(subcommand: &str, options: &Options) -> Result<Vec<String>, Fail
         "mqtt" if options.has("--tls") => "mqtt/ssl",
         other => other,
     };
-    let (url, vhost) = (options.value("--url"), options.value("--vhost"));
+    let url = options.value("--url");
+    let vhost = options.value("--vhost");
     let target = AmqpTarget::new(url, vhost, options.value("--ca-file"));
     let endpoint = target
         .named_endpoint(protocol, Probe::open)

@@ -46,7 +46,8 @@ pub(crate) fn run(command: &JournalCommand) -> Result<(), Failure> {
 }
 
 fn dump(dir: &Path) -> Result<(), Failure> {
-    let (disk, mut names) = (disk(dir)?, Names::default());
+    let disk = disk(dir)?;
+    let mut names = Names::default();
     // The dump reports what makes this fail.
     let logs = Logs::read(&disk).unwrap_or_default();
     menzil_journal::dump(&disk, &mut |dumped| print(&line(dumped, &mut names, &logs)))
@@ -85,8 +86,10 @@ fn verify(dir: &Path, disk: &OsDisk) -> Result<(Report, Needed), Failure> {
 fn repair(dir: &Path, disk: &OsDisk) -> Result<(), Failure> {
     // Afterwards nothing of what is lost can be read any more. A directory that cannot be verified
     // may still be repaired.
-    let (mut lost, mut refusals) = (Lost::new(), Vec::new());
-    let (verified, is_member) = (verify(dir, disk), menzil_server::refounding::is_member(dir));
+    let mut lost = Lost::new();
+    let mut refusals = Vec::new();
+    let verified = verify(dir, disk);
+    let is_member = menzil_server::refounding::is_member(dir);
     if is_member && let Err(failure) = verified {
         return Err(failure);
     }

@@ -29,7 +29,8 @@ pub(crate) fn man() -> Result<(), Failure> {
 
 /// One page with all commands, in which a search finds any verb.
 fn page() -> io::Result<Vec<u8>> {
-    let (man, mut page) = (Man::new(definition()), Vec::new());
+    let man = Man::new(definition());
+    let mut page = Vec::new();
     man.render_title(&mut page)?;
     man.render_name_section(&mut page)?;
     man.render_synopsis_section(&mut page)?;

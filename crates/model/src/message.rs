@@ -182,7 +182,8 @@ impl Message {
     ) -> Self {
         let body_bytes: usize = parts.iter().map(Bytes::len).sum();
         let inline = body_bytes <= inline_bytes_max;
-        let (exchange, routing_key) = (exchange.as_bytes(), routing_key.as_bytes());
+        let exchange = exchange.as_bytes();
+        let routing_key = routing_key.as_bytes();
         let (properties, lengths) = checked_lengths(exchange, routing_key, properties);
         let mut data = Vec::with_capacity(
             exchange.len()
@@ -425,7 +426,8 @@ mod tests {
     #[test]
     fn a_small_body_is_inline_and_a_large_one_is_chunked() {
         let parts = || vec![Bytes::from_static(b"one"), Bytes::from_static(b"two")];
-        let (x, k) = (Name::from("x"), Name::from("key"));
+        let x = Name::from("x");
+        let k = Name::from("key");
         let small = Message::new(&x, &k, b"\0\0", parts(), 6);
         assert_eq!(small.exchange(), b"x");
         assert_eq!(small.routing_key(), b"key");

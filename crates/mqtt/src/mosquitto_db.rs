@@ -224,7 +224,8 @@ impl<'a> Builder<'a> {
         chunk::require(is_settings != self.has_settings, "is out of order")?;
         match chunk {
             Chunk::Settings { is_final } => {
-                (self.has_settings, self.all.is_final) = (true, is_final);
+                self.has_settings = true;
+                self.all.is_final = is_final;
             }
             Chunk::Message(id, message) => {
                 let before = self.positions.insert(id, (self.all.messages.len(), false));

@@ -181,7 +181,8 @@ impl MqttRelay {
 
     /// Returns whether the client gets the packet.
     fn on_leader_packet(&mut self, packet: &RawPacket<'_>) -> bool {
-        let (input, packet_id) = (&mut self.input, packet.packet_id());
+        let input = &mut self.input;
+        let packet_id = packet.packet_id();
         let Some(kind) = PacketType::of(packet.first) else {
             return true;
         };

@@ -144,7 +144,8 @@ async fn collect_here(node: &Arc<Node>) -> bool {
 
 /// The outboxes that have records and could commit them, and whether all could.
 async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
-    let (mut outboxes, mut is_complete) = (Vec::new(), true);
+    let mut outboxes = Vec::new();
+    let mut is_complete = true;
     for shard in node.shards.all().collect::<Vec<_>>() {
         let records = shard.inspect(Shard::audit_records);
         if records.is_empty() {

@@ -193,7 +193,8 @@ impl Client {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
-        let (channel, count) = (self.key, requests.len());
+        let channel = self.key;
+        let count = requests.len();
         self.if_all_permitted(requests, |requests, batch, touched| {
             for request in requests {
                 batch.execute(Command::Request { channel, request }, touched);
@@ -269,7 +270,8 @@ impl Client {
 
     /// Settles all messages of [`Client::get`].
     pub fn settle(&mut self, how: Settle) {
-        let (multiple, tags) = (true, std::mem::take(&mut self.unsettled));
+        let multiple = true;
+        let tags = std::mem::take(&mut self.unsettled);
         for &delivery_tag in tags.chunks(SETTLED_AT_ONCE).filter_map(<[_]>::last) {
             self.request(match how {
                 Settle::Acknowledge => Request::Ack {

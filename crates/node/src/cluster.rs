@@ -176,10 +176,8 @@ impl Cluster {
         patience: Duration,
         find: impl Fn() -> Result<T, Unavailable>,
     ) -> Result<T, Unavailable> {
-        let (mut view, deadline) = (
-            self.view.subscribe(),
-            tokio::time::Instant::now() + patience,
-        );
+        let mut view = self.view.subscribe();
+        let deadline = tokio::time::Instant::now() + patience;
         loop {
             let found = find();
             let waits = found
@@ -226,7 +224,8 @@ impl Cluster {
         let question = Arc::new(serde_json::to_value(question).unwrap_or_default());
         let mut calls = JoinSet::new();
         for &id in nodes.iter().filter(|id| **id != self.me()) {
-            let (peers, question) = (Arc::clone(&self.peers), Arc::clone(&question));
+            let peers = Arc::clone(&self.peers);
+            let question = Arc::clone(&question);
             let mut view = self.view.subscribe();
             calls.spawn(async move {
                 let lost = async { view.wait_for(|view| !view.alive.contains(&id)).await.is_ok() };

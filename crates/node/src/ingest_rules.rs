@@ -84,7 +84,8 @@ impl Checker<'_> {
                 .write_key(topic.as_bytes(), &mut key);
             return owner.check_binds(vhost, self.settings.mqtt_exchange.as_bytes(), &key);
         }
-        let (exchange, key) = (exchange_of(rule).unwrap_or_default(), rule.binding_key());
+        let exchange = exchange_of(rule).unwrap_or_default();
+        let key = rule.binding_key();
         owner.check_binds(vhost, exchange.as_bytes(), key.as_bytes())?;
         // The keys of the default exchange are the names of queues.
         if !exchange.is_empty() || owner.is_administrator() || owner.reads_everything(vhost) {
@@ -105,7 +106,8 @@ impl Checker<'_> {
     }
 
     fn suspended_in(&self, catalog: &Catalog, vhost: &Name) -> Vec<(Name, Denial)> {
-        let (configured, mut owners) = (configured(self.settings, vhost), BTreeMap::new());
+        let configured = configured(self.settings, vhost);
+        let mut owners = BTreeMap::new();
         let suspended = catalog
             .creators(vhost, INGEST_RULE)
             .filter_map(|(name, creator)| {

@@ -44,7 +44,8 @@ pub fn capture_name(exchange: &Name) -> Name {
 
 /// A capture gets messages with any key, as a binding with `#` does.
 pub fn check_capture(owner: &Owner, vhost: &Name, exchange: &Name) -> Result<(), Denial> {
-    let (vhost, name) = (vhost.as_bytes(), capture_name(exchange));
+    let vhost = vhost.as_bytes();
+    let name = capture_name(exchange);
     owner.check_defines(vhost)?;
     for right in [Right::Configure, Right::Write, Right::Read] {
         owner.check(vhost, Subject::Queue(name.as_bytes(), right))?;

@@ -92,7 +92,8 @@ impl Cursor {
 
     /// The channels that hold these unacknowledged entries. `sequences` must be ascending.
     pub fn holders(&self, sequences: &[Sequence]) -> Vec<Holder> {
-        let (mut holders, mut from) = (Vec::new(), 0);
+        let mut holders = Vec::new();
+        let mut from = 0;
         while holders.len() < sequences.len()
             && let Some((some, next)) = self
                 .shard
@@ -272,7 +273,9 @@ fn read_checked(
     entries: Vec<PeekedEntry>,
     body_bytes: u64,
 ) -> (Vec<Peeked>, bool) {
-    let (mut whole, mut found, mut is_final) = (Vec::new(), Map::default(), true);
+    let mut whole = Vec::new();
+    let mut found = Map::default();
+    let mut is_final = true;
     for entry in entries.iter().filter(|entry| entry.content().is_none()) {
         let Some(wanted) = entry.stored() else {
             continue;
@@ -311,7 +314,8 @@ fn read_start(
     let facts = facts.ok()?;
     let record = |fact| facts.read(fact).ok();
     let head = read_without_chunks(&record(origin)?, wanted.origin.part).ok()?;
-    let (mut chunks, mut bytes) = (Vec::new(), 0);
+    let mut chunks = Vec::new();
+    let mut bytes = 0;
     for fact in wanted.chunks.facts() {
         if bytes >= body_bytes {
             break;
@@ -320,7 +324,8 @@ fn read_start(
         bytes += chunk.len() as u64;
         chunks.push(chunk);
     }
-    let (exchange, key) = (Name::cut(head.exchange()), Name::cut(head.routing_key()));
+    let exchange = Name::cut(head.exchange());
+    let key = Name::cut(head.routing_key());
     let start = Message::new(&exchange, &key, head.properties(), chunks, 0);
     Some(Arc::new(start.with_notes(head.notes())))
 }
@@ -336,7 +341,8 @@ pub fn heads_with_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
         *routes.entry(route).or_default() += 1;
     }
     let routes: Vec<_> = routes.into_iter().collect();
-    let (mut sources, mut scratch) = (Map::<QueueId, u64>::default(), Targets::new());
+    let mut sources = Map::<QueueId, u64>::default();
+    let mut scratch = Targets::new();
     for some in routes.chunks(ROUTES_AT_ONCE) {
         shard.inspect(|shard| {
             for ((exchange, key), count) in some {

@@ -53,7 +53,8 @@ pub(crate) fn renew(node: &Node) {
     }
     let nobody = Name::empty();
     let turn = CatalogLock::take(node, &nobody);
-    let (mut draft, now_ms) = (turn.draft(), node.clock.now_ms());
+    let mut draft = turn.draft();
+    let now_ms = node.clock.now_ms();
     if differs(now_ms) {
         draft.catalog.clock.set([], now_ms);
     } else {

@@ -87,15 +87,15 @@ impl Users {
             .map_err(|error| format!("cannot generate random bytes: {error}"))?;
         let table = Arc::new(Mutex::new(Arc::new(UserTable::load(settings)?)));
         let catalog = Arc::<Store>::default();
-        let (current, store) = (Arc::clone(&table), Arc::clone(&catalog));
+        let current = Arc::clone(&table);
+        let store = Arc::clone(&catalog);
         let work = move |scoped: &[u8], password: &Secret, memory: &mut Memory| {
             let mut parts = scoped.splitn(2, |byte| *byte == AFTER_SCOPE);
-            let (scope, user) = (
-                parts.next().unwrap_or_default(),
-                parts.next().unwrap_or_default(),
-            );
+            let scope = parts.next().unwrap_or_default();
+            let user = parts.next().unwrap_or_default();
             let table = Arc::clone(&current.lock());
-            let (table, catalog) = (&*table, &*store.read());
+            let table = &*table;
+            let catalog = &*store.read();
             Directory { table, catalog }.matches((user, scope), password, memory)
         };
         Ok(Self {
@@ -259,7 +259,8 @@ impl Users {
     /// The cache key of a login. It needs this process's secret key, so the timing of a cache
     /// lookup reveals nothing about the password.
     fn proof(&self, (user, scope): (&[u8], &[u8]), password: &Secret) -> Proof {
-        let (table, catalog) = (&*self.table(), &*self.catalog.read());
+        let table = &*self.table();
+        let catalog = &*self.catalog.read();
         let account = Directory { table, catalog }.account(user);
         let [hash, keys] = account.map(Account::marks).unwrap_or_default();
         let Ok(mut mac) = Blake2bMac512::new_from_slice(&self.cache_key) else {

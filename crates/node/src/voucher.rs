@@ -157,7 +157,8 @@ impl<'a> Verifier<'a> {
             has_user_limits,
         ] = read_numbers(reader)?.map(|flag| flag != 0);
         let expiry_ms = reader.varint().ok()?;
-        let (unverified, scope) = (read_name(reader)?, read_name(reader)?);
+        let unverified = read_name(reader)?;
+        let scope = read_name(reader)?;
         let tags = read_list(reader, |reader| {
             String::from_utf8(reader.long_string().ok()?.to_vec()).ok()
         })?;

@@ -60,10 +60,8 @@ impl Bucket {
     }
 
     pub(crate) fn put(&self, key: &str, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
-        let (found, key) = (
-            self.provider.find(Timestamp::now(), timeout)?,
-            self.full(key),
-        );
+        let found = self.provider.find(Timestamp::now(), timeout)?;
+        let key = self.full(key);
         let url = self
             .signer
             .put_object(Some(&found.credentials), &key)
@@ -88,10 +86,8 @@ impl Bucket {
         into: &mut Vec<u8>,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let (found, key) = (
-            self.provider.find(Timestamp::now(), timeout)?,
-            self.full(key),
-        );
+        let found = self.provider.find(Timestamp::now(), timeout)?;
+        let key = self.full(key);
         let url = self
             .signer
             .get_object(Some(&found.credentials), &key)
@@ -112,10 +108,8 @@ impl Bucket {
     }
 
     pub(crate) fn delete(&self, key: &str, timeout: Duration) -> Result<(), Error> {
-        let (found, key) = (
-            self.provider.find(Timestamp::now(), timeout)?,
-            self.full(key),
-        );
+        let found = self.provider.find(Timestamp::now(), timeout)?;
+        let key = self.full(key);
         let url = self
             .signer
             .delete_object(Some(&found.credentials), &key)
@@ -153,7 +147,8 @@ impl Bucket {
     }
 
     pub(crate) fn directories(&self, timeout: Duration) -> Result<Vec<String>, Error> {
-        let (mut names, mut token) = (Vec::new(), None);
+        let mut names = Vec::new();
+        let mut token = None;
         loop {
             let page = self.page("", Some(("delimiter", "/")), token.as_deref(), timeout)?;
             names.extend(page.directories);
@@ -171,10 +166,8 @@ impl Bucket {
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Page, Error> {
-        let (found, prefix) = (
-            self.provider.find(Timestamp::now(), timeout)?,
-            self.full(prefix),
-        );
+        let found = self.provider.find(Timestamp::now(), timeout)?;
+        let prefix = self.full(prefix);
         // ListObjectsV2 is a GET of the bucket; the library's own action needs an XML parser.
         let mut action = self.signer.get_object(Some(&found.credentials), "");
         let query = [("list-type", "2"), ("prefix", prefix.as_str())]
@@ -238,7 +231,9 @@ impl Bucket {
 
     /// The error for an answer that is not the expected one.
     fn refusal(&self, answer: &Answer<'_>, found: &Found, permission: &str) -> Error {
-        let (bucket, source, code) = (self.signer.name(), &found.source, answer.code());
+        let bucket = self.signer.name();
+        let source = &found.source;
+        let code = answer.code();
         let region = answer
             .region()
             .filter(|region| region != self.signer.region());

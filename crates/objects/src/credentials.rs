@@ -182,10 +182,8 @@ impl WebIdentity {
 /// Reads an answer of STS. The credentials are renewed after half of their lifetime.
 fn session(document: &str) -> Option<Session> {
     let field = |name| Some(xml::text(document, name)?.trim().to_owned());
-    let (now, expires_at) = (
-        Timestamp::now(),
-        field("Expiration")?.parse::<Timestamp>().ok()?,
-    );
+    let now = Timestamp::now();
+    let expires_at = field("Expiration")?.parse::<Timestamp>().ok()?;
     Some(Session {
         credentials: Credentials::new_with_token(
             field("AccessKeyId")?,
@@ -202,7 +200,8 @@ fn keys<'a>(
     source: &str,
     get: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<Option<Credentials>, Error> {
-    let (key, secret) = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY");
+    let key = "AWS_ACCESS_KEY_ID";
+    let secret = "AWS_SECRET_ACCESS_KEY";
     let (present, absent) = match (get(key), get(secret), get("AWS_SESSION_TOKEN")) {
         (None, None, _) => return Ok(None),
         (Some(key), Some(secret), None) => return Ok(Some(Credentials::new(key, secret))),

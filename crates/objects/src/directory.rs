@@ -131,7 +131,8 @@ impl Directory {
         let result = fs::read_dir(self.root.join(prefix)).and_then(|entries| {
             for entry in entries {
                 let entry = entry?;
-                let (name, kind) = (entry.file_name(), entry.file_type()?);
+                let name = entry.file_name();
+                let kind = entry.file_type()?;
                 let is_directory = kind.is_dir() || (kind.is_symlink() && entry.path().is_dir());
                 if let Some(name) = name.to_str().filter(|name| is_key(name)) {
                     keys.push(format!(

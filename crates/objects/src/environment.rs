@@ -149,7 +149,8 @@ fn decode(bytes: &[u8]) -> String {
 
 /// The settings under `[NAME]` or `[profile NAME]`.
 fn section(text: &str, name: &str) -> Profile {
-    let (mut profile, mut is_selected) = (Profile::new(), false);
+    let mut profile = Profile::new();
+    let mut is_selected = false;
     // The indentation of a setting such as `s3 =`, below which deeper lines are its own settings.
     let mut parent = None;
     for line in text.trim_start_matches('\u{feff}').split(['\n', '\r']) {
@@ -158,7 +159,8 @@ fn section(text: &str, name: &str) -> Profile {
         if let Some((header, _)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
             let header = header.trim();
             let header = header.strip_prefix("profile ").unwrap_or(header);
-            (is_selected, parent) = (unquoted(header) == name, None);
+            is_selected = unquoted(header) == name;
+            parent = None;
         } else if let Some((key, value)) = line.split_once('=')
             && is_selected
             && parent.is_none_or(|parent| indentation <= parent)

@@ -138,15 +138,14 @@ impl Client {
 
     /// Reads an answer. One that is too large has no text.
     pub(crate) fn read(&self, response: Response<Body>) -> Result<Answer<'_>, Error> {
-        let ((head, body), mut bytes) = (response.into_parts(), Vec::new());
+        let (head, body) = response.into_parts();
+        let mut bytes = Vec::new();
         match self.read_body(body, DOCUMENT_BYTES_MAX, &mut bytes) {
             Err(error) if error.kind == ErrorKind::TooLarge => bytes.clear(),
             result => result?,
         }
-        let (origin, text) = (
-            self.origin.as_str(),
-            String::from_utf8_lossy(&bytes).into_owned(),
-        );
+        let origin = self.origin.as_str();
+        let text = String::from_utf8_lossy(&bytes).into_owned();
         Ok(Answer { origin, head, text })
     }
 
@@ -220,7 +219,8 @@ impl Answer<'_> {
 
     /// The error for this answer. `advice` applies unless the failure is temporary.
     pub(crate) fn error(&self, advice: &str) -> Error {
-        let (status, code) = (self.status(), self.code());
+        let status = self.status();
+        let code = self.code();
         let (kind, advice) = match (status, code.as_str()) {
             (507, _) => (ErrorKind::Refused, advice),
             (408 | 429 | 500.., _)

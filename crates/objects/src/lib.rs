@@ -191,7 +191,8 @@ impl Store {
         key: &str,
         mut attempt: impl FnMut() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (mut retries, mut backoff) = (self.retries, BACKOFF_MIN);
+        let mut retries = self.retries;
+        let mut backoff = BACKOFF_MIN;
         loop {
             match attempt() {
                 Ok(value) => return Ok(value),
@@ -202,7 +203,8 @@ impl Store {
                 }
             }
             std::thread::sleep(backoff);
-            (retries, backoff) = (retries - 1, BACKOFF_MAX.min(backoff * 2));
+            retries = retries - 1;
+            backoff = BACKOFF_MAX.min(backoff * 2);
         }
     }
 }

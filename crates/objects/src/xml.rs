@@ -3,7 +3,8 @@
 
 /// The contents of each element with that name, still escaped.
 pub(crate) fn elements<'a>(document: &'a str, name: &str) -> Vec<&'a str> {
-    let (open, close) = (format!("<{name}>"), format!("</{name}>"));
+    let open = format!("<{name}>");
+    let close = format!("</{name}>");
     let parts = document.split(&open).skip(1);
     parts
         .filter_map(|part| Some(part.split_once(&close)?.0))

@@ -79,7 +79,8 @@ impl Forming {
     /// Tells the other peers that this node is empty. The certificate is a temporary one.
     fn listen(&self, name: &str, address: &str) -> Result<Worker, String> {
         let acceptor = tls::acceptor_for_joiners(&Credentials::found(name, address)?)?;
-        let (listener, secret) = (socket::listen(address)?, self.secret.clone());
+        let listener = socket::listen(address)?;
+        let secret = self.secret.clone();
         let handle = move |socket, slot| {
             within(
                 HANDSHAKE_TIMEOUT,
@@ -100,7 +101,8 @@ impl Forming {
             asking
                 .spawn(async move { (within(HANDSHAKE_TIMEOUT, ask(&peer, &secret)).await, peer) });
         }
-        let (mut empty, mut differing) = (0, None);
+        let mut empty = 0;
+        let mut differing = None;
         while let Some(Ok((answer, peer))) = asking.join_next().await {
             let is_founder = self.founder.as_ref() == Some(&peer);
             match answer {

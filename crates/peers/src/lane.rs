@@ -148,7 +148,8 @@ mod tests {
     fn frames_are_found_however_the_input_is_split() {
         let input = b"\xff\xff\xff\xff\0\0\0\x02ab\0\0\0\0\xff\xff\xff\xff\0\0\0\x01c";
         for size in 1..=input.len() {
-            let (mut plain, mut frames) = (BytesMut::new(), Vec::new());
+            let mut plain = BytesMut::new();
+            let mut frames = Vec::new();
             for chunk in input.chunks(size) {
                 plain.extend_from_slice(chunk);
                 frames.extend(std::iter::from_fn(|| next_frame(&mut plain).unwrap()));

@@ -83,7 +83,9 @@ impl Outbox {
         let socket = Arc::clone(&connection.socket);
         self.queue.lock().idle = Some(connection);
         let _connected = Connected::new(self);
-        let (mut frames, mut buffer, mut byte) = (Vec::new(), Vec::new(), [0]);
+        let mut frames = Vec::new();
+        let mut buffer = Vec::new();
+        let mut byte = [0];
         let mut keepalive = interval(KEEPALIVE_EVERY);
         keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {

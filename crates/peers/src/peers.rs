@@ -74,10 +74,8 @@ impl Peers {
             ));
         }
         let listener = socket::listen(&credentials.peer.address)?;
-        let (port, lanes) = (
-            Worker::start("cluster-port")?,
-            Worker::start("cluster-lanes")?,
-        );
+        let port = Worker::start("cluster-port")?;
+        let lanes = Worker::start("cluster-lanes")?;
         let peers = Self {
             version: Mutex::new(version),
             acceptor: tls::acceptor(&credentials)?,
@@ -267,7 +265,8 @@ impl Peers {
             .and_then(|started| started.peers.upgrade())
         {
             for lane in [Lane::Control, Lane::Entries] {
-                let (peers, link) = (peers.clone(), link.clone());
+                let peers = peers.clone();
+                let link = link.clone();
                 self.lanes.spawn(async move {
                     link.until_removed(Box::pin(peers.keep_connected(&link, lane)))
                         .await;

@@ -118,7 +118,8 @@ impl Peers {
 /// After a power cut the previous process's connection is still open, but silent.
 async fn is_still_sending(link: &Link) -> bool {
     let reads = || link.reads.control.load(Ordering::Relaxed);
-    let (mut active, mut silent) = (0, 0);
+    let mut active = 0;
+    let mut silent = 0;
     while silent < SILENT_CHECKS && link.state.lock().is_receiving() {
         if active == ACTIVE_CHECKS {
             return true;

@@ -110,7 +110,8 @@ impl Peers {
     fn answer_bytes(&self, service: &'static str, answerer: Answerer) {
         let reporter = self.reporter.clone();
         let handler: Service = Arc::new(move |link, mut stream| {
-            let (answerer, reporter) = (answerer.clone(), reporter.clone());
+            let answerer = answerer.clone();
+            let reporter = reporter.clone();
             Box::pin(async move {
                 if let Err(error) = answer_call(&answerer, link.id, &mut stream).await {
                     let reason = format!("{service}: {error}");

@@ -24,7 +24,8 @@ impl service::Service for Service {
         let Some(mut state) = incoming.admit(Protocol::Amqp, outbound, None) else {
             return;
         };
-        let (mut input, since_ms) = (first.to_vec(), state.now_ms());
+        let mut input = first.to_vec();
+        let since_ms = state.now_ms();
         tokio::spawn(async move {
             let deadline_ms = since_ms.saturating_add(self.0.config.handshake_ms);
             state

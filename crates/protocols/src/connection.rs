@@ -483,7 +483,8 @@ impl<H: Handler> Task<H> {
                     if self.0.state().end.is_none() {
                         self.on_wake(closing.is_some());
                     }
-                    (yields, is_asked_to_move) = (true, link.has_move_request());
+                    yields = true;
+                    is_asked_to_move = link.has_move_request();
                 }
                 Event::Timer => on_timer(&mut self.0),
             }

@@ -42,7 +42,8 @@ impl Handover {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_short_string(self.vhost.as_bytes());
-        let (peer, local) = (self.peer.to_string(), self.entry.local.to_string());
+        let peer = self.peer.to_string();
+        let local = self.entry.local.to_string();
         put_texts([&self.listener, &peer, &local], &mut out);
         out.put_long_string(&self.input);
         out.put_u8(self.entry.tls.is_some().into());
@@ -55,8 +56,10 @@ impl Handover {
     /// `node` is the sender. Bytes after the known fields are ignored, for later versions.
     pub(crate) fn decode(node: u64, bytes: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(bytes);
-        let (vhost, listener) = (name(reader)?, text(reader)?);
-        let (peer, local) = (text(reader)?.parse().ok()?, text(reader)?.parse().ok()?);
+        let vhost = name(reader)?;
+        let listener = text(reader)?;
+        let peer = text(reader)?.parse().ok()?;
+        let local = text(reader)?.parse().ok()?;
         let input = reader.long_string().ok()?.to_vec();
         let tls = match reader.u8().ok()? {
             0 => None,

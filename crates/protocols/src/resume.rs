@@ -80,13 +80,15 @@ impl Succession {
         pending: Vec<(ClientId, Progress)>,
         lost_leader: Option<u64>,
     ) {
-        let (barrier, mut lost) = (StartBarrier::new(), Vec::new());
+        let barrier = StartBarrier::new();
+        let mut lost = Vec::new();
         for (client, progress) in pending {
             if Some(client.node) == lost_leader {
                 lost.push(client);
                 continue;
             }
-            let (succession, barrier) = (Arc::clone(self), barrier.clone());
+            let succession = Arc::clone(self);
+            let barrier = barrier.clone();
             tokio::spawn(async move {
                 if succession.resume(client, progress, barrier).await.is_none() {
                     succession

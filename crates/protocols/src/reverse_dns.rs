@@ -17,7 +17,8 @@ pub(crate) fn look_up(link: &Arc<ConnectionHandle>) {
     let Ok(place) = PENDING.try_acquire() else {
         return;
     };
-    let (address, link) = (link.peer.ip().to_canonical(), Arc::downgrade(link));
+    let address = link.peer.ip().to_canonical();
+    let link = Arc::downgrade(link);
     tokio::spawn(async move {
         let _permits = (place, RUNNING.acquire().await);
         if link.strong_count() == 0 {

@@ -46,11 +46,13 @@ impl Response {
         is_renewal: bool,
     ) -> Option<Result<Name, LoginRefused>> {
         let state = handler.state();
-        let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
+        let node = Arc::clone(&state.node);
+        let link = Arc::clone(&state.link);
         let user = self.user(&node, &link);
         let verdict = await_login(handler, is_renewal, pin!(self.check(&node, &link))).await?;
         if let Err(refused) = verdict {
-            let (user, why) = (Escaped(&user), refused.advice());
+            let user = Escaped(&user);
+            let why = refused.advice();
             let fields = link.fields(&[("user", &user), ("why", &why)]);
             node.logins.log_refusal(node.clock.uptime_ms(), &fields);
         }
@@ -69,11 +71,9 @@ impl Response {
         {
             return Ok(identity);
         }
-        let (user, from, protocol) = (
-            &self.user(node, link),
-            link.peer.ip(),
-            link.client_protocol(),
-        );
+        let user = &self.user(node, link);
+        let from = link.peer.ip();
+        let protocol = link.client_protocol();
         let password = match self.mechanism {
             Mechanism::Plain | Mechanism::AmqPlain => self.password,
             // This grants nothing beyond RabbitMQ's well-known default login.

@@ -90,7 +90,8 @@ impl Incoming<'_> {
 fn reached_limit_of(node: &Node, protocol: Protocol) -> Option<usize> {
     let mut limits = pairs(&node.settings.protocol_connections_max);
     let (_, limit) = limits.find(|(name, _)| Some(*name) == protocol.names().stats)?;
-    let (limit, all) = (limit.parse().ok()?, node.connections.lock());
+    let limit = limit.parse().ok()?;
+    let all = node.connections.lock();
     let own = all
         .values()
         .filter(|link| link.protocol == protocol && !node.is_own_tunnel(link));

@@ -27,7 +27,8 @@ pub(crate) struct Service {
 
 impl Service {
     pub(crate) fn new(listener: &Listener) -> Self {
-        let (settings, is_websocket) = (&listener.settings, listener.protocol == Protocol::StompWs);
+        let settings = &listener.settings;
+        let is_websocket = listener.protocol == Protocol::StompWs;
         let config = Config {
             topic_exchange: Name::cut(settings.stomp_exchange.as_bytes()),
             connects_implicitly: settings.stomp_implicit_connect && !is_websocket,

@@ -110,7 +110,8 @@ fn a_panic_on_one_connection_ends_only_that_connection() {
                 Ok(accepted) = sockets[0].accept() => (&services[0], accepted),
                 Ok(accepted) = sockets[1].accept() => (&services[1], accepted),
             };
-            let (node, stream) = (&node, Stream::Plain(socket));
+            let node = &node;
+            let stream = Stream::Plain(socket);
             let incoming = Incoming {
                 node,
                 stream,

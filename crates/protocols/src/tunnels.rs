@@ -29,7 +29,8 @@ pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
     let Some(cluster) = &node.cluster else {
         return;
     };
-    let (node, services) = (Arc::clone(node), Arc::new(services));
+    let node = Arc::clone(node);
+    let services = Arc::new(services);
     crate::resume::serve(&node, cluster, Arc::clone(&services));
     let shared = (Arc::clone(&node), Arc::clone(&services));
     cluster.trunks.serve(move |from, substream| {
@@ -43,7 +44,8 @@ pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
         }
     });
     cluster.peers.serve(handover::SERVICE, move |from, stream| {
-        let (node, services) = (Arc::clone(&node), Arc::clone(&services));
+        let node = Arc::clone(&node);
+        let services = Arc::clone(&services);
         async move {
             // The entry node reports a failure to its client.
             let _ = timeout(HANDOVER_TIMEOUT, accept(&node, &services, from, stream)).await;

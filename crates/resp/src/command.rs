@@ -174,7 +174,8 @@ impl<'a> Command<'a> {
             Some(b"3") => Some(Version::Resp3),
             Some(_) => return Err("NOPROTO unsupported protocol version".to_owned()),
         };
-        let (mut credentials, mut name) = (None, None);
+        let mut credentials = None;
+        let mut name = None;
         let mut options = arguments.get(1..).unwrap_or_default();
         while let [option, values @ ..] = options {
             options = match (lowercase(option).as_slice(), values) {

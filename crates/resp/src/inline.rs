@@ -4,7 +4,8 @@ use crate::request::Argument;
 
 /// `None` if a quote is not closed, or is not followed by a space.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<Argument<'static>>> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
+    let mut words = Vec::new();
+    let mut rest = line.trim_ascii_start();
     while !rest.is_empty() {
         let mut word = Vec::new();
         rest = read_word(rest, &mut word)?.trim_ascii_start();
@@ -21,7 +22,8 @@ fn read_word<'a>(mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
         (byte, rest) = match (quote, rest) {
             (None, [] | [b' ' | b'\t' | b'\r' | b'\n', ..]) => return Some(rest),
             (None, [opening @ (b'"' | b'\''), tail @ ..]) => {
-                (quote, rest) = (Some(*opening), tail);
+                quote = Some(*opening);
+                rest = tail;
                 continue;
             }
             (Some(_), []) => return None,

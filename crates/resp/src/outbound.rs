@@ -178,7 +178,8 @@ impl Outbound {
     pub fn discard_waiting(&mut self) {
         self.waiting.clear();
         self.after_array.clear();
-        (self.waiting_reply_bytes, self.elements_missing) = (0, 0);
+        self.waiting_reply_bytes = 0;
+        self.elements_missing = 0;
     }
 
     /// Encodes what is due; call it before [`Outbound::hand_over`].
@@ -258,7 +259,8 @@ impl Outbound {
 
     /// One `message` for the channel, and one `pmessage` for each matching pattern.
     fn write_message(&mut self, copy: &Copy<'_>, recipient: &Recipient) {
-        let (channel, start) = (channel_of_topic(copy.notes().topic), self.outbox.end());
+        let channel = channel_of_topic(copy.notes().topic);
+        let start = self.outbox.end();
         let mut shared = None;
         let mut write = |words: &[&[u8]]| {
             let parts: &Vec<Bytes> = shared.get_or_insert_with(|| payload_of(copy));

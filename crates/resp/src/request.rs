@@ -90,7 +90,8 @@ impl Framer {
                 if count > ARGUMENTS_MAX {
                     return Err(invalid);
                 }
-                (self.at, self.missing) = (header_bytes, Some(count));
+                self.at = header_bytes;
+                self.missing = Some(count);
                 continue;
             };
             if rest.first().is_some_and(|kind| *kind != b'$') {
@@ -106,7 +107,10 @@ impl Framer {
             }
             match input.get(end - 2..end) {
                 None => return Ok(None),
-                Some(b"\r\n") => (self.at, self.missing) = (end, Some(missing - 1)),
+                Some(b"\r\n") => {
+                    self.at = end;
+                    self.missing = Some(missing - 1);
+                }
                 Some(_) => return Err(invalid),
             }
         }
@@ -132,7 +136,8 @@ fn header(input: &[u8], invalid: FrameError) -> Result<Option<(usize, usize)>, F
 /// Splits an array that the framer has checked into its bulk strings.
 fn decode(frame: &[u8]) -> Option<Vec<Argument<'_>>> {
     let (count, header_bytes) = header(frame, INVALID_REQUEST).ok()??;
-    let (mut arguments, mut rest) = (Vec::with_capacity(count), frame.get(header_bytes..)?);
+    let mut arguments = Vec::with_capacity(count);
+    let mut rest = frame.get(header_bytes..)?;
     for _ in 0..count {
         let (length, start) = header(rest, INVALID_REQUEST).ok()??;
         arguments.push(Cow::Borrowed(rest.get(start..start + length)?));
@@ -168,7 +173,8 @@ mod tests {
 
     #[test]
     fn a_higher_limit_continues_a_request_that_was_too_large() {
-        let (input, mut framer) = (b"*2\r\n$1\r\na\r\n$3\r\nabc\r\n", Framer::default());
+        let input = b"*2\r\n$1\r\na\r\n$3\r\nabc\r\n";
+        let mut framer = Framer::default();
         assert_eq!(framer.read(input, 19), Err(FrameError::TooLarge));
         assert_eq!(framer.read(input, 20).unwrap().unwrap().bytes, 20);
     }

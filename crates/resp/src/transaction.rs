@@ -44,7 +44,9 @@ impl Transaction {
 
     /// Frees the commands and makes `EXEC` fail.
     pub fn abort(&mut self) {
-        (self.commands, self.argument_bytes, self.is_aborted) = (Vec::new(), 0, true);
+        self.commands = Vec::new();
+        self.argument_bytes = 0;
+        self.is_aborted = true;
     }
 
     /// The commands in order; `None` if the transaction is aborted.

@@ -98,7 +98,8 @@ impl Acceptor {
         peer: SocketAddr,
         slot: &Arc<http::Slot>,
     ) {
-        let (client, has_mqtt) = ((http::Peer::Tcp(peer), slot), self.messaging.is_some());
+        let client = (http::Peer::Tcp(peer), slot);
+        let has_mqtt = self.messaging.is_some();
         limit_unsent(&stream, HTTP_UNSENT_BYTES_MAX);
         if let Some(mut upgrade) = http.serve(&self.node, &mut stream, client, has_mqtt).await {
             limit_unsent(&stream, 0);

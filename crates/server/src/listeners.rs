@@ -92,7 +92,8 @@ impl Listeners {
             if sockets.is_empty() && node.cluster.is_none() {
                 continue;
             }
-            let (protocol, is_tls) = (one.protocol, one.is_tls);
+            let protocol = one.protocol;
+            let is_tls = one.is_tls;
             let router = if protocol == Protocol::Metrics {
                 Some(http::Service::new(http::metrics_router(admin)))
             } else {

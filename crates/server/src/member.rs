@@ -60,7 +60,8 @@ pub(crate) fn check_owner(data_dir: &Path) -> Result<(), String> {
 
 /// The credentials are written last: after a crash before that, the directory is as it was.
 fn store_founder(data_dir: &Path, credentials: &Credentials) -> Result<(), String> {
-    let (directory, marker) = (data_dir.join("cluster"), founding_marker(data_dir));
+    let directory = data_dir.join("cluster");
+    let marker = founding_marker(data_dir);
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -109,7 +110,8 @@ pub(crate) fn connect(
 
 /// A member's address never changes, and its name only before the cluster is founded.
 fn apply_settings(settings: &Settings, credentials: Credentials) -> Result<Credentials, String> {
-    let (data_dir, me) = (&settings.data_dir, credentials.peer());
+    let data_dir = &settings.data_dir;
+    let me = credentials.peer();
     let _locked = lock_directory(data_dir)?;
     if !settings.cluster.is_empty() && settings.cluster != me.address {
         return Err(format!(

@@ -54,7 +54,8 @@ impl Recovery {
 
     /// Makes the node the only member of a new cluster. Returns the node's name.
     pub fn run(self) -> Result<String, String> {
-        let (data_dir, credentials) = (&self.data_dir, self.credentials.refound()?);
+        let data_dir = &self.data_dir;
+        let credentials = self.credentials.refound()?;
         mark(data_dir, RECOVERING).map_err(|error| failed(data_dir, &error))?;
         credentials.store(data_dir)?;
         let _lock = self.journal.commit(&credentials.peer())?;
@@ -76,7 +77,8 @@ pub fn mark_restored(data_dir: &Path) -> io::Result<()> {
 /// At every start: completes the restore of a member's backup, and refuses a directory that is not
 /// ready.
 pub(crate) fn complete(settings: &Settings) -> Result<(), String> {
-    let (data_dir, dir) = (&settings.data_dir, settings.data_dir.display());
+    let data_dir = &settings.data_dir;
+    let dir = settings.data_dir.display();
     if data_dir.join("cluster").join(RECOVERING).exists() {
         return Err(format!(
             "the recovery of {dir} was interrupted: run `menzil cluster recover` again"

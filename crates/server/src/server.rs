@@ -235,7 +235,8 @@ impl Server {
             let admin = Admin::new(&node, &ingest, &links);
             if let Some(archive) = archive {
                 admin.backups.monitor.update(|status| {
-                    (status.started_empty, status.is_new) = (started_empty, is_new);
+                    status.started_empty = started_empty;
+                    status.is_new = is_new;
                 });
                 admin
                     .backups

@@ -47,8 +47,10 @@ pub(crate) async fn run(
             )
         })
         .map_err(|error| format!("standby: {error}"))?;
-    let (standby, stop) = (Arc::new(standby), signals.insert(Signals::new()?));
-    let (mut tasks, (sender, mut promotions)) = (JoinSet::new(), mpsc::channel(1));
+    let standby = Arc::new(standby);
+    let stop = signals.insert(Signals::new()?);
+    let mut tasks = JoinSet::new();
+    let (sender, mut promotions) = mpsc::channel(1);
     // It has no users, and so no login for metrics.
     let (own, later): (Vec<_>, Vec<_>) = settings.listeners()?.into_iter().partition(|one| {
         one.protocol == Protocol::Metrics && !one.is_tls && !settings.metrics_login

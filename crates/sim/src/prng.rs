@@ -69,7 +69,8 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_sequence_within_bounds() {
-        let (mut a, mut b) = (Prng::new(7), Prng::new(7));
+        let mut a = Prng::new(7);
+        let mut b = Prng::new(7);
         for _ in 0..1000 {
             let number = a.below(10);
             assert!(number < 10);

@@ -363,8 +363,11 @@ impl World {
     fn execute(&mut self, commands: Vec<Command>) {
         let Some(node) = &mut self.node else { return };
         self.commands += commands.len() as u64;
-        let (oracle, links, trace) = (&mut self.oracle, &mut self.links, &mut self.trace);
-        let (step, now) = (self.step, self.now);
+        let oracle = &mut self.oracle;
+        let links = &mut self.links;
+        let trace = &mut self.trace;
+        let step = self.step;
+        let now = self.now;
         let is_checked = self.prng.one_in(self.scenario.check_one_in);
         let is_split = node.batch(now, commands, &mut |shard: &Shard, command, effects| {
             if let Some(command) = command {

@@ -40,7 +40,8 @@ impl<'a> Destination<'a> {
         };
         let destination = Self::parse(text)?;
         if destination.kind == Kind::TemporaryQueue {
-            let (text, command) = (shown(text), command());
+            let text = shown(text);
+            let command = command();
             return Err(invalid(format!(
                 "'{text}' is not a valid destination for '{command}'\n"
             )));

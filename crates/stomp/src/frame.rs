@@ -246,7 +246,8 @@ fn unescape(text: &[u8]) -> Result<Cow<'_, [u8]>, Fault> {
     if memchr2(b'\\', b'\r', text).is_none() {
         return Ok(text.into());
     }
-    let (mut plain, mut bytes) = (Vec::with_capacity(text.len()), text.iter());
+    let mut plain = Vec::with_capacity(text.len());
+    let mut bytes = text.iter();
     while let Some(byte) = bytes.next() {
         let escaped = if *byte == b'\\' { bytes.next() } else { None };
         plain.push(match (byte, escaped) {
@@ -331,7 +332,9 @@ mod tests {
 
     /// The frames up to the first error, with the input arriving in pieces of that size.
     fn decode(bytes: &[u8], piece: usize, bytes_max: usize) -> (Vec<Owned>, Option<Fault>) {
-        let (mut decoder, mut input, mut frames) = (Decoder::default(), Vec::new(), Vec::new());
+        let mut decoder = Decoder::default();
+        let mut input = Vec::new();
+        let mut frames = Vec::new();
         for piece in bytes.chunks(piece) {
             input.extend_from_slice(piece);
             let mut rest = input.as_slice();

@@ -175,7 +175,8 @@ impl Sender {
 
     pub(crate) fn discard_waiting(&mut self) {
         (self.held, self.held_bytes) = Default::default();
-        (self.held_body_bytes, self.awaited) = (0, 0);
+        self.held_body_bytes = 0;
+        self.awaited = 0;
     }
 
     pub(crate) fn pending_bytes(&self) -> usize {

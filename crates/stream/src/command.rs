@@ -118,7 +118,8 @@ impl<'a> Publishes<'a> {
         all: &mut Vec<StreamPublish<'a>>,
     ) -> Result<Option<usize>, FrameError> {
         let entries = self.entries.get(from..).unwrap_or_default();
-        let (mut reader, before) = (Reader::new(entries), all.len());
+        let mut reader = Reader::new(entries);
+        let before = all.len();
         let left_bytes = entries.len().saturating_sub(bytes);
         while reader.rest().len() > left_bytes {
             let publish = self
@@ -147,7 +148,8 @@ impl<'a> Command<'a> {
     /// Parses a frame without its size.
     pub fn parse(frame: &'a [u8]) -> Result<Self, FrameError> {
         let reader = &mut Reader::new(frame);
-        let (key, version) = (reader.u16()?, reader.u16()?);
+        let key = reader.u16()?;
+        let version = reader.u16()?;
         if !(1..=key::version_max(key)).contains(&version) {
             return Err(FrameError::Unknown(key, version));
         }
@@ -155,7 +157,8 @@ impl<'a> Command<'a> {
         Ok(match key {
             key::PUBLISH => {
                 // As in RabbitMQ, the entries fill the frame, whatever their count says.
-                let (publisher, _count) = (reader.u8()?, reader.u32()?);
+                let publisher = reader.u8()?;
+                let _count = reader.u32()?;
                 Self::Publish(Publishes {
                     publisher,
                     has_filters: version == 2,
@@ -168,7 +171,8 @@ impl<'a> Command<'a> {
                 heartbeat_seconds: reader.u32()?,
             },
             key::CREDIT => {
-                let (subscription, credit) = (reader.u8()?, reader.u16()?);
+                let subscription = reader.u8()?;
+                let credit = reader.u16()?;
                 Self::Request(
                     Tag::new(key, subscription.into()),
                     StreamAction::Credit {
@@ -183,7 +187,8 @@ impl<'a> Command<'a> {
                 offset: reader.u64()?,
             }),
             _ if key == RESPONSE | key::CONSUMER_UPDATE => {
-                let (correlation, _code) = (reader.u32()?, reader.u16()?);
+                let correlation = reader.u32()?;
+                let _code = reader.u16()?;
                 unanswered(StreamAction::Updated {
                     correlation,
                     start: start(reader)?,

@@ -81,7 +81,9 @@ pub(crate) fn reply(
 ) {
     let (key, correlation) = tag.parts();
     let code = result.as_ref().err().map_or(Code::Ok, Code::from);
-    let (mut number, mut streams, mut stats) = (0, &[][..], None);
+    let mut number = 0;
+    let mut streams = &[][..];
+    let mut stats = None;
     match result {
         Ok(StreamReply::Metadata(all)) => return metadata(out, correlation, all, endpoint),
         Ok(StreamReply::Number(value)) => number = *value,
@@ -187,7 +189,9 @@ pub(crate) fn confirm(
 pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>) {
     /// The key, the version, the subscription and the chunk's header.
     const HEADER_BYTES: usize = 2 + 2 + 1 + 48;
-    let (mut parts, mut data_bytes, mut checksum) = (Vec::new(), 0, Hasher::new());
+    let mut parts = Vec::new();
+    let mut data_bytes = 0;
+    let mut checksum = Hasher::new();
     let content = chunk.for_each_part(|part, shared| {
         match shared {
             Some(shared) => {

@@ -133,10 +133,8 @@ impl Outbound {
     fn write_chunk(&mut self, chunk: &Chunk) {
         let (offset, index) = chunk.last_entry;
         let committed = if index <= self.committed { offset } else { 0 };
-        let (start, committed) = (
-            self.outbox.end(),
-            self.delivers_committed.then_some(committed),
-        );
+        let start = self.outbox.end();
+        let committed = self.delivers_committed.then_some(committed);
         encode::deliver(&mut self.outbox, chunk, committed);
         self.outbox.mark(start, chunk.credit_bytes);
     }

@@ -18,7 +18,8 @@ fn sent(outbound: &mut Outbound) -> Vec<u8> {
 #[test]
 fn a_confirm_waits_for_its_commit_and_only_a_heartbeat_overtakes_it() {
     let mut outbound = Outbound::default();
-    (outbound.frame_max, outbound.heartbeat_ms) = (1024, 1000);
+    outbound.frame_max = 1024;
+    outbound.heartbeat_ms = 1000;
     let output = StreamOutput::Confirm {
         publisher: 3,
         ids: vec![9],

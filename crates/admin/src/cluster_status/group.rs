@@ -76,7 +76,8 @@ impl GroupStatus {
     }
 
     fn state_with(&self, intended_voters: usize) -> GroupState {
-        let (online, voters) = (self.online.len(), self.members.len());
+        let online = self.online.len();
+        let voters = self.members.len();
         if self.leader.is_none() {
             GroupState::NoLeader
         } else if online < voters && online <= voters / 2 + 1 {

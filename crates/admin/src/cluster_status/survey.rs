@@ -74,7 +74,8 @@ pub(crate) type Reports = BTreeMap<NodeId, Arc<Report>>;
 impl Report {
     /// Without the lags and the usage.
     pub(crate) fn of(node: &Node) -> Self {
-        let (name, alarms) = (host::node_name(), node.alarms.raised());
+        let name = host::node_name();
+        let alarms = node.alarms.raised();
         let mut report = Self {
             name: name.to_owned(),
             is_drained: node.maintenance.is_draining(),
@@ -93,8 +94,10 @@ impl Report {
             report.unserved = outages.keys().map(|group| group.0).collect();
         }
         for endpoint in node.listening.lock().iter() {
-            let (ip, port) = (endpoint.address.ip(), endpoint.address.port());
-            let (protocol, tls) = (endpoint.protocol.api_name(endpoint.is_tls), endpoint.is_tls);
+            let ip = endpoint.address.ip();
+            let port = endpoint.address.port();
+            let protocol = endpoint.protocol.api_name(endpoint.is_tls);
+            let tls = endpoint.is_tls;
             report.listeners.push(json!({
                 "node": name, "protocol": protocol, "ip_address": ip, "port": port, "tls": tls,
             }));
@@ -110,7 +113,8 @@ impl Report {
 
     /// Locks the engine once for each group that this node leads.
     pub(crate) fn with_lags(node: &Node, cluster: &Cluster) -> Self {
-        let (mut report, view) = (Self::of(node), cluster.view());
+        let mut report = Self::of(node);
+        let view = cluster.view();
         let reading = node.alarms.reading();
         report.usage = Some(Usage {
             mem_used: reading.memory_used,
@@ -146,7 +150,8 @@ impl Survey {
     /// Answers the other nodes' surveys.
     pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, monitor: &Arc<Monitor>) {
         super::links::serve(node, cluster);
-        let (node, monitor) = (Arc::clone(node), Arc::clone(monitor));
+        let node = Arc::clone(node);
+        let monitor = Arc::clone(monitor);
         cluster.peers.answer(SERVICE, move |_, _: Value| {
             let node = Arc::clone(&node);
             let backup_url = monitor.status().map(|one| one.url).unwrap_or_default();
@@ -186,7 +191,8 @@ impl Survey {
             if began.is_some_and(|began| began + age_max >= asked) {
                 return;
             }
-            let (survey, node) = (Arc::clone(self), Arc::clone(node));
+            let survey = Arc::clone(self);
+            let node = Arc::clone(node);
             // A task, so that the round ends even if this request stops waiting.
             let _ = tokio::spawn(async move {
                 *began = Some(Instant::now());
@@ -198,7 +204,8 @@ impl Survey {
             .await;
         };
         let _ = tokio::time::timeout(patience, round).await;
-        let (view, mut reports) = (cluster.view(), self.reports.lock());
+        let view = cluster.view();
+        let mut reports = self.reports.lock();
         reports.retain(|id, _| view.alive.contains(id));
         reports.clone()
     }

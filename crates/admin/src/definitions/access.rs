@@ -131,7 +131,9 @@ impl Access {
         entry: &CatalogEntry,
         draft: &CatalogDraft<'_>,
     ) -> Option<(Option<&str>, &str, bool)> {
-        let (all, catalog, number) = (draft.directory(), &draft.catalog, entry.number);
+        let all = draft.directory();
+        let catalog = &draft.catalog;
+        let number = entry.number;
         Some(match entry.list {
             "vhosts" => {
                 let name = &self.vhosts.get(number)?.name;
@@ -167,7 +169,8 @@ impl Access {
             }
             "ingest_rules" => {
                 let rule = &self.ingest_rules.get(number)?.rule;
-                let (vhost, name) = (rule.vhost.as_deref()?, rule.name());
+                let vhost = rule.vhost.as_deref()?;
+                let name = rule.name();
                 let exists = !entry.differs || catalog.ingest_rules.get([vhost, name]).is_some();
                 (Some(vhost), name, exists)
             }

@@ -34,7 +34,8 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
-    let (mut all, mut hash) = (File::default(), Sha256::new());
+    let mut all = File::default();
+    let mut hash = Sha256::new();
     for file in files(path).map_err(|error| in_file(path, &error))? {
         let bytes = if is_url(&file) {
             http_client::download_definitions(settings, CONTENT_BYTES_MAX).map(Vec::from)
@@ -176,7 +177,8 @@ fn files(path: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
-        let (name, file) = (entry.file_name(), entry.path());
+        let name = entry.file_name();
+        let file = entry.path();
         if !matches!(name.as_encoded_bytes(), [b'.', ..] | [.., b'~']) && !file.is_dir() {
             files.push(file);
         }

@@ -46,7 +46,8 @@ pub(super) fn read(arguments: &Arguments, exact: Option<&str>) -> Result<Table, 
     };
     let content = Base64::decode_vec(exact).map_err(|_| UNREADABLE)?;
     let exact = Table::copy_from(&content).map_err(|_| UNREADABLE)?;
-    let (mut others, mut fields) = (arguments.clone(), Vec::new());
+    let mut others = arguments.clone();
+    let mut fields = Vec::new();
     for (name, all) in by_name(exact.fields()) {
         if others.get(&name) == all.last().map(|(_, value)| reread(*value)).as_ref() {
             others.remove(&name);

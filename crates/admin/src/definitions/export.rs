@@ -50,7 +50,8 @@ impl Export {
             finish_last(node, &turn)?;
         }
         let draft = turn.draft();
-        let (all, catalog) = (draft.directory(), &draft.catalog);
+        let all = draft.directory();
+        let catalog = &draft.catalog;
         // Elsewhere nothing would keep them to MQTT.
         let accounts: Vec<_> = all
             .accounts()
@@ -115,7 +116,8 @@ impl Export {
     }
 
     fn add(&mut self, node: &Node, catalog: &Catalog, shard: &ShardDriver, vhost: Option<&str>) {
-        let (objects, vhost) = (&mut self.objects, || vhost.map(str::to_owned));
+        let objects = &mut self.objects;
+        let vhost = || vhost.map(str::to_owned);
         objects
             .parameters
             .extend(parameters(catalog, shard).into_iter().map(|one| Parameter {
@@ -252,7 +254,8 @@ pub(crate) fn topic_permissions(all: Directory<'_>, user: &[u8]) -> Vec<Value> {
 }
 
 fn granted(user: &[u8], vhost: &Name, what: impl Serialize) -> Value {
-    let (user, vhost) = (text_of(user), text(vhost));
+    let user = text_of(user);
+    let vhost = text(vhost);
     json!(Granted { user, vhost, what })
 }
 
@@ -278,7 +281,8 @@ pub(crate) fn parameters(catalog: &Catalog, shard: &ShardDriver) -> Vec<Paramete
     let kept = catalog.parameters.under(shard.name.as_bytes());
     let mut all: Vec<_> = kept
         .map(|(key @ [_, component, name], value)| {
-            let (component, state) = (text(component), catalog.links.get(key.each_ref()));
+            let component = text(component);
+            let state = catalog.links.get(key.each_ref());
             Parameter {
                 paused: is_paused(&component, state).then_some(true),
                 created_by: state.and_then(|state| state.creator.clone()),

@@ -145,7 +145,8 @@ fn find_answer(
     let Some(cluster) = &node.cluster else {
         return Ok(None);
     };
-    let (vhost, mut deadline) = (&question.vhost, None);
+    let vhost = &question.vhost;
+    let mut deadline = None;
     loop {
         let answer = match cluster.leader_of(vhost.as_bytes()) {
             Err(Unavailable::NoVirtualHost) => return Ok(None),
@@ -167,10 +168,8 @@ fn find_answer(
 }
 
 fn send(cluster: &Cluster, leader: NodeId, question: &Question, file: Bytes) -> Answer {
-    let (peers, question) = (
-        Arc::clone(&cluster.peers),
-        serde_json::to_vec(question).ok()?,
-    );
+    let peers = Arc::clone(&cluster.peers);
+    let question = serde_json::to_vec(question).ok()?;
     let exchange = Box::pin(async move {
         let mut stream = peers.open(leader, SERVICE).await.ok()?;
         write_frame(&mut stream, &question).await.ok()?;
@@ -220,14 +219,16 @@ fn carry_out(
     file: &[u8],
 ) -> Result<Box<RawValue>, ImportError> {
     let parsed = parsed(question, file)?;
-    let (vhost, empty) = (&question.vhost, Plan::default());
+    let vhost = &question.vhost;
+    let empty = Plan::default();
     let plan = parsed.plans.get(vhost).unwrap_or(&empty);
     let done = match question.task {
         Task::Export => to_raw_value(&Export::objects_of(node, shard)),
         Task::Check => to_raw_value(&shard.inspect(|shard| import::refusal(shard, vhost, plan))),
         Task::Compare => to_raw_value(&preview::statuses(shard, plan)),
         Task::Declare => {
-            let (_space, mut done) = (ImportSpace::reserve(node, &parsed)?, Imported::default());
+            let _space = ImportSpace::reserve(node, &parsed)?;
+            let mut done = Imported::default();
             import::declare(node, (shard, plan), &mut done, &mut |_| ())?;
             let overtaken: usize = done.passed_over.iter().map(|one| one.count).sum();
             to_raw_value(&(done.new, done.kept, overtaken))

@@ -30,7 +30,8 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
         if !(is_due || is_interrupted) || cluster.check_catalog(node.clock.uptime_ms()).is_err() {
             continue;
         }
-        let (own, parsed) = (Arc::clone(&node), setting.take());
+        let own = Arc::clone(&node);
+        let parsed = setting.take();
         let attempt = tokio::task::spawn_blocking(move || {
             let by = Actor::definitions();
             if is_due {
@@ -41,7 +42,10 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
             finish_last(&own, &turn)
         });
         match node.until_stopped(attempt).await {
-            Some(Ok(Ok(()))) => (is_due, pause) = (false, PAUSE_MIN),
+            Some(Ok(Ok(()))) => {
+                is_due = false;
+                pause = PAUSE_MIN;
+            }
             Some(Ok(Err(why))) => {
                 log::warn(
                     "cannot import definitions yet; will try again",

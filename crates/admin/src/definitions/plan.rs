@@ -133,7 +133,8 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
         plans.parameter(number, one)?;
     }
     for (number, one) in rules.into_iter().enumerate() {
-        let (place, rule) = (Place("ingest_rules", number), &one.rule);
+        let place = Place("ingest_rules", number);
+        let rule = &one.rule;
         let plan = plans.of(rule.vhost.clone(), place, rule.name())?;
         plan.rules.push((place, rule.clone()));
         plans.access.ingest_rules.push(one);

@@ -164,7 +164,8 @@ impl ImportPreview {
 
 /// Of each definition of the plan, in order.
 pub(super) fn statuses(shard: &ShardDriver, plan: &Plan) -> Vec<Status> {
-    let (all, mut found): (Vec<_>, _) = (plan.definitions.iter().collect(), Vec::new());
+    let all: Vec<_> = plan.definitions.iter().collect();
+    let mut found = Vec::new();
     for some in all.chunks(OBJECTS_AT_ONCE) {
         shard.inspect(|shard| found.extend(some.iter().map(|one| status(shard, *one))));
     }

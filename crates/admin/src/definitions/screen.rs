@@ -120,7 +120,8 @@ impl Trial<'_> {
         // The limit is the file's own, so it does not apply to the file's queues.
         terms.queues_max = None;
         plan.give_types(terms);
-        let (name, log) = (Name::cut(vhost.as_bytes()), &mut self.log);
+        let name = Name::cut(vhost.as_bytes());
+        let log = &mut self.log;
         let shard = self.result.shards.entry(vhost.to_owned());
         let shard = shard.or_insert_with(|| new_shard(ShardSettings::default(), &name, log));
         check(shard, vhost, plan).map_err(|error| error.what)?;

@@ -19,13 +19,15 @@ impl<'a> ImportSpace<'a> {
     /// For the objects that do not exist yet; `None` if there are none. The caller has the
     /// catalog's turn, so there is one reservation at a time.
     pub(super) fn reserve(node: &'a Node, parsed: &Parsed) -> Result<Option<Self>, ImportError> {
-        let (mut record_bytes, mut checkpoint_bytes) = (0, 0);
+        let mut record_bytes = 0;
+        let mut checkpoint_bytes = 0;
         let empty = Shard::new(ShardSettings::default());
         for (vhost, plan) in &parsed.plans {
             let of = |shard: &Shard| shard.durable_additions(&plan.definitions);
             let shard = node.shards.get(vhost.as_bytes());
             let additions = shard.map_or_else(|| of(&empty), |shard| shard.inspect(of));
-            let (count, bytes) = (additions.len(), additions.iter().sum::<u64>());
+            let count = additions.len();
+            let bytes = additions.iter().sum::<u64>();
             record_bytes += bytes + count as u64 * RECORD_BYTES;
             record_bytes += count.div_ceil(OBJECTS_AT_ONCE) as u64 * COMMIT_BYTES;
             checkpoint_bytes += bytes + count as u64 * CHECKPOINT_OBJECT_BYTES;
@@ -34,10 +36,8 @@ impl<'a> ImportSpace<'a> {
             return Ok(None);
         }
         checkpoint_bytes += parsed.objects.as_ref().map_or(0, String::len) as u64;
-        let (journal, needed) = (
-            &node.journal,
-            record_bytes + RESERVE_COPIES * checkpoint_bytes,
-        );
+        let journal = &node.journal;
+        let needed = record_bytes + RESERVE_COPIES * checkpoint_bytes;
         // An attempt that must fail would fill the disk for a moment, and block publishers.
         let has_reserves = journal.admit_checkpoint_bytes(checkpoint_bytes)
             || journal.free_bytes().is_none_or(|free| needed <= free)

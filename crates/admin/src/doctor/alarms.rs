@@ -118,7 +118,8 @@ impl Alarms {
             let (object, cause, fix) = describe(alarm, &reading);
             let links = views::connections(node);
             let blocked = links.filter(|one| one.link.flow.is_blocked.load(Ordering::Relaxed));
-            let (time, blocked) = (duration(now - since), blocked.count() as u64);
+            let time = duration(now - since);
+            let blocked = blocked.count() as u64;
             let text = format!(
                 "Publishers have been blocked for {time} ({} waiting), because {cause}.{}",
                 count(blocked, "connection"),
@@ -186,11 +187,13 @@ fn near_watermark(node: &Node, reading: &Reading, holders: &Holders) -> Finding 
 }
 
 fn memory(reading: &Reading, relation: &str) -> String {
-    let (used, limit) = (size(reading.memory_used), size(reading.memory_limit));
+    let used = size(reading.memory_used);
+    let limit = size(reading.memory_limit);
     format!("memory use ({used}) is {relation} the high watermark ({limit})")
 }
 
 fn disk(reading: &Reading, relation: &str) -> String {
-    let (free, limit) = (size(reading.disk_free), size(reading.disk_free_limit));
+    let free = size(reading.disk_free);
+    let limit = size(reading.disk_free_limit);
     format!("free disk space ({free}) is {relation} the limit ({limit})")
 }

@@ -131,7 +131,8 @@ fn node_down(node: &NodeStatus) -> Option<Finding> {
 }
 
 fn node_alarm(node: &NodeStatus) -> Option<Finding> {
-    let (name, resources) = (&node.name, node.alarms.join(" and a "));
+    let name = &node.name;
+    let resources = node.alarms.join(" and a ");
     (!resources.is_empty()).then(|| {
         let effect = match node.leaders {
             0 => "so it leads no virtual host".to_owned(),
@@ -149,7 +150,8 @@ fn node_alarm(node: &NodeStatus) -> Option<Finding> {
 }
 
 fn needs_space(node: &NodeStatus) -> Option<Finding> {
-    let (name, megabytes) = (&node.name, node.disk_bytes_needed.div_ceil(1_000_000));
+    let name = &node.name;
+    let megabytes = node.disk_bytes_needed.div_ceil(1_000_000);
     (megabytes > 0).then(|| {
         let text =
             format!("Node {name} cannot catch up, because its disk is too small for the backlog.");
@@ -180,7 +182,8 @@ fn lagging(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let behind = status.groups().filter(|one| one.is_behind_on(&node.name));
     let behind: Vec<_> = behind.collect();
     (node.running && node.disk_bytes_needed == 0 && !behind.is_empty()).then(|| {
-        let (name, groups) = (&node.name, group_names(&behind));
+        let name = &node.name;
+        let groups = group_names(&behind);
         let text = format!("Node {name} is running, but is behind the leader of {groups}.");
         let fix = "After a restart, wait for it to catch up. Otherwise check its disk, its alarms, \
                    and the network between it and the leader.";
@@ -255,7 +258,8 @@ fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
 }
 
 fn partial_link(link: &PartialLink) -> Finding {
-    let ([vhost, _, name], lacking) = (&link.key, link.lacking.join(" and "));
+    let [vhost, _, name] = &link.key;
+    let lacking = link.lacking.join(" and ");
     let effect = match &link.lacking_leader {
         Some(leader) => format!("does not run, because {leader} leads"),
         None => "stops when one of those nodes leads".to_owned(),

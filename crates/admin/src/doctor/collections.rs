@@ -14,7 +14,8 @@ use super::report::{Audience, Report};
 use super::words::{count, number, quoted, vhost_option};
 
 pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
-    let (mut backlogs, mut errors) = (ingest.backlogs(host.shard), BTreeSet::new());
+    let mut backlogs = ingest.backlogs(host.shard);
+    let mut errors = BTreeSet::new();
     backlogs.sort_by_key(|backlog| Reverse(backlog.messages));
     for backlog in backlogs {
         let is_new_error = backlog
@@ -40,7 +41,8 @@ pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
 pub(super) fn examine_files(node: &Node, ingest: &Ingest, report: &mut Report) {
     let repair = "`menzil journal repair` on its data directory";
     for (vhost, file) in ingest.files() {
-        let (name, damage) = (quoted(&vhost), file.damage());
+        let name = quoted(&vhost);
+        let damage = file.damage();
         let (text, fix) = match &damage {
             Some(damage) if node.cluster.is_none() => (
                 format!(

@@ -65,11 +65,13 @@ pub(super) fn examine(
 }
 
 fn describe(host: &Host<'_>, stuck: &Stuck, others: u64) -> Option<Finding> {
-    let (consumer, progress) = (&stuck.consumer, &stuck.progress);
+    let consumer = &stuck.consumer;
+    let progress = &stuck.progress;
     let connection = views::connection(host.node, consumer.channel.connection)?;
     let client = connection.client_name();
     let client = quoted(client.unwrap_or_else(|| connection.link.peer.to_string()));
-    let (queue, time) = (quoted(&consumer.queue), duration(stuck.seconds));
+    let queue = quoted(&consumer.queue);
+    let time = duration(stuck.seconds);
     let problem = if consumer.no_ack {
         format!("has not read from its socket for {time}")
     } else {

@@ -77,7 +77,8 @@ impl Usage {
         } else {
             "At the limit, new ones will be refused"
         };
-        let (used, limit) = (number(self.used), number(self.limit));
+        let used = number(self.used);
+        let limit = number(self.limit);
         let text = format!(
             "{} uses {used} of {limit} {}. {outcome}.",
             self.owner, self.things

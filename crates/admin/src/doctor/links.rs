@@ -28,17 +28,18 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
         report.add(Audience::Monitors, finding);
     }
     for link in links.list() {
-        let (key, status) = (&link.key, link.status());
-        let (name, upstream) = (
-            text_of(key.name.as_bytes()),
-            text_of(key.upstream.as_bytes()),
-        );
+        let key = &link.key;
+        let status = link.status();
+        let name = text_of(key.name.as_bytes());
+        let upstream = text_of(key.upstream.as_bytes());
         let (subject, command) = if key.kind.family() == Family::Bridge {
             (format!("MQTT bridge {}", quoted(&name)), "resume_bridge")
         } else if key.kind.family() == Family::Shovel {
             (format!("Shovel {}", quoted(&name)), "resume_shovel")
         } else {
-            let (kind, name, upstream) = (key.kind.name(), quoted(&name), quoted(&upstream));
+            let kind = key.kind.name();
+            let name = quoted(&name);
+            let upstream = quoted(&upstream);
             (
                 format!("The federation link of {kind} {name} from upstream {upstream}"),
                 "resume_federation_upstream` or `resume_federation_set",
@@ -99,7 +100,8 @@ pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
         if (component, wanted) == (UPSTREAM_SET, b"all") || catalog.parameters.get(key).is_some() {
             return;
         }
-        let (name, wanted) = (text_of(name.as_bytes()), quoted(text_of(wanted)));
+        let name = text_of(name.as_bytes());
+        let wanted = quoted(text_of(wanted));
         let text = format!(
             "{kind} {} names the {component} {wanted}, which does not exist.",
             quoted(&name)

@@ -85,10 +85,12 @@ impl Track {
 
     fn new(sample: &ConsumerProgress) -> Self {
         let mut last = *sample;
-        (last.last_turn, last.unsettled) = (0, 0);
+        last.last_turn = 0;
+        last.unsettled = 0;
         // What the channel settled earlier was this consumer's only if it has received something.
         if sample.last_turn > 0 {
-            (last.channel_settled, last.channel_acks) = (0, 0);
+            last.channel_settled = 0;
+            last.channel_acks = 0;
         }
         Self {
             last,
@@ -134,7 +136,9 @@ mod tests {
 
     /// The seconds of five minutes at which the state changes.
     fn changes(update: impl Fn(u64, &mut ConsumerProgress)) -> Vec<(u64, ConsumerState)> {
-        let (mut sample, mut track, mut states) = (ConsumerProgress::default(), None, Vec::new());
+        let mut sample = ConsumerProgress::default();
+        let mut track = None;
+        let mut states = Vec::new();
         for now in (0..300).step_by(5) {
             update(now, &mut sample);
             let next = Track::after(track.as_ref(), &sample, now);
@@ -146,8 +150,10 @@ mod tests {
     }
 
     fn set(sample: &mut ConsumerProgress, received: u64, settled: u64, acks: u64) {
-        (sample.last_turn, sample.unsettled) = (received, received - settled);
-        (sample.channel_settled, sample.channel_acks) = (settled, acks);
+        sample.last_turn = received;
+        sample.unsettled = received - settled;
+        sample.channel_settled = settled;
+        sample.channel_acks = acks;
     }
 
     #[test]
@@ -160,7 +166,8 @@ mod tests {
     fn progress_of_another_consumer_on_the_channel_does_not_count() {
         let states = changes(|now, sample| {
             set(sample, 10, 0, 0);
-            (sample.channel_settled, sample.channel_acks) = (now, now);
+            sample.channel_settled = now;
+            sample.channel_acks = now;
         });
         assert_eq!(states, [(0, Active), (30, Stuck)]);
     }

@@ -76,12 +76,14 @@ impl Queues {
     /// `now_ms` is the time of the virtual host.
     pub(super) fn begin(&mut self, now_ms: u64) {
         self.old = old_messages::OldMessages::at(now_ms);
-        (self.suspects, self.sources) = (Vec::new(), Vec::new());
+        self.suspects = Vec::new();
+        self.sources = Vec::new();
     }
 
     pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
         self.old.observe(queue);
-        let (length, counters) = (queue.ready + queue.unsettled, &queue.counters);
+        let length = queue.ready + queue.unsettled;
+        let counters = &queue.counters;
         // A stream is meant to grow.
         if queue.stream.is_some()
             || length + counters.entered + counters.delivered + counters.refused == 0

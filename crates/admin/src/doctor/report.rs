@@ -90,7 +90,8 @@ impl Report {
                 *omitted += group.omitted;
             }
         }
-        let (mut findings, mut total) = (Vec::<Finding>::new(), 0);
+        let mut findings = Vec::<Finding>::new();
+        let mut total = 0;
         for (mut all, omitted) in kinds.into_values() {
             all.sort_by_key(|finding| finding.severity);
             let omitted = omitted + all.len().saturating_sub(PER_KIND_MAX) as u64;

@@ -93,7 +93,9 @@ mod tests {
     /// The seconds of ten minutes at which the backlog is reported, if `rate` messages enter per
     /// second.
     fn reported(rate: u64, length_at: impl Fn(u64) -> u64) -> Vec<u64> {
-        let (mut trend, mut previous, mut seconds) = (None, Level::default(), Vec::new());
+        let mut trend = None;
+        let mut previous = Level::default();
+        let mut seconds = Vec::new();
         for second in (5..=600).step_by(5) {
             let level = Level {
                 second,

@@ -80,7 +80,8 @@ fn observe(
         }
         let mut key = known.remove(&seen.key).unwrap_or_default();
         if key.first_at != seen.first_at {
-            (key.first_at, key.dropped) = (seen.first_at, 0);
+            key.first_at = seen.first_at;
+            key.dropped = 0;
         }
         let dropped = increase(&mut key.dropped, seen.counts.dropped);
         key.lost.observe(dropped, host.now, REPORTED_SECONDS);
@@ -179,7 +180,8 @@ fn fix(
     key: &Name,
     meant: Option<&Name>,
 ) -> String {
-    let (vhost, key) = (vhost_option(&host.shard.name), argument(key));
+    let vhost = vhost_option(&host.shard.name);
+    let key = argument(key);
     if exchange.is_empty() {
         return format!(
             "Correct the publisher's routing key, or declare the queue: `menzil ctl declare \

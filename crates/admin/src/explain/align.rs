@@ -18,7 +18,8 @@ pub(crate) struct AlignedWord {
 
 /// The alignment with the fewest differences.
 pub(super) fn align(pattern: &str, key: &str, is_topic: bool) -> Vec<AlignedWord> {
-    let (pattern, key) = (words(pattern), words(key));
+    let pattern = words(pattern);
+    let key = words(key);
     if pattern.len() * key.len() > PAIRS_MAX {
         return Vec::new();
     }
@@ -53,7 +54,9 @@ pub(super) fn align(pattern: &str, key: &str, is_topic: bool) -> Vec<AlignedWord
             }
         }
     }
-    let (mut aligned, mut p, mut k) = (Vec::new(), 0, 0);
+    let mut aligned = Vec::new();
+    let mut p = 0;
+    let mut k = 0;
     while let Some(&(_, words, keys)) = best
         .get(p * width + k)
         .filter(|(_, words, keys)| words + keys > 0)
@@ -64,7 +67,8 @@ pub(super) fn align(pattern: &str, key: &str, is_topic: bool) -> Vec<AlignedWord
             key: (keys > 0).then(|| taken.join(".")),
             matches,
         });
-        (p, k) = (p + words, k + keys);
+        p = p + words;
+        k = k + keys;
     }
     aligned
 }

@@ -105,7 +105,8 @@ impl Message {
         exchange: &str,
         key: &str,
     ) -> Result<Explanation, String> {
-        let (exchange, key) = (name_of(exchange)?, name_of(key)?);
+        let exchange = name_of(exchange)?;
+        let key = name_of(key)?;
         let properties = self.properties();
         let keys = RoutingKeys::new(key.as_bytes(), &properties)
             .map_err(|_| "--header: CC and BCC must be lists; use --cc".to_owned())?;
@@ -114,7 +115,8 @@ impl Message {
 
     /// The collections that would store it. [`Message::explain`] reports invalid names and headers.
     pub(super) fn collections(&self, shard: &Shard, exchange: &str, key: &str) -> Vec<String> {
-        let (exchange, properties) = (Name::cut(exchange.as_bytes()), self.properties());
+        let exchange = Name::cut(exchange.as_bytes());
+        let properties = self.properties();
         RoutingKeys::new(key.as_bytes(), &properties)
             .map(|keys| shard.collections_reached(&exchange, &keys, &properties))
             .unwrap_or_default()

@@ -14,7 +14,8 @@ use super::route::Route;
 
 /// The whole way of one message.
 pub(super) fn whole(route: &Route) -> String {
-    let (explanation, mut out) = (&route.explanation, String::new());
+    let explanation = &route.explanation;
+    let mut out = String::new();
     for visit in &explanation.visits {
         put_visit(&mut out, visit);
         out.push('\n');
@@ -51,12 +52,11 @@ fn collections(route: &Route) -> impl Iterator<Item = String> {
 }
 
 fn forwarding(Forwarding { link, topic }: &Forwarding) -> String {
-    let (to, state) = (
-        &link.destination,
-        format!("{:?}", link.state).to_lowercase(),
-    );
+    let to = &link.destination;
+    let state = format!("{:?}", link.state).to_lowercase();
     let path = if let Some(topic) = topic {
-        let (uri, topic) = (Escaped(to.uri.as_bytes()), Escaped(topic.as_bytes()));
+        let uri = Escaped(to.uri.as_bytes());
+        let topic = Escaped(topic.as_bytes());
         format!("to topic '{topic}' at {uri}")
     } else {
         let queue = link.source.queue.as_deref().unwrap_or_default();
@@ -67,7 +67,8 @@ fn forwarding(Forwarding { link, topic }: &Forwarding) -> String {
 
 /// One key of many: what becomes of it, and where nothing does, what may have been meant.
 pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
-    let (explanation, key) = (&route.explanation, Escaped(key.as_bytes()));
+    let explanation = &route.explanation;
+    let key = Escaped(key.as_bytes());
     if let Some(why) = &explanation.refusal {
         let why = refusal(why, &explanation.similar, vhost);
         return format!("LOST  {key}: {why}\n");

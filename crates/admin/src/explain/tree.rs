@@ -210,7 +210,8 @@ struct Tree<'a> {
 
 impl Tree<'_> {
     fn step(&mut self, visit: &Visit, depth: usize) -> RouteStep {
-        let (source, key) = ((&visit.exchange, visit.routes_as), self.key);
+        let source = (&visit.exchange, visit.routes_as);
+        let key = self.key;
         let matched = visit.matched.iter().map(|taken| RouteBranch {
             binding: ExplainedBinding::new(source, taken, key, &[]),
             next: match &taken.to {

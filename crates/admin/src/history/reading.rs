@@ -98,7 +98,8 @@ impl Reading {
 
     pub(crate) fn of_queue(shard: ShardId, queue: &QueueView) -> Self {
         let own = [(Messages, "publish", queue.counters.entered)];
-        let (held, taken) = (held(queue.ready, queue.unsettled), taken(&queue.consumed));
+        let held = held(queue.ready, queue.unsettled);
+        let taken = taken(&queue.consumed);
         Self::new(
             Key::Queue(shard, queue.definition.id),
             &[&own, &held, &taken],
@@ -161,10 +162,8 @@ impl Reading {
             (Length, "messages_in_streams", lengths.in_streams),
         ];
         let lost = unroutable(counters.unroutable_dropped, counters.unroutable_returned);
-        let (held, taken) = (
-            held(lengths.ready, lengths.unsettled),
-            taken(&counters.consumed()),
-        );
+        let held = held(lengths.ready, lengths.unsettled);
+        let taken = taken(&counters.consumed());
         Self::new(Key::VirtualHost(shard.id), &[&own, &lost, &held, &taken])
     }
 
@@ -175,7 +174,8 @@ impl Reading {
             .connections_accepted
             .load(Ordering::Relaxed)
             .saturating_sub(refused);
-        let (journal, resources) = (node.journal.counters(), node.alarms.reading());
+        let journal = node.journal.counters();
+        let resources = node.alarms.reading();
         let own = [
             (Churn, "connection_created", created),
             (Churn, "connection_closed", created.saturating_sub(open)),

@@ -19,7 +19,8 @@ use super::{Admin, routes};
 /// Returns the router of a node's API. A member of a cluster also starts to answer other nodes.
 pub fn router(admin: &Admin) -> Router {
     // Building the routes takes time and memory, so it waits for the first request.
-    let (state, built) = (admin.clone(), Arc::new(tokio::sync::OnceCell::new()));
+    let state = admin.clone();
+    let built = Arc::new(tokio::sync::OnceCell::new());
     let router = Router::new().fallback(async move |request: axum::extract::Request| {
         let build = || tokio::task::spawn_blocking(move || handlers(state));
         match built.get_or_try_init(build).await {

@@ -30,7 +30,8 @@ pub(super) fn write(
     let mut clients: HashMap<_, _> = asked
         .map(|view| (view.link.id, Client { view, channels: 0 }))
         .collect();
-    let (mut channels, mut unconfirmed) = (Vec::new(), Vec::new());
+    let mut channels = Vec::new();
+    let mut unconfirmed = Vec::new();
     for channel in shards.iter().flat_map(|shard| views::channels(shard)) {
         let Some(client) = clients.get_mut(&channel.key.connection) else {
             continue;

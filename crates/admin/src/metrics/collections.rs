@@ -9,7 +9,8 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use super::page::{Family, Labels, Page};
 
 pub(super) fn write(page: &mut Page<'_>, ingest: &Ingest, shards: &[Arc<ShardDriver>]) {
-    let (mut backlogs, mut flaws) = (Vec::new(), Vec::new());
+    let mut backlogs = Vec::new();
+    let mut flaws = Vec::new();
     for shard in shards {
         let mut own = ingest.flaws(shard);
         for backlog in ingest.backlogs(shard) {

@@ -16,7 +16,9 @@ pub(super) fn write(
     node: &menzil_node::driver::Node,
 ) {
     // Each queue has the time of its own virtual host.
-    let (mut queues, mut times, mut hosts) = (Vec::new(), Vec::new(), Vec::new());
+    let mut queues = Vec::new();
+    let mut times = Vec::new();
+    let mut hosts = Vec::new();
     for shard in shards {
         let asked =
             views::queues(shard).filter(|queue| page.scope.has_queue(&queue.definition.name));

@@ -20,7 +20,8 @@ pub(super) fn write<'a>(
     page: &mut Page<'_>,
     queues: impl Iterator<Item = (&'a Arc<ShardDriver>, &'a (Labels, QueueView))>,
 ) {
-    let (mut streams, mut names) = (Vec::new(), Vec::new());
+    let mut streams = Vec::new();
+    let mut names = Vec::new();
     for (shard, (labels, queue)) in queues {
         if let Some(stream) = queue.stream {
             streams.push((labels.clone(), stream));

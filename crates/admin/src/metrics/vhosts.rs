@@ -25,7 +25,8 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
         ratio(totals.routing.nanoseconds, 1_000_000_000),
         "Time spent computing routes, estimated from a sample.",
     );
-    let (sizes, times) = (&totals.meters, &totals.latencies);
+    let sizes = &totals.meters;
+    let times = &totals.latencies;
     let published =
         sizes.amqp_sizes.sum + sizes.amqp1_sizes.sum + sizes.mqtt_sizes.sum + sizes.stomp_sizes.sum;
     page.single(

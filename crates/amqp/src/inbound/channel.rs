@@ -261,7 +261,8 @@ impl Inbound {
             self.channel_exception(channel, violation, out);
             return Ok(());
         }
-        let (size, chunk_bytes) = (header.body_bytes, self.config.chunk_bytes);
+        let size = header.body_bytes;
+        let chunk_bytes = self.config.chunk_bytes;
         let assembly = Assembly::new(head, properties, size, chunk_bytes);
         let used_bytes = assembly.memory_bytes();
         open.expected = ExpectedFrame::Body(assembly);
@@ -468,7 +469,8 @@ pub(super) fn decode(id: MethodId, fields: &[u8]) -> Result<Method<'_>, Violatio
 
 /// Returns the error for an unknown or malformed frame.
 pub(super) fn unknown_frame(frame: Frame<'_>) -> Violation {
-    let (kind, snippet) = (frame.kind, term::snippet(frame.payload));
+    let kind = frame.kind;
+    let snippet = term::snippet(frame.payload);
     Violation::new(
         Code::FrameError,
         format!("type {kind}, {snippet}: unknown_frame"),
@@ -477,7 +479,8 @@ pub(super) fn unknown_frame(frame: Frame<'_>) -> Violation {
 
 /// Returns the error for a valid frame that is not allowed in the current state.
 pub(super) fn unexpected_frame(frame: Frame<'_>) -> Violation {
-    let (kind, snippet) = (frame.kind, term::snippet(frame.payload));
+    let kind = frame.kind;
+    let snippet = term::snippet(frame.payload);
     Violation::new(Code::UnexpectedFrame, format!("type {kind}, {snippet}"))
 }
 

@@ -204,7 +204,8 @@ impl Confirms {
             let found = ready.iter().find(|run| run.accepted == accepted);
             found.map_or(u64::MAX, |run| run.first)
         };
-        let (first_accepted, first_refused) = (smallest(true), smallest(false));
+        let first_accepted = smallest(true);
+        let first_refused = smallest(false);
         let acks: u64 = ready.iter().filter(|run| run.accepted).map(Run::len).sum();
         // RabbitMQ sends a lone ack, though not a lone nack, without `multiple`.
         let ack_below = if acks == 1 {
@@ -275,7 +276,8 @@ mod tests {
 
     #[test]
     fn confirms_are_coalesced_as_in_rabbitmq() {
-        let (ack, nack) = (true, false);
+        let ack = true;
+        let nack = false;
         let mut confirms = Confirms::default();
         let one = coalesce(&mut confirms, &[(1, ack)]);
         assert_eq!(one, [(1, ack, false)]);

@@ -131,7 +131,8 @@ impl Template {
         let Some(content) = Content::of(delivery) else {
             return;
         };
-        let (channel, number) = (delivery.to.channel, content.envelope_number);
+        let channel = delivery.to.channel;
+        let number = content.envelope_number;
         let tag = (delivery.delivery_tag, delivery.redelivered);
         self.write_parts((channel, delivery.consumer_tag), tag, &content, out);
         if number != 0
@@ -185,7 +186,8 @@ impl Template {
         if !self.consumer_tag.is_clone_of(tag) {
             self.consumer_tag = tag.clone();
         }
-        (self.envelope_number, self.last_number) = (0, 0);
+        self.envelope_number = 0;
+        self.last_number = 0;
         self.bytes.clear();
         write_frame(&mut self.bytes, METHOD, channel.number(), |out| {
             BasicDeliver::ID.write(out);
@@ -232,7 +234,8 @@ fn write_header(channel: ChannelId, content: &Content<'_>, out: &mut Vec<u8>) {
 
 #[inline]
 fn header_end_and_body_start(channel: ChannelId, body_bytes: usize) -> [u8; 8] {
-    let ([c0, c1], [s0, s1, s2, s3]) = (channel.number().to_be_bytes(), frame_size(body_bytes));
+    let [c0, c1] = channel.number().to_be_bytes();
+    let [s0, s1, s2, s3] = frame_size(body_bytes);
     [FRAME_END, BODY, c0, c1, s0, s1, s2, s3]
 }
 

@@ -56,12 +56,14 @@ impl Answers {
         publishes: &mut Publishes,
         droppable: u64,
     ) {
-        let (known, executed) = (publishes.executed, progress.publishes);
+        let known = publishes.executed;
+        let executed = progress.publishes;
         if progress.forgotten > known {
             self.unknown_through = self.unknown_through.max(progress.forgotten);
         }
         for outcome in &progress.outcomes {
-            let (first, last) = (outcome.first.max(known + 1), outcome.last.min(executed));
+            let first = outcome.first.max(known + 1);
+            let last = outcome.last.min(executed);
             if outcome.code == Outcome::RETURNED {
                 for number in first..=last.min(droppable) {
                     self.keep_return(publishes.skip_to(number));
@@ -157,7 +159,8 @@ impl Answers {
             out.extend_from_slice(content);
         }
         self.returned = self.returned.max(self.returns_passed);
-        (self.returns_passed, self.return_bytes) = (self.returned, 0);
+        self.returns_passed = self.returned;
+        self.return_bytes = 0;
         Ok(())
     }
 

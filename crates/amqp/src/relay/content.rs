@@ -81,7 +81,8 @@ pub(super) fn usual_message_length(
 #[inline]
 pub(super) fn method_of(frame: Frame<'_>) -> Option<Method<'_>> {
     let mut reader = Reader::new(frame.payload);
-    let (class, method) = (reader.u16().ok()?, reader.u16().ok()?);
+    let class = reader.u16().ok()?;
+    let method = reader.u16().ok()?;
     let id = (frame.kind == METHOD).then_some(MethodId { class, method })?;
     Method::decode(id, reader.rest()).ok()
 }

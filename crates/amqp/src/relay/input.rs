@@ -119,7 +119,8 @@ impl AmqpRelay {
     /// Follows the whole frames at the start of `bytes`, and passes them on in as few copies as
     /// possible. Returns the other bytes.
     fn follow_whole_frames<'a>(&mut self, bytes: &'a [u8], out: &mut RelayOutput) -> &'a [u8] {
-        let (mut start, mut end) = (0, 0);
+        let mut start = 0;
+        let mut end = 0;
         let is_open = self.is_open;
         let RelayOutput {
             to_client,

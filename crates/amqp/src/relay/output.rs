@@ -46,7 +46,8 @@ impl Scanner {
             let Some(expected) = self.expected.after(frame) else {
                 return Scanned::Malformed;
             };
-            (self.length, self.expected) = (self.length + length, expected);
+            self.length = self.length + length;
+            self.expected = expected;
             if expected == Expected::Method {
                 return Scanned::Whole(std::mem::take(&mut self.length));
             }
@@ -124,7 +125,8 @@ impl AmqpRelay {
         bytes: &'a [u8],
         out: &mut Vec<u8>,
     ) -> &'a [u8] {
-        let (mut start, mut end) = (0, 0);
+        let mut start = 0;
+        let mut end = 0;
         let mut pass =
             |start, end| out.extend_from_slice(bytes.get(start..end).unwrap_or_default());
         loop {
@@ -153,14 +155,18 @@ impl AmqpRelay {
         let Some(number) = channel_of(bytes, DELIVER) else {
             return 0;
         };
-        let (mut end, mut count, mut last) = (0, 0, None);
+        let mut end = 0;
+        let mut count = 0;
+        let mut last = None;
         while let Some(rest) = bytes.get(end..)
             && let Some(length) =
                 usual_message_length(rest, (number, DELIVER), self.frame_bytes_max)
             && let Some((consumer, tag)) = delivery_tags(rest)
             && last.is_none_or(|(earlier, _)| earlier == consumer)
         {
-            (end, count, last) = (end + length, count + 1, Some((consumer, tag)));
+            end = end + length;
+            count = count + 1;
+            last = Some((consumer, tag));
         }
         if let Some((consumer, tag)) = last {
             self.channels

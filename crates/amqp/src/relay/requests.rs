@@ -109,7 +109,8 @@ pub(super) fn has_reply(request: &Method<'_>) -> Result<bool, &'static str> {
 
 /// Whether `reply` is of the kind that answers `request`.
 pub(super) fn is_reply_to(request: &Method<'_>, reply: &Method<'_>) -> bool {
-    let (asked, answered) = (request.id(), reply.id());
+    let asked = request.id();
+    let answered = reply.id();
     match reply {
         Method::ExchangeUnbindOk(_) => matches!(request, Method::ExchangeUnbind(_)),
         Method::BasicGetEmpty(_) => matches!(request, Method::BasicGet(_)),

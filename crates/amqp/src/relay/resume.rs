@@ -247,7 +247,8 @@ impl Channel {
     }
 
     fn state(&self) -> ChannelState {
-        let (settings, publishes) = (&self.settings, self.publishes.executed);
+        let settings = &self.settings;
+        let publishes = self.publishes.executed;
         let offset = self
             .answers
             .confirm_offset

@@ -64,7 +64,8 @@ fn outbound() -> Outbound {
 /// Returns all bytes that can be sent, and the credit of their deliveries.
 fn sent(outbound: &mut Outbound) -> (Vec<u8>, u64) {
     outbound.flush();
-    let (mut bytes, mut credit) = (Vec::new(), outbound.advance(0, 0));
+    let mut bytes = Vec::new();
+    let mut credit = outbound.advance(0, 0);
     while outbound.pending_bytes() > 0 {
         let mut slices: Vec<IoSlice<'_>> = Vec::new();
         outbound.transmit(&mut slices);
@@ -153,7 +154,8 @@ fn a_repeated_envelope_is_encoded_like_a_buffered_delivery() {
         channel: ChannelId::new(300).unwrap(),
     };
     let consumers = [Name::from("one"), Name::from("another")];
-    let (mut immediate, mut buffered) = (outbound(), outbound());
+    let mut immediate = outbound();
+    let mut buffered = outbound();
     for number in 0..200_usize {
         let envelope = number / 5 % 3;
         let body = vec![7; number % 4 * 100];

@@ -25,7 +25,8 @@ fn config() -> SessionConfig {
 fn run(input: &[u8], sizes: &[usize]) -> (Vec<String>, Vec<(u16, String)>) {
     let mut broker = Broker::new(config());
     broker.hides_closes = true;
-    let (mut rest, mut frames) = (input, Vec::new());
+    let mut rest = input;
+    let mut frames = Vec::new();
     for size in sizes.iter().cycle() {
         let (chunk, left) = rest.split_at((*size).min(rest.len()));
         frames.extend(broker.receive(chunk));
@@ -100,7 +101,8 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (channel, after) = (1_u16..5, 0_u64..40);
+    let channel = 1_u16..5;
+    let after = 0_u64..40;
     let to = (channel.clone(), after.clone());
     prop_oneof![
         200 => piece().prop_map(Step::Receive),

@@ -28,7 +28,8 @@ fn session(frame_bytes_max: u32) -> AmqpSession {
 }
 
 fn message(parts: Vec<Bytes>, inline_bytes_max: usize) -> Arc<Message> {
-    let (exchange, key) = (Name::from("x"), Name::from("key"));
+    let exchange = Name::from("x");
+    let key = Name::from("key");
     Arc::new(Message::new(
         &exchange,
         &key,
@@ -312,7 +313,8 @@ fn oversized_content_header_closes_the_consumer_connection() {
 
 /// Puts the frames of one delivery together again.
 fn reassemble(mut bytes: &[u8], frame_max: usize) -> (Vec<u8>, Vec<u8>) {
-    let (mut properties, mut content) = (Vec::new(), Vec::new());
+    let mut properties = Vec::new();
+    let mut content = Vec::new();
     while !bytes.is_empty() {
         let Split::Whole(frame, length) = split(bytes, u32::MAX - 8) else {
             panic!("not a frame");

@@ -115,7 +115,8 @@ impl Broker {
                 } => {
                     let login = (mechanism.to_string(), user, password.as_bytes().to_vec());
                     self.logins.push(login);
-                    let (login, mut out) = (self.login.clone(), Vec::new());
+                    let login = self.login.clone();
+                    let mut out = Vec::new();
                     self.session
                         .inbound
                         .authenticated(self.now, login, &mut out);

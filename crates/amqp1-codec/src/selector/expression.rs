@@ -256,7 +256,8 @@ impl Operator {
             };
             return result.map(Scalar::Integer);
         }
-        let (left, right) = (left.float()?, right.float()?);
+        let left = left.float()?;
+        let right = right.float()?;
         let result = match self {
             Self::Add => left + right,
             Self::Subtract => left - right,
@@ -270,7 +271,9 @@ impl Operator {
 
 /// After a mismatch, the last [`Wildcard::Any`] takes one more character.
 fn like(text: &[u8], pattern: &[Wildcard], work: &mut u64) -> Option<bool> {
-    let (mut rest, mut wanted, mut retry) = (text, pattern, None);
+    let mut rest = text;
+    let mut wanted = pattern;
+    let mut retry = None;
     while *work < WORK_MAX {
         *work += 1;
         (rest, wanted) = match (rest, wanted) {

@@ -118,7 +118,8 @@ impl<'a> Parser<'a> {
         if let Some(operator) = self.operator(&COMPARISONS) {
             return Ok(Expression::Binary(operator, left, self.sum()?.into()));
         }
-        let (is_null_test, is_negated) = (self.skip("IS"), self.skip("NOT"));
+        let is_null_test = self.skip("IS");
+        let is_negated = self.skip("NOT");
         let test = if is_null_test {
             self.expect("NULL")?;
             Expression::IsNull(left)

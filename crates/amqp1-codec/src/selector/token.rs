@@ -56,7 +56,8 @@ pub(super) fn tokenize(sql: &str) -> Result<Vec<(usize, Token)>, String> {
             "the expression is longer than 4096 characters",
         ));
     }
-    let (mut tokens, mut rest) = (Vec::new(), sql);
+    let mut tokens = Vec::new();
+    let mut rest = sql;
     loop {
         rest = rest.trim_ascii_start();
         let position = sql
@@ -122,7 +123,8 @@ fn take_while<'a>(rest: &mut &'a str, holds: impl Fn(char, char) -> bool) -> &'a
 
 /// Reads from an opening character to `close`, which is doubled inside.
 fn quoted(rest: &mut &str, close: char) -> Option<String> {
-    let (mut text, mut after) = (String::new(), rest.get(1..)?);
+    let mut text = String::new();
+    let mut after = rest.get(1..)?;
     loop {
         let (part, behind) = after.split_once(close)?;
         text.push_str(part);

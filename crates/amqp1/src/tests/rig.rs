@@ -65,7 +65,8 @@ impl Rig {
             properties: Table::empty(),
         };
         endpoint.open(&open, &virtual_host, &[]);
-        let (mut shard, mut log) = (Shard::new(ShardSettings::default()), Counter::default());
+        let mut shard = Shard::new(ShardSettings::default());
+        let mut log = Counter::default();
         shard.start(0, &virtual_host, &mut log);
         let mut rig = Self {
             endpoint,

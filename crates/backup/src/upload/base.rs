@@ -33,7 +33,8 @@ pub(super) struct BaseUpload<'a> {
 
 impl BaseUpload<'_> {
     pub(super) fn run(self, mut base: Base<'_, OsDisk>) -> Result<(BaseName, Manifest), Error> {
-        let (uploader, archive) = (self.uploader, self.uploader.archive);
+        let uploader = self.uploader;
+        let archive = self.uploader.archive;
         let report = |bytes| {
             uploader
                 .monitor

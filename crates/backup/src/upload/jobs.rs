@@ -116,10 +116,8 @@ impl Jobs {
         if running.is_some() {
             return Ok(());
         }
-        let (thread, id) = (
-            Builder::new().name("backup-base".to_owned()),
-            log.id.clone(),
-        );
+        let thread = Builder::new().name("backup-base".to_owned());
+        let id = log.id.clone();
         let is_wanted = !self.has_base() || self.is_base_due && !uploader.is_finishing();
         let expired = retention::expired(
             &self.bases,
@@ -184,8 +182,10 @@ impl Jobs {
                 let reread = manifest.pieces().filter(|piece| piece.salt == 0);
                 self.reread_bytes = reread.map(|piece| piece.bytes).sum();
                 self.bases.push(name);
-                (self.based_ms, self.failures) = (system_ms(), 0);
-                (self.is_base_due, self.is_retention_due) = (false, true);
+                self.based_ms = system_ms();
+                self.failures = 0;
+                self.is_base_due = false;
+                self.is_retention_due = true;
                 self.blocks_checked_at
                     .take_if(|at| at.elapsed() >= CHECK_BLOCKS_EVERY);
                 self.blocks_checked_at.get_or_insert_with(Instant::now);

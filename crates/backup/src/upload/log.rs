@@ -100,7 +100,8 @@ impl<'a> Log<'a> {
         tail.limit(self.uploader.room().min(LOG_BYTES_MAX));
         let is_poll_due = is_past(self.polled_at) && is_past(self.uploaded_at);
         if is_urgent || is_poll_due || self.is_due(tail) {
-            (self.polled_at, self.base.0) = (Some(Instant::now()), jobs.newest_base());
+            self.polled_at = Some(Instant::now());
+            self.base.0 = jobs.newest_base();
             let before = self.place;
             let bytes = self.round(tail, reporter)?;
             if self.place != before {
@@ -129,8 +130,10 @@ impl<'a> Log<'a> {
             }
             Ok(())
         })?;
-        let (mut changes, observed) = (changes.into_inner(), Observed::take(self.uploader.node));
-        let (time_ms, last) = (system_ms(), self.uploader.node.journal.last_batch());
+        let mut changes = changes.into_inner();
+        let observed = Observed::take(self.uploader.node);
+        let time_ms = system_ms();
+        let last = self.uploader.node.journal.last_batch();
         let step = tail.next_step()?;
         let mark = step
             .as_ref()
@@ -189,7 +192,8 @@ impl<'a> Log<'a> {
     /// Sets the lag to the time of the first batch that the store lacks. A batch has only seconds,
     /// but is later than the last state.
     fn note_lag(&self, tail: &mut Tail<'_>, reporter: &mut Reporter<'_>) -> Result<(), Error> {
-        let (now_ms, earliest_ms) = (system_ms(), self.state.time_ms.max(reporter.reached_ms));
+        let now_ms = system_ms();
+        let earliest_ms = self.state.time_ms.max(reporter.reached_ms);
         let written_ms = |seconds| earliest_ms.max(u64::from(seconds) * 1000);
         reporter.log_behind_ms = Some(tail.next_seconds()?.map_or(now_ms, written_ms));
         reporter.publish();
@@ -225,7 +229,8 @@ impl<'a> Log<'a> {
             time_ms: entry.state.time_ms,
             run: self.run,
         };
-        let (key, json) = (name.key(&self.id), serde_json::to_vec(entry)?);
+        let key = name.key(&self.id);
+        let json = serde_json::to_vec(entry)?;
         let length = u32::try_from(json.len()).map_err(std::io::Error::other)?;
         self.buffer.extend_from_slice(&json);
         self.buffer.extend_from_slice(&length.to_be_bytes());
@@ -248,7 +253,8 @@ impl<'a> Log<'a> {
         self.uploader
             .monitor
             .update(|status| status.uploaded_bytes += bytes);
-        (self.last, self.written_at) = (Some(name), Instant::now());
+        self.last = Some(name);
+        self.written_at = Instant::now();
         self.place.1 += 1;
         reporter.recover();
         Ok(())
@@ -276,7 +282,8 @@ impl<'a> Log<'a> {
         if paused < CHECK_AFTER_PAUSE && at.elapsed() < CHECK_EVERY {
             return Ok(());
         }
-        let (archive, mut is_shared) = (self.uploader.archive, false);
+        let archive = self.uploader.archive;
+        let mut is_shared = false;
         let mut has_last = self.last.is_none() && self.place.1 == 0;
         let from = self.last.map_or(from, |last| from.min(last.place()));
         archive.logs(&self.id, from, &mut |log, _| {

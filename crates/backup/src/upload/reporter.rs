@@ -52,7 +52,8 @@ impl<'a> Reporter<'a> {
 
     /// The store has the log through that batch, and the journal had nothing later at that time.
     pub(super) fn reach(&mut self, batch: u64, time_ms: u64) {
-        (self.log_behind_ms, self.reached_ms) = (None, time_ms);
+        self.log_behind_ms = None;
+        self.reached_ms = time_ms;
         let node = Arc::downgrade(self.uploader.node);
         *self.uploader.monitor.uploaded.lock() = Some((node, batch, time_ms));
         self.publish();
@@ -91,7 +92,8 @@ impl<'a> Reporter<'a> {
             log::info("the backup continues", &[]);
         }
         self.uploader.monitor.update(|status| {
-            (status.behind_since_ms, status.error) = (since, error.cloned());
+            status.behind_since_ms = since;
+            status.error = error.cloned();
         });
         let lasting = since.filter(|since| error.is_some() || since + STORED_LAG_MS < system_ms());
         let stored = &mut self.identity.behind_since_ms;

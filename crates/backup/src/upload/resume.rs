@@ -139,7 +139,8 @@ fn first_state(uploader: &Uploader<'_>, tail: &Tail<'_>) -> State {
 
 impl Found {
     fn read(uploader: &Uploader<'_>, id: &str) -> Result<Self, Error> {
-        let (bases, mut logs) = (uploader.archive.bases(id, None)?, Logs::new());
+        let bases = uploader.archive.bases(id, None)?;
+        let mut logs = Logs::new();
         let start = |base: &BaseName| (base.generation, base.first_log.saturating_sub(1));
         uploader
             .archive
@@ -165,8 +166,10 @@ impl Found {
 
     /// The state at the end of the log. `None` if the log is empty, damaged or has a gap.
     fn last_state(&self, uploader: &Uploader<'_>, id: &str) -> Result<Option<State>, Error> {
-        let (archive, logs) = (uploader.archive, without_forks(self.logs.clone()));
-        let (base, last) = (self.bases.last(), logs.last().map(|(log, _)| log));
+        let archive = uploader.archive;
+        let logs = without_forks(self.logs.clone());
+        let base = self.bases.last();
+        let last = logs.last().map(|(log, _)| log);
         let generation = self.next_place().0;
         let base = base.filter(|base| base.generation == generation);
         let first = base.map_or(0, |base| base.first_log);

@@ -37,7 +37,8 @@ pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, 
     if text.contains('\0') || !decoded.is_intact(&layer.table.to_string()) {
         let error = decoded.entries().find_map(Result::err);
         let error = error.unwrap_or(NotText { line: 1 });
-        let (place, what) = (at(error.line), error.to_string());
+        let place = at(error.line);
+        let what = error.to_string();
         return Err(ConfigError { place, what });
     }
     parse(text).map_err(|complaint| ConfigError {
@@ -146,7 +147,8 @@ fn no_toml(error: &toml::de::Error, text: &str) -> Complaint {
 /// The line and the key of a list that is open where the next setting begins, or the file ends:
 /// there its reader stumbles, whatever the next setting is.
 fn unclosed_list(text: &str, place: usize) -> Option<(usize, &str)> {
-    let (mut open, mut offset) = (None, 0);
+    let mut open = None;
+    let mut offset = 0;
     for (number, line) in text.split_inclusive('\n').enumerate() {
         let key = line.split_once('=').map(|(key, _)| key.trim());
         let key = key.filter(|key| {

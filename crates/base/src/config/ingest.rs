@@ -148,10 +148,8 @@ impl IngestRule {
     /// Whether it has a field that release 0.2.0 cannot read.
     #[doc(hidden)]
     pub fn describes_readings(&self) -> bool {
-        let (texts, flags) = (
-            [&self.time_field, &self.topic_levels],
-            [self.keep_headers, self.split, self.series],
-        );
+        let texts = [&self.time_field, &self.topic_levels];
+        let flags = [self.keep_headers, self.split, self.series];
         texts.iter().any(|text| text.is_some())
             || flags.iter().any(Option::is_some)
             || self
@@ -230,7 +228,8 @@ impl IngestRule {
                 ));
             }
             if let Some(conflict) = other.conflict_with(self) {
-                let (first, second) = (other.name(), self.name());
+                let first = other.name();
+                let second = self.name();
                 return Err(format!("ingest rules {first:?} and {second:?} {conflict}"));
             }
         }

@@ -37,7 +37,8 @@ impl Listener {
         let name = &self.name;
         match built_in(name) {
             Some(listener) if listener.has_flag => {
-                let (flag, variable) = (name.replace('_', "-"), name.to_ascii_uppercase());
+                let flag = name.replace('_', "-");
+                let variable = name.to_ascii_uppercase();
                 format!("--{flag} ADDR or MENZIL_{variable}")
             }
             Some(_) => format!("--set {name}=ADDR"),

@@ -367,7 +367,8 @@ impl Rule {
                 let Some(size) = size(value) else {
                     return kind();
                 };
-                let (least, most) = (Size(least), Size(most));
+                let least = Size(least);
+                let most = Size(most);
                 if (least..=most).contains(&size) {
                     return Ok(());
                 }

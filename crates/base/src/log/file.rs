@@ -48,7 +48,8 @@ impl LogFile {
 
     pub(super) fn append(&self, line: &str) -> io::Result<()> {
         let mut written = self.written.lock();
-        let (before, now) = (*written, seconds(SystemTime::now()));
+        let before = *written;
+        let now = seconds(SystemTime::now());
         *written = now;
         let is_due = self
             .schedule
@@ -134,7 +135,8 @@ mod tests {
             ("$M5D6", "2026-03-05T06:00:00Z"),
             ("$ML", "2026-02-28T00:00:00Z"),
         ] {
-            let (schedule, next) = (Schedule::parse(text).unwrap(), at(next));
+            let schedule = Schedule::parse(text).unwrap();
+            let next = at(next);
             assert!(!falls_between(schedule, tuesday, next - 1), "{text}");
             assert!(falls_between(schedule, tuesday, next), "{text}");
             assert!(!falls_between(schedule, next, next + 60), "{text}");

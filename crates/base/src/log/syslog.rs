@@ -56,8 +56,10 @@ impl Syslog {
             LogLevel::Debug => 7,
         };
         let priority = self.options.facility * 8 + severity;
-        let (host, identity) = (crate::host::name(), &self.options.identity);
-        let (pid, line) = (std::process::id(), line.trim_start_matches(time).trim());
+        let host = crate::host::name();
+        let identity = &self.options.identity;
+        let pid = std::process::id();
+        let line = line.trim_start_matches(time).trim();
         let mut datagram = if self.options.is_rfc5424 {
             format!("<{priority}>1 {time} {host} {identity} {pid} - - {line}")
         } else {

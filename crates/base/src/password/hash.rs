@@ -42,7 +42,8 @@ impl PasswordHash {
     /// `None` where the hash does not read, which the constructor has ruled out.
     fn check(&self, password: &Secret, memory: &mut Memory) -> Option<bool> {
         let stored = phc::PasswordHash::new(&self.0).ok()?;
-        let (salt, wanted) = (stored.salt?, stored.hash?);
+        let salt = stored.salt?;
+        let wanted = stored.hash?;
         let version = match stored.version {
             Some(number) => Version::try_from(number).ok()?,
             None => Version::default(),

@@ -49,7 +49,8 @@ impl MosquittoHash {
             _ => return None,
         };
         let decode = |text: &str| Base64Unpadded::decode_vec(text.trim_end_matches('=')).ok();
-        let (salt, wanted) = (decode(salt)?, Output::new(&decode(wanted)?).ok()?);
+        let salt = decode(salt)?;
+        let wanted = Output::new(&decode(wanted)?).ok()?;
         let is_whole =
             matches!(method, Method::Argon2id(_)) || wanted.len() == Sha512::output_size();
         is_whole.then_some(Self {
@@ -87,10 +88,8 @@ impl MosquittoHash {
             }
             Method::Argon2id(params) => {
                 let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params.clone());
-                let (mut found, blocks) = (
-                    vec![0; self.wanted.len()],
-                    memory.blocks(params.block_count()),
-                );
+                let mut found = vec![0; self.wanted.len()];
+                let blocks = memory.blocks(params.block_count());
                 argon2
                     .hash_password_into_with_memory(password, &self.salt, &mut found, blocks)
                     .ok()?;

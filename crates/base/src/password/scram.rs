@@ -26,8 +26,8 @@ impl ScramKeys {
 
     fn read(text: &str) -> Option<Self> {
         let (terms, keys) = text.strip_prefix(PREFIX)?.split_once('$')?;
-        let ((iterations, salt), (stored, server)) =
-            (terms.split_once(':')?, keys.split_once(':')?);
+        let (iterations, salt) = terms.split_once(':')?;
+        let (stored, server) = keys.split_once(':')?;
         let key = |text| Base64::decode_vec(text).ok()?.try_into().ok();
         Some(Self(ScramCredentials {
             salt: Base64::decode_vec(salt).ok()?,

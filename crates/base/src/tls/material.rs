@@ -56,7 +56,8 @@ impl Material {
     /// The same listeners with new settings. One that the settings no longer have stays open until
     /// a restart, so it keeps its options.
     pub(super) fn reloaded(&self, settings: &Settings) -> Result<Self, String> {
-        let (mut material, configured) = (Self(BTreeMap::new()), settings.tls_listener_names());
+        let mut material = Self(BTreeMap::new());
+        let configured = settings.tls_listener_names();
         for (name, old) in &self.0 {
             if configured.contains(name) {
                 material.add(name, settings.tls_options(name)?)?;
@@ -239,7 +240,8 @@ impl Files {
             .filter(|(name, _)| wanted.is_empty() || wanted.iter().any(|one| one == name))
             .map(|(_, version)| version)
             .collect();
-        let (files, name) = ((&self.chain, &self.key), |key: &str| options.setting(key));
+        let files = (&self.chain, &self.key);
+        let name = |key: &str| options.setting(key);
         let key = certified_key(files, &options.key_password, &name, &provider)?;
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&versions)

@@ -192,7 +192,8 @@ impl PemFile {
 
 /// Reads `body` up to and including the `END` line.
 fn section<'a>(line: usize, label: &str, body: impl Iterator<Item = &'a str>) -> Option<Section> {
-    let (mut base64, mut dek_info) = (String::new(), None);
+    let mut base64 = String::new();
+    let mut dek_info = None;
     for text in body {
         if text.starts_with("-----END ") {
             let der = Base64Unpadded::decode_vec(base64.trim_end_matches('=')).ok()?;

@@ -96,7 +96,8 @@ impl Mux {
     }
 
     pub(super) fn open(&mut self) -> u64 {
-        let (id, has_failed) = (self.next_id, self.has_failed);
+        let id = self.next_id;
+        let has_failed = self.has_failed;
         self.next_id += 2;
         let mut substream = self.access(id);
         if has_failed {
@@ -163,7 +164,8 @@ impl Mux {
         while !self.has_failed
             && let Some(frame) = self.decoder.next(&mut input)?
         {
-            let (id, is_known) = (frame.id, self.substreams.contains_key(&frame.id));
+            let id = frame.id;
+            let is_known = self.substreams.contains_key(&frame.id);
             match frame.kind {
                 Kind::Open if is_known || id % 2 == self.next_id % 2 => {
                     return Err(malformed("an invalid substream number"));
@@ -173,7 +175,10 @@ impl Mux {
                 }
                 Kind::Open => arrived.opened.push(self.access(id).id),
                 Kind::Ping => self.output.put_header(Kind::Pong, id, 0),
-                Kind::Pong => (self.pongs, arrived.has_pong) = (id, true),
+                Kind::Pong => {
+                    self.pongs = id;
+                    arrived.has_pong = true;
+                }
                 Kind::Data | Kind::Control | Kind::Credit | Kind::Close | Kind::Reset => {
                     if is_known {
                         self.access(id).receive(frame);

@@ -38,10 +38,8 @@ struct Pair {
 
 impl Pair {
     fn new() -> Self {
-        let (buffers, accepted) = (
-            <[Arc<Buffer>; 2]>::default(),
-            Arc::<Mutex<Vec<_>>>::default(),
-        );
+        let buffers = <[Arc<Buffer>; 2]>::default();
+        let accepted = Arc::<Mutex<Vec<_>>>::default();
         let tasks = [0, 1].map(|end| {
             let accepted = Arc::clone(&accepted);
             let accept = Box::new(move |substream| accepted.lock().push(substream));
@@ -319,10 +317,14 @@ async fn an_in_process_trunk_carries_both_directions_and_flushes() {
     let (accepted, mut arrivals) = tokio::sync::mpsc::unbounded_channel();
     let (trunk, task) = Trunk::in_process(move |substream| drop(accepted.send(substream)));
     let task = tokio::spawn(task);
-    let (near, bytes) = (trunk.open(), b"0123456789a".repeat(300_000));
+    let near = trunk.open();
+    let bytes = b"0123456789a".repeat(300_000);
     let far: Substream = arrivals.recv().await.unwrap();
-    let (mut writer, mut reader, mut echoed) = (near.clone(), near.clone(), Vec::new());
-    let (mut far_reader, mut far_writer) = (far.clone(), far);
+    let mut writer = near.clone();
+    let mut reader = near.clone();
+    let mut echoed = Vec::new();
+    let mut far_reader = far.clone();
+    let mut far_writer = far;
     tokio::join!(
         async {
             writer.write_all(&bytes).await.unwrap();
@@ -338,7 +340,8 @@ async fn an_in_process_trunk_carries_both_directions_and_flushes() {
     );
     assert!(echoed == bytes);
 
-    let (near, far) = (trunk.open(), arrivals.recv().await.unwrap());
+    let near = trunk.open();
+    let far = arrivals.recv().await.unwrap();
     (0..100).for_each(|_| near.write_past_window(b"x").unwrap());
     trunk.flush().await;
     assert_eq!(far.buffered_bytes(), 100);

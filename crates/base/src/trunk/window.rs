@@ -46,10 +46,8 @@ impl Window {
     /// The most bytes for the next frame, which is at least one.
     pub(super) fn room(&self, shared: usize, output: &Output) -> Result<usize, Wait> {
         let size = OWN_BYTES + SHARED_BYTES.saturating_sub(shared) / SHARES;
-        let (credit, backlog) = (
-            size.saturating_sub(self.unread),
-            output.queued() - output.sent,
-        );
+        let credit = size.saturating_sub(self.unread);
+        let backlog = output.queued() - output.sent;
         if self.is_lifted {
             Ok(FRAME_BYTES_MAX)
         } else if credit == 0 {

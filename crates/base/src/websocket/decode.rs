@@ -92,7 +92,8 @@ impl Decoder {
             if !is_over {
                 return None;
             }
-            let (opcode, payload) = (frame.opcode, std::mem::take(&mut frame.control));
+            let opcode = frame.opcode;
+            let payload = std::mem::take(&mut frame.control);
             self.frame = None;
             match opcode {
                 PING => return Some(Ok(Event::Ping(payload))),
@@ -266,7 +267,8 @@ mod tests {
 
     /// Everything that comes of the input, in pieces of that size.
     fn decode(input: &[u8], piece: usize) -> Seen {
-        let (mut decoder, mut seen) = (Decoder::default(), Seen::default());
+        let mut decoder = Decoder::default();
+        let mut seen = Seen::default();
         for piece in input.chunks(piece) {
             let mut copy = piece.to_vec();
             let mut rest = copy.as_mut_slice();

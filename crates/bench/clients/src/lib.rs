@@ -53,7 +53,8 @@ impl Load {
         mut publish: impl AsyncFnMut() -> Outcome<T>,
         mut confirmed: impl AsyncFnMut(T) -> Outcome,
     ) -> Outcome {
-        let (start, mut open) = (Instant::now(), VecDeque::new());
+        let start = Instant::now();
+let mut open = VecDeque::new();
         for _ in 0..self.messages {
             if open.len() == self.window
                 && let Some(oldest) = open.pop_front()

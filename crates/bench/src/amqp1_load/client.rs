@@ -118,7 +118,8 @@ impl Client {
     /// Sends a message on the link with handle 0. Its number is also its tag.
     #[inline]
     pub(super) fn transfer(&mut self, is_settled: bool, message: &[u8]) -> Result<(), BenchError> {
-        let ([a, b, c, d], settled) = (self.sent.to_be_bytes(), 0x42 - u8::from(is_settled));
+        let [a, b, c, d] = self.sent.to_be_bytes();
+        let settled = 0x42 - u8::from(is_settled);
         self.sent += 1;
         let transfer = [
             0, 0x53, 0x14, 0xC0, 15, 5, 0x43, 0x70, a, b, c, d, 0xA0, 4, a, b, c, d, 0x43, settled,
@@ -208,10 +209,8 @@ impl Client {
             if let (code::TRANSFER, _, payload) = self.next("a management response")? {
                 let response = menzil_amqp1_codec::Sections::read(payload).unwrap_or_default();
                 let [_, _, _, status] = response.properties.fields().map(text);
-                let (code, text) = (
-                    status.parse().unwrap_or_default(),
-                    text(response.value().unwrap_or_default()),
-                );
+                let code = status.parse().unwrap_or_default();
+                let text = text(response.value().unwrap_or_default());
                 return (200..300)
                     .contains(&code)
                     .then_some(())

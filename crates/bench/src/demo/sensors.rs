@@ -84,7 +84,8 @@ fn connect(address: SocketAddr, client_id: &str, session: Session) -> Result<Lin
 /// Sends what `produce` appends, once per interval, and discards the input.
 fn repeat(mut link: Link, mut produce: impl FnMut(&mut Vec<u8>)) -> Result<Infallible, BenchError> {
     link.set_nonblocking()?;
-    let (mut input, mut tally) = (Vec::new(), Tally::new());
+    let mut input = Vec::new();
+    let mut tally = Tally::new();
     loop {
         link.read(&mut input, 0, &mut tally)?;
         if !link.has_output() {

@@ -156,7 +156,8 @@ impl Crowd<'_> {
     }
 
     fn begin(&mut self) -> Result<(), BenchError> {
-        let (number, began) = (self.begun, Instant::now());
+        let number = self.begun;
+        let began = Instant::now();
         self.begun += 1;
         let stream = match self.connect() {
             Ok(stream) => stream,
@@ -255,7 +256,8 @@ impl Crowd<'_> {
                     }
                     client.step = Step::Subscribing;
                     let names = filters.iter().map(String::as_str);
-                    let (version, qos) = (self.options.version, self.options.subscribe_qos);
+                    let version = self.options.version;
+                    let qos = self.options.subscribe_qos;
                     wire::put_subscribe(&mut client.output, version, 1, names, qos);
                     client.flush()?;
                 }

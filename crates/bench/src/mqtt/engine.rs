@@ -68,7 +68,8 @@ impl Engine for MqttEngine {
         let mut events = std::mem::take(&mut self.events);
         for event in events.drain(..) {
             // The fields of an event are not aligned.
-            let (flags, data) = (event.flags, event.data);
+            let flags = event.flags;
+            let data = event.data;
             let index = crate::numbers::length(data.u64());
             let Some(link) = self.links.get_mut(index) else {
                 continue;

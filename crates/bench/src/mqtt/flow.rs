@@ -83,7 +83,8 @@ pub(super) fn setup(options: &Options, window: Option<u16>, granted: Option<u8>)
         Some(_) | None => format!("QoS {}", options.publish_qos),
     });
     parts.push(format!("{} B", options.payload_bytes));
-    let (publishers, subscribers) = (options.publisher_count, options.subscriber_count);
+    let publishers = options.publisher_count;
+    let subscribers = options.subscriber_count;
     parts.push(format!("{publishers}→{subscribers}"));
     if options.topic_count > 1 {
         let apart = if options.apart { " shared out" } else { "" };

@@ -221,7 +221,8 @@ impl Options {
     }
 
     fn check_combination(&self) -> Result<(), BenchError> {
-        let (subscribers, groups) = (self.subscriber_count, self.group_count);
+        let subscribers = self.subscriber_count;
+        let groups = self.group_count;
         if let Some(name) = &self.name
             && (name.len() > NAME_BYTES_MAX
                 || name.is_empty()

@@ -94,7 +94,9 @@ impl Publisher {
     pub(crate) fn begin(&mut self, messages: u64, now: u64) -> Range<usize> {
         let run = 0..length(messages) * self.message_bytes;
         let part = self.template.get_mut(run.clone()).unwrap_or_default();
-        let (id_at, number_at, stamp_at) = (self.id_at, self.number_at, self.stamp_at);
+        let id_at = self.id_at;
+        let number_at = self.number_at;
+        let stamp_at = self.stamp_at;
         if id_at.is_some() || number_at.is_some() || stamp_at.is_some() {
             for message in part.chunks_exact_mut(self.message_bytes) {
                 if let Some(at) = id_at {
@@ -203,7 +205,8 @@ mod tests {
         );
         assert_eq!(publisher.allowed(0, 100), 0);
         let ack = |bytes: &'static [u8]| wire::split(&mut &*bytes).unwrap().unwrap();
-        let (mut output, mut tally) = (Vec::new(), Tally::new());
+        let mut output = Vec::new();
+        let mut tally = Tally::new();
         publisher
             .handle(ack(&[0x40, 2, 0, 2]), 99, &mut output, &mut tally)
             .unwrap();
@@ -222,7 +225,8 @@ mod tests {
         let mut publisher = publisher(2, 1, limits);
         publisher.version = Version::V5;
         let _run = publisher.begin(2, 1);
-        let (mut output, mut tally) = (Vec::new(), Tally::new());
+        let mut output = Vec::new();
+        let mut tally = Tally::new();
         for bytes in [
             &[0x50, 2, 0, 1][..],
             &[0x70, 2, 0, 1],

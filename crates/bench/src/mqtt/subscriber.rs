@@ -74,7 +74,8 @@ mod tests {
             version: Version::V5,
             stamped: true,
         };
-        let (mut output, mut tally) = (Vec::new(), Tally::new());
+        let mut output = Vec::new();
+        let mut tally = Tally::new();
         let stamp = [0, 0, 0, 0, 0, 0, 0, 40];
         for (flags, id) in [(0x30, None), (0x32, Some([0, 7])), (0x34, Some([0, 8]))] {
             let mut bytes = vec![flags, 0, 0, 1, b't'];

@@ -23,7 +23,8 @@ impl Options {
     }
 
     fn check_consumers(&self) -> Result<(), BenchError> {
-        let (consumers, queues) = (self.consumer_count, self.queue_count);
+        let consumers = self.consumer_count;
+        let queues = self.queue_count;
         if consumers > LINKS_MAX {
             return refuse(format!(
                 "too many queues for one consumer each; set --consumers to {LINKS_MAX} or less"
@@ -90,7 +91,8 @@ impl Options {
     }
 
     fn check_scenario(&self) -> Result<(), BenchError> {
-        let (consumes, confirms) = (self.consumer_count > 0, self.window.is_some());
+        let consumes = self.consumer_count > 0;
+        let confirms = self.window.is_some();
         let problem = match self.scenario.kind {
             Kind::Deletion | Kind::Backlog(_) if !confirms => "needs --confirm 1 or more",
             Kind::Deletion if consumes => "does not consume; remove --consumers",
@@ -117,7 +119,8 @@ impl Options {
     fn why_unused(&self, name: &str, given: &[String]) -> Option<String> {
         let gave = |option: &str| given.iter().any(|one| one == option);
         let is = |names: &str| listed(names, name);
-        let (kind, scenario) = (self.scenario.kind, self.scenario.name);
+        let kind = self.scenario.kind;
+        let scenario = self.scenario.name;
         let stores_only = matches!(kind, Kind::Backlog(Then::Delete | Then::Purge));
         let reason = if is("scenario uri ca-file pid data-dir json quiet") {
             return None;

@@ -53,7 +53,8 @@ fn serve(mut stream: TcpStream, stub: &Mutex<Stub>) -> Option<()> {
     ]
     .concat();
     stream.write_all(&frame(1, 0, &start)).ok()?;
-    let (mut confirming, mut published) = (false, 0u64);
+    let mut confirming = false;
+    let mut published = 0u64;
     loop {
         let (kind, channel, payload) = read_frame(&mut reader)?;
         assert_eq!(kind, 1, "a method comes first");

@@ -56,7 +56,8 @@ fn read_packet(reader: &mut impl Read) -> Option<(u8, Vec<u8>)> {
     let mut byte = [0];
     reader.read_exact(&mut byte).ok()?;
     let first = byte[0];
-    let (mut length, mut shift) = (0usize, 0);
+    let mut length = 0usize;
+    let mut shift = 0;
     loop {
         reader.read_exact(&mut byte).ok()?;
         length |= usize::from(byte[0] & 0x7F) << shift;
@@ -110,7 +111,8 @@ fn serve(mut stream: TcpStream, stub: &Mutex<Stub>) -> Vec<u8> {
     let mut rest = &body[..];
     assert_eq!(string(&mut rest), b"MQTT");
     let head = take(&mut rest, 4);
-    let (version, clean) = (head[0], head[1] & 2 != 0);
+    let version = head[0];
+    let clean = head[1] & 2 != 0;
     let properties: &[u8] = if version == 5 { &[0] } else { &[] };
     if version == 5 {
         let length = take(&mut rest, 1)[0];
@@ -131,7 +133,8 @@ fn serve(mut stream: TcpStream, stub: &Mutex<Stub>) -> Vec<u8> {
         }
         let present = u8::from(stub.sessions.contains_key(&client));
         let session = stub.sessions.entry(client.clone()).or_default();
-        (session.version, session.durable) = (version, !clean);
+        session.version = version;
+        session.durable = !clean;
         session.stream = Some(stream.try_clone().unwrap());
         let accepted = packet(0x20, &[&[present, 0], properties]);
         drop(stream.write_all(&accepted));

@@ -65,10 +65,8 @@ impl Connection {
             return Err(Error::protocol("expected connection.start"));
         };
         self.server_properties = start.server_properties.to_vec();
-        let (offered, wanted) = (
-            String::from_utf8_lossy(start.mechanisms),
-            address.mechanisms(),
-        );
+        let offered = String::from_utf8_lossy(start.mechanisms);
+        let wanted = address.mechanisms();
         let is_offered = |one: &&Mechanism| offered.split(' ').any(|name| name == one.name());
         let Some(mechanism) = wanted.iter().find(is_offered) else {
             let names: Vec<_> = wanted.iter().map(|one| one.name()).collect();
@@ -77,7 +75,8 @@ impl Connection {
                 names.join(" or ")
             )));
         };
-        let (user, password) = (address.user.as_str(), address.password.as_str());
+        let user = address.user.as_str();
+        let password = address.password.as_str();
         let response = match mechanism {
             Mechanism::Plain => format!("\0{user}\0{password}").into_bytes(),
             Mechanism::AmqPlain => {
@@ -157,7 +156,8 @@ async fn connect_restricted(
     broker: (&str, u16),
     restrictions: &dyn Restrictions,
 ) -> io::Result<TcpStream> {
-    let (mut failure, mut refusal) = (None, None);
+    let mut failure = None;
+    let mut refusal = None;
     for mut peer in lookup_host(broker).await? {
         peer.set_ip(peer.ip().to_canonical());
         let connected = match restrictions.source_for(peer.ip()) {

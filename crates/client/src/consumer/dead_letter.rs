@@ -127,7 +127,8 @@ impl DeadLetters {
         if let Some(expiration) = &original.properties.expiration {
             death.insert("original-expiration", text(expiration));
         }
-        let (mut count, mut deaths) = (1, Vec::new());
+        let mut count = 1;
+        let mut deaths = Vec::new();
         for entry in earlier {
             if let FieldValue::Table(one) = &entry
                 && ["queue", "reason"]

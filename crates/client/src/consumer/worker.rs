@@ -193,7 +193,8 @@ impl Shared {
                 }
             };
             if is_last {
-                let (message, attempts) = (&attempt.message, attempt.number);
+                let message = &attempt.message;
+                let attempts = attempt.number;
                 return self
                     .dead_letter(message, &error.reason, attempts, acknowledger)
                     .await;

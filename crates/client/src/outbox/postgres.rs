@@ -119,7 +119,9 @@ impl PostgresOutbox {
             lock = lock_key("$2"),
             table = self.table,
         );
-        let (text, properties, body) = (readable(&message_id), &*stored.properties, &*stored.body);
+        let text = readable(&message_id);
+        let properties = &*stored.properties;
+        let body = &*stored.body;
         let parameters: &Parameters<'_> = &[
             (&self.table, Type::TEXT),
             (&key, Type::TEXT),
@@ -231,7 +233,8 @@ impl PostgresOutbox {
     {
         let outbox = self.clone();
         let connect = move || -> lease::Connecting {
-            let (outbox, connecting) = (outbox.clone(), connect());
+            let outbox = outbox.clone();
+            let connecting = connect();
             Box::pin(async move {
                 let client = connecting
                     .await

@@ -179,7 +179,8 @@ impl SqliteOutbox {
 
     /// Lets the relay send failed rows again. Returns how many of the IDs named a failed row.
     pub async fn retry(&self, row_ids: &[i64]) -> Result<u64, Error> {
-        let (outbox, row_ids) = (self.clone(), row_ids.to_vec());
+        let outbox = self.clone();
+        let row_ids = row_ids.to_vec();
         self.call(move |file| {
             let count = file::change_each(file, file::RETRY, &row_ids)?;
             outbox.0.has_retried.store(true, Ordering::SeqCst);

@@ -176,7 +176,8 @@ async fn publish(
     // With one deadline for all, a message cannot outlive an earlier one and then overtake it.
     let deadline = publisher.deadline();
     let deadline = batch.deadline.map_or(deadline, |end| end.min(deadline));
-    let (mut outcomes, mut sent) = (Outcomes::default(), Vec::with_capacity(batch.rows.len()));
+    let mut outcomes = Outcomes::default();
+    let mut sent = Vec::with_capacity(batch.rows.len());
     let send_and_wait = async {
         for (label, stored) in batch.rows {
             if Instant::now() >= deadline {

@@ -61,7 +61,8 @@ pub(super) fn spawn(connector: Connector, options: PublisherOptions) -> Arc<Shar
     let limit = |value: usize| u32::try_from(value.clamp(1, Semaphore::MAX_PERMITS));
     let bytes = limit(options.window_bytes).unwrap_or(u32::MAX);
     let messages = limit(options.window_messages).map_or(bytes, |count| count.min(bytes));
-    let (permits_min, permits_max) = (bytes / messages, bytes / messages * messages);
+    let permits_min = bytes / messages;
+    let permits_max = bytes / messages * messages;
     let shared = Arc::new(Shared {
         state: Mutex::new(State {
             window: Window::new(&options),
@@ -109,7 +110,8 @@ impl Shared {
         };
         permit.forget();
         entry.permits = permits;
-        let (was_empty, had_queued) = (state.window.is_empty(), state.window.has_queued());
+        let was_empty = state.window.is_empty();
+        let had_queued = state.window.has_queued();
         state.window.push(entry);
         drop(state);
         if !had_queued {

@@ -160,10 +160,8 @@ impl Entry {
     pub(super) fn has_properties(&self, returned: &Properties) -> bool {
         let mut sent = self.properties();
         let headers = std::mem::replace(&mut sent.headers, returned.headers.clone());
-        let (headers, found) = (
-            headers.unwrap_or_default(),
-            returned.headers.clone().unwrap_or_default(),
-        );
+        let headers = headers.unwrap_or_default();
+        let found = returned.headers.clone().unwrap_or_default();
         sent.timestamp = sent.timestamp.or(returned.timestamp);
         let is_kept =
             |field: (ShortString, _)| field.0 == "BCC" || found.fields().any(|one| one == field);

@@ -147,7 +147,8 @@ impl Window {
             }
             self.has_bcc_pending =
                 entry.has_bcc || self.has_bcc_pending && !self.pending.is_empty();
-            (entry.state, entry.sequence) = (MessageState::Pending, self.last_sequence);
+            entry.state = MessageState::Pending;
+            entry.sequence = self.last_sequence;
             self.pending.push_back(entry);
             return self.pending.back();
         }
@@ -213,7 +214,9 @@ impl Window {
                         || other.exchange() != exchange);
             }
         }
-        (entry.state, entry.is_suspect, entry.refusals) = (MessageState::Waiting, false, 0);
+        entry.state = MessageState::Waiting;
+        entry.is_suspect = false;
+        entry.refusals = 0;
     }
 
     /// Applies `basic.return`, which has no sequence number. Returns come in the order of
@@ -251,7 +254,8 @@ impl Window {
             message_id: entry.message_id(),
             reply_code,
         });
-        let (exchange, key) = (&message.exchange, &message.routing_key);
+        let exchange = &message.exchange;
+        let key = &message.routing_key;
         let reply = reply_text(reply_code, text);
         let reason = if *exchange == "" {
             format!("there is no queue {key:?} ({reply})")
@@ -275,7 +279,8 @@ impl Window {
             if is_dropped {
                 entry.state = MessageState::Waiting;
             } else {
-                (entry.state, entry.may_be_stored) = (MessageState::Unknown, true);
+                entry.state = MessageState::Unknown;
+                entry.may_be_stored = true;
                 unknown += 1;
             }
             match refusal {
@@ -293,7 +298,8 @@ impl Window {
             }
             self.requeue(entry);
         }
-        (self.last_sequence, self.last_returned) = (0, 0);
+        self.last_sequence = 0;
+        self.last_returned = 0;
         self.has_expired_pending = false;
         self.import_bytes_sent = self.import_bytes_confirmed;
         unknown
@@ -333,7 +339,8 @@ impl Window {
         self.pending_max = 1;
         let last = std::mem::take(&mut self.last_suspect);
         for other in self.queued.iter_mut().take_while(|one| one.number <= last) {
-            (other.is_suspect, other.refusals) = (false, 0);
+            other.is_suspect = false;
+            other.refusals = 0;
         }
     }
 

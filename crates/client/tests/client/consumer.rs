@@ -43,8 +43,10 @@ async fn consume(broker: &ConnectOptions, options: ConsumerOptions) -> (Consumer
 
 fn one_at_a_time(retry_delay: Duration) -> ConsumerOptions {
     let mut options = ConsumerOptions::new("q");
-    (options.concurrency, options.attempts_max) = (1, 3);
-    (options.retry_delay_min, options.retry_delay_max) = (retry_delay, retry_delay);
+    options.concurrency = 1;
+    options.attempts_max = 3;
+    options.retry_delay_min = retry_delay;
+    options.retry_delay_max = retry_delay;
     options
 }
 
@@ -240,7 +242,8 @@ async fn a_reconnect_keeps_the_concurrency_limit_and_ends_stale_retries() {
     settings.concurrency = 2;
     let (consumer, mut calls) = consume(&options, settings).await;
     let mut events = consumer.events();
-    let (first, second) = (calls.any().await.1, calls.any().await.1);
+    let first = calls.any().await.1;
+    let second = calls.any().await.1;
     broker.kill();
     broker.start();
     event(&mut events, |one| matches!(one, Event::Connected { .. })).await;

@@ -55,7 +55,8 @@ pub(crate) async fn assert_empty(options: &ConnectOptions, queue: &str) {
 
 async fn limited(options: &ConnectOptions, queue: &str, limit: u64, prefetch: u16) -> Subscription {
     let mut settings = SubscriptionOptions::new(queue);
-    (settings.limit, settings.prefetch) = (Some(limit), prefetch);
+    settings.limit = Some(limit);
+    settings.prefetch = prefetch;
     let connect = Subscription::connect(options.clone(), settings);
     soon(connect).await.unwrap()
 }
@@ -223,7 +224,8 @@ async fn a_closed_channel_is_replaced_and_gets_no_old_ack() {
     let subscription = Subscription::start(listener.options(), SubscriptionOptions::new("q"));
     let mut broker = listener.mock().await;
     deliver(&mut broker, 1..4).await;
-    let (acked, dropped) = (next(&subscription).await, next(&subscription).await);
+    let acked = next(&subscription).await;
+    let dropped = next(&subscription).await;
     // A channel that is closed within a second is replaced together with its connection.
     tokio::time::sleep(Duration::from_millis(1100)).await;
     broker
@@ -232,7 +234,8 @@ async fn a_closed_channel_is_replaced_and_gets_no_old_ack() {
     broker.read().await;
     broker.open_channel().await;
     deliver(&mut broker, 1..3).await;
-    let (_held, new) = (next(&subscription).await, next(&subscription).await);
+    let _held = next(&subscription).await;
+    let new = next(&subscription).await;
     assert_eq!(acked.ack().unwrap_err().kind, ErrorKind::Stale);
     drop(dropped);
     new.ack().unwrap();

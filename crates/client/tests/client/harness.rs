@@ -83,7 +83,8 @@ impl Broker {
 
     /// Removes and returns the ready messages of a queue, as the management API shows them.
     pub(crate) fn drain(&self, queue: &str) -> Vec<Value> {
-        let (target, mut all) = (format!("queues/%2F/{queue}/get"), Vec::new());
+        let target = format!("queues/%2F/{queue}/get");
+        let mut all = Vec::new();
         let request = json!({"count": 1000, "ackmode": "ack_requeue_false", "encoding": "auto"});
         loop {
             let some = self.api("POST", &target, &request);

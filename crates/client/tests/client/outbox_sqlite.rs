@@ -35,7 +35,8 @@ fn publisher(broker: &Broker, options: PublisherOptions) -> Publisher {
 
 fn relay(outbox: &SqliteOutbox, publisher: &Publisher) -> (Relay, mpsc::Receiver<RelayEvent>) {
     let mut options = RelayOptions::default();
-    (options.batch_rows, options.retry_delay) = (50, Duration::from_millis(10));
+    options.batch_rows = 50;
+    options.retry_delay = Duration::from_millis(10);
     let (sender, events) = mpsc::channel();
     let relay = outbox.relay(publisher.clone(), options, move |event| {
         drop(sender.send(event));
@@ -45,7 +46,8 @@ fn relay(outbox: &SqliteOutbox, publisher: &Publisher) -> (Relay, mpsc::Receiver
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rows_survive_a_crash_with_their_ids_and_order() {
-    let (broker, (directory, outbox)) = (Broker::new(), new_outbox().await);
+    let broker = Broker::new();
+    let (directory, outbox) = new_outbox().await;
     let rows = rows(120);
     let ids: Vec<_> = rows
         .iter()
@@ -75,7 +77,8 @@ async fn rows_survive_a_crash_with_their_ids_and_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bad_message_fails_alone_and_can_be_retried_or_discarded() {
-    let (broker, (_directory, outbox)) = (Broker::new(), new_outbox().await);
+    let broker = Broker::new();
+    let (_directory, outbox) = new_outbox().await;
     let invalid = outbox.add(Message::new("", "k".repeat(256), "")).await;
     assert_eq!(invalid.unwrap_err().kind, ErrorKind::Invalid);
     let targets = [("missing", "orders"), ("", "later"), ("", "orders")];
@@ -106,26 +109,27 @@ async fn a_bad_message_fails_alone_and_can_be_retried_or_discarded() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_rows_are_sent_again_in_order() {
-    let (broker, (_directory, outbox)) = (Broker::new(), new_outbox().await);
+    let broker = Broker::new();
+    let (_directory, outbox) = new_outbox().await;
     broker.kill();
     outbox.add_batch(rows(120)).await.unwrap();
     let mut options = PublisherOptions::default();
-    (options.window_messages, options.timeout) = (20, Duration::from_millis(500));
+    options.window_messages = 20;
+    options.timeout = Duration::from_millis(500);
     let (relay, _) = relay(&outbox, &publisher(&broker, options));
     until(|| relay.counts().postponed > 0).await;
     broker.start();
     soon(relay.run_until_empty()).await.unwrap();
-    let (mut bodies, mut seen) = (
-        broker.drain_bodies("orders"),
-        std::collections::HashSet::new(),
-    );
+    let mut bodies = broker.drain_bodies("orders");
+    let mut seen = std::collections::HashSet::new();
     bodies.retain(|body| seen.insert(body.clone()));
     assert_eq!(bodies, numbers(120));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_queue_blocks_no_other_and_loses_nothing() {
-    let (broker, (_directory, outbox)) = (Broker::new(), new_outbox().await);
+    let broker = Broker::new();
+    let (_directory, outbox) = new_outbox().await;
     let arguments = json!({"x-max-length": 1, "x-overflow": "reject-publish"});
     broker.api(
         "PUT",
@@ -150,7 +154,8 @@ async fn a_full_queue_blocks_no_other_and_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_ends_on_request_or_with_its_publisher_and_keeps_unconfirmed_rows() {
-    let (broker, (_directory, outbox)) = (Broker::new(), new_outbox().await);
+    let broker = Broker::new();
+    let (_directory, outbox) = new_outbox().await;
     broker.kill();
     outbox.add_batch(rows(3)).await.unwrap();
     let mut options = PublisherOptions::default();
@@ -177,7 +182,8 @@ async fn a_relay_ends_on_request_or_with_its_publisher_and_keeps_unconfirmed_row
 
 #[tokio::test(flavor = "multi_thread")]
 async fn batches_are_limited_in_bytes_and_the_file_shrinks() {
-    let (broker, (directory, outbox)) = (Broker::new(), new_outbox().await);
+    let broker = Broker::new();
+    let (directory, outbox) = new_outbox().await;
     broker.kill();
     let row = |_| NewRow::new(Message::new("", "orders", vec![0; 1 << 20])).unwrap();
     outbox.add_batch((0..8).map(row).collect()).await.unwrap();
@@ -215,10 +221,8 @@ async fn files_in_use_foreign_files_and_unknown_formats_are_refused_by_name() {
     execute(&path, "PRAGMA user_version = 2");
     assert_refused(&path, "format version 2").await;
 
-    let (database, text) = (
-        directory.path().join("other"),
-        directory.path().join("text"),
-    );
+    let database = directory.path().join("other");
+    let text = directory.path().join("text");
     execute(&database, "CREATE TABLE outbox (id)");
     std::fs::write(&text, "order 17\n").unwrap();
     for path in [database, text] {

@@ -80,7 +80,8 @@ async fn errors(sent: Vec<Confirmation>) -> Vec<PublishError> {
 fn open(publisher: &Publisher) -> Vec<String> {
     let open = publisher.snapshot().open.into_iter();
     open.map(|one| {
-        let (id, sequence) = (one.message_id.unwrap(), one.sequence.unwrap_or(0));
+        let id = one.message_id.unwrap();
+        let sequence = one.sequence.unwrap_or(0);
         format!("{id} {:?} {sequence}", one.state)
     })
     .collect()
@@ -140,7 +141,8 @@ async fn finish(publisher: &Publisher, mut events: Events, expected: &[&str]) {
 /// deduplication. Returns the bodies with their copies.
 fn assert_stored(broker: &Broker, name: &str, expected: &[impl AsRef<str>]) -> Vec<String> {
     let expected: Vec<_> = expected.iter().map(AsRef::as_ref).collect();
-    let (all, mut seen) = (broker.drain_bodies(name), HashSet::new());
+    let all = broker.drain_bodies(name);
+    let mut seen = HashSet::new();
     let first: Vec<_> = all.iter().filter(|body| seen.insert(*body)).collect();
     assert_eq!(first, expected);
     if is_menzil() {

@@ -47,7 +47,8 @@ impl<D: Disk> Engine<D> {
         else {
             return false;
         };
-        let (mut end, term) = (end_of(replica), replica.node.raft.term + 1);
+        let mut end = end_of(replica);
+        let term = replica.node.raft.term + 1;
         let mut entries = Vec::new();
         while let Some(members) = step_towards(self.shared.nodes.me, &end.members) {
             let summary = Summary {

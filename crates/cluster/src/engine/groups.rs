@@ -41,7 +41,8 @@ impl<D: Disk> Engine<D> {
                 self.touch(*group);
             }
         }
-        (self.placements, self.next_group) = (placements, next_group);
+        self.placements = placements;
+        self.next_group = next_group;
         Ok(())
     }
 
@@ -70,10 +71,8 @@ impl<D: Disk> Engine<D> {
             point: Point::first(0, 0, Members::voting(placement.founders.clone())),
             offsets: Offsets::default(),
         };
-        let (shard, state) = (
-            self.new_shard(),
-            State::new(group, &self.shared.options.shard),
-        );
+        let shard = self.new_shard();
+        let state = State::new(group, &self.shared.options.shard);
         let mut stored = self.write_start(shard, start, state);
         stored
             .state
@@ -226,7 +225,9 @@ impl<D: Disk> Engine<D> {
     /// Replaces the group's replica by a snapshot, unless its log already reaches that far or the
     /// group has been deleted.
     pub fn install_snapshot(&mut self, staged: Staged) -> Result<(), String> {
-        let (group, shard, point) = (staged.group, staged.shard, staged.point);
+        let group = staged.group;
+        let shard = staged.shard;
+        let point = staged.point;
         if let Some(replica) = self.replicas.get(&group) {
             replica
                 .check_committed(point.index, point.term)

@@ -37,7 +37,8 @@ impl<D: Disk> Engine<D> {
     pub fn set_alarms(&mut self, has_room: bool, has_memory_alarm: bool) {
         let own = &mut self.shared.nodes.resources;
         if (own.has_room, own.has_memory_alarm) != (has_room, has_memory_alarm) {
-            (own.has_room, own.has_memory_alarm) = (has_room, has_memory_alarm);
+            own.has_room = has_room;
+            own.has_memory_alarm = has_memory_alarm;
             self.wake_leaders();
             self.has_view_changed = true;
             self.ping_all();

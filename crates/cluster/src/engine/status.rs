@@ -88,7 +88,8 @@ impl<D: Disk> Engine<D> {
     /// The groups whose leaders do not count this node as caught up. Once there are none, it stays
     /// empty until the next start.
     pub fn behind_since_start(&mut self) -> Vec<GroupId> {
-        let (me, now) = (self.shared.nodes.me, self.shared.ticks);
+        let me = self.shared.nodes.me;
+        let now = self.shared.ticks;
         let has_catalog = self.is_current(GroupId::CATALOG) && !self.placements.is_empty();
         let since = match self.start {
             Start::CaughtUp => return Vec::new(),

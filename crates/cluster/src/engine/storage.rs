@@ -143,7 +143,8 @@ impl<D: Disk> Engine<D> {
 
     /// Answers [`crate::Event::Read`]. An error stops the node.
     pub fn finish_read(&mut self, data: LogData) -> Result<(), String> {
-        let (group, replica) = (data.group, self.replicas.get_mut(&data.group));
+        let group = data.group;
+        let replica = self.replicas.get_mut(&data.group);
         if let Some(replica) = replica.filter(|one| one.shard() == data.shard) {
             replica
                 .finish_read(data, &mut self.shared)

@@ -4,13 +4,11 @@ use super::*;
 use crate::group::Members;
 
 fn samples() -> Vec<Record> {
-    let (group, vote) = (
-        GroupId(300),
-        Vote {
-            term: 129,
-            node: u64::MAX,
-        },
-    );
+    let group = GroupId(300);
+    let vote = Vote {
+        term: 129,
+        node: u64::MAX,
+    };
     let members = Members {
         voters: vec![1, u64::MAX],
         learners: vec![2],

@@ -80,7 +80,8 @@ impl<D: Disk> Replica<D> {
         let first = self.applied.point.index + 1;
         let slots = log.some(first, self.committed, TURN_BYTES);
         let data = log.data_of(first, &slots);
-        let (new_after, mut counts) = (self.applied.batch_end, Counts::default());
+        let new_after = self.applied.batch_end;
+        let mut counts = Counts::default();
         let mut changes = Vec::new();
         for (slot, data) in slots.iter().zip(&data) {
             if let Some(state) = &mut self.state {

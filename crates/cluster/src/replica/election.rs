@@ -36,7 +36,8 @@ struct Hurry {
 
 impl<D: Disk> Replica<D> {
     pub(crate) fn wake(&mut self) {
-        (self.timers.is_quiet, self.timers.idle_ticks) = (false, 0);
+        self.timers.is_quiet = false;
+        self.timers.idle_ticks = 0;
     }
 
     pub(crate) fn tick(&mut self, intended: Option<&Members>, shared: &mut Shared<D>) {
@@ -46,7 +47,8 @@ impl<D: Disk> Replica<D> {
         if self.node.raft.election_elapsed == 0 || self.timers.timeout_ticks == 0 {
             self.timers.timeout_ticks = self.draw_timeout(shared);
         }
-        let (timeout, raft) = (self.timers.timeout_ticks, &mut self.node.raft);
+        let timeout = self.timers.timeout_ticks;
+        let raft = &mut self.node.raft;
         raft.set_randomized_election_timeout(timeout);
         if raft.election_elapsed + 1 >= timeout && !self.may_campaign() {
             self.node.raft.election_elapsed = timeout;

@@ -31,7 +31,8 @@ impl<D: Disk> Replica<D> {
         message: &eraftpb::Message,
         shared: &mut Shared<D>,
     ) -> Result<bool, String> {
-        let (kind, term) = (message.msg_type, self.node.raft.term);
+        let kind = message.msg_type;
+        let term = self.node.raft.term;
         if message.term < term {
             return Ok(true);
         }
@@ -141,7 +142,9 @@ impl<D: Disk> Replica<D> {
     }
 
     fn check_response(&mut self, response: &eraftpb::Message, shared: &mut Shared<D>) -> bool {
-        let (node, index, term) = (response.from, response.index, self.node.raft.term);
+        let node = response.from;
+        let index = response.index;
+        let term = self.node.raft.term;
         let is_other = |own: u64| response.log_term != 0 && response.log_term != own;
         if is_acknowledgement(response)
             && (index > self.last_index()
@@ -149,7 +152,8 @@ impl<D: Disk> Replica<D> {
                 || self.has_other_fingerprint(response))
             && self.diverged.insert(node, term) != Some(term)
         {
-            let (group, what) = (self.group, Warning::Diverged);
+            let group = self.group;
+            let what = Warning::Diverged;
             shared.events.push(Event::Warning { group, node, what });
         }
         if !self.has_diverged(node) {

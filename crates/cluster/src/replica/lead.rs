@@ -37,7 +37,8 @@ pub(crate) struct Lead {
 impl<D: Disk> Replica<D> {
     /// Hands the state to the host once all of the log, with an entry of this term, is applied.
     pub(super) fn promote(&mut self, shared: &mut Shared<D>) {
-        let (raft, point) = (&self.node.raft, &self.applied.point);
+        let raft = &self.node.raft;
+        let point = &self.applied.point;
         self.has_had_leader |= raft.leader_id != raft::INVALID_ID && raft.leader_id != raft.id;
         let is_due = self.lead.is_none()
             && self.state.is_some()
@@ -174,7 +175,8 @@ impl<D: Disk> Replica<D> {
         lead.cut_after = buffer.cut_after.take().or(lead.cut_after);
         let drafts = std::mem::take(&mut buffer.sealed);
         drop(buffer);
-        let (time_ms, count) = (lead.leadership.time_ms(shared.now_ms), drafts.len());
+        let time_ms = lead.leadership.time_ms(shared.now_ms);
+        let count = drafts.len();
         let entries = (1..).zip(drafts).map(|(number, draft): (usize, Draft)| {
             let summary = Summary {
                 first_fact: draft.first_fact,

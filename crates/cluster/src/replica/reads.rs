@@ -13,7 +13,8 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(super) fn request_reads(&mut self, shared: &mut Shared<D>) {
-        let (group, shard) = (self.group, self.shard());
+        let group = self.group;
+        let shard = self.shard();
         let reads = self.node.mut_store().reads.get_mut();
         reads.loaded.clear();
         if !reads.wanted.is_empty() {
@@ -33,7 +34,8 @@ impl<D: Disk> Replica<D> {
         shared: &mut Shared<D>,
     ) -> Result<(), String> {
         let reads = self.node.mut_store().reads.get_mut();
-        (reads.is_running, reads.loaded) = (false, data.entries);
+        reads.is_running = false;
+        reads.loaded = data.entries;
         let slots = self.slots();
         data.failures.retain(|one| {
             slots
@@ -54,7 +56,8 @@ impl<D: Disk> Replica<D> {
                 continue;
             };
             if self.is_snapshot_due(node) {
-                let (group, what) = (self.group, Warning::Unreadable(failure.why.clone()));
+                let group = self.group;
+                let what = Warning::Unreadable(failure.why.clone());
                 shared.events.push(Event::Warning { group, node, what });
             }
             self.node.store().snapshots_wanted.borrow_mut().push(node);

@@ -50,7 +50,9 @@ impl<D: Disk> Replica<D> {
     ) -> Result<(), String> {
         let mut message = envelope.raft;
         message.to = shared.nodes.me;
-        let (from, term, kind) = (message.from, message.term, message.msg_type);
+        let from = message.from;
+        let term = message.term;
+        let kind = message.msg_type;
         let is_heartbeat = kind == MessageType::MsgHeartbeat && term >= self.node.raft.term;
         if !self.check_history(&message, shared)? || !self.has_room_for(&message, shared) {
             return Ok(());
@@ -158,7 +160,8 @@ impl<D: Disk> Replica<D> {
             } else if let Some(last) = self.unsynced.back_mut() {
                 last.number = ready.number();
             }
-            let (number, committed) = (ready.number(), ready.committed_entries().last());
+            let number = ready.number();
+            let committed = ready.committed_entries().last();
             let committed = committed.map(|entry| entry.index);
             self.node.advance_append_async(ready);
             if self.unsynced.is_empty() {

@@ -58,7 +58,8 @@ impl<D: Disk> Replica<D> {
         let behind =
             behind.filter(|id| shared.nodes.is_alive(*id) && !self.has_caught_up(*id, shared));
         let mut behind: Vec<_> = behind.collect();
-        let (group, rebuilds) = (self.group, &mut self.rebuilds);
+        let group = self.group;
+        let rebuilds = &mut self.rebuilds;
         rebuilds
             .dropping
             .take_if(|(_, until)| *until <= shared.ticks);

@@ -48,7 +48,8 @@ impl<D: Disk> Replica<D> {
             return self.floor().max(beyond(0).min(self.checkpointed));
         }
         // The log for a member that cannot take it gives way before it causes an alarm.
-        let (nodes, spare) = (&shared.nodes, beyond(shared.nodes.resources.spare_bytes));
+        let nodes = &shared.nodes;
+        let spare = beyond(shared.nodes.resources.spare_bytes);
         let given_up = |id: NodeId| match (nodes.is_alive(id), nodes.has_room(id)) {
             (true, true) => 0,
             (true, false) => spare.min(self.checkpointed),

@@ -20,8 +20,8 @@ impl<D: Disk> Replica<D> {
     pub(super) fn hand_over_if_unfit(&mut self, shared: &mut Shared<D>) -> bool {
         let oldest = self.unsynced.front();
         let is_stalled = oldest.is_some_and(|one| one.since_tick + STALL_TICKS < shared.ticks);
-        let (persisted, is_draining) =
-            (self.node.raft.raft_log.persisted, shared.nodes.is_draining);
+        let persisted = self.node.raft.raft_log.persisted;
+        let is_draining = shared.nodes.is_draining;
         if is_stalled {
             let best = self.best(|_, other| is_draining || other.matched > persisted, shared);
             return best.is_some_and(|to| self.transfer(to, shared)) || self.is_planned();

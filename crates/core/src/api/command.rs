@@ -387,7 +387,8 @@ impl PublishRef<'_> {
         properties: &[u8],
         inline_bytes_max: usize,
     ) -> Message {
-        let (exchange, routing_key) = (self.exchange, self.routing_key);
+        let exchange = self.exchange;
+        let routing_key = self.routing_key;
         let parts = match self.body {
             Body::Whole(body) if body.len() <= inline_bytes_max => {
                 return Message::copied(exchange, routing_key, properties, body);
@@ -398,7 +399,8 @@ impl PublishRef<'_> {
             }
             Body::Parts(parts) => parts.to_vec(),
         };
-        let (exchange, routing_key) = (Name::cut(exchange), Name::cut(routing_key));
+        let exchange = Name::cut(exchange);
+        let routing_key = Name::cut(routing_key);
         Message::new(&exchange, &routing_key, properties, parts, inline_bytes_max)
     }
 

@@ -282,7 +282,8 @@ impl ConsumerState {
     }
 
     fn decode(reader: &mut Reader<'_>) -> Option<Self> {
-        let (tag, queue) = (read_name(reader)?, read_name(reader)?);
+        let tag = read_name(reader)?;
+        let queue = read_name(reader)?;
         let [flags, prefetch] = read_numbers(reader)?;
         Some(Self {
             tag,

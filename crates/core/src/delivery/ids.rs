@@ -75,7 +75,8 @@ impl MessageIdGenerator {
         message: &Message,
     ) -> MessageId {
         let mut input = [0; 16 + HASHED_BYTES];
-        let (mut free, mut length) = (input.as_mut_slice(), 0);
+        let mut free = input.as_mut_slice();
+        let mut length = 0;
         let position = (u128::from(sequence) << 64 | u128::from(stored)).to_be_bytes();
         let chunks = message.chunks().iter().map(|chunk| &chunk[..]);
         for part in [&position[..], message.inline_body()]

@@ -40,7 +40,8 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
     let notes = DeadLetterMetadata::from_message(message);
     let counts = notes.has_broker_history || notes.is_unverified || death.trusts_client_headers;
     properties.expiration = None;
-    let (mut flags, mut written) = (BROKER_HISTORY, Vec::new());
+    let mut flags = BROKER_HISTORY;
+    let mut written = Vec::new();
     if is_firehose_trace(message) {
         flags |= TRACE;
     }

@@ -55,7 +55,8 @@ impl<'a> LastDeath<'a> {
 
     fn of_entry(message: &Message, fields: Fields<'a>) -> Option<Self> {
         let name = |field| death::find_string_field(fields, field).filter(fits_in_short_string);
-        let (mut time, mut keys) = (None, Vec::new());
+        let mut time = None;
+        let mut keys = Vec::new();
         for field in fields {
             match field {
                 (b"time", Value::Timestamp(seconds)) => time = Some(seconds),

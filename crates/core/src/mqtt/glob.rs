@@ -119,7 +119,8 @@ impl Glob {
     /// pattern also closes a set, and a range may be written backwards.
     fn push_character_class<'a>(&mut self, text: &'a [u8]) -> Option<&'a [u8]> {
         let negated = text.strip_prefix(b"^");
-        let (mut rest, mut ranges) = (negated.unwrap_or(text), Vec::new());
+        let mut rest = negated.unwrap_or(text);
+        let mut ranges = Vec::new();
         let rest = loop {
             let (from, to, tail) = match rest {
                 [] => break rest,

@@ -230,7 +230,8 @@ impl InFlightWindow {
 
     /// Replaces the packet identifier offsets with those from the journal record at `index`.
     pub(crate) fn set_packet_id_offsets(&mut self, shifts: Vec<Shift>, index: u64) {
-        (self.shifts, self.shifts_index) = (shifts, index);
+        self.shifts = shifts;
+        self.shifts_index = index;
     }
 
     #[inline]

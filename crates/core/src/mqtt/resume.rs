@@ -56,9 +56,11 @@ impl ClientInFlight {
 
     /// The inverse of [`ClientInFlight::encode`].
     pub fn decode(reader: &mut Reader<'_>) -> Option<Self> {
-        let (receive_max, flags) = (reader.u16().ok()?, reader.u8().ok()?);
+        let receive_max = reader.u16().ok()?;
+        let flags = reader.u8().ok()?;
         let deliveries = read_list(reader, |reader| {
-            let (packet_id, bits) = (reader.u16().ok()?, reader.u8().ok()?);
+            let packet_id = reader.u16().ok()?;
+            let bits = reader.u8().ok()?;
             matches!(bits, 1 | 2 | 6).then_some(HeldDelivery {
                 packet_id,
                 qos: bits & 3,

@@ -197,7 +197,8 @@ impl Session {
 
     /// Passes each number and flag that a dormant session keeps to `visit`.
     pub(crate) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
-        let (mut expiry, mut had_will) = (self.state.expiry.into(), self.had_will.into());
+        let mut expiry = self.state.expiry.into();
+        let mut had_will = self.had_will.into();
         visit(&mut expiry);
         visit(&mut had_will);
         self.state.expiry = u32::try_from(expiry).unwrap_or(u32::MAX);

@@ -38,7 +38,8 @@ impl SessionSnapshot {
         let all = usize::MAX * usize::from(durable);
         let mut lent: BTreeMap<QueueId, Vec<Lent>> = BTreeMap::new();
         for (here, link) in session.assigned.iter().filter(|(_, link)| link.durable) {
-            let (here, there) = (*here, link.group_sequence);
+            let here = *here;
+            let there = link.group_sequence;
             lent.entry(link.group)
                 .or_default()
                 .push(Lent { here, there });

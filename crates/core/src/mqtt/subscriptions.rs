@@ -144,12 +144,14 @@ impl Subscriptions {
             }
             let Some(left) = left else { continue };
             let mut parts = left.splitn(2, |byte| *byte == b'/');
-            let (level, left) = (parts.next(), parts.next());
+            let level = parts.next();
+            let left = parts.next();
             for word in level
                 .into_iter()
                 .chain(takes_wildcards.then_some(&b"+"[..]))
             {
-                let (some, end) = (narrow_filters_by_prefix(some, at, word), at + word.len());
+                let some = narrow_filters_by_prefix(some, at, word);
+                let end = at + word.len();
                 if left.is_none() {
                     note(some, end);
                 }

@@ -97,15 +97,11 @@ fn is_typo_of(key: &[u8], name: &[u8]) -> bool {
         b'_' => b'-',
         other => other.to_ascii_lowercase(),
     };
-    let (key, name): (Vec<u8>, Vec<u8>) = (
-        key.to_vec(),
-        name.iter().take(NAME_MAX).map(plain).collect(),
-    );
+    let key: Vec<u8> = key.to_vec();
+    let name: Vec<u8> = name.iter().take(NAME_MAX).map(plain).collect();
     let front = key.iter().zip(&name).take_while(|(a, b)| a == b).count();
-    let (key, name) = (
-        key.get(front..).unwrap_or_default(),
-        name.get(front..).unwrap_or_default(),
-    );
+    let key = key.get(front..).unwrap_or_default();
+    let name = name.get(front..).unwrap_or_default();
     let back = key.iter().rev().zip(name.iter().rev());
     let back = back.take_while(|(a, b)| a == b).count();
     let key = key.get(..key.len() - back).unwrap_or_default();

@@ -235,7 +235,8 @@ fn values_with_inheritance<'a>(
         .filter(|policy| policy.applies_to_kind(subject))
     {
         let is_match = policy.pattern.try_match(name).unwrap_or_else(|| {
-            let (policy, name) = (policy.definition.name.clone(), Name::cut(name));
+            let policy = policy.definition.name.clone();
+            let name = Name::cut(name);
             warnings.add(Warning::PatternLimit { policy, name });
             false
         });

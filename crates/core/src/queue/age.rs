@@ -85,7 +85,8 @@ impl Queue {
 
     #[cold]
     fn trim_arrivals(&mut self) {
-        let (order, entries) = (self.order, self.index.len());
+        let order = self.order;
+        let entries = self.index.len();
         let ready = self.index.oldest_ready(order).counter();
         let oldest = ready.into_iter().chain(self.index.oldest_unsettled(order));
         self.arrivals
@@ -125,7 +126,8 @@ impl Queue {
 
     /// Replaces the arrival times with the blocks of [`Arrivals::encode`].
     pub(crate) fn replace_arrivals(&mut self, blocks: &[impl AsRef<[u8]>]) {
-        (self.arrivals, self.arrival_second) = (Arrivals::default(), 0);
+        self.arrivals = Arrivals::default();
+        self.arrival_second = 0;
         for block in blocks {
             self.restore_arrivals(block.as_ref());
         }

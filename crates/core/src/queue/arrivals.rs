@@ -172,7 +172,8 @@ impl Arrivals {
         self.last = Mark::default();
         let mut marks = all.blocks.iter().flat_map(Block::marks).peekable();
         // Entries without a time need the next mark that has one.
-        let (mut rest, mut is_bound) = (counters, true);
+        let mut rest = counters;
+        let mut is_bound = true;
         while let Some(mark) = marks.next() {
             let end = marks.peek().map(|next| next.counter);
             let is_used = rest.first().is_some_and(|first| Some(*first) < end);
@@ -267,7 +268,8 @@ impl Block {
     }
 
     fn trim(&mut self, oldest: u64) {
-        let (mut deltas, mut dropped) = (Reader::new(&self.deltas), 0);
+        let mut deltas = Reader::new(&self.deltas);
+        let mut dropped = 0;
         while let Some(next) = self.first.read_next(&mut deltas)
             && next.counter <= oldest
         {
@@ -300,7 +302,8 @@ mod tests {
     fn a_million_entries_take_less_than_a_mebibyte() {
         // The entries of each mark, and the longest time between two marks.
         for (count, gap_max) in [(1, 1), (1, 63), (2, 63), (1000, 3600)] {
-            let (mut arrivals, mut second) = (Arrivals::default(), START);
+            let mut arrivals = Arrivals::default();
+            let mut second = START;
             for nth in 0..1_000_000 / count {
                 second += 1 + nth % gap_max;
                 if arrivals.push(u64::from(1 + nth * count), second) {

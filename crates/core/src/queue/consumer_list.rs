@@ -303,7 +303,8 @@ impl DispatchRules {
 impl SingleActiveConsumers {
     fn add_waiting_consumer(&mut self, candidate: ConsumerWithPriority) {
         let position = self.waiting.partition_point(|other| {
-            let (theirs, own) = (other.recipient.consumer, candidate.recipient.consumer);
+            let theirs = other.recipient.consumer;
+            let own = candidate.recipient.consumer;
             other.priority > candidate.priority
                 || other.priority == candidate.priority && theirs < own
         });

@@ -154,7 +154,8 @@ impl MessageMemory {
 
     /// Returns how many bytes a queue may read from disk at once.
     pub(crate) fn disk_read_batch_bytes(&self) -> u64 {
-        let (half, others) = (self.bytes_max / 2, self.eviction_list.len().max(1) as u64);
+        let half = self.bytes_max / 2;
+        let others = self.eviction_list.len().max(1) as u64;
         (half / others).clamp(half.min(READ_BATCH_BYTES_MIN), READ_BATCH_BYTES_MAX)
     }
 

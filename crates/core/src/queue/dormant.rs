@@ -41,7 +41,8 @@ impl DormantSession {
         if !queue.is_idle_session() {
             return None;
         }
-        let (mut numbers, mut position) = (Vec::with_capacity(128), 0);
+        let mut numbers = Vec::with_capacity(128);
+        let mut position = 0;
         queue.visit_numbers(&mut |number| {
             if *number != 0 {
                 numbers.put_varint(position);
@@ -84,7 +85,8 @@ impl DormantSession {
         let settings = Arc::clone(&self.settings);
         let mut queue =
             Queue::for_mqtt_session(definition, settings, session, page_entries, budget);
-        let (mut numbers, mut position) = (Reader::new(&self.numbers), 0);
+        let mut numbers = Reader::new(&self.numbers);
+        let mut position = 0;
         let mut next = numbers.varint().ok();
         queue.visit_numbers(&mut |number| {
             *number = 0;

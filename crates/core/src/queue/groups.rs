@@ -564,7 +564,8 @@ impl MessageGroups {
         assert_eq!(ranges.len(), self.range_count);
         assert!(ranges.iter().all(|range| range.last.0 < self.seen_below));
         ranges.sort_unstable_by_key(|range| range.first);
-        let (mut known, mut ranges) = (known.into_iter().peekable(), ranges.into_iter().peekable());
+        let mut known = known.into_iter().peekable();
+        let mut ranges = ranges.into_iter().peekable();
         for sequence in seen {
             while ranges.next_if(|range| range.last < sequence).is_some() {}
             let is_skipped = ranges.peek().is_some_and(|range| range.first <= sequence);

@@ -84,7 +84,8 @@ impl Queue {
         self.counters.acknowledged += done;
         if done > 0 && durable {
             let last = Sequence(first.0 + done - 1);
-            let (id, run) = (self.definition.id, Range { first, last });
+            let id = self.definition.id;
+            let run = Range { first, last };
             settled
                 .settle_batch
                 .add_acknowledged_run(id, run, is_automatic);
@@ -104,7 +105,8 @@ impl Queue {
     /// exist.
     #[inline]
     fn settle(&mut self, sequence: Sequence, settled: &mut SettleContext<'_>) -> Option<bool> {
-        let (releases, pool) = (&mut *settled.releases, &mut *settled.pool);
+        let releases = &mut *settled.releases;
+        let pool = &mut *settled.pool;
         let durable = self.index.settle(sequence, releases, pool)?;
         self.settle_in_message_group(sequence);
         self.counters.acknowledged += 1;

@@ -49,7 +49,8 @@ impl Stream {
         self.index = self.index.max(index);
         match change {
             StreamChange::Offsets { first, last_entry } => {
-                (self.first, self.last_entry) = (first, last_entry);
+                self.first = first;
+                self.last_entry = last_entry;
             }
             StreamChange::Publisher { name, last } => {
                 insert_or_remove(&mut self.publishers, name, last);
@@ -65,7 +66,8 @@ impl Stream {
     /// Returns the changes that restore this state from a checkpoint. They are applied after the
     /// stream's entries.
     pub(crate) fn into_checkpoint_changes(self) -> impl Iterator<Item = StreamChange> {
-        let (first, last_entry) = (self.first, self.last_entry);
+        let first = self.first;
+        let last_entry = self.last_entry;
         let publishers = self
             .publishers
             .into_iter()

@@ -70,7 +70,8 @@ impl UnackedEntries {
     /// Removes entries from the front until `removes` returns false or there is a gap.
     #[inline]
     pub(crate) fn remove_oldest_while(&mut self, mut removes: impl FnMut(&mut LoadedItem) -> bool) {
-        let (mut count, mut body_bytes) = (0, 0);
+        let mut count = 0;
+        let mut body_bytes = 0;
         for loaded in self.slots.iter_mut().map_while(|(_, slot)| slot.as_mut()) {
             if !removes(loaded) {
                 break;

@@ -153,7 +153,8 @@ impl DeduplicationWindow {
 
     fn entry_by_arrival_number(&self, number: u64) -> Option<&DeduplicationEntry> {
         let position = usize::try_from(number.checked_sub(self.start)?).ok()?;
-        let (piece, within) = (position / BLOCK_KEYS, position % BLOCK_KEYS);
+        let piece = position / BLOCK_KEYS;
+        let within = position % BLOCK_KEYS;
         match self.blocks.get(piece) {
             Some(piece) => piece.get(within),
             None if piece == self.blocks.len() => self.tail.get(within),

@@ -126,7 +126,8 @@ impl RouteCache {
     #[inline]
     pub(crate) fn find(&self, generation: u64, key: RouteCacheKey<'_>) -> Option<CachedRoute> {
         let (at, tag) = self.bucket_and_tag_of_key(key)?;
-        let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
+        let group = self.groups.get(at)?;
+        let tags = self.tags.get(at)?;
         let mut slots = group.iter().zip(tags);
         let (slot, _) = slots.find(|(slot, other)| **other == tag && slot.has_key(key))?;
         slot.cached.filter(|_| slot.generation == generation)
@@ -149,7 +150,8 @@ impl RouteCache {
         let mut slots = [None; KEYS_AT_ONCE];
         for (found, key) in slots.iter_mut().zip(keys) {
             *found = self.bucket_and_tag_of_key(*key).and_then(|(at, tag)| {
-                let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
+                let group = self.groups.get(at)?;
+                let tags = self.tags.get(at)?;
                 group.get(tags.iter().position(|other| *other == tag)?)
             });
         }
@@ -183,7 +185,8 @@ impl RouteCache {
             self.evictions % GROUP_SLOTS
         });
         if let (Some(old_slot), Some(old_tag)) = (group.get_mut(position), tags.get_mut(position)) {
-            (*old_slot, *old_tag) = (slot, tag);
+            *old_slot = slot;
+            *old_tag = tag;
         }
     }
 

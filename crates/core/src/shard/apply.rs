@@ -212,10 +212,8 @@ impl Shard {
         self.next_queue = self.next_queue.max(id.number() + 1);
         if id.is_backlog() {
             self.ingest.register_ingest_queue(&definition);
-            let (entries, page_budget) = (
-                self.settings.index_page_entries,
-                Arc::clone(&self.queues.page_budget),
-            );
+            let entries = self.settings.index_page_entries;
+            let page_budget = Arc::clone(&self.queues.page_budget);
             let queue = Queue::new(definition, Arc::default(), entries, page_budget);
             self.queues.add_queue(queue);
             return;
@@ -229,10 +227,8 @@ impl Shard {
             &self.policies,
             &mut self.watch.warnings,
         ));
-        let (entries, page_budget) = (
-            self.settings.index_page_entries,
-            Arc::clone(&self.queues.page_budget),
-        );
+        let entries = self.settings.index_page_entries;
+        let page_budget = Arc::clone(&self.queues.page_budget);
         if let Some(filter) = group {
             let queue = Queue::for_shared_subscription(
                 definition,
@@ -374,7 +370,8 @@ impl Queues {
         }
         if let Some(stream) = queue.role.stream_mut() {
             stream.last_entry = summary.last.0.saturating_sub(1);
-            (stream.index, stream.copied_index) = (index, index);
+            stream.index = index;
+            stream.copied_index = index;
         }
         queue.counters.entered += summary.count;
         if let Some(groups) = &mut queue.groups {
@@ -419,12 +416,14 @@ impl Queues {
                     && matches!(queue.role, QueueRole::Classic | QueueRole::Session(_))
                 {
                     // The compact encoding of new entries has no room for the flag.
-                    (item.redelivered, item.stays_unpacked) = (true, true);
+                    item.redelivered = true;
+                    item.stays_unpacked = true;
                 }
             }
             let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
             if let (Some(keys), Some(key)) = (keys.as_deref(), key) {
-                let (at, index) = (keys.at, if entry.durable { origin.index } else { 0 });
+                let at = keys.at;
+                let index = if entry.durable { origin.index } else { 0 };
                 queue
                     .record_deduplication_key(DeduplicationEntry { key, at, index }, entry.durable);
             }
@@ -505,7 +504,8 @@ impl Queues {
             ],
         ) = (queue.role.stream_mut(), ranges)
         {
-            (count, is_store) = (last.0.saturating_sub(stream.first), true);
+            count = last.0.saturating_sub(stream.first);
+            is_store = true;
             stream.first += count;
         }
         let session = queue.role.session_mut();
@@ -515,7 +515,8 @@ impl Queues {
         }
         let is_session_limit = why == Why::Overflow
             && (lent.is_some() || queue.role.shared_subscription_filter().is_some());
-        let (queue, shard) = (&mut queue.counters, &mut self.counters);
+        let queue = &mut queue.counters;
+        let shard = &mut self.counters;
         let (of_queue, of_shard) = match why {
             Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
             Why::Rejected => (&mut queue.rejected, &mut shard.rejected),

@@ -96,7 +96,8 @@ impl Shard {
     ) {
         let queue = self.queues.by_id.get(&id);
         if let Some(queue) = queue.filter(|queue| queue.owner.is_none()) {
-            let (name, messages) = (&queue.definition.name, Some(queue.message_count()));
+            let name = &queue.definition.name;
+            let messages = Some(queue.message_count());
             let record =
                 cx.effects
                     .audit_record(connection, action, name.as_bytes(), messages, &[]);

@@ -120,7 +120,8 @@ impl Frozen {
             .iter()
             .flat_map(RetainedTopics::topics_in_block)
         {
-            let (topic, kept) = (topic.into(), Some(kept));
+            let topic = topic.into();
+            let kept = Some(kept);
             sink(&Fact::Retained { topic, kept });
         }
         let is_durable = |destination: &Destination| match destination {

@@ -132,7 +132,8 @@ impl Shard {
         attempt: DeadLetterAttempt,
         message: &Message,
     ) -> DeadLetterResult {
-        let (sequence, reason) = (attempt.sequence, attempt.reason);
+        let sequence = attempt.sequence;
+        let reason = attempt.reason;
         let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
             return DeadLetterResult::Done;
         };
@@ -272,7 +273,8 @@ impl Shard {
     /// Writes the dead-letter copy of a refused publish. Returns its record's index, or 0 if it has
     /// none.
     fn write_refused_dead_letter(&mut self, cx: &mut Context<'_>, refused: &RefusedPublish) -> u64 {
-        let (id, message) = (refused.by, (&*refused.message, refused.was_durable));
+        let id = refused.by;
+        let message = (&*refused.message, refused.was_durable);
         let route = self.with_router(|router, targets| {
             router.route_dead_letter(cx, id, DeadLetterReason::MaxLength, message, targets)
         });

@@ -169,7 +169,8 @@ impl Shard {
                                 &planned,
                                 &bind.exchange,
                             );
-                            let (to, key) = (Destination::Queue(id), bind.routing_key.as_bytes());
+                            let to = Destination::Queue(id);
+                            let key = bind.routing_key.as_bytes();
                             source.and_then(|source| {
                                 check_replay_arguments(&policies, source, &bind.arguments)?;
                                 check_binding(source, to, key, &bind.arguments)

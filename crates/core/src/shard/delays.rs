@@ -264,8 +264,8 @@ impl Queues {
     ) {
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
         if exchange.delays() && !self.by_id.contains_key(&id) {
-            let (entries, page_budget) =
-                (settings.index_page_entries, Arc::clone(&self.page_budget));
+            let entries = settings.index_page_entries;
+            let page_budget = Arc::clone(&self.page_budget);
             let queue = Queue::for_delayed_messages(exchange, entries, page_budget);
             self.add_queue(queue);
         }

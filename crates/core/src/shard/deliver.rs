@@ -48,7 +48,8 @@ impl<'a> ConsumerLookup<'a, '_> {
     /// another delivery.
     #[inline]
     pub(super) fn can_accept_delivery(&self, consumer: &Consumer) -> bool {
-        let (key, connection) = (consumer.channel, consumer.connection_slot);
+        let key = consumer.channel;
+        let connection = consumer.connection_slot;
         let connection = self.connections.get_by_slot(connection, key.connection);
         let channel = self.channels.get_by_slot(consumer.channel_slot, key);
         consumer.has_prefetch_room()
@@ -501,7 +502,8 @@ impl Clients {
             return;
         };
         let is_unarmed = consumer.record_delivery(delivery.tag, now);
-        let (slot, key) = (consumer.channel_slot, consumer.channel);
+        let slot = consumer.channel_slot;
+        let key = consumer.channel;
         if is_unarmed {
             self.pending_ack_timers.push(recipient.consumer);
             queues.schedule_queue_at_slot(delivery.queue, delivery.queue_slot);

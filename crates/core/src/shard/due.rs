@@ -349,7 +349,8 @@ impl Shard {
             // after a crash.
             let mut queues = left.iter().filter_map(|id| self.queues.by_id.get(id));
             if item.durable && !queues.all(Queue::is_durable) {
-                let (exchange, queue) = (self.next_exchange, self.next_queue);
+                let exchange = self.next_exchange;
+                let queue = self.next_queue;
                 self.journal_and_apply(cx, Fact::Numbering { exchange, queue }, true);
             }
             let rest = route.held.message.as_ref().clone().with_notes(&notes);

@@ -166,7 +166,8 @@ impl Clients {
         else {
             return;
         };
-        let (id, key) = (consumer.queue, consumer.channel);
+        let id = consumer.queue;
+        let key = consumer.channel;
         if self.reserve_flow_credit(queues, id, key, next_bytes)
             && let Some(channel) = self.channels.get_mut(&key)
             && channel.prefetch_channel != 0

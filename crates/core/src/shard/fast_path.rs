@@ -342,7 +342,8 @@ impl Queues {
         if !rules::fits_on_disk(cx.log, true, fast.extent.total_bytes) {
             return false;
         }
-        let (publish, route) = (fast.publish, fast.route);
+        let publish = fast.publish;
+        let route = fast.route;
         let mut entries = Entries::new();
         for target in &route.targets {
             if let Some(entry) = self.queue_entry_for_route(cx, *target, route) {

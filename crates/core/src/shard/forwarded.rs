@@ -119,7 +119,8 @@ impl ForwardedIds {
         }
         self.clock += 1;
         let window = self.windows.entry(link).or_default();
-        (window.keep, window.used_at) = (keep, self.clock);
+        window.keep = keep;
+        window.used_at = self.clock;
         window.index = window.index.max(index);
         let ids = Arc::make_mut(&mut window.ids);
         self.total -= ids.len();

@@ -238,7 +238,8 @@ impl Shard {
     }
 
     fn apply_ingest_rules(&mut self, cx: &mut Context<'_>) {
-        let (mut taps, mut topics) = (IngestRouteIndex::default(), SubscriptionTree::default());
+        let mut taps = IngestRouteIndex::default();
+        let mut topics = SubscriptionTree::default();
         let mut ids = BTreeMap::new();
         for (id, backlog) in &mut self.ingest.backlogs {
             backlog.rules = None;
@@ -259,7 +260,8 @@ impl Shard {
                 taps.add_rule(exchange, binding_key, id);
             }
         }
-        (self.ingest.rules, self.ingest.topics) = (all, topics);
+        self.ingest.rules = all;
+        self.ingest.topics = topics;
         self.topology.replace_ingest_rules(taps);
     }
 
@@ -359,10 +361,8 @@ impl Shard {
             self.drop_damaged_entry(&mut cx, queue, *sequence);
         }
         let first = Sequence(0);
-        let (ranges, why) = (
-            Ranges::from_slice(&[Range { first, last }]),
-            Why::Acknowledged,
-        );
+        let ranges = Ranges::from_slice(&[Range { first, last }]);
+        let why = Why::Acknowledged;
         self.journal_without_fsync(cx.log, Fact::Settled { queue, ranges, why }, true);
         // Dead letters and delayed messages may be waiting for room in this database ingest queue.
         self.queues.schedule_queue(queue);

@@ -215,7 +215,8 @@ impl Shard {
                 let queue = self.attach_to_queue(cx, key, &consume.queue, is_temporary)?;
                 is_stream = queue.is_some_and(|queue| queue.role.is_stream());
                 if queue.is_some() && !is_stream && !selector.is_empty() {
-                    let (object, argument) = (Object::Queue(consume.queue), Name::from("filter"));
+                    let object = Object::Queue(consume.queue);
+                    let argument = Name::from("filter");
                     return Err(Refusal::InvalidArgument {
                         object,
                         argument,
@@ -298,7 +299,8 @@ impl Shard {
         else {
             return;
         };
-        (link.tag_max, link.drains) = (*last_tag + u64::from(credit), drains);
+        link.tag_max = *last_tag + u64::from(credit);
+        link.drains = drains;
         link.echoes |= echoes;
         let bytes_max = cx.effects.link_message_bytes_max(key);
         link.message_bytes_max = bytes_max.filter(|bytes| *bytes < u64::MAX);
@@ -423,7 +425,8 @@ impl Clients {
         };
         let is_drained = link.drains && (!supply.has_more || link.tag_max <= *last_tag);
         if is_drained {
-            (link.tag_max, link.drains) = (*last_tag, false);
+            link.tag_max = *last_tag;
+            link.drains = false;
         }
         let is_active = supply
             .is_active

@@ -112,7 +112,8 @@ impl Shard {
     /// Updates the shared counts and returns them, if there are limits.
     pub(super) fn count_objects(&mut self) -> Option<&ObjectLimits> {
         self.counted.as_ref()?;
-        let (queues, exchanges) = (self.queue_count_for_limit(), self.topology.exchange_count());
+        let queues = self.queue_count_for_limit();
+        let exchanges = self.topology.exchange_count();
         let counted = self.counted.as_mut()?;
         counted.set(queues, exchanges);
         Some(&counted.limits)

@@ -234,7 +234,9 @@ impl Shard {
         sequences: &[Sequence],
         from: usize,
     ) -> Option<(Vec<Holder>, usize)> {
-        let (mut holders, mut next, mut seen) = (Vec::new(), from, 0);
+        let mut holders = Vec::new();
+        let mut next = from;
+        let mut seen = 0;
         while next < from + VIEW_PAGE_SLOTS
             && seen < DELIVERIES_PER_SCAN
             && let Some(slot) = self.clients.channels.entries_in_slots(next, 1)
@@ -267,7 +269,8 @@ impl Shard {
         let heads = some
             .filter(|queue| queue.role.is_visible_to_clients() && !queue.role.is_stream())
             .map(|queue| {
-                let (ready, letters) = (queue.index.ready_count(), &queue.settings.dead_letters);
+                let ready = queue.index.ready_count();
+                let letters = &queue.settings.dead_letters;
                 let head = queue.index.peek_first().map(|held| PeekedEntry {
                     held,
                     arrivals: queue.arrivals.clone(),

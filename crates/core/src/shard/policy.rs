@@ -136,7 +136,8 @@ impl Shard {
     ) -> Option<u64> {
         self.policies.find(name, is_operator)?;
         let mut cx = Context { now, log, effects };
-        let (name, is_operator) = (name.clone(), is_operator);
+        let name = name.clone();
+        let is_operator = is_operator;
         let index =
             self.journal_and_apply(&mut cx, Fact::PolicyCleared { name, is_operator }, true);
         self.sweep

@@ -254,7 +254,8 @@ impl Shard {
         }
         self.clients
             .send_rejection_reason(cx, &self.queues, key, confirm, &admission);
-        let (by, message) = (admission.dead_letters.clone(), Arc::clone(&held.message));
+        let by = admission.dead_letters.clone();
+        let message = Arc::clone(&held.message);
         let index = self.enqueue_message(cx, held.message, admission, &pending, nothing);
         self.dead_letter_state.schedule_refused_publish(
             cx,

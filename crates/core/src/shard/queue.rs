@@ -253,10 +253,8 @@ impl Shard {
         if queue.role.is_stream() {
             return Err(Refusal::StreamPurge(name));
         }
-        let (ranges, message_count) = (
-            queue.index.ready_sequence_ranges(),
-            queue.index.ready_count(),
-        );
+        let ranges = queue.index.ready_sequence_ranges();
+        let message_count = queue.index.ready_count();
         let durable = queue.definition.durable;
         self.audit_queue(cx, key.connection, "queue.purged", id);
         let mut after = self.topology_index;
@@ -304,7 +302,8 @@ impl Shard {
         let (binding, exchange, durable) =
             self.queues
                 .build_queue_binding(&self.topology, bind, queue)?;
-        let (to, binding_key) = (binding.destination, binding.key.as_bytes());
+        let to = binding.destination;
+        let binding_key = binding.key.as_bytes();
         check_binding(exchange, to, binding_key, &bind.arguments)?;
         let requester = ReplayRequester {
             channel: Some(key),

@@ -127,7 +127,8 @@ impl Queues {
         delivery: &Delivery,
         has_failed: bool,
     ) {
-        let (id, slot) = (delivery.queue, delivery.queue_slot);
+        let id = delivery.queue;
+        let slot = delivery.queue_slot;
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };

@@ -132,7 +132,8 @@ impl Shard {
         route.exchange = slot;
         route.atomic = has_atomic_routing(&exchange.arguments);
         let exchange = exchange.id;
-        let (mut is_plain, list) = (true, Properties::split(publish.properties).1);
+        let mut is_plain = true;
+        let list = Properties::split(publish.properties).1;
         let properties =
             Properties::parse_with_header_names(list, |name| is_plain &= !is_routing_header(name))
                 .unwrap_or_default();
@@ -308,7 +309,8 @@ impl Clients {
         key: ChannelKey,
         publish: &PublishRef<'_>,
     ) -> Option<EntryProperties> {
-        let (mut is_plain, list) = (true, Properties::split(publish.properties).1);
+        let mut is_plain = true;
+        let list = Properties::split(publish.properties).1;
         let properties =
             Properties::parse_with_header_names(list, |name| is_plain &= !is_routing_header(name))
                 .ok()?;

@@ -129,7 +129,8 @@ impl ShardRules {
         content.put_short_string(QUEUE_TYPE.as_bytes());
         write_value(&mut content, Value::LongString(b"quorum"));
         if let Ok(arguments) = Table::copy_from(&content) {
-            (declare.arguments, declare.auto_delete) = (arguments, false);
+            declare.arguments = arguments;
+            declare.auto_delete = false;
         }
     }
 }

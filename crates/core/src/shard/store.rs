@@ -125,7 +125,8 @@ impl Queues {
         if self.by_id.contains_key(&id) {
             return;
         }
-        let (entries, page_budget) = (settings.index_page_entries, Arc::clone(&self.page_budget));
+        let entries = settings.index_page_entries;
+        let page_budget = Arc::clone(&self.page_budget);
         let queue = Queue::for_retained_messages(exchange, retention, entries, page_budget);
         self.add_queue(queue);
     }

@@ -181,7 +181,8 @@ impl Shard {
         sequences.retain(|one| {
             listed.binary_search(one).is_ok() || queue.index.find_ready_entry(*one).is_some()
         });
-        let (count, durable) = (sequences.len(), queue.is_durable());
+        let count = sequences.len();
+        let durable = queue.is_durable();
         if count > 0 {
             let mut cx = Context { now, log, effects };
             let fact = Fact::Settled {

@@ -132,7 +132,8 @@ impl Cursor {
                 return;
             };
             if slot.is_requested && sequence.0 == slot.end {
-                (slot.is_requested, slot.message) = (false, message.clone());
+                slot.is_requested = false;
+                slot.message = message.clone();
                 self.pending_reads -= 1;
             }
         }

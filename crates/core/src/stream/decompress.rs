@@ -108,7 +108,8 @@ impl Decompression {
 
     /// Decodes the next part. Returns whether it was the last, or `None` if the data is corrupt.
     fn decode_next_part(&mut self) -> Option<bool> {
-        let (before, records) = (self.records.len(), &mut self.records);
+        let before = self.records.len();
+        let records = &mut self.records;
         let wanted = STEP_BYTES.min(self.size.saturating_sub(before) as u64);
         let is_short = |bytes: usize| (bytes as u64) < wanted;
         // The remaining input, if the decoder has reached the end of its frame.
@@ -186,7 +187,8 @@ fn new_zstd_decoder(data: Bytes, size: usize) -> Option<Decoder> {
         .checked_next_power_of_two()?
         .ilog2()
         .max(ZSTD_BLOCK_LOG);
-    let (mut input, mut head) = (data.reader(), [0; 6]);
+    let mut input = data.reader();
+    let mut head = [0; 6];
     input.read_exact(&mut head).ok()?;
     let [.., descriptor, window] = &mut head;
     if *descriptor & SINGLE_SEGMENT == 0 {

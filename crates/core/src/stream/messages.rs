@@ -98,7 +98,8 @@ impl StreamMessages {
                 self.offset += u64::from(entry.messages);
                 self.steps += SKIP_STEPS;
             } else {
-                (self.records_left, self.record_at) = (entry.messages, 0);
+                self.records_left = entry.messages;
+                self.record_at = 0;
                 (self.records, self.compressed) = match entry.sub_batch {
                     None => (Some(self.entries.slice_ref(entry.bytes)), None),
                     Some((0, _)) => (Some(self.entries.slice_ref(entry.data)), None),

@@ -62,7 +62,8 @@ impl SharedEntries {
         if !Self::could_hold(ENTRY_SHARE_MAX, item, bytes_max) {
             return;
         }
-        let (key, bytes) = ((stream, item.sequence.0), item.message_memory_bytes());
+        let key = (stream, item.sequence.0);
+        let bytes = item.message_memory_bytes();
         self.remove(key);
         while (self.bytes + bytes > bytes_max || self.order.len() >= ENTRIES_MAX)
             && let Some(oldest) = self.order.pop_front()

@@ -135,10 +135,12 @@ impl DefragmentationBuffer {
     /// Returns the buffered entries, with adjacent batches merged up to `bytes_max`. A merged batch
     /// has the timestamp of its last part.
     pub(crate) fn merged_entries(&self, bytes_max: usize) -> Vec<(QueueItem, Arc<Message>)> {
-        let (mut all, mut rest) = (Vec::new(), self.entries.as_slice());
+        let mut all = Vec::new();
+        let mut rest = self.entries.as_slice();
         while let Some((first, _)) = rest.first() {
             let until = first.expires_at.map(|at| at.saturating_add(MERGED_MS));
-            let (mut batch, mut bytes) = (BatchBuilder::default(), 0);
+            let mut batch = BatchBuilder::default();
+            let mut bytes = 0;
             let parts = rest.iter().take_while(|(item, message)| {
                 bytes += message.inline_body().len();
                 item.expires_at <= until

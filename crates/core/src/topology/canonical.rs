@@ -125,7 +125,8 @@ mod tests {
     use menzil_model::{Table, TableBuilder};
 
     fn values_match(binding: Value<'_>, message: Value<'_>) -> bool {
-        let (mut left, mut right) = (Vec::new(), Vec::new());
+        let mut left = Vec::new();
+        let mut right = Vec::new();
         put_canonical_value(&mut left, binding, ValueSource::Binding);
         put_canonical_value(&mut right, message, ValueSource::Message);
         left == right

@@ -48,7 +48,8 @@ impl<'a> HeaderCriteria<'a> {
 
     /// Returns header names and their required values. `Void` only requires the header to exist.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = (&'a [u8], Value<'a>)> + use<'a> {
-        let (with_x, empty_matches_any) = (self.with_x, self.empty_matches_any);
+        let with_x = self.with_x;
+        let empty_matches_any = self.empty_matches_any;
         let arguments: &'a Table = self.arguments;
         let conditions = arguments.fields().filter(move |(name, _)| match *name {
             X_MATCH | X_REPLAY_FROM => false,

@@ -24,7 +24,9 @@ impl Topology {
             "each binding is found"
         );
         let gone: Set<usize> = self.removal.deleted_nodes.iter().copied().collect();
-        let (mut outgoing, mut incoming, mut exchanges) = (0, 0, 0);
+        let mut outgoing = 0;
+        let mut incoming = 0;
+        let mut exchanges = 0;
         for (number, point) in self.nodes.iter() {
             assert!(!point.is_unused(), "a point serves nothing");
             assert_eq!(gone.contains(&number), point.is_deleted);

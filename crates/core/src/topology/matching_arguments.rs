@@ -34,10 +34,8 @@ impl Topology {
     ) -> Option<()> {
         let slot = *self.node_slots.get(&Destination::Exchange(id))?;
         let exchange = self.nodes.get_mut(slot)?.exchange_mut()?;
-        let (kind, own) = (
-            exchange.definition.routes_as(),
-            &exchange.definition.arguments,
-        );
+        let kind = exchange.definition.routes_as();
+        let own = &exchange.definition.arguments;
         let applies = |name: &str| {
             let is_of_kind = name == EMPTY_MATCHES_ANY && kind == ExchangeKind::Headers
                 || name == MAX_WEIGHT_ARGUMENT && kind == ExchangeKind::ConsistentHash;
@@ -60,7 +58,8 @@ impl Topology {
             {
                 let name = self.nodes.get(record.target).and_then(TopologyNode::name);
                 let name = name.cloned().unwrap_or_else(Name::empty);
-                let (end, age) = (record.index_entry(number), record.creation_order);
+                let end = record.index_entry(number);
+                let age = record.creation_order;
                 record.index = Some(index.insert(&record.binding, end, (&name, age)));
             }
         }

@@ -25,7 +25,8 @@ const CLEANUP_PAUSE_MS: u64 = 1;
 /// Returns the cost of freeing a binding, in units of up to a microsecond. Long patterns and
 /// many arguments cost more, because each word or argument has its own index entry.
 fn binding_cleanup_cost(binding: &Binding) -> usize {
-    let (key, arguments) = (binding.key.as_bytes(), binding.arguments.as_bytes());
+    let key = binding.key.as_bytes();
+    let arguments = binding.arguments.as_bytes();
     1 + (key.len() + arguments.len()) / BYTES_PER_COST_UNIT
 }
 
@@ -114,7 +115,8 @@ impl Topology {
 
     /// Returns the slot of the last binding that it freed.
     fn cleanup_with_budget(&mut self, cost: usize) -> Option<usize> {
-        let (mut left, mut last) = (cost, None);
+        let mut left = cost;
+        let mut last = None;
         while left > 0
             && let Some(number) = self.removal.deleted_nodes.front().copied()
         {

@@ -67,7 +67,8 @@ mod tests {
     #[test]
     fn a_freed_slot_is_reused() {
         let mut slab = Slab::default();
-        let (a, b) = (slab.insert('a'), slab.insert('b'));
+        let a = slab.insert('a');
+        let b = slab.insert('b');
         assert_eq!(slab.remove(a), Some('a'));
         assert_eq!(slab.remove(a), None);
         assert_eq!(slab.insert('c'), a);

@@ -159,7 +159,8 @@ impl<V: Default> Trie<V> {
     }
 
     fn add_child(&mut self, node: usize, word: &[u8]) -> Option<usize> {
-        let (one, many) = (word == self.syntax.one, word == self.syntax.many);
+        let one = word == self.syntax.one;
+        let many = word == self.syntax.many;
         let child = self.nodes.insert(Node::new(many));
         let node = self.nodes.get_mut(node)?;
         if many {

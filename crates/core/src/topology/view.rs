@@ -150,7 +150,8 @@ impl Topology {
     }
 
     pub(super) fn binding_view(&self, number: usize) -> Option<BindingView> {
-        let (binding, record) = (self.binding_at_slot(number)?, self.bindings.get(number)?);
+        let binding = self.binding_at_slot(number)?;
+        let record = self.bindings.get(number)?;
         Some(BindingView {
             source: self.nodes.get(record.source)?.name()?.clone(),
             destination: match &self.nodes.get(record.target)?.role {

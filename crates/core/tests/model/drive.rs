@@ -217,16 +217,20 @@ impl Pair {
     fn cancel_delay(&mut self, nth: u64) -> Vec<Effect> {
         let all = self.delays();
         let (exchange, delay) = &all[(nth % all.len() as u64) as usize];
-        let (mut effects, world) = (Vec::new(), &mut self.world);
+        let mut effects = Vec::new();
+        let world = &mut self.world;
         let name = exchange_name(*exchange).as_bytes();
-        let (shard, log) = (&mut world.shard, &mut world.log);
+        let shard = &mut world.shard;
+        let log = &mut world.log;
         assert!(shard.cancel_delay(world.now, name, delay.id, log, &mut effects));
         world.answered(effects)
     }
 
     fn set_policy(&mut self, policy: &Policy) -> Vec<Effect> {
-        let (mut effects, world) = (Vec::new(), &mut self.world);
-        let (now, policy) = (world.now, policies::definition(policy));
+        let mut effects = Vec::new();
+        let world = &mut self.world;
+        let now = world.now;
+        let policy = policies::definition(policy);
         let done = world
             .shard
             .set_policy(now, policy, &mut world.log, &mut effects);
@@ -236,9 +240,12 @@ impl Pair {
     }
 
     fn clear_policy(&mut self, policy: u8, is_operator: bool) -> Vec<Effect> {
-        let (mut effects, world) = (Vec::new(), &mut self.world);
-        let (now, name) = (world.now, policies::policy_name(policy));
-        let (shard, log) = (&mut world.shard, &mut world.log);
+        let mut effects = Vec::new();
+        let world = &mut self.world;
+        let now = world.now;
+        let name = policies::policy_name(policy);
+        let shard = &mut world.shard;
+        let log = &mut world.log;
         let done = shard.clear_policy(now, &name, is_operator, log, &mut effects);
         done.unwrap();
         world.shard.finish(&mut world.log);
@@ -772,7 +779,8 @@ fn returns_of(properties: Option<&[u8]>) -> String {
         let found = headers.find(|(name, _)| *name == wanted);
         found.map_or(0, |(_, count)| count.as_integer().unwrap())
     };
-    let (back, failed) = (count(b"x-acquired-count"), count(b"x-delivery-count"));
+    let back = count(b"x-acquired-count");
+    let failed = count(b"x-delivery-count");
     format!(" came back {back} failed {failed}")
 }
 

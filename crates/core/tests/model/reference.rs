@@ -273,8 +273,10 @@ impl Host {
         let mut start = self.clone();
         start.events = events.to_vec().into();
         start.apply_step(step)?;
-        let (mut open, mut done) = (vec![start], Vec::new());
-        let (mut known, mut why) = (BTreeSet::new(), String::new());
+        let mut open = vec![start];
+        let mut done = Vec::new();
+        let mut known = BTreeSet::new();
+        let mut why = String::new();
         let mut begun = BTreeSet::new();
         while let Some(mut host) = open.pop() {
             if !begun.insert(host.signature()) {
@@ -643,7 +645,8 @@ impl Host {
 
     /// Decides how the queue handles a message that follows `before` in the same transaction.
     fn verdict(&self, queue: u8, letter: &Letter, before: &[Letter]) -> Admission {
-        let (input, body) = (&letter.input, &letter.body);
+        let input = &letter.input;
+        let body = &letter.body;
         let of = &self.queues[&queue];
         let durable = |letter: &Letter| letter.persists() && of.durable;
         if let (Some((size, age)), Some(id), true) =
@@ -750,7 +753,8 @@ impl Host {
         let channel = CHANNELS;
         let mut entering: BTreeMap<u8, Vec<Letter>> = BTreeMap::new();
         let mut kept: Vec<(Exchange, Letter)> = Vec::new();
-        let (mut returned, mut refused) = (Vec::new(), false);
+        let mut returned = Vec::new();
+        let mut refused = false;
         for input in inputs {
             let body = self.take_body(input.padding);
             let letter = Letter::new(input, &body);
@@ -803,7 +807,8 @@ impl Host {
             return self.said(channel, "GetEmpty");
         };
         let mut entry = of.ready.remove(&place).unwrap();
-        let (left, number) = (of.ready.len() as u64, of.number);
+        let left = of.ready.len() as u64;
+        let number = of.number;
         let state = self.channel(channel);
         state.last_tag += 1;
         let tag = state.last_tag;
@@ -1157,7 +1162,9 @@ impl Host {
         let Some(place) = found else {
             return Err(format!("{event:?}: nobody may take more of {queue:?}"));
         };
-        let (no_ack, number, chosen) = (one.no_ack, queue.number, one.number);
+        let no_ack = one.no_ack;
+        let number = queue.number;
+        let chosen = one.number;
         let queue = self.queue(id);
         let ended = before
             .iter()
@@ -1317,9 +1324,11 @@ impl Host {
     /// Returns each queue's number and its counts of ready messages, other messages and consumers.
     pub(crate) fn counts(&self) -> Vec<(u8, u64, u64, u64)> {
         let counts = self.queues.iter().map(|(id, queue)| {
-            let (ready, out) = (queue.ready.len(), queue.out.len() + queue.resting.len());
+            let ready = queue.ready.len();
+            let out = queue.out.len() + queue.resting.len();
             let out = out + queue.stuck.len();
-            let (ready, out) = (ready as u64, out as u64);
+            let ready = ready as u64;
+            let out = out as u64;
             (*id, ready, out, queue.consumers.len() as u64)
         });
         counts.collect()

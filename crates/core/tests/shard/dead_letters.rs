@@ -350,7 +350,8 @@ fn a_long_dead_letter_chain_is_processed_without_recursion() {
     let mut world = World::new();
     world.declare("end");
     for number in (0..300).rev() {
-        let (queue, next) = (format!("q{number}"), format!("q{}", number + 1));
+        let queue = format!("q{number}");
+        let next = format!("q{}", number + 1);
         let to = if number == 299 { "end" } else { &next };
         let none = ("x-max-length", Value::I32(0));
         world.declare_dead_lettering(&queue, to, &[none]);

@@ -48,7 +48,8 @@ impl World {
 impl World {
     pub(crate) fn cancel_delay(&mut self, id: Sequence) -> bool {
         let mut effects = Vec::new();
-        let (shard, log) = (&mut self.shard, &mut self.log);
+        let shard = &mut self.shard;
+        let log = &mut self.log;
         let found = shard.cancel_delay(self.now, b"x", id, log, &mut effects);
         self.answered(effects);
         found

@@ -108,7 +108,8 @@ fn a_get_keeps_its_turn_while_its_message_is_read() {
     world.declare("b");
     fill(&mut world, "b", 1, 2);
     evict(&mut world);
-    let (queue, no_ack) = (name("b"), true);
+    let queue = name("b");
+    let no_ack = true;
     assert_eq!(world.request(key(1, 2), Request::Get { queue, no_ack }), []);
     let order = queues(&seen(&drain(&mut world)));
     assert!(order.starts_with('a') && order.contains('b'), "{order}");
@@ -136,7 +137,8 @@ fn a_get_is_answered_when_its_queue_is_deleted_during_the_read() {
     world.restart();
     world.answer_fetches = false;
     world.open(key(1, 2));
-    let (queue, no_ack) = (name("b"), true);
+    let queue = name("b");
+    let no_ack = true;
     let read = world.execute(Command::Request {
         channel: key(1, 1),
         request: Request::Get { queue, no_ack },

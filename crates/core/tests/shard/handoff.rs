@@ -222,7 +222,8 @@ fn a_session_keeps_its_backlog_its_permissions_and_its_will() {
         lines(&leader.publish_topic(2, &secret)),
         ["100002: puback 1 no match"]
     );
-    let (connection, bytes) = (leader.id(1), 1 << 20);
+    let connection = leader.id(1);
+    let bytes = 1 << 20;
     let drained = Command::Drained { connection, bytes };
     assert_eq!(
         lines(&leader.execute(drained.clone())),

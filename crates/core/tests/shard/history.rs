@@ -517,7 +517,8 @@ fn a_checkpoint_draft_finishes_although_queues_keep_changing() {
 
 #[test]
 fn a_checkpoint_draft_of_a_replaced_shard_is_ignored() {
-    let (mut old, mut new) = (World::new(), World::new());
+    let mut old = World::new();
+    let mut new = World::new();
     old.declare("old");
     new.declare("new");
     let mut draft = old.shard.draft();

@@ -94,7 +94,8 @@ impl World {
                 properties: &properties,
                 body: Body::Whole(body.as_bytes()),
             };
-            let (now, log) = (self.now, &mut self.log);
+            let now = self.now;
+            let log = &mut self.log;
             self.shard
                 .publish_in_place(now, key(1, 1), &publish, log, &mut effects);
         }
@@ -251,7 +252,8 @@ fn a_policy_is_applied_to_many_objects_in_steps() {
     world.declare("q-new");
     world.publish_each("q-new", &["1", "2"]);
     assert_eq!(world.ready_in("q-new"), 1);
-    let (mut turns, mut last) = (0, ready(&world));
+    let mut turns = 0;
+    let mut last = ready(&world);
     while world.shard.is_applying_policies() {
         let mut effects = Vec::new();
         assert_eq!(world.shard.deadline(), Some(0));

@@ -547,7 +547,8 @@ fn queues_are_counted_in_steps_and_none_is_left_out() {
             nowait: false,
         },
     );
-    let (mut summary, mut queues) = (world.shard.summary_of_objects(), Vec::new());
+    let mut summary = world.shard.summary_of_objects();
+    let mut queues = Vec::new();
     let mut from = 0;
     while world
         .shard

@@ -224,7 +224,8 @@ impl Reference {
 
     /// Moves the consumer, and those skipped before it, to the end of their priority's round robin.
     fn rotate(&mut self, chosen: &Consumer) {
-        let (priority, turn) = (chosen.priority, chosen.turn);
+        let priority = chosen.priority;
+        let turn = chosen.turn;
         let mut passed: Vec<&mut Consumer> = self
             .consumers
             .iter_mut()

@@ -246,7 +246,8 @@ fn messages_published_during_a_replay_follow_it_exactly_once() {
     world.publish("x", "k", &next.to_string());
     world.answer_fetches = true;
     assert!(next > 602);
-    let (count, ready) = (u64::from(next) + 1, world.shard.queues()[0].ready);
+    let count = u64::from(next) + 1;
+    let ready = world.shard.queues()[0].ready;
     assert_eq!(ready, count);
     let consumed = consume_all(&mut world, "q");
     assert_eq!(consumed, numbers(0..next + 1));

@@ -144,7 +144,8 @@ fn a_replayed_message_waits_for_the_record_of_the_replay() {
         world.publish("kept", "", "old");
         replay(&mut world, "q");
         let replayed = world.log.records.len() as u64;
-        let (queue, no_ack) = (name("q"), false);
+        let queue = name("q");
+        let no_ack = false;
         let effects = world.execute(Command::Request {
             channel: key(1, 1),
             request: Request::Get { queue, no_ack },
@@ -233,10 +234,12 @@ fn a_follower_forgets_dead_letters_that_have_moved() {
     let checkpoint_bytes_after = |letters: u64| {
         let mut world = World::new();
         world.declare("q");
-        let (queue, why) = (QueueId(1), Why::Rejected);
+        let queue = QueueId(1);
+        let why = Why::Rejected;
         for sequence in (1..=letters).map(Sequence) {
             world.publish("", "q", "letter");
-            let (first, last) = (sequence, sequence);
+            let first = sequence;
+            let last = sequence;
             let one = || Ranges::from_slice(&[Range { first, last }]);
             let ranges = one();
             world.log.append_lazy(&Fact::Dying { queue, why, ranges });
@@ -264,7 +267,8 @@ fn a_replay_into_the_store_of_a_policy_reaches_a_follower() {
         priority: 0,
         definition: arguments(&[("retain-messages", Value::I32(5))]),
     };
-    let (now, log) = (world.now, &mut world.log);
+    let now = world.now;
+    let log = &mut world.log;
     world
         .shard
         .set_policy(now, policy, log, &mut Vec::new())

@@ -71,7 +71,8 @@ fn follower_of(world: &World) -> Shard {
 
 /// A replica that has got the checkpoint of `shard` as a snapshot.
 fn copy_of(shard: &Shard, settings: &ShardSettings) -> Shard {
-    let (mut copy, mut total) = (Shard::new(settings.clone()), 0);
+    let mut copy = Shard::new(settings.clone());
+    let mut total = 0;
     shard.freeze().write(&mut |fact| {
         let mut bytes = Vec::new();
         fact.encode(&mut bytes);
@@ -117,7 +118,8 @@ fn describe(world: &World, number: u64) -> ClientState {
 
 /// Resumes a client under its old connection id, and gives it credit.
 fn resume(world: &mut World, number: u64, state: &ClientState, cancel_notify: bool) -> Vec<Seen> {
-    let (connection, mut effects) = (ConnectionId(number), Vec::new());
+    let connection = ConnectionId(number);
+    let mut effects = Vec::new();
     let done = world.shard.resume_client(
         world.now,
         (connection, client(number)),

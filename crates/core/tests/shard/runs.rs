@@ -248,7 +248,8 @@ fn consume_backlog(
     world.open(key(1, 2));
     world.qos(key(1, 2), prefetch);
     for (number, (persistent, expires)) in messages.iter().enumerate() {
-        let (mode, ttl) = (Some(1 + u8::from(*persistent)), expires.then_some("5"));
+        let mode = Some(1 + u8::from(*persistent));
+        let ttl = expires.then_some("5");
         world.publish_as("", "q", &number.to_string(), false, mode, ttl);
     }
     let consume = Consume {
@@ -257,7 +258,8 @@ fn consume_backlog(
     };
     world.shard.set_tracing(is_tracing);
     world.now += 10;
-    let (channel, request) = (key(1, 2), Request::Consume(consume));
+    let channel = key(1, 2);
+    let request = Request::Consume(consume);
     let mut effects = world.execute(Command::Request { channel, request });
     let mut all = Vec::new();
     while !effects.is_empty() {
@@ -270,7 +272,8 @@ fn consume_backlog(
             .shard
             .acknowledge_each(world.now, channel, &tags, &mut world.log, &mut next);
         effects = world.answered(next);
-        let (connection, bytes) = (ConnectionId(1), settings.credit_bytes);
+        let connection = ConnectionId(1);
+        let bytes = settings.credit_bytes;
         effects.extend(world.execute(Command::Drained { connection, bytes }));
     }
     let queue = &world.shard.queues()[0];

@@ -258,7 +258,8 @@ impl Model {
             let session = self.sessions.get_mut(&client).unwrap();
             session.connection = None;
             for entry in &mut session.entries {
-                (entry.is_out, entry.asked_by) = (false, None);
+                entry.is_out = false;
+                entry.asked_by = None;
             }
             if session.lasts {
                 session
@@ -486,7 +487,8 @@ impl Reference {
         let Some(connection) = self.connection(client) else {
             return;
         };
-        let (handling, as_published) = (retain % 3, retain > 2);
+        let handling = retain % 3;
+        let as_published = retain > 2;
         let options = qos | u8::from(as_published) << 3 | handling << 4;
         let now = self.world.now;
         let session = self.model.sessions.get_mut(&client).unwrap();
@@ -514,7 +516,8 @@ impl Reference {
             options: Options(options),
             refused: None,
         }];
-        let (packet_id, id) = (1, filter as u32 + 1);
+        let packet_id = 1;
+        let id = filter as u32 + 1;
         let request = SessionRequest::Subscribe {
             packet_id,
             id,
@@ -780,7 +783,9 @@ impl Reference {
             assert!(same, "another packet identifier");
         }
         entry.packet_id = copy.packet_id;
-        (entry.is_out, entry.was_sent, entry.is_unsure) = (true, true, false);
+        entry.is_out = true;
+        entry.was_sent = true;
+        entry.is_unsure = false;
         // If PUBREC had arrived, a crash lost its record.
         entry.is_received = false;
         let shared = entry.shared;
@@ -876,7 +881,9 @@ impl Reference {
         let at = entries.iter().position(received);
         let at = at.or_else(|| entries.iter().position(unsure));
         let entry = &mut entries[at.unwrap()];
-        (entry.is_out, entry.is_received, entry.is_unsure) = (true, true, false);
+        entry.is_out = true;
+        entry.is_received = true;
+        entry.is_unsure = false;
     }
 
     /// Checks that in-flight messages are within Receive Maximum and have distinct packet

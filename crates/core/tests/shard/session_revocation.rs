@@ -65,7 +65,8 @@ impl Scene {
     }
 
     fn set_connected(&mut self, who: usize, is_connected: bool) {
-        let (member, client) = (&mut self.members[who], who as u64 + 2);
+        let member = &mut self.members[who];
+        let client = who as u64 + 2;
         let seen = match (member.is_connected, is_connected) {
             (false, true) => self.clients.connect(client, lasting().receives(2)),
             (true, false) => {
@@ -80,7 +81,8 @@ impl Scene {
 
     fn set_revoked(&mut self, who: usize, is_revoked: bool) {
         self.members[who].is_revoked = is_revoked;
-        let (world, mut effects) = (&mut self.clients.world, Vec::new());
+        let world = &mut self.clients.world;
+        let mut effects = Vec::new();
         let id = world.shard.session_id(format!("c{}", who + 2).as_bytes());
         let mut may = |_, _: &[u8]| Some(!is_revoked);
         let shard = &mut world.shard;
@@ -99,7 +101,8 @@ impl Scene {
     /// The client reads its socket and acknowledges one message. False if it had none.
     fn read(&mut self, who: usize) -> bool {
         let client = who as u64 + 2;
-        let (connection, bytes) = (ConnectionId(client), 1 << 20);
+        let connection = ConnectionId(client);
+        let bytes = 1 << 20;
         let effects = self
             .clients
             .world

@@ -77,7 +77,8 @@ fn in_a_cluster_a_copy_that_overtakes_waits_for_the_commit_of_its_message() {
         expiry: None,
         payload: Body::Whole(b"stored"),
     };
-    let (world, mut effects) = (&mut clients.world, Vec::new());
+    let world = &mut clients.world;
+    let mut effects = Vec::new();
     world.shard.set_replicated();
     let publisher = ConnectionId(3);
     world

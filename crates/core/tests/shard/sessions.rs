@@ -201,7 +201,8 @@ impl Clients {
             options: Options(options),
             refused: None,
         };
-        let (packet_id, filters) = (1, vec![filter]);
+        let packet_id = 1;
+        let filters = vec![filter];
         self.request(
             client,
             SessionRequest::Subscribe {
@@ -1097,7 +1098,8 @@ fn a_qos_2_delivery_waits_for_its_record() {
         payload: Body::Whole(b"x"),
     };
     let mut effects = Vec::new();
-    let (now, from) = (world.now, ConnectionId(3));
+    let now = world.now;
+    let from = ConnectionId(3);
     world
         .shard
         .publish_topic(now, from, &publish, &mut world.log, &mut effects);
@@ -1188,7 +1190,8 @@ fn a_retained_message_is_refused_on_a_full_disk() {
     assert_eq!(clients.world.shard.retained_count(), 1);
     // Deleting a retained message uses the disk reserve.
     assert_eq!(publish(&mut clients, ""), ["3: puback 7"]);
-    let (kept, checkpoint) = (clients.world.log.records.len(), None);
+    let kept = clients.world.log.records.len();
+    let checkpoint = None;
     clients.world.crash(Crash { kept, checkpoint });
     assert_eq!(clients.world.shard.retained_count(), 0);
 }

@@ -285,7 +285,8 @@ impl World {
 
     /// Executes a command as the driver does: a body in one piece is published in place.
     fn execute_one(&mut self, command: Command, effects: &mut Vec<Effect>) {
-        let (now, log) = (self.now, &mut self.log);
+        let now = self.now;
+        let log = &mut self.log;
         match command {
             Command::Request {
                 channel,
@@ -379,7 +380,8 @@ impl World {
 
     /// Answers any fetch effects, and returns the other effects followed by the resulting ones.
     pub(crate) fn answered(&mut self, effects: Vec<Effect>) -> Vec<Effect> {
-        let (mut all, mut fetched) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut fetched = Vec::new();
         self.split_effects(effects, &mut all, &mut fetched);
         all.extend(self.execute_all(fetched));
         all

@@ -142,7 +142,8 @@ impl AmqpTarget {
         let amqp = self.ask(&client, split_login(&url).0, &connect)?;
         let mut endpoint = Endpoint::of(&amqp).ok_or_else(malformed)?;
         let (host, port) = endpoint.address.rsplit_once(':').ok_or_else(malformed)?;
-        let (host, mut port) = (host.to_owned(), port.to_owned());
+        let host = host.to_owned();
+        let mut port = port.to_owned();
         if !is_amqp {
             let plain = protocol.trim_end_matches("/ssl");
             endpoint.is_tls = plain != protocol || url.starts_with("https:");
@@ -180,7 +181,8 @@ impl AmqpTarget {
             let client = self.api(None).local(TIMEOUT)?;
             return Ok(vec![self.ask(&client, None, &connect)?]);
         }
-        let (mut urls, mut unreachable) = (Vec::new(), None);
+        let mut urls = Vec::new();
+        let mut unreachable = None;
         for url in &named {
             if !url.starts_with("http://") && !url.starts_with("https://") {
                 urls.push(self.with_flags(url));
@@ -253,7 +255,8 @@ impl AmqpTarget {
         let (scheme, addresses) = self.candidates(client, &overview);
         let login = login.unwrap_or("guest");
         let (user, password) = login.split_once(':').unwrap_or((login, "guest"));
-        let (user, password) = (escaped_again(user), escaped_again(password));
+        let user = escaped_again(user);
+        let password = escaped_again(password);
         // The certificate is issued for the name that the user knows.
         let query = client
             .host()
@@ -287,7 +290,8 @@ impl AmqpTarget {
         let wants_tls =
             client.base.starts_with("https:") || self.ca_file.is_some() || self.cert_file.is_some();
         let of = |protocol| listeners::addresses(overview, protocol, client.host());
-        let (plain, tls) = (of("amqp"), of("amqp/ssl"));
+        let plain = of("amqp");
+        let tls = of("amqp/ssl");
         match client.host() {
             // Only users with the monitoring tag see the listeners.
             Some(host) if items(field(overview, "listeners")).is_empty() => {

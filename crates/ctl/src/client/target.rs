@@ -112,7 +112,8 @@ impl Target {
 
     /// The URL of the HTTP API of the server behind a control socket.
     fn api_of(&self, socket: &Client) -> Result<String, Error> {
-        let (scheme, overview) = (self.scheme(), socket.get(&["overview"])?);
+        let scheme = self.scheme();
+        let overview = socket.get(&["overview"])?;
         let address = listeners::addresses(&overview, scheme, None);
         let address = address.first().ok_or_else(|| {
             Exit::Unavailable.because(format!(

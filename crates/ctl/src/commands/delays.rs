@@ -106,7 +106,8 @@ fn table(answer: &Value) -> String {
         rows.extend(delays.iter().map(|one| row(one).to_vec()));
         text = indented_table(&rows, &[3, 4]);
     }
-    let (waiting, bytes) = (number(answer, "waiting"), number(answer, "waiting_bytes"));
+    let waiting = number(answer, "waiting");
+    let bytes = number(answer, "waiting_bytes");
     let _ = write!(
         text,
         "{} of {waiting} that wait; {bytes} bytes in all",
@@ -155,7 +156,8 @@ const DAY: u64 = 86_400_000;
 /// The two largest units of less than a day.
 fn duration(milliseconds: u64) -> String {
     let seconds = milliseconds / 1000;
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
+    let hours = seconds / 3600;
+    let minutes = seconds / 60 % 60;
     if hours > 0 {
         format!("{hours} h {minutes} min")
     } else if minutes > 0 {

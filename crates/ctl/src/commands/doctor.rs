@@ -92,7 +92,8 @@ fn wrapped(text: &str, width: usize) -> String {
         is_code ^= character == '`';
         character == ' ' && !is_code
     });
-    let (mut lines, mut column) = (" ".to_owned(), 1);
+    let mut lines = " ".to_owned();
+    let mut column = 1;
     for word in words {
         let length = 1 + word.chars().count();
         if column > 1 && column + length > width {

@@ -84,7 +84,8 @@ enum Action {
 impl Messages {
     /// Runs the command and prints its result.
     pub fn run(self) -> Result<(), Error> {
-        let (client, vhost) = (&self.server.client(TIMEOUT)?, &self.vhost);
+        let client = &self.server.client(TIMEOUT)?;
+        let vhost = &self.vhost;
         let job = |selection| Job::new(client, vhost, selection);
         match &self.action {
             Action::List(arguments) => arguments.run(client, vhost),

@@ -99,7 +99,9 @@ impl Action {
                 } else {
                     scope.clear(client, &name)?;
                 }
-                let (kind, name, vhost) = (kind(scope.operator), shown(&name), shown(&scope.vhost));
+                let kind = kind(scope.operator);
+                let name = shown(&name);
+                let vhost = shown(&scope.vhost);
                 print(&format!(
                     "{kind} '{name}' cleared in virtual host '{vhost}'\n"
                 ));
@@ -141,7 +143,8 @@ impl Scope {
     }
 
     pub(crate) fn clear(&self, client: &Client, name: &str) -> Result<(), Error> {
-        let (kind, vhost) = (kind(self.operator), &self.vhost);
+        let kind = kind(self.operator);
+        let vhost = &self.vhost;
         client
             .delete(&[resource(self.operator), vhost, name])
             .or_missing(
@@ -295,7 +298,8 @@ mod tests {
 
     #[test]
     fn what_was_set_is_told_with_whom_it_reaches() {
-        let (length, age) = (json!({"max-length": 5}), json!({"max-age": "7D"}));
+        let length = json!({"max-length": 5});
+        let age = json!({"max-age": "7D"});
         let set = r"policy 'p' (priority 3) in virtual host '/'";
         for (apply_to, definition, acts, told) in [
             (

@@ -74,7 +74,9 @@ fn tables(answer: &Value, width: usize) -> String {
 fn heading(all: &Fields) -> String {
     let version = all.get("version").and_then(Value::as_str).unwrap_or("?");
     let uptime = all.get("uptime_ms").and_then(Value::as_u64).unwrap_or(0) / 1000;
-    let (hours, minutes, seconds) = (uptime / 3600, uptime / 60 % 60, uptime % 60);
+    let hours = uptime / 3600;
+    let minutes = uptime / 60 % 60;
+    let seconds = uptime % 60;
     let is = |field| all.get(field).and_then(Value::as_bool) == Some(true);
     let disk = if is("disk_full") {
         "the disk is FULL: publishers wait"
@@ -111,7 +113,8 @@ fn queue(answer: &Value, vhost: &str) -> String {
     let none = Fields::new();
     let fields = answer.as_object().unwrap_or(&none);
     let name = fields.get("name").map(cell).unwrap_or_default();
-    let (name, vhost) = (shown(&name), shown(vhost));
+    let name = shown(&name);
+    let vhost = shown(vhost);
     let numbers = pairs(fields, QUEUE);
     format!("queue '{name}' in virtual host '{vhost}'\n{numbers}")
 }
@@ -362,7 +365,8 @@ mod tests {
             fields.insert("name".to_owned(), json!(name));
             fields
         };
-        let (one, other) = (queue("orders"), queue("orders.in.the.north.west"));
+        let one = queue("orders");
+        let other = queue("orders.in.the.north.west");
         let text = queue_table(&[&one, &other], WIDTH);
         assert!(
             text.lines().all(|line| line.chars().count() <= WIDTH),
@@ -388,7 +392,8 @@ mod tests {
             fields.as_object().cloned().unwrap()
         };
         let long = "w".repeat(100);
-        let (one, other) = (queue("orders"), queue(&long));
+        let one = queue("orders");
+        let other = queue(&long);
         assert_eq!(
             queue_table(&[&one, &other], WIDTH),
             format!(

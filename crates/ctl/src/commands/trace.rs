@@ -86,10 +86,8 @@ impl Selector {
 impl Trace {
     /// Runs the command and prints its result.
     pub fn run(self) -> Result<(), Error> {
-        let (client, names) = (
-            self.server.named_or_local()?,
-            ["message-traces", &self.vhost],
-        );
+        let client = self.server.named_or_local()?;
+        let names = ["message-traces", &self.vhost];
         let route = path(&names);
         match self.action {
             Action::Start { selector, seconds } => {

@@ -151,7 +151,8 @@ fn findings(view: &View, cells: usize) -> Option<Line> {
         };
         return Some(Line(vec![TITLE.to_owned().stylize(), state]));
     };
-    let (count, severity) = (all.len(), text(field(first, "severity")));
+    let count = all.len();
+    let severity = text(field(first, "severity"));
     let message = format!("1 of {count}, {severity}: {}", text(field(first, "text")));
     let message = clipped(&safe(&message), cells.saturating_sub(TITLE.len()));
     let message = if is_serious(first) {
@@ -179,7 +180,8 @@ fn tabs(view: &View) -> Line {
 
 /// Which rows are shown.
 fn range(view: &View) -> String {
-    let (snapshot, shown) = (&view.snapshot, &view.snapshot.selection);
+    let snapshot = &view.snapshot;
+    let shown = &view.snapshot.selection;
     let before = shown.page * shown.page_size;
     let count = |number: usize| Format::Count.of(&number.into());
     let range = match snapshot.rows.len() {
@@ -225,7 +227,8 @@ fn fitting_columns(view: &View, cells: usize) -> Vec<(&'static Column, usize)> {
 
 /// The column titles and the rows.
 fn table(view: &View, columns: &[(&'static Column, usize)]) -> Vec<Line> {
-    let (selection, snapshot) = (&view.selection, &view.snapshot);
+    let selection = &view.selection;
+    let snapshot = &view.snapshot;
     let line = |value: &dyn Fn(&Column) -> String| {
         let padded = |(column, cells): &(&Column, usize)| {
             let value = clipped(&value(column), *cells);

@@ -65,9 +65,11 @@ impl Terminal {
 
     /// Writes the lines that have changed. `lines` gets the width and the height.
     fn draw(&mut self, lines: impl FnOnce(usize, usize) -> Vec<Line>) -> io::Result<()> {
-        let (mut out, (cells, height)) = (Vec::new(), terminal::size()?);
+        let mut out = Vec::new();
+        let (cells, height) = terminal::size()?;
         if self.size != (cells, height) {
-            (self.size, self.shown) = ((cells, height), Vec::new());
+            self.size = (cells, height);
+            self.shown = Vec::new();
             queue!(out, Clear(ClearType::All))?;
         }
         let lines = lines(cells.into(), height.into());

@@ -104,7 +104,8 @@ impl View {
             self.edit_filter(key);
             return true;
         }
-        let (page, last_page) = (self.selection.page, self.last_page());
+        let page = self.selection.page;
+        let last_page = self.last_page();
         #[expect(clippy::wildcard_enum_match_arm, reason = "other keys do nothing")]
         match key {
             KeyCode::Char('q') => return false,

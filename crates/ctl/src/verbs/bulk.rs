@@ -28,10 +28,14 @@ pub(super) enum Change {
 impl Selection {
     pub(super) fn apply(&self, context: &Context, change: Change) -> Result<(), Error> {
         let queues = self.queues(context)?;
-        let (mut rows, mut chosen, mut messages, mut failed) = (Vec::new(), 0_u64, 0, 0_u64);
+        let mut rows = Vec::new();
+        let mut chosen = 0_u64;
+        let mut messages = 0;
+        let mut failed = 0_u64;
         let mut is_reachable = true;
         for queue in &queues {
-            let (name, count) = (field(queue, "name"), field(queue, change.destroyed()));
+            let name = field(queue, "name");
+            let count = field(queue, change.destroyed());
             let result = if let Some(reason) = change.obstacle(queue) {
                 format!("skipped: {reason}")
             } else {
@@ -74,7 +78,8 @@ impl Selection {
     }
 
     fn queues(&self, context: &Context) -> Result<Vec<Value>, Error> {
-        let (client, vhost) = (&context.client, context.vhost());
+        let client = &context.client;
+        let vhost = context.vhost();
         let query = "sort=name&columns=name,type,exclusive,consumers,messages,messages_ready";
         let route = format!("{}?{query}", path(&["queues", vhost]));
         let all = client.send(client.request("GET", &route), &[]);

@@ -113,7 +113,8 @@ impl Verb {
                 across_all_vhosts, ..
             } => {
                 let check = "quorum-queues-without-elected-leaders";
-                let (all, one) = ([check, "all-vhosts"], [check, "vhost", context.vhost()]);
+                let all = [check, "all-vhosts"];
+                let one = [check, "vhost", context.vhost()];
                 let path: &[&str] = if across_all_vhosts { &all } else { &one };
                 health(path, "All queues have a leader")
             }

@@ -76,14 +76,16 @@ impl Verb {
 }
 
 fn transfer(context: &Context, queue: &str, node: &str) -> Result<(), Error> {
-    let (client, vhost) = (&context.client, context.vhost());
+    let client = &context.client;
+    let vhost = context.vhost();
     let found = client.get(&["queues", vhost, queue]);
     found.or_missing(Exit::Data, &context.named("queue", queue))?;
     move_leader(context, node)
 }
 
 fn move_leader(context: &Context, node: &str) -> Result<(), Error> {
-    let (client, vhost) = (&context.client, context.vhost());
+    let client = &context.client;
+    let vhost = context.vhost();
     let banner = format!("Moving the leader of vhost {vhost:?}, with all its queues, to {node}");
     context.output.banner(&banner);
     let request = json!({"vhost": vhost, "node": node});

@@ -62,7 +62,8 @@ fn of_member(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>),
 
 /// The fields of `status` take precedence.
 fn of_single_node(context: &Context) -> Result<(Value, Vec<Section>), Error> {
-    let ((own, details), client) = (node::status(context, None)?, &context.client);
+    let (own, details) = node::status(context, None)?;
+    let client = &context.client;
     let mut status = summary(&client.get(&["overview"])?, items(&client.get(&["nodes"])?));
     extend(&mut status, own);
     Ok((status, vec![("Status", details)]))
@@ -125,7 +126,8 @@ fn summary(overview: &Value, nodes: &[Value]) -> Value {
 fn node_sections(all: &Value) -> [Section; 4] {
     let by_node = |name| field(all, name).as_object().into_iter().flatten();
     let versions = by_node("versions").map(|(node, one)| {
-        let (product, version) = (word(one, "rabbitmq_name"), word(one, "product_version"));
+        let product = word(one, "rabbitmq_name");
+        let version = word(one, "product_version");
         format!("{node}: {product} {version}")
     });
     let maintenance = by_node("maintenance_status")
@@ -186,7 +188,8 @@ fn group_sections(cluster: &Value) -> [Section; 2] {
 }
 
 fn group_line(title: &str, group: &Value) -> String {
-    let (members, online) = (words(group, "members"), words(group, "online"));
+    let members = words(group, "members");
+    let online = words(group, "online");
     let offline = members.iter().filter(|one| !online.contains(one));
     let offline = joined(offline.cloned(), ", ");
     format!(
@@ -218,7 +221,8 @@ pub(super) fn await_nodes(context: &Context, count: usize) -> Result<(), Error> 
     context
         .output
         .banner(&format!("Waiting for {count} running nodes"));
-    let (is_member, mut running) = (cluster(context)?.is_some(), 0);
+    let is_member = cluster(context)?.is_some();
+    let mut running = 0;
     let patience = context.timeout * u32::from(is_member);
     let is_reached = poll(patience, || {
         let nodes = context.client.get(&["nodes"])?;
@@ -236,7 +240,8 @@ pub(super) fn await_nodes(context: &Context, count: usize) -> Result<(), Error> 
 }
 
 pub(super) fn replicas(context: &Context, queue: Option<&str>) -> Result<(), Error> {
-    let (client, vhost) = (&context.client, context.vhost());
+    let client = &context.client;
+    let vhost = context.vhost();
     if cluster(context)?.is_none() {
         return Err(
             Exit::Unavailable.because("this node is not in a cluster, so it has no replicas")
@@ -273,7 +278,8 @@ pub(super) fn catalog(context: &Context) -> Result<(), Error> {
         let own = context.node_name()?;
         json!({"leader": own, "members": [own], "online": [own]})
     };
-    let (online, mut rows) = (words(&group, "online"), Vec::new());
+    let online = words(&group, "online");
+    let mut rows = Vec::new();
     for (key, membership) in [("members", "voter"), ("learners", "non_voter")] {
         for name in words(&group, key) {
             let state = if *field(&group, "leader") == name {

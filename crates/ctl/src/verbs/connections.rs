@@ -102,7 +102,8 @@ fn of_streams(context: &Context, chosen: &Chosen) -> Result<(), Error> {
     };
     let mut all = list("connections", &columns, "name")?;
     if columns.iter().any(|one| one.name == "subscriptions") {
-        let (owner, mut counts) = ("connection_details.name", BTreeMap::<_, u64>::new());
+        let owner = "connection_details.name";
+        let mut counts = BTreeMap::<_, u64>::new();
         for consumer in list("consumers", &[], owner)? {
             *counts.entry(text(field(&consumer, owner))).or_default() += 1;
         }

@@ -203,7 +203,9 @@ fn message_sizes(context: &Context) -> Result<(), Error> {
         }
     }
     let total = buckets.values().max().copied().unwrap_or(0);
-    let (mut least, mut counted, mut rows) = (0, 0, Vec::new());
+    let mut least = 0;
+    let mut counted = 0;
+    let mut rows = Vec::new();
     for (bound, cumulative) in buckets {
         let range = match bound {
             u64::MAX => format!("{least} B or more"),
@@ -215,7 +217,8 @@ fn message_sizes(context: &Context) -> Result<(), Error> {
             json!(count),
             json!(percentage(count, total)),
         ]);
-        (least, counted) = (bound.saturating_add(1), cumulative);
+        least = bound.saturating_add(1);
+        counted = cumulative;
     }
     let columns = ["Message Size", "Count", "Percentage"];
     context.output.table(&columns, &rows);

@@ -77,7 +77,8 @@ pub(crate) enum Verb {
 
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
-        let (client, vhost) = (&context.client, context.vhost());
+        let client = &context.client;
+        let vhost = context.vhost();
         let list = |route| {
             client.get(
                 &[route]

@@ -92,7 +92,8 @@ fn attempts(context: &Context, by_source: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let node = context.node_name()?;
     output.banner(&format!("Listing login attempts for node {node}"));
-    let (mut route, mut columns) = (vec!["auth", "attempts", &node], Vec::new());
+    let mut route = vec!["auth", "attempts", &node];
+    let mut columns = Vec::new();
     if by_source {
         route.push("source");
         columns.extend(["remote_address", "username"]);

@@ -91,7 +91,8 @@ impl Period {
         context: &Context,
         mut next: impl FnMut() -> Result<Vec<String>, Error>,
     ) -> Result<(), Error> {
-        let (began, duration) = (Instant::now(), self.duration.map(Duration::from_secs));
+        let began = Instant::now();
+        let duration = self.duration.map(Duration::from_secs);
         loop {
             let is_over = duration.is_some_and(|duration| began.elapsed() >= duration);
             let print = |line: &String| context.output.text_line(line);

@@ -44,7 +44,8 @@ pub(crate) enum Verb {
 
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
-        let (client, vhost) = (&context.client, context.vhost());
+        let client = &context.client;
+        let vhost = context.vhost();
         let mut named = format!("vhost {vhost:?}");
         let done = match self {
             Self::ListMqttSessions(chosen) => {
@@ -97,7 +98,8 @@ fn subscriptions(context: &Context, client_id: &str) -> Result<(), Error> {
 }
 
 fn retained(context: &Context, filter: &str, chosen: &Chosen) -> Result<(), Error> {
-    let (client, vhost) = (&context.client, context.vhost());
+    let client = &context.client;
+    let vhost = context.vhost();
     let columns = chosen.among(&RETAINED)?;
     context
         .output
@@ -107,7 +109,8 @@ fn retained(context: &Context, filter: &str, chosen: &Chosen) -> Result<(), Erro
         path(&[vhost]),
         path(&[filter])
     );
-    let (mut pages, mut next) = (Vec::new(), Some(String::new()));
+    let mut pages = Vec::new();
+    let mut next = Some(String::new());
     while let Some(after) = next {
         let cursor = json!({"after": after}).to_string();
         let page = client.send(client.request("POST", &target), cursor.as_bytes())?;

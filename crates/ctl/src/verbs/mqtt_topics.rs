@@ -146,8 +146,10 @@ impl Subscribe {
 
     /// Prints until a limit is reached, a signal arrives or standard output is closed.
     fn print(&self, context: &Context, id: &str) -> Result<(), Error> {
-        let (began, is_stopped) = (Instant::now(), stop_flag());
-        let (mut left, mut dropped) = (self.count.unwrap_or(usize::MAX), 0);
+        let began = Instant::now();
+        let is_stopped = stop_flag();
+        let mut left = self.count.unwrap_or(usize::MAX);
+        let mut dropped = 0;
         let target = ["mqtt", "subscriptions", context.vhost(), id, "get"];
         loop {
             let is_over = self
@@ -189,7 +191,8 @@ fn stop_flag() -> Arc<AtomicBool> {
 
 /// Prints the levels below a prefix, each before its own levels. JSON has one object for each.
 fn print_levels(context: &Context, prefix: &str, indent: usize, depth: usize) -> Result<(), Error> {
-    let (client, vhost) = (&context.client, path(&[context.vhost()]));
+    let client = &context.client;
+    let vhost = path(&[context.vhost()]);
     let target = format!(
         "mqtt/retained/{vhost}/tree?truncate={PREVIEW_BYTES}&prefix={}",
         path(&[prefix])
@@ -252,7 +255,8 @@ fn level_line(level: &Value) -> String {
 
 /// A payload on one line, with its size if it is not shown as it is.
 fn payload(message: &Value) -> String {
-    let (content, bytes) = (field(message, "content"), field(message, "payload_bytes"));
+    let content = field(message, "content");
+    let bytes = field(message, "payload_bytes");
     let shown = text(field(content, "payload"));
     if content.is_null() {
         format!("({bytes} bytes, no permission to read)")

@@ -325,7 +325,8 @@ fn stop(context: &Context, waits: bool, force: bool) -> Result<(), Error> {
     let Some(folder) = client.folder.as_ref().filter(|_| waits) else {
         return Ok(());
     };
-    let (lock, (sender, freed)) = (folder.join("lock"), mpsc::channel());
+    let lock = folder.join("lock");
+    let (sender, freed) = mpsc::channel();
     std::thread::spawn(move || sender.send(File::open(lock).and_then(|file| file.lock_shared())));
     freed
         .recv_timeout(context.timeout)
@@ -348,7 +349,8 @@ fn overview_and_node(context: &Context) -> Result<(Value, Value), Error> {
 /// The status for programs, and as lines for people.
 pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Vec<String>), Error> {
     let (overview, node) = overview_and_node(context)?;
-    let (alarms, listeners) = (alarms(&node), listeners(&overview));
+    let alarms = alarms(&node);
+    let listeners = listeners(&overview);
     let status = json!({
         "node": field(&node, "name"),
         "product_name": field(&overview, "product_name"),

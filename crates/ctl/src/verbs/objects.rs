@@ -135,10 +135,8 @@ impl Verb {
                 if_unused,
                 ..
             } => {
-                let (what, path) = (
-                    context.named("queue", &queue),
-                    path(&["queues", vhost, &queue]),
-                );
+                let what = context.named("queue", &queue);
+                let path = path(&["queues", vhost, &queue]);
                 output.banner(&format!("Deleting {what}"));
                 let path = format!("{path}?if-empty={if_empty}&if-unused={if_unused}");
                 client
@@ -347,7 +345,8 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
 
 /// Shares its global parameter with the setting `definitions_skip_unchanged`.
 fn import_if_changed(context: &Context, file: &Path) -> Result<(), Error> {
-    let (client, bytes) = (&context.client, read_file(file)?);
+    let client = &context.client;
+    let bytes = read_file(file)?;
     let scope = context.vhost.as_deref().unwrap_or_default();
     let hash = Sha256::new().chain_update(&bytes).chain_update(scope);
     let hash = Base64::encode_string(&hash.finalize());

@@ -89,7 +89,8 @@ impl Verb {
                 output.result(&json!({"result": "ok", "value": hash}), &[hash]);
             }
             Self::Autocomplete { prefix } => {
-                let (parser, prefix) = (super::Verb::parser(), prefix.unwrap_or_default());
+                let parser = super::Verb::parser();
+                let prefix = prefix.unwrap_or_default();
                 let names = parser.get_subcommands();
                 let names = names.flat_map(|one| one.get_all_aliases().chain([one.get_name()]));
                 let names: BTreeSet<_> = names.filter(|name| name.starts_with(&prefix)).collect();
@@ -120,7 +121,8 @@ impl Verb {
 
 /// Unlike `--help`, this lists hidden commands and aliases too. Refused commands are left out.
 fn list_commands(output: &Output) {
-    let (parser, mut all) = (super::Verb::parser(), BTreeMap::new());
+    let parser = super::Verb::parser();
+    let mut all = BTreeMap::new();
     for command in parser.get_subcommands() {
         let about = command.get_about().map(ToString::to_string);
         for name in command.get_all_aliases().chain([command.get_name()]) {

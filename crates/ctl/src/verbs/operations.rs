@@ -134,8 +134,10 @@ fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
         });
         return Ok(());
     }
-    let (id, is_own) = (text(field(&begun, "id")), field(&begun, "is_this_node"));
-    let (mut progress, mut has_stopped) = (Value::Null, false);
+    let id = text(field(&begun, "id"));
+    let is_own = field(&begun, "is_this_node");
+    let mut progress = Value::Null;
+    let mut has_stopped = false;
     let mut waiting = Waiting::new();
     let is_done = poll(context.timeout, || {
         waiting.report(context, &progress);
@@ -248,7 +250,8 @@ impl Waiting {
         let cause = cause(progress);
         if self.since.elapsed() >= SILENCE_MAX && cause != self.reported {
             context.output.remark(&format!("Waiting for {cause}"));
-            (self.since, self.reported) = (Instant::now(), cause.to_owned());
+            self.since = Instant::now();
+            self.reported = cause.to_owned();
         }
     }
 }

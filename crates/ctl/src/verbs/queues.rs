@@ -60,7 +60,8 @@ pub(crate) enum Verb {
 
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
-        let (output, vhost) = (&context.output, context.vhost());
+        let output = &context.output;
+        let vhost = context.vhost();
         match self {
             Self::ListQueues { chosen, offline } => {
                 let columns = chosen.among(&QUEUES)?;
@@ -144,7 +145,8 @@ fn add_clients(context: &Context, queue: &mut Value) -> Result<(), Error> {
 
 /// Adds the earlier `timestamp` of the first ready and the first unacknowledged message.
 fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error> {
-    let (name, mut times) = (text(field(queue, "name")), Vec::new());
+    let name = text(field(queue, "name"));
+    let mut times = Vec::new();
     for state in ["ready", "unacknowledged"] {
         let page = scan(context, &name, &format!("count=1&state={state}")).found()?;
         let time = page
@@ -169,9 +171,11 @@ fn scan(context: &Context, queue: &str, query: &str) -> Result<Value, Error> {
 }
 
 fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
-    let (output, named) = (&context.output, context.named("queue", queue));
+    let output = &context.output;
+    let named = context.named("queue", queue);
     output.banner(&format!("Peeking at {named} at position {position}"));
-    let (mut remaining, mut after) = (position, String::new());
+    let mut remaining = position;
+    let mut after = String::new();
     let message = loop {
         let query = format!("count={}&after={after}", remaining.min(PAGE_MESSAGES_MAX));
         let page = scan(context, queue, &query).or_missing(Exit::Unavailable, &named)?;
@@ -211,7 +215,9 @@ fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
 
 /// In the order of precedence, so the first is the one that applies.
 fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Error> {
-    let (client, vhost, named) = (&context.client, context.vhost(), context.named(kind, name));
+    let client = &context.client;
+    let vhost = context.vhost();
+    let named = context.named(kind, name);
     let banner = format!("Listing policies that match {named}");
     context.output.banner(&banner);
     let mut targets = vec!["all", "exchanges"];
@@ -239,7 +245,8 @@ fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Er
 }
 
 fn ring(context: &Context, name: &str) -> Result<(), Error> {
-    let (client, vhost) = (&context.client, context.vhost());
+    let client = &context.client;
+    let vhost = context.vhost();
     let named = context.named("consistent hash exchange", name);
     context.output.banner(&format!("Inspecting {named}"));
     let exchange = client.get(&["exchanges", vhost, name]).found()?;

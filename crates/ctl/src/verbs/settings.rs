@@ -259,7 +259,8 @@ fn change_limits(
 ) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Changing limits for {owner} {name:?}"));
-    let (kind, before) = (format!("{owner}-limits"), limits_of(context, owner, name)?);
+    let kind = format!("{owner}-limits");
+    let before = limits_of(context, owner, name)?;
     let known = [
         "max-connections",
         if owner == "user" {

@@ -141,7 +141,8 @@ fn iso_seconds(text: &str) -> Option<i64> {
 
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
-        let (client, vhost) = (&context.client, context.vhost());
+        let client = &context.client;
+        let vhost = context.vhost();
         let of_vhost = |kind: &str, columns: &Columns, chosen: &Chosen| {
             let what = format!("stream {kind} for vhost {vhost}");
             list(context, &what, &["stream", kind, vhost], columns, chosen)

@@ -156,7 +156,8 @@ impl Login {
         };
         let body = json!({key: self.password(context)?, "tags": ""});
         // Asked first, because older servers ignore the condition of `create`.
-        let (client, names) = (&context.client, ["users", user]);
+        let client = &context.client;
+        let names = ["users", user];
         if client.get(&names).found()?.is_some() || !client.create(&names, &body)? {
             return Err(Exit::Exists.because(format!("User {user:?} already exists")));
         }

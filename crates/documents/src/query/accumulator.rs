@@ -77,7 +77,8 @@ impl Accumulator {
 
     /// `ranks` are those of the `sortBy` of `$top` and `$bottom`.
     pub(super) fn add(&mut self, value: Option<Value>, place: Place, ranks: Vec<Rank>) {
-        let (is_missing, mut value) = (value.is_none(), value.unwrap_or_default());
+        let is_missing = value.is_none();
+        let mut value = value.unwrap_or_default();
         match self {
             Self::Sum(total) | Self::Average(total) => total.add(&value),
             Self::Deviation(spread) => spread.add(&value),

@@ -106,7 +106,8 @@ fn fold(call: Call<'_>, start: i128, exact: Exact, rounded: fn(f64, f64) -> f64)
 }
 
 fn binary(call: Call<'_>, exact: Exact, rounded: fn(f64, f64) -> f64) -> Outcome {
-    let (a, b) = (Operand::of(call, 0)?, Operand::of(call, 1)?);
+    let a = Operand::of(call, 0)?;
+    let b = Operand::of(call, 1)?;
     Ok(Some(a.combine(b, exact, rounded).value()))
 }
 

@@ -12,7 +12,8 @@ impl Copies {
         paths: &[String],
         version: u64,
     ) -> Result<CopyState, Error> {
-        let (sink, name) = (self.sink()?, &state.name);
+        let sink = self.sink()?;
+        let name = &state.name;
         for path in state.indexes.iter().filter(|path| !paths.contains(path)) {
             sink.drop_index(name, path)?;
         }

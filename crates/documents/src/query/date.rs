@@ -149,7 +149,8 @@ pub(super) fn of(value: &Value) -> Option<i64> {
 /// The start of a month, counted from January 2000.
 fn month_start(month: i64) -> i64 {
     // In a year that starts in March, the leap day comes last and five months have 153 days.
-    let (year, month) = ((month - 2).div_euclid(12), (month - 2).rem_euclid(12));
+    let year = (month - 2).div_euclid(12);
+    let month = (month - 2).rem_euclid(12);
     let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
     ORIGIN + (60 + 365 * year + leap_days + (153 * month + 2) / 5) * DAY
 }

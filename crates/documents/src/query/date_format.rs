@@ -45,7 +45,8 @@ impl DateFormat {
         let time = Timestamp::from_millisecond(date).ok()?;
         let offset = self.zone.to_offset(time);
         let local = Some(offset.to_datetime(time)).filter(|it| it.year() >= 0)?;
-        let (mut text, mut format) = (String::new(), self.format.chars());
+        let mut text = String::new();
+        let mut format = self.format.chars();
         while let Some(character) = format.next() {
             if character == '%' {
                 push(&mut text, format.next()?, local, offset.seconds())?;

@@ -188,7 +188,8 @@ impl Filter {
             let Condition::Within(path, Shape::Near(ring)) = condition else {
                 return None;
             };
-            let (path, ring) = (path.clone(), *ring);
+            let path = path.clone();
+            let ring = *ring;
             Some(Near { path, ring })
         };
         let required = self.required().into_iter().find_map(near);
@@ -235,7 +236,8 @@ impl Test {
         } = &self
             && let Some(operand) = date::of_text(operand)
         {
-            let (side, or_equal) = (*side, *or_equal);
+            let side = *side;
+            let or_equal = *or_equal;
             let numbers = Self::Compare {
                 operand,
                 side,

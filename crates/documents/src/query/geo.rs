@@ -66,7 +66,8 @@ impl Point {
     }
 
     fn new(lon: &Value, lat: &Value) -> Option<Self> {
-        let (lon, lat) = (lon.as_f64()?, lat.as_f64()?);
+        let lon = lon.as_f64()?;
+        let lat = lat.as_f64()?;
         Some(Self { lon, lat })
     }
 
@@ -175,7 +176,8 @@ impl Shape {
         let [centre, radius] = operand.as_array()? else {
             return None;
         };
-        let (centre, radius) = (Point::of_pair(centre)?, radius.as_f64()?);
+        let centre = Point::of_pair(centre)?;
+        let radius = radius.as_f64()?;
         (centre.is_on_earth() && radius >= 0.0).then_some(Self::Sphere(centre, radius))
     }
 

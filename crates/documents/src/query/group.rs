@@ -177,7 +177,8 @@ impl State {
                 is_last: true,
             };
         };
-        let (is_first, is_last) = (ranks < *first, ranks >= *last);
+        let is_first = ranks < *first;
+        let is_last = ranks >= *last;
         if is_first {
             *first = ranks;
         } else if is_last {
@@ -208,8 +209,10 @@ impl<'a> Grouper<'a> {
         document: &Document<'_>,
         budget: &mut Budget,
     ) -> Result<(), Error> {
-        let (group, fields) = (self.group, document.read(&self.group.needs)?);
-        let (mut scope, budget) = (Scope::new(&fields, &budget.clock), &mut budget.held);
+        let group = self.group;
+        let fields = document.read(&self.group.needs)?;
+        let mut scope = Scope::new(&fields, &budget.clock);
+        let budget = &mut budget.held;
         let entry = self.held.entry(group.key_in(&mut scope)?);
         let mut place = Place {
             is_first: matches!(entry, Entry::Vacant(_)),

@@ -71,7 +71,8 @@ pub(super) fn of_path(dialect: Dialect, path: &Path) -> Expr {
     let parents = (1..parts.len()).filter_map(|length| parts.get(..length));
     let mut key = of_value(dialect, parts);
     for parent in parents.rev() {
-        let (kind, array) = (type_at(dialect, parent), Key::Array.to_sql(dialect));
+        let kind = type_at(dialect, parent);
+        let array = Key::Array.to_sql(dialect);
         let template = "CASE WHEN {} = 'array' THEN {} ELSE {} END";
         key = sql(dialect, template, [kind, array, key]);
     }
@@ -98,10 +99,8 @@ fn of_value(dialect: Dialect, parts: &[String]) -> Expr {
     match dialect {
         Dialect::Sqlite => {
             let value = sql(dialect, "json_extract(doc, {})", [sqlite_path(parts)]);
-            let (number, text) = (
-                value.clone().add(Expr::cust("0.0")),
-                text_key(dialect, value),
-            );
+            let number = value.clone().add(Expr::cust("0.0"));
+            let text = text_key(dialect, value);
             let template = format!(
                 "CASE {{}} WHEN 'integer' THEN {{}} WHEN 'real' THEN {{}} WHEN 'text' THEN {{}} \
                  WHEN 'false' THEN {{}} WHEN 'true' THEN {{}} {others}"

@@ -69,7 +69,8 @@ impl Keys {
             .chars()
             .take_while(|it| !matches!(*it, '\0' | char::MAX));
         let first: String = usable.take(TEXT_CHARS_MAX).collect();
-        let (exact, mut beyond) = (exact && first == prefix, first.clone());
+        let exact = exact && first == prefix;
+        let mut beyond = first.clone();
         let next = beyond.pop().and_then(|last| (last..=char::MAX).nth(1));
         let beyond = next.map_or(Key::Missing, |next| Key::Text(format!("{beyond}{next}")));
         (
@@ -81,7 +82,8 @@ impl Keys {
     pub(super) fn equal_to<'a>(
         values: impl IntoIterator<Item = &'a Value>,
     ) -> Option<(Self, bool)> {
-        let (mut keys, mut all_exact) = (Vec::new(), true);
+        let mut keys = Vec::new();
+        let mut all_exact = true;
         for value in values {
             let (key, exact) = key_of(value)?;
             all_exact &= exact;

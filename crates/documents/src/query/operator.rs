@@ -169,7 +169,8 @@ pub(super) fn is_true(value: &Value) -> bool {
 }
 
 fn contains(call: Call<'_>) -> Outcome {
-    let (wanted, mut items) = (call.present(0).map(Value::sorted), call.array(1)?.iter());
+    let wanted = call.present(0).map(Value::sorted);
+    let mut items = call.array(1)?.iter();
     let found = wanted.is_some_and(|wanted| items.any(|item| item.sorted() == wanted));
     Ok(Some(Value::Bool(found)))
 }
@@ -188,7 +189,8 @@ fn element(call: Call<'_>) -> Outcome {
 }
 
 fn split(call: Call<'_>) -> Outcome {
-    let (text, separator) = (call.text(0)?, call.text(1)?);
+    let text = call.text(0)?;
+    let separator = call.text(1)?;
     if separator.is_empty() {
         return Err(call.mismatch(1, "a separator that is not empty"));
     }

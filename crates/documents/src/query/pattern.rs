@@ -130,7 +130,8 @@ fn prefix(pattern: &str) -> Option<(String, bool)> {
 
 /// Whether a pattern may have a `|` outside all groups.
 fn may_alternate(pattern: &str) -> bool {
-    let (mut depth, mut rest) = (0, pattern.chars());
+    let mut depth = 0;
+    let mut rest = pattern.chars();
     while let Some(character) = rest.next() {
         match character {
             '\\' => _ = rest.next(),

@@ -117,7 +117,8 @@ fn ring(corners: &Value) -> Option<Vec<Point>> {
 /// The direction of the sum of the corners, as vectors from the centre of the earth.
 fn centre(corners: &[Point]) -> Point {
     let [x, y, z] = corners.iter().fold([0.0; 3], |[x, y, z], corner| {
-        let (lon, lat) = (corner.lon.to_radians(), corner.lat.to_radians());
+        let lon = corner.lon.to_radians();
+        let lat = corner.lat.to_radians();
         [
             x + lat.cos() * lon.cos(),
             y + lat.cos() * lon.sin(),

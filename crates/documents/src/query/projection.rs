@@ -51,7 +51,8 @@ impl Projection {
             .find(|leaf| !is_id(leaf))
             .or_else(|| leaves.first());
         let inclusive = deciding.is_some_and(keeps);
-        let (mut tree, mut read) = (Tree::default(), Needs::default());
+        let mut tree = Tree::default();
+        let mut read = Needs::default();
         if inclusive && !leaves.iter().any(|(path, _)| path.first() == "_id") {
             leaves.insert(0, (Path::field("_id"), &Value::Bool(true)));
         }
@@ -77,12 +78,14 @@ impl Projection {
     }
 
     pub(super) fn adding(operator: &str, operand: &Value) -> Result<Self, Error> {
-        let (mut leaves, mut tree) = (Vec::new(), Tree::default());
+        let mut leaves = Vec::new();
+        let mut tree = Tree::default();
         flatten(operator, "", operand, &mut leaves)?;
         for (path, value) in leaves {
             tree.add(operator, &path, Node::Computed(Expression::parse(value)?))?;
         }
-        let (change, needs) = (Change::Add(tree), Needs::ALL);
+        let change = Change::Add(tree);
+        let needs = Needs::ALL;
         Ok(Self { change, needs })
     }
 

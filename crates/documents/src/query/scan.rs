@@ -110,7 +110,8 @@ impl<'a> Scan<'a> {
     }
 
     fn merged(&mut self, path: &Path, keys: &[Key], each: &mut Each<'_>) -> Flow {
-        let (descending, mut limit) = (self.order.id_descending, self.page_rows);
+        let descending = self.order.id_descending;
+        let mut limit = self.page_rows;
         loop {
             let ids = self.table.merge(path, keys, self.ids, descending, limit)?;
             let flow = self.listed(&ids, each)?;
@@ -151,10 +152,13 @@ impl<'a> Scan<'a> {
 
     /// The next documents, and whether more may follow.
     fn page(&mut self, among: Option<&Expr>) -> Result<(Vec<String>, bool), Error> {
-        let (mut page, mut bytes, mut last_id) = (Vec::new(), 0, 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
+        let mut last_id = 0;
         self.table.select(&self.statement(among), &mut |id, text| {
             page.push(text.to_owned());
-            (bytes, last_id) = (bytes + text.len(), id.cast_signed());
+            bytes = bytes + text.len();
+            last_id = id.cast_signed();
             if bytes > PAGE_BYTES_MAX {
                 Break(())
             } else {

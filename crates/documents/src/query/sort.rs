@@ -69,7 +69,8 @@ impl Sort {
     }
 
     fn new(keys: Vec<SortKey>, near: Option<Near>) -> Self {
-        let (mut needs, unset) = (Needs::default(), Needs::default());
+        let mut needs = Needs::default();
+        let unset = Needs::default();
         let sort = Self {
             keys,
             near,

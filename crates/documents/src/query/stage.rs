@@ -83,7 +83,9 @@ impl Stage {
 /// Joins filters and moves them before sorts, so that the database gets all that come first. A
 /// group takes over the sort before it if it can.
 pub(super) fn simplify(stages: Vec<Stage>) -> Vec<Stage> {
-    let (mut simple, mut conditions, mut sorts) = (Vec::new(), Vec::new(), Vec::new());
+    let mut simple = Vec::new();
+    let mut conditions = Vec::new();
+    let mut sorts = Vec::new();
     for mut stage in stages.into_iter().map(Some).chain([None]) {
         match stage {
             Some(Stage::Match(Filter::All(more), _)) => conditions.extend(more),

@@ -50,7 +50,9 @@ fn feed(
     ids: (i64, i64),
     pipeline: &mut Pipeline<'_, '_>,
 ) -> Result<(), Error> {
-    let (dialect, mut needs, mut condition) = (table.dialect(), Needs::default(), None);
+    let dialect = table.dialect();
+    let mut needs = Needs::default();
+    let mut condition = None;
     if let Some(filter) = plan.filter {
         filter.add_needs(&mut needs);
         let verdict = Verdict::of(dialect, filter);

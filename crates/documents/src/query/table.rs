@@ -99,7 +99,9 @@ impl Table<'_> {
         descending: bool,
         offset: u64,
     ) -> Result<Option<Value>, Error> {
-        let (dialect, mut id, mut query) = (self.dialect(), self.statement(), self.statement());
+        let dialect = self.dialect();
+        let mut id = self.statement();
+        let mut query = self.statement();
         id.column("id")
             .and_where(translate::among(dialect, path, keys));
         id.order_by_expr(translate::indexed(dialect, path), direction(descending));
@@ -122,10 +124,12 @@ impl Table<'_> {
         descending: bool,
         limit: u64,
     ) -> Result<Vec<i64>, Error> {
-        let (dialect, order) = (self.dialect(), direction(descending));
+        let dialect = self.dialect();
+        let order = direction(descending);
         let indexed = key::of_path(dialect, path);
         let branch = |key: &Key| {
-            let (mut query, key) = (self.statement(), key.to_sql(dialect));
+            let mut query = self.statement();
+            let key = key.to_sql(dialect);
             match dialect {
                 Dialect::Sqlite => query.and_where(indexed.clone().eq(key)),
                 // With an equality, the planner would drop the key from the order, and then
@@ -158,7 +162,8 @@ impl Table<'_> {
         lookup: Option<&Lookup>,
         ids: (i64, i64),
     ) -> Result<Tally, Error> {
-        let (dialect, mut query) = (self.dialect(), self.statement());
+        let dialect = self.dialect();
+        let mut query = self.statement();
         let decided = sql(
             dialect,
             "CAST(count({}) AS text)",
@@ -169,9 +174,11 @@ impl Table<'_> {
             .and_where_option(lookup.map(|it| translate::lookup(dialect, it)))
             .and_where(id_within(ids, lookup.is_none()))
             .and_where(verdict.possible(dialect));
-        let (mut possible, mut matching) = (0, 0);
+        let mut possible = 0;
+        let mut matching = 0;
         self.select(&query, &mut |all, decided| {
-            (possible, matching) = (all, decided.parse().unwrap_or(0));
+            possible = all;
+            matching = decided.parse().unwrap_or(0);
             ControlFlow::Continue(())
         })?;
         Ok(Tally {

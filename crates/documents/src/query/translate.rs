@@ -220,7 +220,8 @@ fn key_in(dialect: Dialect, key: Expr, keys: &Keys) -> Expr {
         Keys::Range(low, high) => {
             let above = if low.included { ">=" } else { ">" };
             let below = if high.included { "<=" } else { "<" };
-            let (low, high) = (low.key.to_sql(dialect), high.key.to_sql(dialect));
+            let low = low.key.to_sql(dialect);
+            let high = high.key.to_sql(dialect);
             let template = format!("{{}} {above} {{}} AND {{}} {below} {{}}");
             sql(dialect, &template, [key.clone(), low, key, high])
         }

@@ -133,7 +133,8 @@ impl<'a> Walk<'a> {
             let scan = self.scan(std::slice::from_ref(&arrays.keys), None);
             _ = scan.run(&[arrays], &mut |it| offer(it).map(|_| Continue(())))?;
         }
-        let (mut left, mut size) = (self.types(), self.goal.size());
+        let mut left = self.types();
+        let mut size = self.goal.size();
         // Until some groups are found, their lookup has all documents.
         let mut tried_size = if matches!(self.goal, Goal::Groups(..)) {
             size
@@ -165,8 +166,8 @@ impl<'a> Walk<'a> {
 
     /// The keys that can match, by type in the order of the sort.
     fn types(&self) -> VecDeque<Keys> {
-        let (mut numbers, mut texts) =
-            (Keys::numbers_or_texts(false), Keys::numbers_or_texts(true));
+        let mut numbers = Keys::numbers_or_texts(false);
+        let mut texts = Keys::numbers_or_texts(true);
         let own = self.source.lookup(self.path);
         if let Some(own) = own {
             numbers.narrow(own.keys.clone());
@@ -210,7 +211,8 @@ impl<'a> Walk<'a> {
             return self.band(all, false, offer).map(|()| None);
         };
         let end = End::new(key.clone(), false);
-        let (below, above) = (Keys::Range(low, end.clone()), Keys::Range(end, high));
+        let below = Keys::Range(low, end.clone());
+        let above = Keys::Range(end, high);
         let (near, far) = if self.descending {
             (above, below)
         } else {
@@ -347,7 +349,10 @@ impl<'a> Source<'a> {
         let mut high = End::new(Key::Array, false);
         if let Some(lookup) = self.lookup(path).filter(|it| !it.includes_texts) {
             match &lookup.keys {
-                Keys::Range(from, to) => (low, high) = (from.clone(), to.clone()),
+                Keys::Range(from, to) => {
+                    low = from.clone();
+                    high = to.clone();
+                }
                 Keys::Points(keys) => return Ok(keys.iter().map(keys::value_of).collect()),
             }
         }

@@ -78,12 +78,15 @@ impl Fold {
     }
 
     pub(super) fn add(&mut self, row: &Row) {
-        let (series, values, topic) = (&mut self.series, &mut self.values, &row.topic);
+        let series = &mut self.series;
+        let values = &mut self.values;
+        let topic = &row.topic;
         let own = match self.topics.get_mut(topic) {
             Some(own) => own,
             None => self.topics.entry(topic.clone()).or_default(),
         };
-        let (before, mut skipped) = (series.len(), 0);
+        let before = series.len();
+        let mut skipped = 0;
         let time = readings::visit(row, &self.state, &mut self.path, &mut |field, value| {
             let is_field = |at: &usize| series.get(*at).is_some_and(|one| one.field == field);
             // A device usually sends its fields in the same order.
@@ -141,7 +144,8 @@ impl Fold {
 
     fn flush(&mut self, tables: &mut Tables<'_>) -> Result<(), Error> {
         let series = std::mem::take(&mut self.series);
-        (self.topics, self.held) = (HashMap::new(), 0);
+        self.topics = HashMap::new();
+        self.held = 0;
         let entries = series.iter().filter_map(|one| {
             let all = one.summaries.iter().map(|summary| summary.last);
             Some(Entry {

@@ -109,7 +109,8 @@ struct Reader<'a> {
 impl<'a> Series<'a> {
     /// The series of one field or of all, by topic and field.
     pub fn latest(self, field: Option<&str>, deadline: Instant) -> Result<Vec<Latest>, Error> {
-        let (mut all, mut memory) = (Vec::new(), Memory::new());
+        let mut all = Vec::new();
+        let mut memory = Memory::new();
         self.read(deadline, |tables| {
             let condition = if field.is_some() { "WHERE field" } else { "" };
             let select = format!(
@@ -122,8 +123,9 @@ impl<'a> Series<'a> {
                 &select,
                 field.as_deref().map(|it| [it]).as_ref().map(|it| &it[..]),
                 &mut |row| {
-                    let (Reading(value, time, _), topic, field) =
-                        (tables::reading(row, 0)?, row.text(4)?, row.text(5)?);
+                    let Reading(value, time, _) = tables::reading(row, 0)?;
+                    let topic = row.text(4)?;
+                    let field = row.text(5)?;
                     all.push(Latest {
                         topic: topic.to_owned(),
                         field: field.to_owned(),
@@ -214,11 +216,9 @@ impl<'a> Series<'a> {
 impl Latest {
     /// As the HTTP API returns it.
     pub fn to_json(&self) -> String {
-        let (topic, time, value) = (
-            Value::from(&*self.topic),
-            self.time,
-            Value::from(self.value),
-        );
+        let topic = Value::from(&*self.topic);
+        let time = self.time;
+        let value = Value::from(self.value);
         format!(r#"{{"topic":{topic},"time":{time},"value":{value}}}"#)
     }
 }
@@ -227,7 +227,8 @@ impl Bucket {
     /// Appends it as a JSON object, with the member that names its group.
     pub fn write(&self, label: Option<&str>, json: &mut String) {
         let [min, max, avg, last] = [self.min, self.max, self.avg, self.last].map(Value::from);
-        let (time, count) = (self.time, self.count);
+        let time = self.time;
+        let count = self.count;
         let _ = write!(
             json,
             r#"{{"time":{time},"count":{count},"min":{min},"max":{max},"avg":{avg},"last":{last}"#
@@ -263,7 +264,8 @@ impl Plan<'_> {
     /// holds no connection meanwhile.
     pub fn run(&self, each: &mut dyn FnMut(Bucket) -> ControlFlow<()>) -> Result<(), Error> {
         let Reader { groups, .. } = self.reader;
-        let (mut rest, at_once) = (self.bounds.as_slice(), (HELD_MAX / groups).max(1));
+        let mut rest = self.bounds.as_slice();
+        let at_once = (HELD_MAX / groups).max(1);
         let mut memory = Memory::new();
         memory.grow(at_once * groups * size_of::<Option<Summary>>())?;
         while let Some(bounds) = rest
@@ -411,11 +413,9 @@ impl Reader<'_> {
             .collect();
         let topics =
             (groups.len() <= TOPICS_MAX).then(|| groups.keys().copied().collect::<Vec<_>>());
-        let (mut after, last, mut path) = (
-            (min_id - 1).cast_unsigned(),
-            max_id.cast_unsigned(),
-            String::new(),
-        );
+        let mut after = (min_id - 1).cast_unsigned();
+        let last = max_id.cast_unsigned();
+        let mut path = String::new();
         while after < last {
             self.check()?;
             let rows;

@@ -26,7 +26,8 @@ pub(super) fn visit(
     each: &mut dyn FnMut(&str, f64),
 ) -> i64 {
     let time_fields = state.time_fields(row.id);
-    let (mut stated, mut found) = (None, None);
+    let mut stated = None;
+    let mut found = None;
     let plausible = |leaf: Leaf<'_>| {
         leaf.time()
             .filter(|it| time::is_plausible(*it, row.received_at))

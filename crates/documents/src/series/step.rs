@@ -93,10 +93,12 @@ impl Step {
         let instant = |time| Timestamp::from_millisecond(time).ok();
         let length = self.milliseconds();
         if self.unit.1 >= MONTH {
-            let (local, months) = (zone.to_datetime(instant(time)?), length / MONTH);
+            let local = zone.to_datetime(instant(time)?);
+            let months = length / MONTH;
             let month = i64::from(local.year() - 1970) * 12 + i64::from(local.month() - 1);
             let next = (month.div_euclid(months) + 1) * months;
-            let (year, month) = (next.div_euclid(12) + 1970, next.rem_euclid(12) + 1);
+            let year = next.div_euclid(12) + 1970;
+            let month = next.rem_euclid(12) + 1;
             let date = Date::new(year.try_into().ok()?, month.try_into().ok()?, 1).ok()?;
             return Some(zone.to_timestamp(date.into()).ok()?.as_millisecond());
         }

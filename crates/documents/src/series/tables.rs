@@ -59,7 +59,8 @@ impl<'a> Tables<'a> {
         if !self.db.has_table(SERIES_STATE)? {
             return Ok(None);
         }
-        let (table, mut state) = (self.db.table(SERIES_STATE), None);
+        let table = self.db.table(SERIES_STATE);
+        let mut state = None;
         let select =
             format!("SELECT counted_id, replay_id, has_gap, details FROM {table} WHERE collection");
         self.db
@@ -104,7 +105,8 @@ impl<'a> Tables<'a> {
     /// where a remaining rollup has them.
     pub(super) fn create(&mut self, mut state: State) -> Result<State, Error> {
         let last_id = self.db.cursor(self.name)?.last_id;
-        let (integer, float) = ("bigint NOT NULL", "double precision NOT NULL");
+        let integer = "bigint NOT NULL";
+        let float = "double precision NOT NULL";
         // The free space lets PostgreSQL update a row without changing its index.
         let options = match self.db.dialect() {
             Dialect::Sqlite => "WITHOUT ROWID",
@@ -116,7 +118,8 @@ impl<'a> Tables<'a> {
                 names::column_index(self.name, kind)
             )
         };
-        let (states, series) = (self.db.table(SERIES_STATE), &self.series);
+        let states = self.db.table(SERIES_STATE);
+        let series = &self.series;
         let mut statements = vec![
             format!(
                 "CREATE TABLE IF NOT EXISTS {states} (collection text PRIMARY KEY, counted_id {integer}, \
@@ -219,7 +222,9 @@ impl<'a> Tables<'a> {
                 .iter()
                 .map(|((topic, field), one)| ((&**topic, &**field), Some(*one))),
         );
-        let (mut numbers, mut changed, details) = (Vec::new(), HashMap::new(), &mut state.details);
+        let mut numbers = Vec::new();
+        let mut changed = HashMap::new();
+        let details = &mut state.details;
         for entry in entries {
             let slot = stored.entry((entry.topic, entry.field)).or_default();
             let newer = match *slot {
@@ -321,7 +326,8 @@ impl<'a> Tables<'a> {
         state: &mut State,
         rows_max: u64,
     ) -> Result<u64, Error> {
-        let (starts, mut deleted) = (state.details.starts, 0);
+        let starts = state.details.starts;
+        let mut deleted = 0;
         let all = self
             .rollups
             .iter()
@@ -335,7 +341,8 @@ impl<'a> Tables<'a> {
                 rows_max - deleted
             ))?;
             if count > 0 {
-                (deleted, *deleted_before) = (deleted + count, start.max(*deleted_before));
+                deleted = deleted + count;
+                *deleted_before = start.max(*deleted_before);
             }
         }
         let start = starts.into_iter().min().unwrap_or(0);
@@ -374,7 +381,9 @@ impl<'a> Tables<'a> {
         });
         let range =
             |last| format!("FROM {table} WHERE id > {after} AND id <= {last} {wanted} ORDER BY id");
-        let (mut end, mut count, mut bytes) = (last, 0, 0);
+        let mut end = last;
+        let mut count = 0;
+        let mut bytes = 0;
         let sizes = format!("SELECT id, {size} {} LIMIT {rows_max}", range(last));
         self.db.select(&sizes, None, &mut |row| {
             let was_full = bytes >= PAGE_BYTES as u64;
@@ -403,7 +412,8 @@ impl<'a> Tables<'a> {
 
 /// The lowest id of a document; the highest possible one if there is none.
 pub(super) fn first_id(tables: &mut Tables<'_>) -> Result<i64, Error> {
-    let (table, mut first) = (tables.db.table(tables.name.as_str()), i64::MAX);
+    let table = tables.db.table(tables.name.as_str());
+    let mut first = i64::MAX;
     let select = format!("SELECT id FROM {table} ORDER BY id LIMIT 1");
     tables.db.select(&select, None, &mut |row| {
         row.integer(0).map(|id| first = id)

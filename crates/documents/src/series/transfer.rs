@@ -120,7 +120,8 @@ impl Series<'_> {
                 counted_id,
                 ..position
             };
-            let (series, (time, number)) = (&tables.series, position.after.unwrap_or((i64::MIN + 1, 0)));
+            let series = &tables.series;
+let (time, number) = position.after.unwrap_or((i64::MIN + 1, 0));
             let select = match position.resolution() {
                 Some(resolution) => format!(
                     "SELECT {SUMMARY}, time, series, topic, field FROM {} CROSS JOIN {series} USING (series) \
@@ -132,7 +133,9 @@ impl Series<'_> {
                      ORDER BY series LIMIT {PAGE_ROWS}"
                 ),
             };
-            let (mut rows, mut count, mut after) = (Vec::new(), 0, None);
+            let mut rows = Vec::new();
+let mut count = 0;
+let mut after = None;
             tables.db.select(&select, None, &mut |row| {
                 let (summary, key) = match position.resolution() {
                     Some(_) => (tables::summary(row)?, 9),
@@ -140,7 +143,8 @@ impl Series<'_> {
                 };
                 (count, after) = (count + 1, Some((row.integer(key)?, row.integer(key + 1)?)));
                 if summary.max_id.cast_unsigned() > position.since {
-                    let (topic, field) = (row.text(key + 2)?, row.text(key + 3)?);
+                    let topic = row.text(key + 2)?;
+let field = row.text(key + 3)?;
                     rows.push((topic.to_owned(), field.to_owned(), summary));
                 }
                 Ok(())
@@ -192,7 +196,8 @@ impl Series<'_> {
             if page.next.is_none() && before.counted_id >= page.position.since {
                 state.follow(&page.source);
                 let counted_id = page.position.counted_id.unwrap_or(0);
-                (state.counted_id, state.has_gap) = (state.counted_id.max(counted_id), false);
+                state.counted_id = state.counted_id.max(counted_id);
+                state.has_gap = false;
                 page.source
                     .details
                     .times

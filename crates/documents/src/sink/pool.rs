@@ -58,7 +58,8 @@ impl<T> Pool<T> {
 
     pub(super) fn lease(&self, deadline: Instant) -> Result<Lease<'_, T>, Error> {
         let control = Control::current();
-        let (user, mut slots) = (control.user(), self.slots.lock());
+        let user = control.user();
+        let mut slots = self.slots.lock();
         slots.last_ticket += 1;
         let ticket = slots.last_ticket;
         slots.waiting.push((ticket, user.clone()));

@@ -85,7 +85,8 @@ impl Postgres {
         intent: Intent,
         work: impl FnOnce(&mut Connection) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (owner, slot) = (&self.owner, &mut *self.writer.lock());
+        let owner = &self.owner;
+        let slot = &mut *self.writer.lock();
         let role = Role::Writer(intent);
         Self::with_connection(
             slot,
@@ -152,7 +153,8 @@ impl Postgres {
     }
 
     fn connect(&self, role: Role) -> Result<Connection, Error> {
-        let (owner, mut connection) = (&self.owner, Connection::open(&self.server, &self.schema)?);
+        let owner = &self.owner;
+        let mut connection = Connection::open(&self.server, &self.schema)?;
         connection.run(WRITE_TIMEOUT, async |db| {
             db.prepare().await?;
             if role == Role::Writer(Intent::TakeOver) {

@@ -40,7 +40,8 @@ impl Store {
         let Database::Postgres(server) = &self.database else {
             return self.removable(vhost);
         };
-        let (server, schema) = (Arc::clone(server), names::of_vhost(vhost));
+        let server = Arc::clone(server);
+        let schema = names::of_vhost(vhost);
         Arc::new(postgres::Postgres::new(server, schema, Some(fence)))
     }
 

@@ -26,19 +26,23 @@ struct Fleet {
 impl Fleet {
     fn new(seed: u64) -> Self {
         println!("seed {seed}");
-        let (dice, readings) = (fastrand::Rng::with_seed(seed), Vec::new());
+        let dice = fastrand::Rng::with_seed(seed);
+        let readings = Vec::new();
         Self { dice, readings }
     }
 
     /// Rows with late and repeated times, and the cursors before and after them.
     fn batch(&mut self, count: usize) -> (Vec<Row>, Cursor, Cursor) {
-        let (from, mut rows) = (self.cursor(), Vec::new());
+        let from = self.cursor();
+        let mut rows = Vec::new();
         for _ in 0..count {
             let time = START + self.dice.i64(0..2 * 720) * 120_000;
-            let (topic, value) = (format!("t/{}", self.dice.u8(0..30)), self.dice.i16(..));
+            let topic = format!("t/{}", self.dice.u8(0..30));
+            let value = self.dice.i16(..);
             let payload = format!(r#"{{"v":{value},"ts":{time}}}"#);
             self.readings.push((time, topic.clone(), value.into()));
-            let (source, arrival) = (Source::Topic(topic.as_bytes()), START + 2 * DAY);
+            let source = Source::Topic(topic.as_bytes());
+            let arrival = START + 2 * DAY;
             let id = self.cursor().last_id;
             rows.push(Row::new(
                 id,
@@ -79,10 +83,8 @@ impl Fleet {
 }
 
 fn buckets(series: Series<'_>, step: &str) -> Buckets {
-    let (state, latest) = (
-        series.state().unwrap().unwrap(),
-        series.latest(Some("v"), soon()).unwrap(),
-    );
+    let state = series.state().unwrap().unwrap();
+    let latest = series.latest(Some("v"), soon()).unwrap();
     let members: Vec<_> = latest.iter().zip(0..).collect();
     let range = Range {
         from: None,
@@ -116,7 +118,9 @@ fn opened(store: &Store) -> std::sync::Arc<dyn Sink> {
 
 test_on_both_sinks!(each_reading_counts_once_while_earlier_documents_are_filled_in);
 fn each_reading_counts_once_while_earlier_documents_are_filled_in(store: &Store) {
-    let (sink, name, mut fleet) = (opened(store), name("c"), Fleet::new(1));
+    let sink = opened(store);
+    let name = name("c");
+    let mut fleet = Fleet::new(1);
     let series = Series::new(sink.database().unwrap(), &name);
     let (rows, from, to) = fleet.batch(3000);
     sink.append(&name, &rows, from, to).unwrap();
@@ -137,7 +141,8 @@ fn each_reading_counts_once_while_earlier_documents_are_filled_in(store: &Store)
 
 #[test]
 fn series_that_change_while_they_are_copied_count_each_reading_once() {
-    let (directories, name) = ([(); 2].map(|()| TempDir::new().unwrap()), name("c"));
+    let directories = [(); 2].map(|()| TempDir::new().unwrap());
+    let name = name("c");
     let [source, copy] = directories
         .each_ref()
         .map(|one| opened(&Store::sqlite(one.path())));
@@ -151,11 +156,13 @@ fn series_that_change_while_they_are_copied_count_each_reading_once() {
     };
     for _ in 0..2 {
         append(8000);
-        let (mut next, mut pages) = (Some(Position::start(other.state().unwrap().as_ref())), 0);
+        let mut next = Some(Position::start(other.state().unwrap().as_ref()));
+        let mut pages = 0;
         while let Some(position) = next {
             let page = own.page(position).unwrap().unwrap();
             other.put(&page).unwrap();
-            (next, pages) = (page.next, pages + 1);
+            next = page.next;
+            pages = pages + 1;
             append(300);
         }
         assert!(pages > 4, "a table has several pages");

@@ -24,7 +24,8 @@ fn trim_all(sink: &dyn Sink, retention: Retention) -> Vec<u64> {
 
 test_on_both_sinks!(rows_and_cursor_change_together_or_not_at_all);
 fn rows_and_cursor_change_together_or_not_at_all(store: &Store) {
-    let (sink, c) = (store.sink("/"), name("c"));
+    let sink = store.sink("/");
+    let c = name("c");
     let row = |id| Row::new(id, id, Source::Topic(b"t"), b"{}");
     let at = |last_id| Cursor {
         sequence: last_id + 100,
@@ -46,7 +47,9 @@ fn rows_and_cursor_change_together_or_not_at_all(store: &Store) {
 
 test_on_both_sinks!(a_missing_collection_is_not_found);
 fn a_missing_collection_is_not_found(store: &Store) {
-    let (sink, c, start) = (store.sink("/"), name("c"), Cursor::default());
+    let sink = store.sink("/");
+    let c = name("c");
+    let start = Cursor::default();
     assert_eq!(sink.collections(), Ok(vec![]));
     for _ in ["without the broker's tables", "with them"] {
         let results = [
@@ -88,7 +91,8 @@ fn names_do_not_collide(store: &Store) {
 
 test_on_both_sinks!(retention_deletes_the_oldest_in_bounded_steps);
 fn retention_deletes_the_oldest_in_bounded_steps(store: &Store) {
-    let (sink, none) = (store.sink("/"), Retention::default());
+    let sink = store.sink("/");
+    let none = Retention::default();
     let payloads: Vec<_> = (0..6000).map(|n| format!("[{n}, \"a \\\" b\"]")).collect();
     let rows = append(&*sink, "c", &payloads);
     let bytes_from = |id: usize| rows[id - 1..].iter().map(|row| row.doc.len() as u64).sum();
@@ -142,7 +146,9 @@ fn a_document_from_the_future_does_not_stop_retention_by_age(store: &Store) {
 
 test_on_both_sinks!(indexes_are_listed_until_they_or_their_collection_are_deleted);
 fn indexes_are_listed_until_they_or_their_collection_are_deleted(store: &Store) {
-    let (sink, c, key) = (store.sink("/"), name("c"), Expr::cust("doc ->> 'a'"));
+    let sink = store.sink("/");
+    let c = name("c");
+    let key = Expr::cust("doc ->> 'a'");
     let indexes = || sink.collections().unwrap().remove(0).indexes;
     append(&*sink, "c", &[r#"{"a":1}"#]);
     assert_eq!(sink.create_index(&c, "a'\"", &key), Ok(true));
@@ -182,7 +188,8 @@ fn a_query_binds_values_and_stops_on_request_or_at_its_deadline(store: &Store) {
 
 test_on_both_sinks!(readers_see_all_rows_or_no_collection_while_it_is_deleted);
 fn readers_see_all_rows_or_no_collection_while_it_is_deleted(store: &Store) {
-    let (sink, is_done) = (store.sink("/"), AtomicBool::new(false));
+    let sink = store.sink("/");
+    let is_done = AtomicBool::new(false);
     let read = || {
         while !is_done.load(Ordering::Relaxed) {
             match stored(&*sink, "c").map(|rows| rows.len()) {

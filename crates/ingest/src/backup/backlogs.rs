@@ -70,10 +70,8 @@ impl Backlog {
 
 impl Backlogs {
     pub(super) fn read(journal: &OsDisk) -> io::Result<Self> {
-        let (mut backlogs, logs) = (
-            Self::default(),
-            Logs::read(journal).map_err(io::Error::other)?,
-        );
+        let mut backlogs = Self::default();
+        let logs = Logs::read(journal).map_err(io::Error::other)?;
         let read = dump_unlocked(journal, &mut |dumped| {
             if let Dumped::Checkpoint {
                 shard,
@@ -95,7 +93,8 @@ impl Backlogs {
 
     /// Fills in [`Backlog::later`] from the rest of the backup's journal.
     pub(super) fn read_later(&mut self, backup: &OsDisk, saved: &Saved) -> io::Result<()> {
-        let (mut is_damaged, logs) = (false, Logs::read(backup).map_err(io::Error::other)?);
+        let mut is_damaged = false;
+        let logs = Logs::read(backup).map_err(io::Error::other)?;
         let read = dump_unlocked(backup, &mut |dumped| {
             is_damaged |= matches!(dumped, Dumped::Damaged { .. });
             if let Some((position, fact)) = self.next_fact(dumped, &logs) {
@@ -130,7 +129,8 @@ impl Backlogs {
     }
 
     fn checkpoint(&mut self, Position { shard, index }: Position, payload: &[u8]) {
-        let (mut state, mut reader) = (Shard::new(ShardSettings::default()), Reader::new(payload));
+        let mut state = Shard::new(ShardSettings::default());
+        let mut reader = Reader::new(payload);
         while let Ok(bytes) = reader.long_string() {
             if let Ok(fact) = Fact::decode(bytes, Content::Skip) {
                 state.apply(index, fact);

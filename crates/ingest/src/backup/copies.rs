@@ -21,7 +21,8 @@ pub(super) fn wait(
     cluster: &Cluster,
     vhost: &Name,
 ) -> io::Result<Vec<CollectionName>> {
-    let (deadline, mut targets) = (Instant::now() + PATIENCE, BTreeMap::<QueueId, u64>::new());
+    let deadline = Instant::now() + PATIENCE;
+    let mut targets = BTreeMap::<QueueId, u64>::new();
     loop {
         if let Some(mut backlogs) = backlogs(ingest, cluster, vhost) {
             backlogs.retain(|backlog| backlog.last.0 > 0);
@@ -61,7 +62,8 @@ fn backlogs(ingest: &Ingest, cluster: &Cluster, vhost: &Name) -> Option<Vec<Back
 
 /// The last sequence that this node's copy has.
 fn stored(ingest: &Ingest, vhost: &Name, name: &CollectionName) -> io::Result<u64> {
-    let (vhost, no_rows) = (text_of(vhost.as_bytes()), i64::MAX.cast_unsigned());
+    let vhost = text_of(vhost.as_bytes());
+    let no_rows = i64::MAX.cast_unsigned();
     let page = ingest.store.export(&vhost, name, no_rows);
     Ok(page
         .map_err(io::Error::other)?

@@ -140,7 +140,9 @@ impl Frame {
             let mut bytes = [0; 4];
             source.read_exact(&mut bytes).map(|()| bytes)
         };
-        let (magic, length, checksum) = (word()?, u32::from_be_bytes(word()?), word()?);
+        let magic = word()?;
+        let length = u32::from_be_bytes(word()?);
+        let checksum = word()?;
         if magic != MAGIC || length > BODY_BYTES_MAX {
             return Err(damaged("a header is invalid"));
         }

@@ -49,7 +49,8 @@ pub fn read_frames<'a, R: Read>(
 
 /// Writes the indexes and rules of a backup directory, from changes in any order.
 pub fn write_changes(backup: &Path, changes: &[String]) -> io::Result<()> {
-    let (mut indexes, mut rules) = (Vec::new(), Vec::new());
+    let mut indexes = Vec::new();
+    let mut rules = Vec::new();
     for change in changes {
         match serde_json::from_str(change)? {
             Frame::Indexes(more) => indexes.extend(more),

@@ -71,7 +71,8 @@ pub fn restore(backup: &OsDisk, saved: Option<&Saved>, target: &OsDisk) -> io::R
 /// Replaces the collections of a virtual host in the restored directory `to` by those in `from`.
 pub fn move_file(from: &Path, to: &Path, vhost: &Name) -> io::Result<()> {
     let name = Store::sqlite_file_name(&text_of(vhost.as_bytes()));
-    let (source, directory) = (sqlite_directory(from).join(&name), sqlite_directory(to));
+    let source = sqlite_directory(from).join(&name);
+    let directory = sqlite_directory(to);
     let store = Store::sqlite_with_inventory(&directory).map_err(io::Error::other)?;
     if directory.join(&name).exists() {
         store
@@ -124,7 +125,8 @@ fn restore_all(
     let staging = Staging::fill(&path, journal, backlogs).map_err(io::Error::other)?;
     let mut warnings = Vec::new();
     for (id, backlog) in &backlogs.all {
-        let (vhost, name) = (&backlog.key.vhost, &backlog.key.collection);
+        let vhost = &backlog.key.vhost;
+        let name = &backlog.key.collection;
         let about = |text: &dyn std::fmt::Display| {
             format!("collection {name} of virtual host {vhost:?}: {text}")
         };
@@ -148,13 +150,16 @@ fn restore_one(
 ) -> Result<Option<&'static str>, Error> {
     let name = backlog.key.collection.parse().map_err(Error::Invalid)?;
     let mut table = Table::open(sink, name)?;
-    let (snapshot, later) = (backlog.snapshot(saved), &backlog.later);
+    let snapshot = backlog.snapshot(saved);
+    let later = &backlog.later;
     if let Some(snapshot) = snapshot {
         let copied = table.copy(saved, snapshot, backlog);
         copied.map_err(|error| Error::Unavailable(error.to_string()))?;
     }
     let (stored, mut last_id) = snapshot.map_or((0, 0), |one| (one.sequence, one.last_id));
-    let (mut is_damaged, rules, plain) = (false, saved.rules(&backlog.key), Rules::new(&[], ""));
+    let mut is_damaged = false;
+    let rules = saved.rules(&backlog.key);
+    let plain = Rules::new(&[], "");
     staging.read(id, stored, &mut |staged| {
         let Some(message) = staged.message else {
             is_damaged = true;
@@ -168,7 +173,8 @@ fn restore_one(
         let own = rules
             .iter()
             .rfind(|(since, _)| *since <= entry.receipt.received_at);
-        let (id, mut rows) = (staged.sequence.max(last_id + 1), Vec::new());
+        let id = staged.sequence.max(last_id + 1);
+        let mut rows = Vec::new();
         own.map_or(&plain, |(_, own)| own)
             .rows(id, entry, &mut rows, &mut Vec::new());
         last_id = rows.last().map_or(id, |row| row.id);
@@ -233,7 +239,8 @@ impl<'a> Table<'a> {
     /// or higher if the clock was behind after a restore, so the later rows are counted as well.
     fn copy(&mut self, saved: &Saved, snapshot: &Snapshot, backlog: &Backlog) -> io::Result<()> {
         let messages = snapshot.rows.saturating_sub(snapshot.continuations);
-        let (mut earlier, mut is_kept) = (messages.saturating_sub(backlog.later.in_snapshot), None);
+        let mut earlier = messages.saturating_sub(backlog.later.in_snapshot);
+        let mut is_kept = None;
         saved.pages(&backlog.key, &mut |frame| {
             let Frame::Rows(rows) = frame else {
                 return Ok(());
@@ -283,7 +290,8 @@ impl<'a> Table<'a> {
         self.sink
             .append(&self.name, &self.rows, self.cursor, cursor)?;
         self.rows.clear();
-        (self.cursor, self.bytes) = (cursor, 0);
+        self.cursor = cursor;
+        self.bytes = 0;
         Ok(())
     }
 }

@@ -60,14 +60,17 @@ impl Saved {
 
     fn scan(directory: &Path) -> io::Result<Self> {
         let mut documents = File::open(directory.join(DOCUMENTS))?;
-        let (mut found, mut start, mut count) = (BTreeMap::new(), 0, 0);
+        let mut found = BTreeMap::new();
+        let mut start = 0;
+        let mut count = 0;
         loop {
             match Frame::read(&mut documents)? {
                 Frame::Rows(rows) => count += rows.len() as u64,
                 Frame::Series(_) => {}
                 Frame::Snapshot(snapshot) if snapshot.rows == count => {
                     found.insert(snapshot.key.clone(), (snapshot, start));
-                    (start, count) = (documents.stream_position()?, 0);
+                    start = documents.stream_position()?;
+                    count = 0;
                 }
                 Frame::End {
                     is_sqlite,

@@ -78,7 +78,8 @@ impl<'a> Sender<'a> {
             ..Self::follow(ingest)
         };
         sender.send_rules(post)?;
-        let (mut snapshots, mut damage) = (0, Vec::new());
+        let mut snapshots = 0;
+        let mut damage = Vec::new();
         for shard in sender.shards() {
             let collections = sender.collections(&shard)?;
             let noted = sender.note_indexes(&shard, FIRST_LIST_TIMEOUT);
@@ -119,7 +120,8 @@ impl<'a> Sender<'a> {
     /// A restore makes documents from the journal's messages, and needs the rules that shaped them.
     /// The time of a change is known only to within one round.
     fn send_rules(&mut self, post: &Post<'_>) -> io::Result<()> {
-        let (node, before) = (&self.ingest.node, self.rules.len());
+        let node = &self.ingest.node;
+        let before = self.rules.len();
         let now = node.clock.by_calendar(node.clock.now_ms());
         for shard in self.shards() {
             let mut by_collection = BTreeMap::<_, Vec<_>>::new();
@@ -162,10 +164,8 @@ impl<'a> Sender<'a> {
         rules: &Rules,
         post: &Post<'_>,
     ) -> io::Result<bool> {
-        let (node, sink) = (
-            &self.ingest.node,
-            self.ingest.store.sink(&text_of(shard.name.as_bytes())),
-        );
+        let node = &self.ingest.node;
+        let sink = self.ingest.store.sink(&text_of(shard.name.as_bytes()));
         let series = Series::new(sink.database().map_err(io::Error::other)?, name);
         let is_expected =
             rules.has_series() && ingest_rules::supports_readings(&node.catalog.read());
@@ -279,7 +279,8 @@ impl<'a> Sender<'a> {
         };
         let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
         let rules = Rules::new(&rules, name.as_str());
-        let (mut count, mut continuations) = (0, 0);
+        let mut count = 0;
+        let mut continuations = 0;
         let ended = loop {
             let Some((_, mut rows)) = next else {
                 break u64::MAX;

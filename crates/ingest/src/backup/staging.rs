@@ -78,7 +78,8 @@ impl Staging {
                 if !backlog.is_some_and(|backlog| backlog.owns(index, entry)) {
                     continue;
                 }
-                let (body, mut bytes) = (published.extent.chunks, Vec::new());
+                let body = published.extent.chunks;
+                let mut bytes = Vec::new();
                 part.encode(&mut bytes);
                 let indexes = body.indexes().map(|fact| logs.record_of(shard, fact));
                 chunks.extend(indexes.map(|index| Position { shard, index }));

@@ -20,7 +20,8 @@ impl Leader {
         let Some(copies) = &self.copies else {
             return Ok(());
         };
-        let (found, existing) = (copies.list()?, self.generations());
+        let found = copies.list()?;
+        let existing = self.generations();
         self.sync()?;
         let catalog = self.node.catalog.read();
         let group = catalog.groups.get([&self.shard.name]);
@@ -73,9 +74,11 @@ impl Leader {
         own: &CopyState,
         settled: u64,
     ) -> Result<Vec<(NodeId, CopyState)>, Error> {
-        let (me, is_fetching) = (self.cluster()?.me(), self.is_fetching());
+        let me = self.cluster()?.me();
+        let is_fetching = self.is_fetching();
         let followers = self.wait_for_majority(&|_| true, PATIENCE)?;
-        let (mut others, mut answered) = (Vec::new(), vec![me]);
+        let mut others = Vec::new();
+        let mut answered = vec![me];
         for (id, report) in &followers.reports {
             let Ok(copies) = report else { continue };
             let same = copies.iter().find(|one| one.generation == own.generation);
@@ -117,7 +120,8 @@ impl Leader {
         from: NodeId,
         best: &CopyState,
     ) -> Result<CopyState, Error> {
-        let (deadline, name) = (Instant::now() + TURN, node_name(self.cluster()?, from));
+        let deadline = Instant::now() + TURN;
+        let name = node_name(self.cluster()?, from);
         let failed = |why: &dyn std::fmt::Display| {
             Error::Unavailable(format!("copying the collection from node {name}: {why}"))
         };

@@ -66,14 +66,18 @@ impl<'a> Connection<'a> {
 
     /// A member may be building an index, so it has as long as it is alive and this node leads.
     fn call(&mut self, request: &Request) -> Result<Reply, Error> {
-        let (leader, to, stream) = (self.leader, self.to, self.stream.take());
-        let (cluster, leadership) = (leader.cluster()?, Arc::clone(&leader.leadership));
+        let leader = self.leader;
+        let to = self.to;
+        let stream = self.stream.take();
+        let cluster = leader.cluster()?;
+        let leadership = Arc::clone(&leader.leadership);
         let frame = request.encode(&Address {
             vhost: leader.shard.name.clone(),
             group: leadership.group.0,
             location: leader.location.clone(),
         });
-        let (peers, mut view) = (Arc::clone(&cluster.peers), cluster.view.subscribe());
+        let peers = Arc::clone(&cluster.peers);
+        let mut view = cluster.view.subscribe();
         let exchange = async move {
             let mut stream = match stream {
                 Some(stream) => stream,

@@ -89,7 +89,8 @@ impl Leader {
         cursor: Cursor,
         counted_id: u64,
     ) -> Result<(), Error> {
-        let (name, generation) = (&backlog.collection, self.generation(backlog.id));
+        let name = &backlog.collection;
+        let generation = self.generation(backlog.id);
         let copy = self.copies.as_ref().map(|all| all.open(name, generation));
         let settled = Progress {
             sequence: cursor.sequence,
@@ -115,7 +116,8 @@ impl Leader {
 
     /// Whether this node's file has all settled rows of every collection.
     pub(super) fn has_opened_all(&self) -> bool {
-        let (generations, followers) = (self.generations(), self.followers.lock());
+        let generations = self.generations();
+        let followers = self.followers.lock();
         generations.iter().all(|(name, generation)| {
             followers
                 .opened
@@ -176,7 +178,8 @@ impl Leader {
         has: &dyn Fn(&[CopyState]) -> bool,
         patience: Duration,
     ) -> Result<MutexGuard<'_, Followers>, Error> {
-        let (deadline, me) = (Instant::now() + patience, self.cluster()?.me());
+        let deadline = Instant::now() + patience;
+        let me = self.cluster()?.me();
         let mut followers = self.followers.lock();
         while !self.is_over() {
             let approved = self.leadership.approved_voters().map(Members::voting);
@@ -216,7 +219,8 @@ impl Leader {
         if self.leadership.approved_voters().as_ref() == Some(&voters) {
             return;
         }
-        let (voters, followers) = (Members::voting(voters), self.followers.lock());
+        let voters = Members::voting(voters);
+        let followers = self.followers.lock();
         let is_safe = |(name, generation): (CollectionName, Generation)| {
             if !self.has_copies() {
                 return followers.is_majority(&voters, cluster.me(), &|_| true);

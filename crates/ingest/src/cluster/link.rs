@@ -97,7 +97,8 @@ impl<'a> Link<'a> {
 
     /// Asks for the member's copies, and sends changes for a while.
     fn serve(&mut self) -> Result<(), Error> {
-        let (leader, listed) = (self.leader, self.connection.states(&Request::List)?);
+        let leader = self.leader;
+        let listed = self.connection.states(&Request::List)?;
         if listed != self.theirs {
             self.sent.clear();
             self.series = Sender::default();
@@ -159,7 +160,8 @@ impl<'a> Link<'a> {
             if self.sent.get(&opened.generation) == Some(&opened.revision) {
                 continue;
             }
-            let (own, which) = ((self.leader, copies), (&name, opened.generation));
+            let own = (self.leader, copies);
+            let which = (&name, opened.generation);
             if self.series.is_transferring(opened.generation) {
                 has_more |= self.series.send(own, &mut self.connection, which)?;
                 continue;
@@ -168,7 +170,9 @@ impl<'a> Link<'a> {
             let before = known.find(|copy| copy.generation == opened.generation);
             let before = before.cloned();
             let page = copies.read(&name, before.as_ref().map_or(0, |copy| copy.position))?;
-            let (source, is_last, mut after) = (page.source.clone(), page.is_last, before.clone());
+            let source = page.source.clone();
+            let is_last = page.is_last;
+            let mut after = before.clone();
             if before.as_ref() != Some(&source) {
                 after = self.connection.states(&Request::Write(page))?.pop();
                 self.theirs.retain(|copy| copy.name != name);

@@ -52,7 +52,9 @@ pub(super) fn answer(copies: &Copies, request: &SeriesRequest) -> Result<SeriesR
     else {
         return list(copies);
     };
-    let (name, group, backlog) = (key.0.parse().map_err(Error::Invalid)?, key.1, key.2);
+    let name = key.0.parse().map_err(Error::Invalid)?;
+    let group = key.1;
+    let backlog = key.2;
     let database = copies.database(&name, Generation { group, backlog });
     let series = Series::new(&database, &name);
     Ok(match request {
@@ -69,10 +71,8 @@ pub(super) fn answer(copies: &Copies, request: &SeriesRequest) -> Result<SeriesR
 fn list(copies: &Copies) -> Result<SeriesReply, Error> {
     let mut all = Vec::new();
     for copy in copies.list()? {
-        let (database, Generation { group, backlog }) = (
-            copies.database(&copy.name, copy.generation),
-            copy.generation,
-        );
+        let database = copies.database(&copy.name, copy.generation);
+        let Generation { group, backlog } = copy.generation;
         let state = Series::new(&database, &copy.name).state()?;
         all.extend(state.map(|state| (group, backlog, state.counted_id)));
     }
@@ -111,7 +111,8 @@ impl Sender {
         connection: &mut Connection<'_>,
         (name, generation): (&CollectionName, Generation),
     ) -> Result<bool, Error> {
-        let (database, key) = (copies.database(name, generation), key(name, generation));
+        let database = copies.database(name, generation);
+        let key = key(name, generation);
         let series = Series::new(&database, name);
         let request = if let Some(position) = self.transfers.remove(&generation) {
             let page = series.page(position)?.ok_or_else(not_leader)?;

@@ -71,7 +71,8 @@ fn answer(
 }
 
 fn check(ingest: &Ingest, cluster: &Cluster, address: &Address) -> Result<(), String> {
-    let (vhost, location) = (address.vhost.as_bytes(), ingest.store.location());
+    let vhost = address.vhost.as_bytes();
+    let location = ingest.store.location();
     if location != address.location {
         return Err(format!(
             "it stores collections in {location}, and the leader in {}: set the same ingest_url on \

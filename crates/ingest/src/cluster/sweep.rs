@@ -33,7 +33,8 @@ struct Sweep {
 pub(crate) async fn run(ingest: Arc<Ingest>) -> Option<()> {
     let node = &ingest.node;
     let cluster = node.cluster.as_ref()?;
-    let (mut changes, mut sweep) = (cluster.view.subscribe(), Sweep::default());
+    let mut changes = cluster.view.subscribe();
+    let mut sweep = Sweep::default();
     loop {
         let (catalog, view, own) = (node.catalog.read(), cluster.view(), Arc::clone(&ingest));
         let work = tokio::task::spawn_blocking(move || (sweep.run(&own), sweep));
@@ -57,10 +58,8 @@ impl Sweep {
         let Some(cluster) = ingest.node.cluster.as_ref().filter(is_current) else {
             return false;
         };
-        let (files, listed) = (
-            self.remove_files(ingest, cluster),
-            remove_listed(ingest, cluster),
-        );
+        let files = self.remove_files(ingest, cluster);
+        let listed = remove_listed(ingest, cluster);
         let done = files.and(listed);
         if let (Err(error), false) = (&done, self.is_failing) {
             log::warn(

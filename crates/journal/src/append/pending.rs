@@ -318,7 +318,8 @@ mod tests {
 
     #[test]
     fn records_are_found_by_position_over_many_chunks() {
-        let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
+        let mut pending = PendingAppends::default();
+        let marks = CommitProgress::default();
         let positions: Vec<_> = (0..100_u32)
             .map(|n| {
                 let payload = vec![u8::try_from(n).unwrap(); 9000];
@@ -342,7 +343,8 @@ mod tests {
 
     #[test]
     fn a_panicking_encoder_leaves_no_partial_record() {
-        let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
+        let mut pending = PendingAppends::default();
+        let marks = CommitProgress::default();
         append(&mut pending, &marks, 1, b"before");
         let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             pending.append(&marks, record_properties(1), |bytes| {
@@ -358,7 +360,8 @@ mod tests {
 
     #[test]
     fn the_writer_is_woken_only_when_its_condition_is_met() {
-        let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
+        let mut pending = PendingAppends::default();
+        let marks = CommitProgress::default();
         append(&mut pending, &marks, 1, b"settled");
         assert!(!pending.should_wake_writer(), "the writer is not waiting");
         pending.waiting = WriterWaitCondition::Idle;
@@ -381,7 +384,8 @@ mod tests {
 
     #[test]
     fn clearing_removes_records_and_indexes_continue() {
-        let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
+        let mut pending = PendingAppends::default();
+        let marks = CommitProgress::default();
         let first = append(&mut pending, &marks, 1, b"one");
         pending.buffer.clear();
         assert_eq!(pending.buffer.find_payload(first), None);

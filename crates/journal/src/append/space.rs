@@ -89,7 +89,8 @@ impl SegmentSpace {
     /// Sets the lengths of the prepared segments, in order. The last one is reserved for a full
     /// disk.
     pub(crate) fn set_prepared_segment_lengths(&self, lengths: impl Iterator<Item = u64>) {
-        let (mut sum, mut last) = (0, 0);
+        let mut sum = 0;
+        let mut last = 0;
         for length in lengths {
             sum += last;
             last = length;

@@ -98,7 +98,8 @@ mod tests {
             ("/x.tmp", 1),
             (FORMAT, DATA_BYTES_MAX + 1),
         ] {
-            let (name, data) = (name.to_owned(), vec![0; to_usize(bytes)]);
+            let name = name.to_owned();
+            let data = vec![0; to_usize(bytes)];
             let sent = Chunk {
                 name,
                 data,

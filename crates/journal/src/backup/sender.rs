@@ -60,10 +60,8 @@ impl<D: Disk> Journal<D> {
                 |name: &FileName| matches!(checkpoint_file::read(&self.disk, *name), Ok(Some(_)));
             let name = FileName::Checkpoint(*shard, *index);
             let source = files.into_iter().find(is_intact).unwrap_or(name);
-            let (name, file) = (
-                name.to_string(),
-                Arc::new(self.disk.open(&source.to_string())?),
-            );
+            let name = name.to_string();
+            let file = Arc::new(self.disk.open(&source.to_string())?);
             let length = file.len()?;
             extents.push_back(Extent {
                 name,
@@ -146,7 +144,8 @@ impl<D: Disk> Sender<'_, D> {
         let mut segments: Vec<_> = locations.file_entries().filter(is_due).collect();
         segments.sort_by_key(|entry| entry.contents.first_number);
         for entry in segments {
-            let (floor, offset) = (entry.contents.first_number, entry.contents.end);
+            let floor = entry.contents.first_number;
+            let offset = entry.contents.end;
             let start = if floor == self.end.floor {
                 self.end.offset
             } else {

@@ -78,7 +78,8 @@ pub(super) fn search_restore_points<D: Disk>(
         span: Span::default(),
     };
     let mut files = listing.checkpoints.newest.len() + listing.cold.len();
-    let (mut bytes, mut is_past_end) = (Vec::new(), false);
+    let mut bytes = Vec::new();
+    let mut is_past_end = false;
     for segment_file in listing
         .used
         .iter()

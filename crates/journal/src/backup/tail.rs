@@ -267,7 +267,8 @@ impl<D: Disk> Base<'_, D> {
 
     /// Ends the base at the last commit. Returns its cold files, and its segments in log order.
     pub fn close(&mut self) -> Result<Vec<Extent<D::File>>, BackupError> {
-        let (last, tail) = (self.tail.journal.last_batch(), &mut self.tail);
+        let last = self.tail.journal.last_batch();
+        let tail = &mut self.tail;
         while tail.mark.batch < last {
             tail.mark = tail.next_step()?.ok_or(BackupError::Overtaken)?.mark;
         }
@@ -350,7 +351,8 @@ impl Mark {
         if chunk.name.is_empty() {
             self.batch = chunk.offset;
         } else if let FileName::Segment(id) = FileName::parse(&chunk.name) {
-            (self.segment, self.offset) = (id, chunk.offset + chunk.data.len() as u64);
+            self.segment = id;
+            self.offset = chunk.offset + chunk.data.len() as u64;
         }
     }
 

@@ -20,7 +20,8 @@ pub(crate) fn reopen_for_direct_io(file: &File) -> Option<File> {
     use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
 
     let found = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
-    let (memory, offset) = (found.stx_dio_mem_align, found.stx_dio_offset_align);
+    let memory = found.stx_dio_mem_align;
+    let offset = found.stx_dio_offset_align;
     // The alignments are zero if the kernel or the file system does not report support.
     let can = memory > 0 && PAGE.is_multiple_of(u64::from(memory));
     let can = can && offset > 0 && crate::layout::SECTOR.is_multiple_of(u64::from(offset));
@@ -55,10 +56,8 @@ impl ReadRegionTracker {
     }
 
     fn mark_read(&self, start: u64, end: u64) {
-        let (first, after) = (
-            to_usize(start.div_ceil(REGION_BYTES)),
-            to_usize(end / REGION_BYTES),
-        );
+        let first = to_usize(start.div_ceil(REGION_BYTES));
+        let after = to_usize(end / REGION_BYTES);
         let mut regions = self.lock_regions();
         if regions.len() < after {
             regions.resize(after, false);
@@ -145,7 +144,8 @@ impl BlockCache {
         offset: u64,
     ) -> io::Result<bool> {
         let version = source.version;
-        let (mut rest, mut offset) = (bytes, offset);
+        let mut rest = bytes;
+        let mut offset = offset;
         while !rest.is_empty() {
             let mut block = self.take_block(version, offset);
             if !block.contains(version, offset) {
@@ -335,14 +335,13 @@ mod tests {
         let mut next_offset = 0;
         for _ in 0..600 {
             let which = usize::from(random.next_below(4) == 0);
-            let (file, model) = (&files[which], &mut models[which]);
+            let file = &files[which];
+            let model = &mut models[which];
             let bits = random.next_below(12);
             let sectors = 1 + random.next_below(1 << bits);
             let room = (length as u64 / 512) - sectors;
-            let (at, count) = (
-                random.next_below(room + 1) as usize * 512,
-                sectors as usize * 512,
-            );
+            let at = random.next_below(room + 1) as usize * 512;
+            let count = sectors as usize * 512;
             match random.next_below(8) {
                 0 => {
                     let bytes: Vec<u8> = (0..count).map(|n| (n as u64 + random.0) as u8).collect();

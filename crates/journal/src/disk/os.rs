@@ -258,7 +258,8 @@ impl OsFile {
         let stage = stage.get_or_insert_with(|| AlignedBuffer::new(DIRECT_WRITE_BUFFER_BYTES));
         // End each write on a page boundary: ending inside a new block makes the file system zero
         // the rest of it.
-        let (mut filled, mut piece) = (0, DIRECT_WRITE_BUFFER_BYTES - to_usize(offset % PAGE));
+        let mut filled = 0;
+        let mut piece = DIRECT_WRITE_BUFFER_BYTES - to_usize(offset % PAGE);
         for slice in slices {
             let mut rest: &[u8] = slice;
             while !rest.is_empty() {
@@ -273,7 +274,8 @@ impl OsFile {
                 if filled == piece {
                     direct.write_all_at(stage.bytes().get(..piece).unwrap_or_default(), offset)?;
                     offset += filled as u64;
-                    (filled, piece) = (0, DIRECT_WRITE_BUFFER_BYTES);
+                    filled = 0;
+                    piece = DIRECT_WRITE_BUFFER_BYTES;
                 }
             }
         }

@@ -182,7 +182,8 @@ impl FileInventory {
 /// Overwrites an inventory file. While the disk has space, it also extends the file for future
 /// growth.
 fn overwrite(file: &impl DiskFile, bytes: &[u8]) -> io::Result<()> {
-    let (length, wanted) = (file.len()?, preallocated_file_length(bytes));
+    let length = file.len()?;
+    let wanted = preallocated_file_length(bytes);
     if length < wanted {
         match file.write_at(&vec![0; to_usize(wanted - length)], length) {
             Err(error) if is_disk_full(&error) && bytes.len() as u64 <= length => {}
@@ -202,7 +203,8 @@ fn preallocated_file_length(bytes: &[u8]) -> u64 {
 fn encode(generation: u64, names: &BTreeSet<FileName>) -> Vec<u8> {
     let lines: Vec<String> = names.iter().map(|name| format!("{name}\n")).collect();
     let list = lines.concat().into_bytes();
-    let (length, crc) = (to_u32(list.len()), checksum(&list));
+    let length = to_u32(list.len());
+    let crc = checksum(&list);
     let mut bytes = vec![0; sector_count(list.len()) * to_usize(SECTOR)];
     let mut parts = list.chunks(CRC - LIST);
     for sector in bytes.chunks_mut(to_usize(SECTOR)) {
@@ -280,10 +282,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_update_is_not_damage() {
-        let (mut old, new) = (
-            encode(7, &segment_names(0..40)),
-            encode(8, &segment_names(1..61)),
-        );
+        let mut old = encode(7, &segment_names(0..40));
+        let new = encode(8, &segment_names(1..61));
         old.resize(new.len(), 0);
         for written in 1..7 {
             let sector = |at: usize| {

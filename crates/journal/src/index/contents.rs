@@ -237,7 +237,8 @@ impl ShardRecords {
             return u32::try_from(rank).ok().filter(|rank| *rank < end);
         }
         let deltas = self.deltas.get(point.rank as usize + 1..end as usize)?;
-        let (mut rank, mut at) = (point.rank, point.index);
+        let mut rank = point.rank;
+        let mut at = point.index;
         for delta in deltas {
             if at >= index {
                 break;
@@ -366,7 +367,9 @@ impl ShardRecords {
         count: u32,
         missed: &mut dyn FnMut(u64),
     ) -> u64 {
-        let (mut needed, mut more, records) = (0, 0, self.records);
+        let mut needed = 0;
+        let mut more = 0;
+        let records = self.records;
         self.for_each_record_index(first, last, |references, index, rank, average_bytes| {
             let Some(rank) = rank else {
                 return missed(index);
@@ -602,7 +605,8 @@ mod tests {
 
     #[test]
     fn consecutive_batches_share_index_points() {
-        let (mut whole, mut parts) = (ShardRecords::default(), ShardRecords::default());
+        let mut whole = ShardRecords::default();
+        let mut parts = ShardRecords::default();
         for batch in 0..40_u64 {
             let mut part = ShardRecords::default();
             for n in 0..7 {

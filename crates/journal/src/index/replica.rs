@@ -31,7 +31,8 @@ impl<F> LocationIndex<F> {
     /// Returns the size of the shard's records in files that are no longer written, and the size of
     /// its referenced records in all files.
     pub(crate) fn stored_and_live_bytes(&self, shard: ShardId) -> (u64, u64) {
-        let (mut held, mut needed) = (0, 0);
+        let mut held = 0;
+        let mut needed = 0;
         for entry in self.files.values() {
             if let Some(run) = entry.contents.runs.get(&shard) {
                 let points = run.points.iter().filter(|_| entry.is_immutable());

@@ -33,7 +33,8 @@ pub(crate) fn encode(segment: u64, salt: u64, contents: &FileIndex) -> Vec<u8> {
         bytes.extend_from_slice(&field.to_le_bytes());
     }
     for (shard, run) in &contents.runs {
-        let (points, deltas) = (to_u32(run.points.len()), to_u32(run.deltas.len()));
+        let points = to_u32(run.points.len());
+        let deltas = to_u32(run.deltas.len());
         for field in [shard.0, points, run.records, deltas] {
             bytes.extend_from_slice(&field.to_le_bytes());
         }
@@ -115,7 +116,8 @@ fn decode_shard_records(
     points_max: u32,
 ) -> Option<(ShardId, ShardRecords, u64)> {
     let head = byte_range(bytes, at, at + RUN_BYTES)?;
-    let (points, deltas) = (u32_at(head, 4)?, u32_at(head, 12)?);
+    let points = u32_at(head, 4)?;
+    let deltas = u32_at(head, 12)?;
     (points <= points_max && deltas <= points_max).then_some(())?;
     let end = at + RUN_BYTES + u64::from(points) * POINT_BYTES as u64;
     let points = byte_range(bytes, at + RUN_BYTES, end)?.chunks_exact(POINT_BYTES);

@@ -184,7 +184,8 @@ impl<D: Disk> Journal<D> {
     fn apply_committed_ref_changes(&self) {
         let mut pending = lock_mutex(&self.pending);
         let releases = pending.releases.take_all();
-        let (mut counted, mut later) = (Vec::new(), Vec::new());
+        let mut counted = Vec::new();
+        let mut later = Vec::new();
         for release in releases {
             let (now, then) = release.split_at_committed_index(self.committed(release.shard));
             counted.extend(now);

@@ -64,12 +64,14 @@ impl<D: Disk> Journal<D> {
             let _stop = ThreadStopGuard(self);
             scope.spawn(|| self.run_segment_preparer());
             scope.spawn(|| self.reclaim_until_stopped());
-            let (mut group, mut has_more) = (None, false);
+            let mut group = None;
+            let mut has_more = false;
             while has_more || self.wait_for_work(None, group) != WakeReason::Closed {
                 let start = Instant::now();
                 let (commit, is_partial) = self.commit_one_batch()?;
                 let took = start.elapsed();
-                (group, has_more) = (None, is_partial);
+                group = None;
+                has_more = is_partial;
                 if commit.records > 0 {
                     on_commit(&commit);
                     let waiting = lock_mutex(&self.pending).awaited;
@@ -178,7 +180,8 @@ mod tests {
 
     #[test]
     fn a_commit_is_delayed_only_for_many_small_awaited_records() {
-        let (took, now) = (Duration::from_micros(200), Instant::now());
+        let took = Duration::from_micros(200);
+        let now = Instant::now();
         let expected = |awaited, waiting, bytes| {
             let group = GroupCommit::predict_next_commit(
                 &commit_result(awaited, bytes),

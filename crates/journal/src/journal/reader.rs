@@ -38,7 +38,8 @@ impl<D: Disk> Journal<D> {
     /// The payload of a record, whether it is pending, being written or on disk.
     #[doc(hidden)]
     pub fn payload(&self, shard: ShardId, record: RecordIndex) -> Result<Vec<u8>, ReadError> {
-        let (mut read, index) = (self.payloads(shard, [record]), record.0);
+        let mut read = self.payloads(shard, [record]);
+        let index = record.0;
         read.pop()
             .unwrap_or(Err(ReadError::Gone(Position { shard, index })))
     }
@@ -236,7 +237,8 @@ impl<D: Disk> Journal<D> {
     ) {
         let mut group: Option<AdjacentRecordsRead<D::File>> = None;
         for (target, index) in wanted {
-            let (target, index) = (*target, *index);
+            let target = *target;
+            let index = *index;
             let position = Position { shard, index };
             if let Some(group) = &mut group
                 && index <= group.last_index_in_range
@@ -343,10 +345,12 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
             salt: self.segment.salt,
         };
         // The offsets of the last record found and of the one after it.
-        let (mut at, mut next) = (0, 0);
+        let mut at = 0;
+        let mut next = 0;
         for (target, position) in &self.wanted {
             if let Some((header, payload)) = cursor.intact_record_at(*position, next) {
-                (at, next) = (next, next + header.size());
+                at = next;
+                next = next + header.size();
                 each(*target, Ok((header, payload)));
                 continue;
             }
@@ -361,7 +365,8 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
                 );
                 continue;
             };
-            (at, next) = (offset, offset + header.size());
+            at = offset;
+            next = offset + header.size();
             match self.payload(buffer, offset, header, *position) {
                 Ok(payload) => each(*target, Ok((header, &payload))),
                 Err(error) => each(*target, Err(error)),

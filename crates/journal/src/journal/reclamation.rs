@@ -274,7 +274,8 @@ impl<D: Disk> Journal<D> {
             }
         };
         self.add_to_file_inventory(FileName::Cold(segment.id))?;
-        let (records, bytes) = (contents.record_count(), contents.end);
+        let records = contents.record_count();
+        let bytes = contents.end;
         let mut locations = write_lock(&self.locations);
         let file = segment.id;
         locations.add_file(segment, contents, FileKind::Cold);

@@ -35,7 +35,8 @@ impl<D: Disk> Journal<D> {
         }
         let locations = read_lock(&self.locations);
         let entry = locations.active_segment_entry()?;
-        let (segment, end) = (entry.segment.id, entry.contents.end);
+        let segment = entry.segment.id;
+        let end = entry.contents.end;
         (end >= SKIPPED_BYTES_MIN).then(|| ResumePoint {
             segment,
             end,

@@ -180,7 +180,8 @@ impl ShardBatch<'_> {
     /// is never inlined, so that a profile shows the time under that lock.
     #[inline(never)]
     fn hand_over(&self, staged: &mut StagedAppends) -> bool {
-        let (shard, index) = (self.shard, self.first);
+        let shard = self.shard;
+        let index = self.first;
         let mut pending = lock_mutex(self.pending);
         pending.accept(self.progress, Position { shard, index }, staged);
         pending.awaited += self.awaited;

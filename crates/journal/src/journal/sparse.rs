@@ -87,7 +87,8 @@ impl<D: Disk> Journal<D> {
         indexes: &[u64],
         each: &mut RecordCallback<'_>,
     ) -> Vec<(usize, u64)> {
-        let (mut wanted, mut left) = (Vec::with_capacity(indexes.len()), Vec::new());
+        let mut wanted = Vec::with_capacity(indexes.len());
+        let mut left = Vec::new();
         for (target, &index) in indexes.iter().enumerate() {
             let position = Position { shard, index };
             match self.file_extent_of_record(position) {
@@ -135,7 +136,8 @@ impl<D: Disk> Journal<D> {
         buffer: &mut Vec<u8>,
         each: &mut RecordCallback<'_>,
     ) -> Vec<RecordReadRequest<D::File>> {
-        let (mut guessed, mut missed) = (Vec::with_capacity(wanted.len()), Vec::new());
+        let mut guessed = Vec::with_capacity(wanted.len());
+        let mut missed = Vec::new();
         for one in wanted {
             match self
                 .offsets
@@ -149,7 +151,8 @@ impl<D: Disk> Journal<D> {
         let mut guessed = guessed.into_iter().peekable();
         let mut group = Vec::new();
         while let Some((first, bytes)) = guessed.next() {
-            let (segment, mut all) = (first.extent.segment.clone(), bytes.clone());
+            let segment = first.extent.segment.clone();
+            let mut all = bytes.clone();
             group.push((first, bytes));
             while let Some((next, bytes)) = guessed.next_if(|(next, bytes)| {
                 let is_adjacent = next.extent.segment.id == segment.id && bytes.start == all.end;
@@ -264,7 +267,8 @@ impl<F: DiskFile> RecordExtent<F> {
     /// and sizes.
     fn scan_record_offsets(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<(u16, u16)> {
         let mut records = Vec::with_capacity(self.records as usize);
-        let (start, mut at) = (self.bytes.start, 0);
+        let start = self.bytes.start;
+        let mut at = 0;
         buffer.clear();
         while records.len() < self.records as usize {
             let cursor = RecordCursor {

@@ -340,11 +340,9 @@ impl<D: Disk> Journal<D> {
         } = active.segment;
         let seconds = (self.options.clock)();
         let header = builder.build_header(target, *number, *previous, seconds);
-        let (end, next, header) = (
-            header.end_offset(),
-            header.next_batch_offset(),
-            header.encode(),
-        );
+        let end = header.end_offset();
+        let next = header.next_batch_offset();
+        let header = header.encode();
         let in_flight = read_lock(&self.in_flight);
         *typical_bytes = (*typical_bytes * 7 + round_up_to_sector(builder.length)) / 8;
         let write_end = active.write_end_with_padding(next, *typical_bytes);

@@ -84,7 +84,8 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
         let found = match event {
             ScanEvent::Record(found) => found,
             ScanEvent::Payload(found, damage) => {
-                let (position, class) = (found.position(), found.header.class);
+                let position = found.position();
+                let class = found.header.class;
                 report.quarantined.push(Quarantined {
                     position,
                     class,

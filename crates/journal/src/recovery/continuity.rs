@@ -209,7 +209,8 @@ impl ContinuityChecker {
                 let taken = missing
                     .count
                     .map_or(rest, |count| count.min(most).min(rest));
-                let (class, damage) = (assumed_record_class(missing), missing.damage);
+                let class = assumed_record_class(missing);
+                let damage = missing.damage;
                 let (known_class, _) = *explained.get_or_insert((class, damage));
                 if class == Class::Topology && known_class != Class::Topology {
                     explained = Some((class, damage));

@@ -367,7 +367,9 @@ fn load_checkpoint<D: Disk>(
         listing.checkpoints.older.extend(present);
         return Ok(());
     }
-    let (mut payload, mut bad_copies, mut refused) = (None, Vec::new(), None);
+    let mut payload = None;
+    let mut bad_copies = Vec::new();
+    let mut refused = None;
     for name in files {
         match checkpoint_file::read(disk, name) {
             Ok(Some(intact)) => payload = payload.or(Some(intact)),

@@ -46,10 +46,8 @@ pub(crate) fn required_file_problems<F: DiskFile>(
         lines.extend(what.map(|what| format!("{name} {what}")));
     }
     for segment_file in &listing.cold {
-        let (name, length) = (
-            FileName::Cold(segment_file.segment.id),
-            segment_file.segment.length,
-        );
+        let name = FileName::Cold(segment_file.segment.id);
+        let length = segment_file.segment.length;
         if cold_scan::is_unreadable(segment_file) {
             lines.push(format!("{name} cannot be read: its contents are unknown"));
         } else if cold_scan::is_truncated(segment_file) {
@@ -220,7 +218,8 @@ fn describe_missing_records<F>(
     for (shard, run) in walk.contents.iter().flat_map(|contents| &contents.runs) {
         log.entry(*shard).or_default().insert(run.first, run.last);
     }
-    let (mut named, mut unnamed) = (BTreeSet::new(), BTreeMap::new());
+    let mut named = BTreeSet::new();
+    let mut unnamed = BTreeMap::new();
     replay.needed_records(&mut |shard, first, count| {
         for index in first..first.saturating_add(count) {
             let before = log

@@ -235,7 +235,9 @@ impl Scanner<'_> {
         let mut events = Vec::new();
         let mut damages: Vec<(usize, Damage)> = Vec::new();
         let mut hints = Vec::new();
-        let (mut found, mut is_intact, mut offset) = (0, true, start);
+        let mut found = 0;
+        let mut is_intact = true;
+        let mut offset = start;
         while offset < end {
             if let Some(header) = RecordHeader::decode(self.bytes, offset, end, self.salt) {
                 let event = self.check_record_payload(header, offset);

@@ -23,7 +23,8 @@ pub(crate) fn describe_file_problem<F: DiskFile>(
     let segment = &segment_file.segment;
     let head = read_header_bytes(segment_file)?;
     if let Some(header) = SegmentHeader::decode(&head, segment.id) {
-        let (length, made) = (segment.length, header.length);
+        let length = segment.length;
+        let made = header.length;
         return Ok((length < made).then(|| format!("is truncated to {length} of {made} bytes")));
     }
     if used {
@@ -43,7 +44,8 @@ pub(crate) fn describe_file_problem<F: DiskFile>(
 pub(crate) fn has_minor_header_damage<F: DiskFile>(
     segment_file: &SegmentFile<F>,
 ) -> io::Result<bool> {
-    let (head, segment) = (read_header_bytes(segment_file)?, &segment_file.segment);
+    let head = read_header_bytes(segment_file)?;
+    let segment = &segment_file.segment;
     Ok(segment_id_from_header(&head).is_none()
         && SegmentHeader::looks_like_header(&head, segment.id, segment.length))
 }
@@ -84,10 +86,8 @@ pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, Op
     let listing = list_files(disk)?;
     let mut renames: BTreeMap<u64, u64> = BTreeMap::new();
     for segment_file in &listing.unused {
-        let (id, name) = (
-            segment_file.segment.id,
-            FileName::Segment(segment_file.segment.id),
-        );
+        let id = segment_file.segment.id;
+        let name = FileName::Segment(segment_file.segment.id);
         let original =
             segment_id_in_header(segment_file).map_err(OpenError::io(name.to_string()))?;
         if let Some(original) = original.filter(|original| *original != id) {
@@ -125,7 +125,8 @@ pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, Op
     };
     renamed().map_err(OpenError::io("restoring segment names"))?;
     let line = |(original, id): (&u64, &u64)| {
-        let (name, original) = (FileName::Segment(*id), FileName::Segment(*original));
+        let name = FileName::Segment(*id);
+        let original = FileName::Segment(*original);
         format!("{name} was renamed to its original name, {original}")
     };
     Ok(renames.iter().map(line).collect())
@@ -158,7 +159,8 @@ pub(crate) fn accept_loss_of_last_segments<D: Disk>(disk: &D) -> Result<Option<S
     let Some(id) = list_files(disk)?.segment_with_missing_successor() else {
         return Ok(None);
     };
-    let (name, sidecar) = (FileName::Segment(id), FileName::Sidecar(id).to_string());
+    let name = FileName::Segment(id);
+    let sidecar = FileName::Sidecar(id).to_string();
     let removed = disk.remove(&sidecar).and_then(|()| disk.sync_folder());
     removed.map_err(OpenError::io(sidecar))?;
     Ok(Some(format!(

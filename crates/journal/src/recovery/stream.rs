@@ -68,7 +68,8 @@ impl ReadWindow {
     }
 
     fn is_batch_intact(&self, batch: &BatchHeader) -> bool {
-        let (mut offset, mut count) = (batch.offset + batch::HEADER_BYTES, 0);
+        let mut offset = batch.offset + batch::HEADER_BYTES;
+        let mut count = 0;
         while offset < batch.end_offset() {
             let bytes = self.bytes_from(offset);
             let header =
@@ -114,7 +115,8 @@ impl<F: DiskFile> SegmentFile<F> {
         scan: &mut ScanSummary,
         mut emit: impl FnMut(&ScanEvent, &[u8]),
     ) -> io::Result<bool> {
-        let (start, written) = (scan.end, self.segment.file.written_end());
+        let start = scan.end;
+        let written = self.segment.file.written_end();
         if written.min(self.segment.length) <= start + 2 * WINDOW_BYTES {
             return self.read_verified_batches(start, written, |window| {
                 window.emit_records(scan, &mut emit);
@@ -156,7 +158,8 @@ impl<F: DiskFile> SegmentFile<F> {
         written: u64,
         mut exchange: impl FnMut(ReadWindow) -> ReadWindow,
     ) -> io::Result<bool> {
-        let (mut window, mut wanted) = (ReadWindow::new(), 0);
+        let mut window = ReadWindow::new();
+        let mut wanted = 0;
         loop {
             let ahead = (offset + WINDOW_BYTES).min(written.max(offset + SECTOR));
             window.read(self, offset, ahead.max(wanted))?;

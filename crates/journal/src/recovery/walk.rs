@@ -212,11 +212,14 @@ impl FullLogScan {
         let mut scan = ScanSummary::new();
         if contents.end > 0 {
             self.skip_segment(&contents);
-            (scan.batches, scan.end) = (1, contents.end);
-            (scan.first, scan.last_number) = (segment_file.first, contents.last_number);
+            scan.batches = 1;
+            scan.end = contents.end;
+            scan.first = segment_file.first;
+            scan.last_number = contents.last_number;
         }
         let mut bytes = std::mem::take(&mut self.buffer);
-        let (is_lenient, mut outcome) = (self.lenient, Ok(()));
+        let is_lenient = self.lenient;
+        let mut outcome = Ok(());
         let mut emit = |event: &ScanEvent, payload: &[u8]| {
             visitor.on_scan_event(id, event);
             if outcome.is_ok()

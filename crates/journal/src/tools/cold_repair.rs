@@ -21,7 +21,9 @@ pub(crate) fn repair_compacted_file<D: Disk>(
     let old = FileName::Cold(segment_file.segment.id).to_string();
     let bytes = segment_file.read()?;
     let mut cold = create_compacted_file(disk, id, false)?;
-    let (mut damaged, mut done, mut last) = (false, Ok(()), None);
+    let mut damaged = false;
+    let mut done = Ok(());
+    let mut last = None;
     segment_file
         .scanner(&bytes)
         .scan(false, &mut |event| match event {

@@ -58,7 +58,8 @@ impl<D: Disk> Inspection<D> {
         let cold = cold_scan::load_compacted_files(&listing, &mut counting, &mut walk.report)?;
         let classes = counting.classes;
         let folder_bytes = total_file_bytes(disk)?;
-        let (prepared, spares) = (listing.unused.len() as u64, listing.spares.len() as u64);
+        let prepared = listing.unused.len() as u64;
+        let spares = listing.spares.len() as u64;
         let mut locations = build_location_index(listing, walk);
         for file in cold {
             locations.add_file(file.segment, file.contents, FileKind::Cold);

@@ -237,7 +237,8 @@ fn repair_segment<D: Disk>(
     }
     if segment_file.has_damaged_header {
         let length = segment_file.segment.length;
-        let (id, salt) = (segment_file.segment.id, segment_file.segment.salt);
+        let id = segment_file.segment.id;
+        let salt = segment_file.segment.salt;
         let header = SegmentHeader {
             id,
             salt,
@@ -251,7 +252,8 @@ fn repair_segment<D: Disk>(
     if is_truncated && let Some(last) = full_length.checked_sub(1) {
         segment_file.segment.file.write_at(&[0], last)?;
         segment_file.segment.file.sync_data()?;
-        let (id, left) = (segment_file.segment.id, segment_file.segment.length);
+        let id = segment_file.segment.id;
+        let left = segment_file.segment.length;
         actions.push(format!(
             "bytes {left} to {full_length} of segment {id} were filled with zeros"
         ));
@@ -400,7 +402,8 @@ impl<F> SegmentPatch<'_, F> {
             .records
             .iter()
             .filter(|(_, header)| of_shard(header));
-        let (mut after, mut before) = (0, u64::MAX);
+        let mut after = 0;
+        let mut before = u64::MAX;
         for (offset, header) in records {
             if header.position.index < run.first.index {
                 after = *offset;
@@ -465,8 +468,10 @@ impl<F> SegmentPatch<'_, F> {
     }
 
     fn write_batch_header(&mut self, start: u64, end: u64, number: u64) {
-        let (salt, segment) = (self.segment_file.segment.salt, self.segment_file.segment.id);
-        let (mut count, mut classes) = (0, RecordClassSet::default());
+        let salt = self.segment_file.segment.salt;
+        let segment = self.segment_file.segment.id;
+        let mut count = 0;
+        let mut classes = RecordClassSet::default();
         let mut offset = start + batch::HEADER_BYTES;
         while let Some(header) = RecordHeader::decode(&self.bytes, offset, end, salt) {
             count += 1;

@@ -232,7 +232,8 @@ fn write_lost_record_placeholders<'a, D: Disk>(
 ) -> io::Result<Vec<String>> {
     // For each segment, the last unused batch number before it, for a placeholder segment.
     let mut unused = BTreeMap::new();
-    let (mut free, mut before) = (None, 0);
+    let mut free = None;
+    let mut before = 0;
     for (segment_file, contents) in listing.used.iter().zip(&walk.contents) {
         if before + 1 < segment_file.number {
             free = Some(segment_file.number - 1);

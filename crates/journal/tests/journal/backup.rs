@@ -121,9 +121,10 @@ fn a_backup_is_restored_to_its_end_a_time_or_a_position() {
         let mut load = Load::new(&journal, seed);
         load.run(60);
         let backup = MemoryDisk::new(1);
-        let (mut sender, mut receiver) =
-            (journal.backup().unwrap(), Receiver::new(&backup).unwrap());
-        let (began, before) = (load.history.len(), journal.counters());
+        let mut sender = journal.backup().unwrap();
+        let mut receiver = Receiver::new(&backup).unwrap();
+        let began = load.history.len();
+        let before = journal.counters();
         let mut count = 0;
         for _ in 0..3 {
             count = load.history.len();
@@ -218,7 +219,8 @@ fn a_base_and_the_log_that_overlaps_it_are_restored_whole() {
         let (journal, _) = open_with(&MemoryDisk::new(seed), options()).unwrap();
         let mut load = Load::new(&journal, seed);
         load.run(60);
-        let (mut tail, before) = (journal.tail(), journal.counters());
+        let mut tail = journal.tail();
+        let before = journal.counters();
         load.run(5);
         let mut base = journal.base().unwrap();
         while let Some((name, bytes)) = base.next_checkpoint().unwrap() {
@@ -244,7 +246,8 @@ fn a_base_and_the_log_that_overlaps_it_are_restored_whole() {
         assert!(journal.counters().segments_recycled > before.segments_recycled);
 
         // Bytes after the mark belong to an object that was not complete.
-        let (end, count) = (tail.mark().clone(), load.history.len());
+        let end = tail.mark().clone();
+        let count = load.history.len();
         load.run(1);
         let step = tail.next_step().unwrap().unwrap();
         copy(&mut tail, &step.extent, backup.path());
@@ -265,7 +268,8 @@ fn a_base_and_the_log_that_overlaps_it_are_restored_whole() {
 fn a_tail_resumes_only_in_the_log_that_it_has_followed() {
     let [ours, other, shorter] =
         [0, 1, 2].map(|seed| open_with(&MemoryDisk::new(seed), options()).unwrap().0);
-    let (mut tail, mut load) = (ours.tail(), Load::new(&ours, 0));
+    let mut tail = ours.tail();
+    let mut load = Load::new(&ours, 0);
     load.run(3);
     while let Some(step) = tail.next_step().unwrap() {
         tail.pass(step.mark);

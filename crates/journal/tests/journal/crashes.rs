@@ -425,7 +425,10 @@ fn random_crashes_never_lose_duplicate_or_resurrect_records() {
     let first = std::env::var("MENZIL_SEED")
         .ok()
         .and_then(|seed| seed.parse().ok());
-    let (mut checkpoints, mut crashes, mut recycled, mut reclaimed) = (0, 0, 0, 0);
+    let mut checkpoints = 0;
+    let mut crashes = 0;
+    let mut recycled = 0;
+    let mut reclaimed = 0;
     for seed in first.map_or_else(|| 0..seeds.unwrap_or(150), |seed: u64| seed..seed + 1) {
         let outcome = std::panic::catch_unwind(|| {
             let mut world = World::new(seed);

@@ -38,7 +38,8 @@ fn stored(disk: &MemoryDisk) -> Vec<Stored> {
             payload,
             dropped: 0,
         } => {
-            let (segment, payload) = (within, payload.to_vec());
+            let segment = within;
+            let payload = payload.to_vec();
             stored.push(Stored {
                 segment,
                 position,
@@ -97,7 +98,9 @@ fn a_damaged_byte_loses_at_most_one_record_and_is_never_replayed() {
         .collect();
     let whole = disk.bytes("segment-0000000001").unwrap();
     let end = whole.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-    let (mut refused, mut quarantined, mut harmless) = (0, 0, 0);
+    let mut refused = 0;
+    let mut quarantined = 0;
+    let mut harmless = 0;
     for at in 0..end {
         let hit = records.iter().find(|record| {
             let payload = record.offset as usize + 32;
@@ -531,7 +534,8 @@ fn a_damaged_byte_in_a_log_of_several_segments_loses_at_most_one_record() {
         .flat_map(|kind| (1..9).map(move |id| format!("{kind}-{id:010}")));
     let files: Vec<_> = files.filter(|name| disk.bytes(name).is_some()).collect();
     assert!(files.len() > 6, "{files:?}");
-    let (mut refused, mut quarantined) = (0, 0);
+    let mut refused = 0;
+    let mut quarantined = 0;
     for name in &files {
         let whole = disk.bytes(name).unwrap();
         for at in (0..whole.len()).step_by(3) {

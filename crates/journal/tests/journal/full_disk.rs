@@ -340,7 +340,8 @@ fn the_short_segment_survives_a_crash_on_a_full_disk() {
     };
     let (disk, journal) = full_disk(options.clone());
     let needed = fill_with_messages(&journal);
-    let (mut committed, mut journal) = (journal.committed(SHARD), Some(journal));
+    let mut committed = journal.committed(SHARD);
+    let mut journal = Some(journal);
     let mut short_crashes = 0;
     for round in 0..30 {
         let opened = journal.take().unwrap();

@@ -188,7 +188,8 @@ fn committed_records_survive_a_power_failure_on_a_full_disk() {
         journal.step().unwrap();
     }
     drop(journal);
-    let (mut operations, mut is_done) = (0, false);
+    let mut operations = 0;
+    let mut is_done = false;
     while !is_done {
         for kind in 0..4 {
             let disk = full.fork();

@@ -30,7 +30,9 @@ struct Stored {
 }
 
 fn stored(disk: &MemoryDisk) -> Vec<Stored> {
-    let (mut stored, mut file, mut within) = (Vec::new(), String::new(), 0);
+    let mut stored = Vec::new();
+    let mut file = String::new();
+    let mut within = 0;
     dump(disk, &mut |dumped| match *dumped {
         Dumped::Segment { segment, .. } => file = format!("segment-{segment:010}"),
         Dumped::Cold { file: cold, .. } => file = format!("cold-{cold:010}"),
@@ -56,7 +58,8 @@ fn stored(disk: &MemoryDisk) -> Vec<Stored> {
 
 /// File and offset of the newest batch.
 fn last_batch(disk: &MemoryDisk) -> Option<(String, u64)> {
-    let (mut file, mut last) = (None, None);
+    let mut file = None;
+    let mut last = None;
     dump(disk, &mut |dumped| match dumped {
         Dumped::Segment { segment, .. } => file = Some(format!("segment-{segment:010}")),
         Dumped::Cold { .. } => file = None,
@@ -96,7 +99,8 @@ impl Workload {
         if seed.is_multiple_of(2) {
             disk.pad_to_sectors();
         }
-        let (random, needed) = (Random(seed), BTreeMap::new());
+        let random = Random(seed);
+        let needed = BTreeMap::new();
         Self {
             disk,
             random,
@@ -313,7 +317,8 @@ fn a_log_without_its_last_segments_is_refused_until_it_is_repaired() {
 
 #[test]
 fn a_repair_finishes_the_renames_of_an_interrupted_one() {
-    let (first, second) = ("segment-0000000001", "segment-0000000002");
+    let first = "segment-0000000001";
+    let second = "segment-0000000002";
     // The two files were swapped. The repair stopped after it had moved one of them, or both.
     for is_second_moved in [false, true] {
         let disk = MemoryDisk::new(1);

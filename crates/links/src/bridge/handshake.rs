@@ -205,7 +205,8 @@ impl<'a> Handshake<'a> {
     }
 
     fn limits(&self, answer: &ConnAck<'_>) -> Limits {
-        let (bridge, number) = (self.bridge, |id| answer.properties.number(id));
+        let bridge = self.bridge;
+        let number = |id| answer.properties.number(id);
         let qos_max = match number(PropertyId::MaximumQos) {
             None => Qos::ExactlyOnce,
             Some(0) => Qos::AtMostOnce,
@@ -235,7 +236,8 @@ impl<'a> Handshake<'a> {
 
     /// Logs where the connection gives less than the settings ask for.
     fn warn(&mut self, link: &Link, answer: &ConnAck<'_>, limits: &Limits) {
-        let (bridge, mut warnings) = (self.bridge, Vec::new());
+        let bridge = self.bridge;
+        let mut warnings = Vec::new();
         let receives = bridge.routes(Direction::In).next().is_some();
         if self.version != bridge.version {
             warnings.push("it has no MQTT 5.0, so messages lose their properties".to_owned());
@@ -261,7 +263,8 @@ impl<'a> Handshake<'a> {
             let message = "the other broker has lost a bridge's session, and any messages in it";
             link.log(log::warn, message, None);
         }
-        (self.warnings, self.has_connected) = (warnings, true);
+        self.warnings = warnings;
+        self.has_connected = true;
     }
 }
 
@@ -278,6 +281,7 @@ fn refusal(answer: &ConnAck<'_>) -> Fault {
         0x9C | 0x9D => "change address",
         _ => "see its log",
     };
-    let (code, details) = (answer.code, explanation(&answer.properties));
+    let code = answer.code;
+    let details = explanation(&answer.properties);
     format!("the broker refused the connection with code {code}{details}: {advice}").into()
 }

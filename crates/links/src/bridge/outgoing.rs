@@ -131,7 +131,8 @@ impl<'a> Outgoing<'a> {
                 self.discard_oversized(session, copy);
             }
             Some(copy) if ack.reason.is_error() => {
-                let (reason, details) = (ack.reason.name(), explanation(&ack.properties));
+                let reason = ack.reason.name();
+                let details = explanation(&ack.properties);
                 let message = describe(copy);
                 return Some(format!(
                     "the broker refuses a message: {reason}{details}: {message}"
@@ -209,7 +210,8 @@ fn settle(session: &Session, copy: &OwnedCopy) {
 
 fn describe(copy: &OwnedCopy) -> String {
     let topic = quoted(copy.borrowed(ConnectionId(0), 0).notes().topic);
-    let (qos, bytes) = (copy.qos, copy.message.body_bytes());
+    let qos = copy.qos;
+    let bytes = copy.message.body_bytes();
     let retained = if copy.retain { ", retained" } else { "" };
     format!("the message on {topic} (QoS {qos}, {bytes} bytes{retained})")
 }

@@ -68,7 +68,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         transport: Transport,
         limits: &'a Limits,
     ) -> Self {
-        let (bridge, session) = (local.bridge, local.open(limits.in_flight_max));
+        let bridge = local.bridge;
+        let session = local.open(limits.in_flight_max);
         local.is_remote_behind |= !limits.is_session_present;
         let delay = SAMPLE_PERIOD * u32::from(local.delays_retained);
         Self {
@@ -119,7 +120,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         }
         self.local.announce(&self.session, b"0");
         let mut status = self.link.status.lock();
-        (status.pending, status.rate) = (0, 0);
+        status.pending = 0;
+        status.rate = 0;
         let ending = relayed.unwrap_or_else(|fault| Ending::Failed(fault.text));
         (ending, is_refused)
     }
@@ -157,7 +159,8 @@ impl<'a, 'b> Relay<'a, 'b> {
             self.local.announce(&self.session, b"1");
             self.send_state(b"1")?;
             self.link.enter(State::Running);
-            (self.is_running, self.local.is_new) = (true, false);
+            self.is_running = true;
+            self.local.is_new = false;
         }
         Ok([self.retained_at, retry_at].into_iter().flatten().min())
     }
@@ -166,7 +169,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         let Some(topic) = shared_state_topic(self.bridge)? else {
             return Ok(());
         };
-        let (qos, properties) = (Qos::AtMostOnce, Properties::EMPTY);
+        let qos = Qos::AtMostOnce;
+        let properties = Properties::EMPTY;
         self.send(&Packet::Publish(Publish {
             dup: false,
             qos,
@@ -239,7 +243,8 @@ impl<'a, 'b> Relay<'a, 'b> {
         (since, before): &mut (Instant, u64),
         blocked: Option<&str>,
     ) -> Option<Instant> {
-        let (now, mut status) = (Instant::now(), self.link.status.lock());
+        let now = Instant::now();
+        let mut status = self.link.status.lock();
         let waiting = self.waiting_out.len() + self.waiting_in.len();
         status.pending = self.outgoing.in_flight() + self.incoming + waiting as u64;
         let blocked = blocked.or_else(|| self.subscriptions.problem());
@@ -360,7 +365,8 @@ impl<'a, 'b> Relay<'a, 'b> {
                 return self.subscriptions.on_answer(answer);
             }
             Packet::Disconnect(why) => {
-                let (reason, details) = (why.reason.name(), explanation(&why.properties));
+                let reason = why.reason.name();
+                let details = explanation(&why.properties);
                 let error = format!("the broker disconnected: {reason}{details}");
                 return Err(self.outgoing.explain(error));
             }

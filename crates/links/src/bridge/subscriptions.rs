@@ -105,7 +105,8 @@ impl<'a> Subscriptions<'a> {
             let is_free = |one: &u16| !is_in_use(*one) && !self.unanswered.contains_key(one);
             let number = (1..=u16::MAX).find(is_free).unwrap_or_default();
             let options = self.options(route, &filter);
-            let (all, version) = ([Subscription { filter, options }], self.limits.version);
+            let all = [Subscription { filter, options }];
+            let version = self.limits.version;
             let bytes = codec::subscribe(id(number)?, &Properties::EMPTY, all, version, out)?;
             if self.limits.keeps_packet(out, bytes) {
                 self.unanswered.insert(number, Some(route));
@@ -150,7 +151,8 @@ impl<'a> Subscriptions<'a> {
         let qos = route.qos.min(self.limits.qos_max);
         let mut options = SubscriptionOptions::of(qos);
         if self.limits.version.is_5() {
-            (options.no_local, options.retain_as_published) = (filter.group().is_none(), true);
+            options.no_local = filter.group().is_none();
+            options.retain_as_published = true;
             // The session carries the changes, and older values would overwrite the local ones.
             if route.is_two_way && qos.number() > 0 && !self.wants_all_retained {
                 options.retain_handling = RetainHandling::SendIfNew;

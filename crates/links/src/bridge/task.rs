@@ -68,9 +68,11 @@ async fn keep_connected(
     drop(session);
     let addresses = bridge.addresses.iter();
     let mut handshakes: Vec<_> = addresses.map(|one| Handshake::new(bridge, one)).collect();
-    let (mut backoff, mut next) = (Backoff::new(bridge.pause_max), 0);
+    let mut backoff = Backoff::new(bridge.pause_max);
+    let mut next = 0;
     while let Some(handshake) = handshakes.get_mut(next) {
-        let (uri, is_primary) = (&handshake.address.shown, next == 0);
+        let uri = &handshake.address.shown;
+        let is_primary = next == 0;
         next = (next + 1) % bridge.addresses.len();
         uri.clone_into(&mut link.status.lock().destination_uri);
         let mut stop = Box::pin(interrupted(link, order, None));

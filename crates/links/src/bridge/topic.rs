@@ -40,10 +40,8 @@ impl Route {
         };
         let qos = words.next().unwrap_or("0").parse().ok().and_then(Qos::new);
         let qos = qos.ok_or_else(|| wrong("the QoS must be 0, 1 or 2"))?;
-        let (local, remote) = (
-            words.next().unwrap_or_default(),
-            words.next().unwrap_or_default(),
-        );
+        let local = words.next().unwrap_or_default();
+        let remote = words.next().unwrap_or_default();
         let route = |direction, prefix: &str, new_prefix: &str| {
             let filter = format!("{prefix}{pattern}");
             let parsed = TopicFilter::parse(filter.as_bytes(), TextPolicy::default(), u16::MAX);
@@ -99,7 +97,8 @@ pub(super) fn map<'a>(routes: impl Iterator<Item = &'a Route>, topic: &[u8]) -> 
 
 /// Words, or texts in double quotes. A word that starts with `#` after the second begins a comment.
 fn words(line: &str) -> Vec<&str> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_start());
+    let mut words = Vec::new();
+    let mut rest = line.trim_start();
     while !rest.is_empty() && (words.len() < 2 || !rest.starts_with('#')) {
         let quoted = rest.strip_prefix('"').and_then(|rest| rest.split_once('"'));
         let (word, after) = quoted

@@ -193,7 +193,8 @@ fn message(
 
 /// The requests that links make. All expect a reply.
 pub(super) fn method(request: &Request) -> Result<Method<'_>, Fault> {
-    let (ticket, nowait) = (0, false);
+    let ticket = 0;
+    let nowait = false;
     macro_rules! binding {
         ($method:ident, $bind:ident) => {
             Method::$method(m::$method {

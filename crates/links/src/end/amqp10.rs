@@ -162,7 +162,8 @@ impl Remote {
     }
 
     fn attach(name: &[u8], is_receiver: bool, [source, target]: [&[Value<'_>]; 2]) -> Performative {
-        let (unsettled, first) = (Value::U8(0), Value::U8(0));
+        let unsettled = Value::U8(0);
+        let first = Value::U8(0);
         let start = [
             Value::String(name),
             Value::U32(0),
@@ -277,7 +278,8 @@ impl Remote {
     }
 
     pub(super) fn publish(&mut self, message: &Publish) -> Result<(), Fault> {
-        let (mut wrapping, mut encoded) = (Wrapping::default(), Vec::new());
+        let mut wrapping = Wrapping::default();
+        let mut encoded = Vec::new();
         // Menzil would refuse the original sections, so it gets their converted form.
         let (original, converted) = Properties::split(&message.properties);
         let is_refused = self.has_ids && original.len() > SECTIONS_BYTES_MAX;
@@ -299,12 +301,14 @@ impl Remote {
             )
             .into());
         }
-        let (id, tag) = (Value::U32(serial(self.count)), self.count.to_be_bytes());
+        let id = Value::U32(serial(self.count));
+        let tag = self.count.to_be_bytes();
         let mut parts = encoded
             .chunks(self.frame_bytes_max - TRANSFER_BYTES)
             .peekable();
         while let Some(part) = parts.next() {
-            let (zero, more) = (Value::U32(0), Value::Bool(parts.peek().is_some()));
+            let zero = Value::U32(0);
+            let more = Value::Bool(parts.peek().is_some());
             let fields = [
                 zero,
                 id,

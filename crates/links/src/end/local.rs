@@ -26,7 +26,8 @@ impl From<Failure> for Fault {
     fn from(failure: Failure) -> Self {
         match failure {
             Failure::Refused(violation) => {
-                let (code, text) = (violation.code.number(), violation.text());
+                let code = violation.code.number();
+                let text = violation.text();
                 let text = format!("{code} {}", String::from_utf8_lossy(&text));
                 Self {
                     text,
@@ -104,7 +105,8 @@ impl Local {
             self.client.reload_permissions(&identity);
         }
         let settings = &self.node.settings;
-        let (chunk_bytes, bytes_max) = (settings.chunk_bytes(), settings.message_bytes_max.0);
+        let chunk_bytes = settings.chunk_bytes();
+        let bytes_max = settings.message_bytes_max.0;
         for message in &mut messages {
             let bytes = message.borrowed().body_bytes();
             if bytes > bytes_max {

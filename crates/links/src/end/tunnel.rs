@@ -61,7 +61,8 @@ impl Tunnel {
             unconfirmed: 0,
             blocked: None,
         };
-        let (vhost, creator) = (vhost.clone(), opener.creator.clone());
+        let vhost = vhost.clone();
+        let creator = opener.creator.clone();
         tunnel.ask(&Order::Open { vhost, creator }).await?;
         Ok(Some(tunnel))
     }

@@ -59,7 +59,8 @@ impl Launcher {
             .map_or(Ok(()), std::fs::create_dir_all)
             .and_then(|()| std::fs::write(path, std::process::id().to_string()));
         if let Err(error) = written {
-            let (path, error) = (path.display().to_string(), error.to_string());
+            let path = path.display().to_string();
+            let error = error.to_string();
             log::warn(
                 "cannot write the PID file",
                 &[("file", &path), ("error", &error)],

@@ -126,9 +126,10 @@ pub(super) fn restore(arguments: &RestoreArguments) -> Result<(), Failure> {
         ));
         return Ok(());
     }
-    let (goal, note) = ((arguments.until(), arguments.partial), |line: &str| {
+    let goal = (arguments.until(), arguments.partial);
+    let note = |line: &str| {
         print(&format!("{line}\n"));
-    });
+    };
     let Some(data_dir) = &arguments.data_dir else {
         run(&archive, goal, &note, |restore| {
             restore.verify(&access.select(restore)?)
@@ -240,7 +241,8 @@ fn with_bar<T>(
     template: &str,
     work: impl FnOnce(&Progress, &ProgressBar) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let (progress, bar) = (&Progress::default(), &ProgressBar::new(1));
+    let progress = &Progress::default();
+    let bar = &ProgressBar::new(1);
     if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style);
     }

@@ -169,7 +169,8 @@ pub(crate) fn describe(fact: &Fact) -> String {
         }
         Fact::Seen { queue, keys } => {
             let at = |seen: Option<&SeenKey>| seen.map_or(0, |seen| seen.at);
-            let (first, last) = (at(keys.first()), at(keys.last()));
+            let first = at(keys.first());
+            let last = at(keys.last());
             format!("Seen queue={queue} keys={} at={first}..{last}", keys.len())
         }
     }
@@ -330,7 +331,8 @@ fn places(entries: &Entries) -> String {
     listed(entries.iter().map(|entry| {
         if entry.queue.is_backlog() {
             let at = Receipt::decode(entry.expires_at.unwrap_or_default()).received_at;
-            let (backlog, sequence) = (entry.queue.number(), entry.sequence);
+            let backlog = entry.queue.number();
+            let sequence = entry.sequence;
             return format!("backlog-{backlog}:{sequence}(received-at={at})");
         }
         let expiry = entry.expires_at.map(|at| format!("(expires-at={at})"));

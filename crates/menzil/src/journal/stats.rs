@@ -11,7 +11,8 @@ use super::needed::Needed;
 /// A table of files, then sums.
 pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
     let (mut inspection, needed) = Needed::read(|needed| Inspection::new(disk, needed))?;
-    let (mut records, mut found) = (0, 0);
+    let mut records = 0;
+    let mut found = 0;
     needed.needs(&mut |shard, first, count, references| {
         records += count;
         found += inspection.need(shard, first, count, references);
@@ -24,7 +25,8 @@ pub(crate) fn stats(disk: &OsDisk) -> Result<String, OpenError> {
         line(&mut text, file);
     }
     let sum = |of: fn(&SegmentUse) -> u64| files.iter().map(of).sum::<u64>();
-    let (length, live) = (sum(|file| file.length), sum(|file| file.live_bytes));
+    let length = sum(|file| file.length);
+    let live = sum(|file| file.live_bytes);
     let cold = files.iter().filter(|file| file.cold).count();
     // Writing to a string does not fail.
     let _ = writeln!(

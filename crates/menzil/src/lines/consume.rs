@@ -117,7 +117,8 @@ impl Printer {
 
     /// Prints `first` and the messages that have already arrived.
     async fn print(&mut self, first: Delivery) -> io::Result<()> {
-        let (mut acknowledgers, mut next) = (Vec::new(), Some(first));
+        let mut acknowledgers = Vec::new();
+        let mut next = Some(first);
         while let Some(mut delivery) = next.take() {
             delivery.hold_until_close();
             self.may_have_duplicates |= delivery.redelivered && self.has_lost_channel();

@@ -174,7 +174,8 @@ impl Splitter {
 
     /// Reads at least the first line that counts, which shows how the input is divided.
     fn read_head(&mut self) -> io::Result<Vec<u8>> {
-        let (mut head, mut chunk) = (Vec::new(), vec![0; BUFFER_BYTES]);
+        let mut head = Vec::new();
+        let mut chunk = vec![0; BUFFER_BYTES];
         let limit = LOOKAHEAD_BYTES.max(self.decoder.bytes_max(&[]).saturating_add(5));
         while (head.len() as u64) < limit {
             let source = self.reader.get_mut();
@@ -228,14 +229,17 @@ impl Splitter {
 
     /// Reads objects and arrays of objects. After a syntax error, the next object cannot be found.
     fn split_objects(&mut self) -> io::Result<()> {
-        let (mut number, mut bytes, mut is_in_array) = (1, 0, false);
+        let mut number = 1;
+        let mut bytes = 0;
+        let mut is_in_array = false;
         while let Some(&next) = self.reader.fill_buf()?.first() {
             match (next, is_in_array) {
                 (b'{', _) => {
                     let object = self.read_object(number)?;
                     let text = object.get().as_bytes();
                     self.push(number, bytes + text.len() as u64, text)?;
-                    (number, bytes) = (number + 1, 0);
+                    number = number + 1;
+                    bytes = 0;
                     continue;
                 }
                 (b'[', false) | (b']', true) => is_in_array = !is_in_array,

@@ -15,13 +15,15 @@ const NO_ROOM: u16 = 405;
 /// Reports events above `bar` until they end.
 pub(super) async fn report(mut events: Events, bar: ProgressBar) {
     let mut outage = Outage::default();
-    let (mut period_start, mut count) = (Instant::now(), 0);
+    let mut period_start = Instant::now();
+    let mut count = 0;
     while let Some(event) = events.recv().await {
         let Some(text) = outage.describe(event) else {
             continue;
         };
         if period_start.elapsed() >= PERIOD {
-            (period_start, count) = (Instant::now(), 0);
+            period_start = Instant::now();
+            count = 0;
         }
         if count < NOTICES_MAX {
             bar.suspend(|| note(&text));

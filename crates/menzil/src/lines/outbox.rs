@@ -180,10 +180,13 @@ impl Writer<'_> {
     }
 
     fn start_adding(&mut self, lines: Vec<Line>) {
-        let (mut rows, mut invalid) = (Vec::with_capacity(lines.len()), Vec::new());
-        let (mut next_line, mut bytes) = (1, 0);
+        let mut rows = Vec::with_capacity(lines.len());
+        let mut invalid = Vec::new();
+        let mut next_line = 1;
+        let mut bytes = 0;
         for line in lines {
-            (next_line, bytes) = (line.number + 1, bytes + line.bytes);
+            next_line = line.number + 1;
+            bytes = bytes + line.bytes;
             match line.content.and_then(row_of) {
                 Ok(row) => rows.push(row.with_number(line.number)),
                 Err(reason) => invalid.push((line.number, reason + "; not in the outbox")),

@@ -66,8 +66,10 @@ impl Output {
 
     /// Writes the batch on a thread, so that a slow reader does not stop heartbeats.
     pub(super) async fn write(&mut self) -> io::Result<()> {
-        let (file, written) = (Arc::clone(&self.file), Arc::clone(&self.written));
-        let (buffer, is_regular) = (std::mem::take(&mut self.buffer), self.is_regular);
+        let file = Arc::clone(&self.file);
+        let written = Arc::clone(&self.written);
+        let buffer = std::mem::take(&mut self.buffer);
+        let is_regular = self.is_regular;
         let ends = self.ends.clone();
         let write = move || {
             if !is_regular {

@@ -208,18 +208,22 @@ impl Run {
     }
 
     async fn time_out(&self) -> String {
-        let (mut outcomes, mut was_waiting) = (0, false);
-        let (mut outcome_at, mut waiting_since) = (Instant::now(), Instant::now());
+        let mut outcomes = 0;
+        let mut was_waiting = false;
+        let mut outcome_at = Instant::now();
+        let mut waiting_since = Instant::now();
         loop {
             tokio::time::sleep(TICK).await;
-            let (now, counts) = (Instant::now(), self.publisher.counts());
+            let now = Instant::now();
+            let counts = self.publisher.counts();
             let mut report = self.report.borrow_mut();
             report.draw();
             // An outbox sends a rejected message again, so that is no progress.
             let repeated = if self.has_outbox { counts.rejected } else { 0 };
             let latest = counts.confirmed + counts.failed() - repeated;
             if std::mem::replace(&mut outcomes, latest) != latest {
-                (outcome_at, waiting_since) = (now, now);
+                outcome_at = now;
+                waiting_since = now;
             } else if now - outcome_at >= QUIET {
                 report.flush();
             }

@@ -62,12 +62,14 @@ impl<'a> Rows<'a> {
         // The relay records a batch only if it can write to the file.
         let confirmed = self.run.publisher.counts().confirmed;
         let mut unrecorded = confirmed.saturating_sub(self.run.report.borrow().delivered);
-        let (mut after, mut waiting) = (0, 0);
+        let mut after = 0;
+        let mut waiting = 0;
         loop {
             let page = outbox.waiting(after, PAGE_ROWS).await;
             let page = page.map_err(|error| error.text)?;
             let Some(last) = page.last() else { break };
-            (after, waiting) = (last.row_id, waiting + page.len() as u64);
+            after = last.row_id;
+            waiting = waiting + page.len() as u64;
             for row in page {
                 let reason = if unrecorded > 0 || self.unanswered.contains(&row.row_id) {
                     unrecorded = unrecorded.saturating_sub(1);
@@ -135,7 +137,8 @@ impl<'a> Rows<'a> {
             Some(line) => format!("only the unread lines (tail -n +{line}) as its input"),
             None => "/dev/null as its input; the same input would be sent twice".to_owned(),
         };
-        let (path, kept) = (path.display(), counted(kept, "line"));
+        let path = path.display();
+        let kept = counted(kept, "line");
         report.advice.push(format!(
             "{path} keeps {kept}. To resume, run the command with {input}"
         ));

@@ -43,7 +43,8 @@ fn nodes(source: &Source, report: &mut Report) {
             source.nodes.iter().map(|one| Object::of("node", one)),
         );
     }
-    let (mut missing, mut inactive) = (Vec::new(), Vec::new());
+    let mut missing = Vec::new();
+    let mut inactive = Vec::new();
     for name in source.plugins() {
         match support(name) {
             Support::BuiltIn => {}
@@ -116,7 +117,8 @@ fn listeners(source: &Source, report: &mut Report) {
         let (name, setting, usual) = LISTENER_SETTINGS
             .iter()
             .find(|row| row.0 == text(one, "protocol"))?;
-        let (address, port) = (text(one, "ip_address"), number(one, "port")?);
+        let address = text(one, "ip_address");
+        let port = number(one, "port")?;
         let host = match address {
             "::" | "0.0.0.0" => "*".to_owned(),
             _ if address.contains(':') => format!("[{address}]"),

@@ -86,7 +86,8 @@ fn contents(source: &Source, report: &mut Report) {
             Some(Object::of(kind, one).with(counted(count, noun)))
         }
     };
-    let (queues, exchanges) = (source.queues.iter(), source.exchanges.iter());
+    let queues = source.queues.iter();
+    let exchanges = source.exchanges.iter();
     let queued = queues
         .clone()
         .filter_map(holding("queue", "messages", "message"));

@@ -219,7 +219,8 @@ fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, String> {
 
 fn parse<T: DeserializeOwned>(response: impl std::io::Read, path: &str) -> Result<T, String> {
     let failure = |why: &dyn std::fmt::Display| format!("--from: /api/{}: {why}", route(path));
-    let (mut response, mut bytes) = (response.take(RESPONSE_BYTES_MAX + 1), Vec::new());
+    let mut response = response.take(RESPONSE_BYTES_MAX + 1);
+    let mut bytes = Vec::new();
     response
         .read_to_end(&mut bytes)
         .map_err(|error| failure(&error))?;

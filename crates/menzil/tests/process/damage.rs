@@ -346,7 +346,8 @@ fn messages_below_the_checkpoint_whose_segment_is_gone_are_named_by_verify() {
             fs::remove_file(files(dir, "segment-").last().unwrap()).unwrap();
         }),
         ("swapped", |dir| {
-            let (one, other) = (&files(dir, "segment-")[1], &files(dir, "segment-")[2]);
+            let one = &files(dir, "segment-")[1];
+            let other = &files(dir, "segment-")[2];
             let aside = dir.join("aside");
             fs::rename(one, &aside).unwrap();
             fs::rename(other, one).unwrap();

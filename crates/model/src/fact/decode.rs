@@ -373,7 +373,8 @@ pub(super) fn decode_message(
     reader: &mut Reader<'_>,
     spare: Option<Arc<Message>>,
 ) -> Result<Arc<Message>, FactError> {
-    let (exchange, routing_key) = (reader.short_string()?, reader.short_string()?);
+    let exchange = reader.short_string()?;
+    let routing_key = reader.short_string()?;
     let properties = reader.long_string()?;
     let body = reader.bytes(reader.rest().len())?;
     Ok(Message::copied_into(
@@ -457,7 +458,8 @@ pub fn read_message(
         return Err(FactError::Invalid("chunks do not match the message body"));
     }
     let name = |bytes| Name::new(bytes).ok_or(FactError::Invalid("name"));
-    let (exchange, routing_key) = (name(message.exchange())?, name(message.routing_key())?);
+    let exchange = name(message.exchange())?;
+    let routing_key = name(message.routing_key())?;
     let properties = message.properties();
     let whole = Message::new(&exchange, &routing_key, properties, chunks, 0);
     Ok(Arc::new(whole.with_notes(message.notes())))

@@ -235,7 +235,8 @@ impl PublishedRef<'_> {
 
     /// Converts to a fact that owns its content.
     pub fn to_fact(&self) -> Fact {
-        let (exchange, routing_key) = (self.exchange, self.routing_key);
+        let exchange = self.exchange;
+        let routing_key = self.routing_key;
         let message = Message::copied(exchange, routing_key, self.properties, self.body);
         Fact::Published(Published {
             message: Some(Arc::new(if self.notes.is_empty() {

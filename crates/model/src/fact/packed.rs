@@ -139,7 +139,9 @@ impl Packed {
         if count == 0 || count > COUNT_MAX {
             return Err(invalid);
         }
-        let (mut first, mut last, mut seen) = (None, 0_u64, 0);
+        let mut first = None;
+        let mut last = 0_u64;
+        let mut seen = 0;
         let mut column = columns.sequences;
         while let Some((step, times)) = column.next_run() {
             seen += times;
@@ -198,7 +200,8 @@ impl Packed {
 
     fn try_shifted(&self, by: u64) -> Option<Self> {
         let mut reader = Reader::new(&self.0);
-        let (count, flags) = (reader.varint().ok()?, reader.u8().ok()?);
+        let count = reader.varint().ok()?;
+        let flags = reader.u8().ok()?;
         let length = usize::try_from(reader.varint().ok()?).ok()?;
         let mut column = Column::new(reader.bytes(length).ok()?);
         let mut sequences = Runs::default();

@@ -84,7 +84,8 @@ impl Packing {
     /// Returns the flags of the fields that differ from their predicted values.
     #[inline]
     fn changed_flags(&self, entry: &StoredEntry) -> u8 {
-        let (last, extent) = (&self.last, &entry.extent);
+        let last = &self.last;
+        let extent = &entry.extent;
         let around_symbol = zigzag(extent.body_bytes, extent.total_bytes);
         let flag = |is_new: bool, flag: u8| if is_new { flag } else { 0 };
         flag(entry.sequence.0 != last.sequence.wrapping_add(1), SEQUENCE)
@@ -103,7 +104,8 @@ impl Packing {
     }
 
     fn put_row(&mut self, flags: u8, entry: &StoredEntry) {
-        let (last, extent) = (&self.last, &entry.extent);
+        let last = &self.last;
+        let extent = &entry.extent;
         let rows = &mut self.rows;
         rows.put_u8(flags);
         let mut put = |flag: u8, value: u64| {
@@ -245,7 +247,8 @@ impl<'a> Rows<'a> {
             }
             Some(())
         };
-        let (mut part, mut chunk_count) = (0, 0);
+        let mut part = 0;
+        let mut chunk_count = 0;
         read(SEQUENCE, &mut row.sequence_step)?;
         read(RECORD, &mut self.last.record_symbol)?;
         read(BODY, &mut self.last.body_bytes)?;

@@ -52,7 +52,8 @@ pub(super) fn decode(reader: &mut Reader<'_>, found: u8) -> Result<Vec<Returned>
         }
         entries.push(entry);
         if found == tag::RETURNED_RUNS {
-            let (more, step) = (reader.varint()?, reader.varint()?);
+            let more = reader.varint()?;
+            let step = reader.varint()?;
             if count > RUN_ENTRIES_MAX as u64 || more > count - entries.len() as u64 {
                 return Err(FactError::Invalid("run length"));
             }

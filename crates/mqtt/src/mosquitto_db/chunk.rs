@@ -75,11 +75,13 @@ impl<'a> Chunk<'a> {
             (3, true) => entry(reader)?,
             (4, _) => Self::Retained(reader.u64()?),
             (5, false) => {
-                let (client_id, filter) = (string(reader)?, string(reader)?);
+                let client_id = string(reader)?;
+                let filter = string(reader)?;
                 subscription(client_id, filter, [reader.u8()?, 0], 0)?
             }
             (5, true) => {
-                let (id, lengths) = (reader.u32()?, [reader.u16()?, reader.u16()?]);
+                let id = reader.u32()?;
+                let lengths = [reader.u16()?, reader.u16()?];
                 let options = [reader.u8()?, reader.u8()?];
                 let [client_id, filter] = after_padding(reader, lengths)?;
                 subscription(client_id, filter, options, id)?
@@ -97,7 +99,8 @@ fn settings<'a>(reader: &mut Reader<'a>, is_structured: bool) -> Result<Chunk<'a
     if is_structured {
         reader.u64()?;
     }
-    let (is_final, id_bytes) = (reader.u8()? != 0, reader.u8()?);
+    let is_final = reader.u8()? != 0;
+    let id_bytes = reader.u8()?;
     require(
         id_bytes == 8,
         "does not announce message numbers of 8 bytes",
@@ -120,7 +123,9 @@ fn old_message<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, In
         (publisher.user, publisher.port) = (string(reader)?, reader.u16()?);
     }
     let _packet_ids = reader.u32()?;
-    let (topic, qos, _retain) = (string(reader)?, qos(reader.u8()?)?, reader.u8()?);
+    let topic = string(reader)?;
+    let qos = qos(reader.u8()?)?;
+    let _retain = reader.u8()?;
     let message = Message {
         topic,
         payload: reader.long_string()?,
@@ -132,10 +137,16 @@ fn old_message<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, In
 }
 
 fn message<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
-    let (id, expires_at) = (reader.u64()?, time(reader)?);
-    let (payload_bytes, _packet_id) = (reader.u32()?, reader.u16()?);
-    let (id_bytes, user_bytes, topic_bytes) = (reader.u16()?, reader.u16()?, reader.u16()?);
-    let (port, qos, _retain) = (reader.u16()?, qos(reader.u8()?)?, reader.u8()?);
+    let id = reader.u64()?;
+    let expires_at = time(reader)?;
+    let payload_bytes = reader.u32()?;
+    let _packet_id = reader.u16()?;
+    let id_bytes = reader.u16()?;
+    let user_bytes = reader.u16()?;
+    let topic_bytes = reader.u16()?;
+    let port = reader.u16()?;
+    let qos = qos(reader.u8()?)?;
+    let _retain = reader.u8()?;
     let publisher = Client {
         id: reader.bytes(id_bytes.into())?,
         user: reader.bytes(user_bytes.into())?,
@@ -155,14 +166,18 @@ fn message<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
 }
 
 fn old_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
-    let (client_id, id, packet_id) = (string(reader)?, reader.u64()?, reader.u16()?);
+    let client_id = string(reader)?;
+    let id = reader.u64()?;
+    let packet_id = reader.u16()?;
     let [qos, retain, direction, state] = reader.u32()?.to_be_bytes();
     let flags = (retain & 15) << 4 | reader.u8()? & 15;
     entry_of(client_id, (id, packet_id), [qos, state, flags, direction])
 }
 
 fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
-    let (id, packet_id, id_bytes) = (reader.u64()?, reader.u16()?, reader.u16()?);
+    let id = reader.u64()?;
+    let packet_id = reader.u16()?;
+    let id_bytes = reader.u16()?;
     let fields = reader.u32()?.to_be_bytes();
     let client_id = reader.bytes(id_bytes.into())?;
     // These are subscription identifiers, which Menzil takes from the subscriptions.
@@ -217,7 +232,8 @@ fn subscription<'a>(
 }
 
 fn old_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
-    let (id, _last_packet_id) = (string(reader)?, reader.u16()?);
+    let id = string(reader)?;
+    let _last_packet_id = reader.u16()?;
     let disconnected_at = reader.bytes(reader.rest().len())?;
     require(matches!(disconnected_at.len(), 4 | 8), WRONG_LENGTH)?;
     Ok(Chunk::Session(Session {
@@ -231,8 +247,10 @@ fn old_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
 }
 
 fn session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, Invalid> {
-    let (expires_at, expiry) = (time(reader)?, reader.u32()?);
-    let (_last_packet_id, id_bytes) = (reader.u16()?, reader.u16()?);
+    let expires_at = time(reader)?;
+    let expiry = reader.u32()?;
+    let _last_packet_id = reader.u16()?;
+    let id_bytes = reader.u16()?;
     let (port, user_bytes) = match format {
         STRUCTURED => (0, 0),
         _ => (reader.u16()?, reader.u16()?),

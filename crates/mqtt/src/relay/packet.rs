@@ -51,7 +51,8 @@ impl<'a> RawPacket<'a> {
     /// `None` if the PUBLISH is malformed.
     #[inline]
     pub(super) fn publish_head(&self) -> Option<PublishHead<'a>> {
-        let (mut reader, qos) = (Reader::new(self.body), self.first >> 1 & 3);
+        let mut reader = Reader::new(self.body);
+        let qos = self.first >> 1 & 3;
         let length = reader.u16().ok()?;
         let topic = reader.bytes(length.into()).ok()?;
         let packet_id = if qos == 0 { 0 } else { reader.u16().ok()? };

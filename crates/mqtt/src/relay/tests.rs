@@ -11,7 +11,8 @@ const PONG: &[u8] = b"\xD0\0";
 
 /// The relay of a connected MQTT 3.1.1 client.
 fn open(config: MqttConfig) -> MqttRelay {
-    let (mut relay, out) = (MqttRelay::new(config.into()), &mut RelayOutput::default());
+    let mut relay = MqttRelay::new(config.into());
+    let out = &mut RelayOutput::default();
     relay.on_client_input(0, b"\x10\x0D\0\x04MQTT\x04\x02\0\x0A\0\x01c", out);
     relay.on_leader_output(0, b"\x20\x02\0\0", out);
     assert!(relay.is_open() && relay.buffered_bytes() == 0);
@@ -39,7 +40,8 @@ fn progress(publishes: u64, forgotten: u64, refused: Option<u64>) -> Progress {
 }
 
 fn resume_after_three_publishes(config: MqttConfig, progress: &Progress) -> Option<RelayOutput> {
-    let (mut relay, mut out) = (open(config), RelayOutput::default());
+    let mut relay = open(config);
+    let mut out = RelayOutput::default();
     relay.on_client_input(0, &[1, 2, 3].map(publish).concat(), &mut out);
     relay.resume(0, progress, &mut out).ok().map(|_| out)
 }
@@ -71,7 +73,8 @@ fn an_unknown_result_or_impossible_progress_closes_the_connection() {
 #[test]
 fn a_re_authentication_is_not_kept_or_resumed() {
     for is_complete in [false, true] {
-        let (mut relay, out) = (open(MqttConfig::default()), &mut RelayOutput::default());
+        let mut relay = open(MqttConfig::default());
+        let out = &mut RelayOutput::default();
         relay.on_client_input(0, b"\xF0\x02\x19\0", out);
         assert_eq!(relay.buffered_bytes(), 0);
         relay.on_leader_output(0, &[0xF0, 2, if is_complete { 0 } else { 0x18 }, 0], out);
@@ -84,7 +87,8 @@ fn a_re_authentication_is_not_kept_or_resumed() {
 
 #[test]
 fn each_ping_gets_one_answer_if_the_leader_returns() {
-    let (mut relay, mut out) = (open(MqttConfig::default()), RelayOutput::default());
+    let mut relay = open(MqttConfig::default());
+    let mut out = RelayOutput::default();
     relay.on_client_input(0, PING, &mut out);
     relay.set_waiting(0, true, &mut out);
     relay.on_client_input(0, PING, &mut out);
@@ -100,7 +104,8 @@ fn each_ping_gets_one_answer_if_the_leader_returns() {
 
 #[test]
 fn kept_input_is_limited_but_one_large_packet_is_completed() {
-    let (mut relay, out) = (open(MqttConfig::default()), &mut RelayOutput::default());
+    let mut relay = open(MqttConfig::default());
+    let out = &mut RelayOutput::default();
     relay.on_client_input(0, b"\x30\x80\x80\x80\x04\0\x01t", out);
     relay.on_client_input(0, &vec![0; (8 << 20) - 4], out);
     assert!(relay.wants_input());

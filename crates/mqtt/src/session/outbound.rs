@@ -558,11 +558,9 @@ impl Outbound {
         self.answered += u64::from(response.ends_publish());
         self.traffic.packets += 1;
         let mut is_sent = true;
-        let (version, max, sends_reason_strings) = (
-            self.version,
-            self.packet_bytes_max,
-            self.sends_reason_strings,
-        );
+        let version = self.version;
+        let max = self.packet_bytes_max;
+        let sends_reason_strings = self.sends_reason_strings;
         let phase = &self.phase;
         self.outbox.write(|out| {
             is_sent = match (response, phase) {

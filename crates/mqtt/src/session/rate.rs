@@ -62,7 +62,8 @@ mod tests {
     #[test]
     fn burst_is_limited_to_one_second_of_quota() {
         for per_second in [1, 3, 1000, 20_000] {
-            let (mut rate, mut count) = (Rate::new(per_second), 0);
+            let mut rate = Rate::new(per_second);
+            let mut count = 0;
             for now_ms in 60_000..=62_000 {
                 while rate.ready_at_ms() <= now_ms {
                     rate.take(now_ms, 1);

@@ -61,7 +61,8 @@ impl Parameters {
     /// Returns the encoding.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![FORMAT, self.version.level(), self.implied_options.0];
-        let (listener, method) = (&self.listener, self.authentication_method.as_deref());
+        let listener = &self.listener;
+        let method = self.authentication_method.as_deref();
         out.put_u8(
             u8::from(self.has_expiry)
                 | u8::from(self.explains) << 1
@@ -114,7 +115,8 @@ impl Parameters {
     /// # Errors
     /// The listener would treat the client's topics differently, or refuse its protocol version.
     pub fn config_on(&self, listener: &Arc<MqttConfig>) -> Result<Arc<MqttConfig>, String> {
-        let (before, now) = (&self.listener, ListenerParameters::of(listener));
+        let before = &self.listener;
+        let now = ListenerParameters::of(listener);
         if before.mount_point != now.mount_point || before.exchange != now.exchange {
             return Err("the new leader's listener has another mount point or exchange".to_owned());
         }

@@ -37,7 +37,9 @@ fn actions_with(
     driver: fn(&mut Inbound, &mut Vec<Action>),
 ) -> Vec<String> {
     let mut inbound = Inbound::new(config(), ConnectionId(1), 0);
-    let (mut all, mut rest, mut sizes) = (Vec::new(), bytes, sizes.iter().cycle());
+    let mut all = Vec::new();
+    let mut rest = bytes;
+    let mut sizes = sizes.iter().cycle();
     let mut entropy = || 1;
     while !rest.is_empty() {
         let (piece, left) = rest.split_at(rest.len().min(*sizes.next().unwrap()));

@@ -231,7 +231,8 @@ impl Clients {
             filter: TopicFilter::parse(filter.as_bytes(), TextPolicy::Any, u16::MAX).unwrap(),
             options,
         });
-        let (properties, mut out) = (list(properties), Vec::new());
+        let properties = list(properties);
+        let mut out = Vec::new();
         let version = self.version(peer);
         let properties = properties.as_properties();
         subscribe(id(1), &properties, subscriptions, version, &mut out).unwrap();
@@ -242,7 +243,8 @@ impl Clients {
         let filters = filters.iter().map(|filter| {
             TopicFilter::parse(filter.as_bytes(), TextPolicy::Any, u16::MAX).unwrap()
         });
-        let (version, mut out) = (self.version(peer), Vec::new());
+        let version = self.version(peer);
+        let mut out = Vec::new();
         unsubscribe(id(2), &Properties::EMPTY, filters, version, &mut out).unwrap();
         self.send(peer, &out)
     }
@@ -290,7 +292,8 @@ pub(crate) fn lines(bytes: &[u8], version: Version) -> Vec<String> {
         topic_levels_max: u16::MAX,
         ..Rules::default()
     };
-    let (mut rest, mut lines) = (bytes, Vec::new());
+    let mut rest = bytes;
+    let mut lines = Vec::new();
     while !rest.is_empty() {
         match decode(rest, version, &rules) {
             Ok(Decoded::Packet(packet, length)) => {

@@ -172,13 +172,13 @@ impl Scene {
 /// Runs one step of a random schedule. Payloads are "TOPIC QOS NUMBER", and go to `stored` if the
 /// durable session must get them.
 fn step(scene: &mut Scene, number: usize, [kind, who, a, b]: [u8; 4], stored: &mut Vec<String>) {
-    let (at, size) = (usize::from(who % 3), |byte: u8| {
-        usize::from(byte).pow(2) / 64
-    });
+    let at = usize::from(who % 3);
+    let size = |byte: u8| usize::from(byte).pow(2) / 64;
     match kind % 32 {
         0..6 => {
             let topic = ["t/both", "t/both", "t/clean", "t/none", "t/denied"][usize::from(a % 5)];
-            let (qos, padding) = (b % 3, " ".repeat(usize::from(who % 16)));
+            let qos = b % 3;
+            let padding = " ".repeat(usize::from(who % 16));
             let payload = format!("{topic} {qos} {number}{padding}");
             scene.client(PUBLISHER).publish(qos << 1, topic, &payload);
             stored.extend((topic == "t/both" && qos > 0).then_some(payload));

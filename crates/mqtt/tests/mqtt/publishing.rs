@@ -21,7 +21,8 @@ fn clients_with(change: impl FnOnce(&mut MqttConfig)) -> Clients {
 #[test]
 fn message_is_delivered_with_the_lower_qos_and_its_properties() {
     let mut clients = Clients::with(no_reason_strings());
-    let (from, to) = (clients.connect(&v5("from")), clients.connect(&v5("to")));
+    let from = clients.connect(&v5("from"));
+    let to = clients.connect(&v5("to"));
     let id = Property::Variable(PropertyId::SubscriptionIdentifier, 9);
     let received = clients.subscribe_with(to, &["t/+"], 1, &[id]);
     assert_eq!(received, ["SUBACK [01]"]);
@@ -63,7 +64,8 @@ fn message_is_delivered_with_the_lower_qos_and_its_properties() {
 #[test]
 fn mqtt_5_reports_no_subscribers_and_unknown_packet_identifiers() {
     let mut clients = Clients::with(no_reason_strings());
-    let (new, old) = (clients.connect(&v5("new")), clients.connect(&v4("old")));
+    let new = clients.connect(&v5("new"));
+    let old = clients.connect(&v4("old"));
     assert_eq!(clients.publish(new, (1, 1), "t", ""), ["PUBACK 1 10"]);
     assert_eq!(clients.publish(new, (2, 2), "t", ""), ["PUBREC 2 10"]);
     assert_eq!(clients.ack(new, Packet::PubRel, 2), ["PUBCOMP 2"]);
@@ -86,7 +88,8 @@ fn mqtt_5_reports_no_subscribers_and_unknown_packet_identifiers() {
 #[test]
 fn qos_2_message_is_delivered_once() {
     let mut clients = Clients::with(no_reason_strings());
-    let (from, to) = (clients.connect(&v5("from")), clients.connect(&v5("to")));
+    let from = clients.connect(&v5("from"));
+    let to = clients.connect(&v5("to"));
     clients.subscribe(to, &["t"], 2);
     assert_eq!(clients.publish(from, (2, 1), "t", "a"), ["PUBREC 1"]);
     assert_eq!(
@@ -117,7 +120,8 @@ fn wrong_acknowledgement_type_closes_the_connection() {
         (2, Packet::PubComp),
     ] {
         let mut clients = Clients::with(no_reason_strings());
-        let (from, to) = (clients.connect(&v5("from")), clients.connect(&v5("to")));
+        let from = clients.connect(&v5("from"));
+        let to = clients.connect(&v5("to"));
         clients.subscribe(to, &["t"], 2);
         clients.publish(from, (qos, 1), "t", "a");
         clients.take_packets(to);
@@ -305,7 +309,8 @@ fn publish_to_a_full_disk_is_never_acknowledged_as_successful() {
     let mut clients = clients_with(|config| config.refused_before_5 = Denied::Silent);
     let to = clients.connect(&v5("to").persistent());
     clients.subscribe(to, &["t"], 1);
-    let (new, old) = (clients.connect(&v5("new")), clients.connect(&v4("old")));
+    let new = clients.connect(&v5("new"));
+    let old = clients.connect(&v4("old"));
     clients.broker.fill_disk(true);
     assert_eq!(clients.publish(new, (1, 1), "t", ""), ["PUBACK 1 97"]);
     assert_eq!(clients.publish(new, (2, 1), "t", ""), ["PUBREC 1 97"]);
@@ -465,10 +470,8 @@ fn disconnect_follows_the_pending_acknowledgements() {
 #[test]
 fn large_message_is_delivered_intact_for_any_split() {
     let mut clients = clients_with(|config| config.chunk_bytes = 1000);
-    let (from, to) = (
-        clients.connect(&v5("from")),
-        clients.connect(&v5("to").persistent()),
-    );
+    let from = clients.connect(&v5("from"));
+    let to = clients.connect(&v5("to").persistent());
     clients.subscribe(to, &["t"], 1);
     let body = "01234567890123456789012345678901234".repeat(100);
     for size in [1, 7, 999, 1000, 1001, 5000] {
@@ -495,7 +498,8 @@ fn large_message_is_delivered_intact_for_any_split() {
 fn rate_limit_delays_each_packet() {
     for (publishes, bytes) in [(2, 0), (0, 14)] {
         let mut clients = clients_with(|config| {
-            (config.publishes_per_second, config.bytes_per_second) = (publishes, bytes);
+            config.publishes_per_second = publishes;
+            config.bytes_per_second = bytes;
         });
         let from = clients.connect(&v4("from"));
         clients.broker.advance_clock(10_000);

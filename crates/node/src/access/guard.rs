@@ -94,10 +94,8 @@ impl PermissionCache {
         {
             return Some(*answer);
         }
-        let (key, answer) = (
-            self.scratch.as_slice().into(),
-            self.authority.answer(self.ask(subject)),
-        );
+        let key = self.scratch.as_slice().into();
+        let answer = self.authority.answer(self.ask(subject));
         match answer {
             Some(answer) => self.remember(key, answer),
             None => self.unknown.push_back(key),

@@ -30,7 +30,8 @@ impl Trimmer {
     /// and above `alarm_bytes` an alarm would begin.
     pub(crate) fn resident_bytes(&mut self, near_bytes: u64, alarm_bytes: Option<u64>) -> u64 {
         let resident = || resources::resident_bytes().unwrap_or_default();
-        let (used, began) = (resident(), Instant::now());
+        let used = resident();
+        let began = Instant::now();
         let is_wanted = used > near_bytes || used > IDLE_BYTES_MIN && self.was_idle(began);
         let due = if alarm_bytes.is_some_and(|limit| used > limit) {
             self.urgently_due

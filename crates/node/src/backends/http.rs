@@ -173,7 +173,9 @@ impl Authority for Admitted {
 
     fn look_up<'a>(&'a self, ask: PermissionCheck<'a>) -> Lookup<'a> {
         Box::pin(async move {
-            let (service, user, ip) = (&self.service, self.name.as_bytes(), self.from.to_string());
+            let service = &self.service;
+            let user = self.name.as_bytes();
+            let ip = self.from.to_string();
             let (url, mut form) = match ask.subject {
                 Subject::VirtualHost => (&service.vhost, vec![("ip", ip.as_bytes())]),
                 Subject::Queue(name, right) => (&service.resource, about(b"queue", name, right)),

@@ -69,7 +69,8 @@ impl Directory {
     async fn consult(&self, user: &str, proof: Proof<'_>) -> Result<Option<Vec<&str>>, Failure> {
         let mut servers: Vec<&Server> = self.servers.iter().collect();
         servers.sort_by_cached_key(|server| server.failed_recently());
-        let (start, mut failures) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut failures = Vec::new();
         for server in servers {
             // The servers that have not been tried share the remaining time.
             let untried = u32::try_from(self.servers.len() - failures.len())?;

@@ -79,7 +79,8 @@ impl OAuth2 {
         if let [only] = self.servers.as_slice() {
             return Ok(only);
         }
-        let (claims, all) = (json(token.payload).unwrap_or_default(), self.servers.iter());
+        let claims = json(token.payload).unwrap_or_default();
+        let all = self.servers.iter();
         let mut found: Vec<_> = all
             .clone()
             .filter(|one| one.expectations.is_audience_of(&claims))

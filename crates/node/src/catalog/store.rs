@@ -62,7 +62,8 @@ impl Store {
     /// The journal position and payload for a checkpoint; `None` if nothing was ever written.
     pub(crate) fn freeze(&self, journal: &Journal<OsDisk>) -> Option<(Freeze, Vec<u8>)> {
         let appended = self.appended.lock();
-        let (catalog, freeze) = (Arc::clone(&appended), journal.freeze(ShardId::CATALOG));
+        let catalog = Arc::clone(&appended);
+        let freeze = journal.freeze(ShardId::CATALOG);
         drop(appended);
         (freeze.index() > 0).then(|| (freeze, self.payload(&catalog)))
     }

@@ -60,10 +60,8 @@ impl<'a> CatalogLock<'a> {
     /// Commits the record in a cluster, whose nodes then apply it.
     fn replicate(&self, cluster: &Cluster, record: Vec<u8>) -> Result<(), ChangeError> {
         let place = self.grant.as_ref().ok_or(ChangeError::Stopping)?;
-        let (mut grant, node) = (
-            place.replace(Err(ChangeError::Stopping))?,
-            self.node.this.upgrade(),
-        );
+        let mut grant = place.replace(Err(ChangeError::Stopping))?;
+        let node = self.node.this.upgrade();
         let commit = async move {
             let node = node?;
             let committed = grant.commit((&node, node.cluster.as_ref()?), &record).await;
@@ -114,7 +112,8 @@ impl<'a> CatalogLock<'a> {
 
     /// Commits a change. Returns once it is on disk and in effect.
     pub fn commit(&self, mut draft: CatalogDraft<'_>) -> Result<(), ChangeError> {
-        let (node, store) = (self.node, &self.node.catalog);
+        let node = self.node;
+        let store = &self.node.catalog;
         self.check_granted()?;
         if let Some(cluster) = &node.cluster {
             draft.place_groups(&cluster.view());
@@ -125,7 +124,8 @@ impl<'a> CatalogLock<'a> {
         if facts.is_empty() {
             return Ok(());
         }
-        let (change, trail) = ((&*before, &draft.catalog), (&mut catalog, &mut facts));
+        let change = (&*before, &draft.catalog);
+        let trail = (&mut catalog, &mut facts);
         let exempt = super::trail::record_changes(node, &self.by, change, trail);
         let mut record = Vec::new();
         Fact::Group(facts).encode(&mut record);

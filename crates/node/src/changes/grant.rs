@@ -104,10 +104,8 @@ impl Grant {
     async fn take_here(node: &Node, cluster: &Cluster) -> Option<(Self, u64)> {
         let turn = Arc::clone(&cluster.catalog_turn).lock_owned().await;
         let leadership = cluster.leadership(GroupId::CATALOG)?;
-        let (index, marks) = (
-            leadership.sync(),
-            CommitMarks::Leader(Arc::clone(&leadership)),
-        );
+        let index = leadership.sync();
+        let marks = CommitMarks::Leader(Arc::clone(&leadership));
         node.log.committed(&marks, index).await.ok()?;
         let grant = Self::Local {
             leadership,
@@ -136,7 +134,8 @@ impl Grant {
             .iter()
             .filter(|id| **id != cluster.me())
         {
-            let (peers, other) = (Arc::clone(&cluster.peers), *other);
+            let peers = Arc::clone(&cluster.peers);
+            let other = *other;
             others.spawn(async move { peers.call::<_, bool>(other, APPLIED, &index).await });
         }
         let _ = timeout(OTHERS_PATIENCE, others.join_all()).await;

@@ -38,7 +38,8 @@ impl CatalogDraft<'_> {
         for name in &self.vhosts {
             if self.catalog.groups.get([name]).is_none() {
                 let mut entry = self.catalog.cluster_entry();
-                let (id, voters) = (entry.next_group, load.found());
+                let id = entry.next_group;
+                let voters = load.found();
                 let founders = voters.clone();
                 let group = Group {
                     id,

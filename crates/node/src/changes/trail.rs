@@ -64,7 +64,8 @@ fn list_records(
     (before, changed): (&Catalog, &Catalog),
     limit: u64,
 ) -> (Vec<Record>, u64) {
-    let (mut records, mut count) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut count = 0;
     let mut add = |action: &'static str, fields: &[Field<'_>]| {
         count += 1;
         if count <= limit {

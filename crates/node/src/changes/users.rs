@@ -56,10 +56,8 @@ impl CatalogDraft<'_> {
     /// Checks a new password against `password_bytes_min` and `password_pattern`. The texts are
     /// RabbitMQ's.
     pub fn check_password(&self, password: &str) -> Result<(), String> {
-        let (least, pattern) = (
-            self.settings.password_bytes_min,
-            &self.settings.password_pattern,
-        );
+        let least = self.settings.password_bytes_min;
+        let pattern = &self.settings.password_pattern;
         if password.len() < least {
             return Err(format!("minimum required password length is {least}"));
         }

@@ -31,7 +31,8 @@ impl Client {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
         }
-        let (channel, count) = (self.key, messages.len() as u64);
+        let channel = self.key;
+        let count = messages.len() as u64;
         let requests: Vec<_> = messages.into_iter().map(Request::Publish).collect();
         self.if_all_permitted(requests, |requests, batch, touched| {
             for request in requests {
@@ -51,7 +52,8 @@ impl Client {
     /// refusal are passed to `each`.
     pub async fn next_batch(&mut self, mut each: impl FnMut(Output)) -> Result<(), Failure> {
         each(self.next().await?);
-        let (committed, mut bytes) = (self.shard.marks.committed(), 0);
+        let committed = self.shard.marks.committed();
+        let mut bytes = 0;
         for _ in 0..OUTPUTS_AT_ONCE {
             self.waiting = self.outputs.try_recv().ok();
             let Some((_, output)) = self.waiting.take_if(|(after, _)| *after <= committed) else {

@@ -83,7 +83,8 @@ impl Session {
     }
 
     fn connect(node: Arc<Node>, shard: Arc<ShardDriver>, open: SessionOpen) -> Self {
-        let (connection, (mailbox, outputs)) = (next_connection(), mpsc::unbounded_channel());
+        let connection = next_connection();
+        let (mailbox, outputs) = mpsc::unbounded_channel();
         shard.bridges.lock().insert(connection, mailbox);
         let session = Self {
             node,

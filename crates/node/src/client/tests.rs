@@ -72,7 +72,8 @@ async fn publishes_are_limited_by_credit_and_confirmed_after_their_commit() {
     let marks = client.shard.marks.clone();
     for number in 1..=20 {
         assert_eq!(client.publish(persistent()).await.unwrap(), number);
-        let (index, confirm) = (marks.appended(), client.next().await.unwrap());
+        let index = marks.appended();
+        let confirm = client.next().await.unwrap();
         assert!(
             matches!(confirm, Output::Confirm { sequence, accepted: true } if sequence == number)
         );
@@ -120,7 +121,8 @@ async fn deliveries_are_limited_by_credit_and_requeued_on_drop() {
 #[tokio::test]
 async fn a_bulk_publisher_waits_for_its_earlier_messages_beside_a_quiet_one() {
     let (_running, mut quiet) = client().await;
-    let (node, shard) = (Arc::clone(&quiet.node), Arc::clone(&quiet.shard));
+    let node = Arc::clone(&quiet.node);
+    let shard = Arc::clone(&quiet.shard);
     let marks = shard.marks.clone();
     let mut bulk = Client::open(node, shard, &Identity::owner()).await.unwrap();
     let mut large = persistent();
@@ -145,7 +147,8 @@ async fn a_bulk_publisher_waits_for_its_earlier_messages_beside_a_quiet_one() {
 #[tokio::test]
 async fn deleting_the_virtual_host_ends_a_wait() {
     let (_running, mut client) = client().await;
-    let (node, shard) = (Arc::clone(&client.node), Arc::clone(&client.shard));
+    let node = Arc::clone(&client.node);
+    let shard = Arc::clone(&client.shard);
     let (next, ()) =
         tokio::join!(biased; client.next(), async { node.shards.delete(&node, &shard) });
     assert!(matches!(next, Err(Failure::Unavailable(why)) if why.contains("deleted")));

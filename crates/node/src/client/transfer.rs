@@ -112,7 +112,8 @@ impl Client {
         {
             work.selection.cursor.after = after;
             if let Err(stop) = self.transfer_run(&work, &mut deadline, &mut done).await {
-                (done.next, done.stopped) = (None, Some(stop));
+                done.next = None;
+                done.stopped = Some(stop);
             }
         }
         Ok(done)
@@ -133,7 +134,9 @@ impl Client {
         let denial = self.keep_permitted(work, &mut run.selected).await;
         // The first read does not count, because the next call may have to repeat it.
         let deadline = deadline.get_or_insert_with(|| Instant::now() + WORK_TIME_MAX);
-        let (scanned, mut skipped, mut rest) = (done.scanned, 0, run.selected.as_slice());
+        let scanned = done.scanned;
+        let mut skipped = 0;
+        let mut rest = run.selected.as_slice();
         let mut has_begun = false;
         let mut waits = 0;
         while !rest.is_empty() {
@@ -147,7 +150,8 @@ impl Client {
             let (count, stop) = slice.await.map_err(TransferStop::Failed)?;
             let (handled, later) = rest.split_at(count);
             if let Some(last) = handled.last() {
-                (done.next, done.scanned) = (Some(last.position), scanned + last.scanned);
+                done.next = Some(last.position);
+                done.scanned = scanned + last.scanned;
                 done.skipped += last.skipped - std::mem::replace(&mut skipped, last.skipped);
             }
             if count > 0 {
@@ -175,7 +179,8 @@ impl Client {
             Some(failure) => return Err(TransferStop::Failed(failure)),
             None => {}
         }
-        (done.next, done.scanned) = (run.next, scanned + run.scanned);
+        done.next = run.next;
+        done.scanned = scanned + run.scanned;
         done.skipped += run.skipped - skipped;
         Ok(())
     }
@@ -280,7 +285,8 @@ impl Transfer {
 
     /// The requests with which a client would do the same, for their permissions.
     fn requests(&self) -> Vec<Request> {
-        let (queue, no_ack) = (self.selection.name.clone(), false);
+        let queue = self.selection.name.clone();
+        let no_ack = false;
         let mut requests = vec![Request::Get { queue, no_ack }];
         if let Some(to) = self.action.destination() {
             let message = Message::copied(b"", to.name.as_bytes(), b"", b"");

@@ -120,7 +120,8 @@ impl Inbox {
         state.is_woken = true;
         self.arrived
             .wait_while(&mut state, |state| state.is_stepping);
-        (state.is_woken, state.is_stepping) = (false, true);
+        state.is_woken = false;
+        state.is_stepping = true;
         (!state.is_closed).then(|| Step {
             inbox: self,
             is_inline: false,
@@ -211,7 +212,8 @@ mod tests {
     #[test]
     fn inputs_are_taken_once_and_in_order_whichever_thread_steps() {
         const EACH: u64 = 5000;
-        let (inbox, seen) = (Inbox::default(), Mutex::new(Vec::new()));
+        let inbox = Inbox::default();
+        let seen = Mutex::new(Vec::new());
         let step = |step: Step<'_>| {
             let mut seen = seen.try_lock().expect("one step at a time");
             seen.extend(step.take_inputs());
@@ -224,7 +226,8 @@ mod tests {
         };
         std::thread::scope(|scope| {
             for first in [0, EACH] {
-                let (inbox, step) = (&inbox, &step);
+                let inbox = &inbox;
+                let step = &step;
                 scope.spawn(move || {
                     for id in first..first + EACH {
                         inbox.push(vec![Input::Lost(id)]);

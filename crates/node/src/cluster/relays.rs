@@ -212,7 +212,8 @@ impl Registration {
         if std::mem::replace(&mut self.is_waiting, is_waiting) == is_waiting {
             return;
         }
-        let (relays, vhost) = (&self.relays, &self.vhost);
+        let relays = &self.relays;
+        let vhost = &self.vhost;
         if is_waiting {
             relays.waiting.fetch_add(1, Ordering::Relaxed);
             relays.update(vhost, |change| change.waiting += 1);

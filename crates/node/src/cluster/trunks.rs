@@ -127,7 +127,8 @@ impl Trunks {
 
     /// Accepts trunks, and once `is_enabled`, keeps this node's own connected.
     pub(crate) async fn run(self: Arc<Self>, mut views: Views, is_enabled: impl Fn() -> bool) {
-        let (own, watched) = (Arc::clone(&self), views.clone());
+        let own = Arc::clone(&self);
+        let watched = views.clone();
         self.peers.serve(SERVICE, move |from, stream| {
             Arc::clone(&own).accept(from, stream, watched.clone())
         });

@@ -76,7 +76,8 @@ impl<'a> ShardLog<'a> {
 
     #[inline]
     fn target(&mut self) -> Target<'_, 'a> {
-        let (journal, shard) = (self.journal, self.shard);
+        let journal = self.journal;
+        let shard = self.shard;
         match self.marks {
             CommitMarks::Journal(marks) => {
                 let batch = self.batch.get_mut();

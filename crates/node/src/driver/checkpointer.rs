@@ -81,7 +81,8 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<CheckpointReque
             renew_reserve(node);
         }
         if last.is_due(node, expected) {
-            let (before, began_ms) = (node.journal.counters(), node.clock.now_ms());
+            let before = node.journal.counters();
+            let began_ms = node.clock.now_ms();
             checkpoint_all(node);
             last.bytes = before.bytes;
             last.size = node.journal.counters().checkpoint_bytes - before.checkpoint_bytes;
@@ -197,7 +198,8 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
     };
     let index = freeze.index();
     let held_ms = node.clock.uptime_ms().saturating_sub(before_ms);
-    let (mut payload, mut counts) = (Vec::new(), Vec::new());
+    let mut payload = Vec::new();
+    let mut counts = Vec::new();
     frozen.write(&mut |fact| {
         let start = payload.len();
         write_checkpoint_fact(fact, &mut payload);

@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_chunk_is_read_once_and_forgotten_with_its_last_slice() {
-        let (chunks, key) = (SharedChunks::default(), ((ShardId(1), 0), 7));
+        let chunks = SharedChunks::default();
+        let key = ((ShardId(1), 0), 7);
         let read = || Ok::<_, ()>(Bytes::from(vec![1; 100]));
         let slice = chunks.get_or_read(key, read).unwrap().slice(90..);
         let again = chunks.get_or_read(key, || Err(())).unwrap();

@@ -16,7 +16,8 @@ use super::shard_driver::FlushList;
 /// Runs the journal until it is closed. A failed write or sync ends the process: the records may or
 /// may not be on disk, so they must not be confirmed.
 pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequest>) {
-    let (mut released, mut grown_bytes) = (FlushList::new(), 0);
+    let mut released = FlushList::new();
+    let mut grown_bytes = 0;
     let token = Arc::new(());
     let done = node.log.run(|commit| {
         grown_bytes += commit.bytes;

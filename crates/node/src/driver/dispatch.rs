@@ -143,7 +143,8 @@ impl Effects for EffectDispatcher<'_> {
                 output: SessionOutput::Ended(reason),
                 ..
             } => {
-                let (to, reason) = (*to, *reason);
+                let to = *to;
+                let reason = *reason;
                 // Queue the DISCONNECT first: the woken task sends only what is queued, and closes.
                 if let Some(outbound) = self.outbound(to) {
                     outbound.handle(effect);

@@ -197,7 +197,8 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         node.fetches.release(&fetch);
         let queue = fetch.queue;
         if !wanted.is_empty() {
-            let (spare, reserved_bytes) = (Vec::new(), 0);
+            let spare = Vec::new();
+            let reserved_bytes = 0;
             replicas::postpone(
                 node,
                 Fetch {
@@ -210,7 +211,8 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         }
         let fetched = Command::Fetched { queue, messages };
         let mut batch = shard.batch(node);
-        let (damaged_before, is_stream) = (batch.damaged(), batch.is_stream(queue));
+        let damaged_before = batch.damaged();
+        let is_stream = batch.is_stream(queue);
         batch.execute(fetched, &mut touched);
         // The record of a message that was settled meanwhile may be gone, which is not a loss.
         let is_lost = batch.damaged() > damaged_before;
@@ -294,7 +296,8 @@ type Source<'a> = (&'a Node, FactReader<'a>);
 /// The record after which to read ahead, if the wanted records are close together in the journal.
 /// Data after scattered records mostly belongs to other queues, and is not read ahead.
 fn read_ahead_from(wanted: &[FetchRequest]) -> Option<FactIndex> {
-    let (first, last) = (wanted.first()?, wanted.last()?);
+    let first = wanted.first()?;
+    let last = wanted.last()?;
     let span = last.origin.index.checked_sub(first.origin.index)?;
     let records: u64 = wanted
         .iter()
@@ -413,7 +416,8 @@ fn read_any((node, facts): Source<'_>, fetch: &Fetch) -> Read {
     let mut messages = Vec::with_capacity(fetch.wanted.len());
     let mut unread = Vec::new();
     // The record that was decoded last, and its messages.
-    let (mut decoded, mut parts) = (0, Vec::new());
+    let mut decoded = 0;
+    let mut parts = Vec::new();
     for wanted in &fetch.wanted {
         let Origin { index, part } = wanted.origin;
         let is_inline = wanted.chunks.count == 0;
@@ -421,7 +425,8 @@ fn read_any((node, facts): Source<'_>, fetch: &Fetch) -> Read {
             let all = record(index)
                 .ok()
                 .and_then(|record| read_parts(record).ok());
-            (decoded, parts) = (index, all.unwrap_or_default());
+            decoded = index;
+            parts = all.unwrap_or_default();
         }
         let known = parts.get(part as usize).filter(|_| is_inline).cloned();
         let read = || load_message((node, facts), fetch, wanted, record);

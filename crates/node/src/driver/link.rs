@@ -452,7 +452,8 @@ impl ConnectionHandle {
         let Some(mut sending) = lock(&self.sending, may_wait) else {
             return false;
         };
-        let (mut has_sent, mut oversized) = (false, 0);
+        let mut has_sent = false;
+        let mut oversized = 0;
         let outcome = loop {
             let Some(mut outbound) = lock(&self.outbound, may_wait) else {
                 break None;

@@ -146,12 +146,11 @@ mod tests {
 
     #[test]
     fn a_handoff_waits_until_the_earlier_ones_leave_room_for_it() {
-        let (budget, cx) = (
-            Budget::new(1 << 20),
-            &mut Context::from_waker(Waker::noop()),
-        );
+        let budget = Budget::new(1 << 20);
+        let cx = &mut Context::from_waker(Waker::noop());
         let mut now = |bytes| pin!(budget.reserve(bytes)).poll(cx);
-        let (first, second) = (now(600 << 10), now(400 << 10));
+        let first = now(600 << 10);
+        let second = now(400 << 10);
         assert!(matches!(second, Poll::Ready(Some(_))));
         assert!(now(25 << 10).is_pending());
         drop(first);

@@ -232,7 +232,8 @@ impl ShardDriver {
 
     /// As [`ShardDriver::stats`] for MQTT sessions. Also returns the number of retained topics.
     pub(crate) fn session_stats(&self) -> (SessionStats, Counters, u64) {
-        let (mut census, mut from) = (SessionStats::default(), 0);
+        let mut census = SessionStats::default();
+        let mut from = 0;
         loop {
             let state = self.state.lock();
             if !state.shard.count_sessions(from, &mut census) {

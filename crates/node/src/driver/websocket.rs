@@ -80,7 +80,8 @@ impl Frames {
     fn fill_from(&mut self, sending: &mut SendBuffer) -> u64 {
         let count = sending.pending_bytes().min(FRAME_BYTES_MAX);
         header(BINARY, count, &mut self.bytes);
-        let (mut left, mut credit) = (count, 0);
+        let mut left = count;
+        let mut credit = 0;
         while left > 0 {
             let mut slices: Vec<IoSlice<'_>> = Vec::new();
             sending.transmit(&mut slices);
@@ -134,7 +135,8 @@ mod tests {
     use super::*;
 
     fn sending(bytes: &[u8]) -> SendBuffer {
-        let (mut outbox, mut sending) = (Outbox::default(), SendBuffer::default());
+        let mut outbox = Outbox::default();
+        let mut sending = SendBuffer::default();
         outbox.write(|out| out.extend_from_slice(bytes));
         sending.take_over(&mut outbox);
         sending

@@ -48,7 +48,8 @@ impl Stall {
         let batches = node.journal.counters().batches;
         let now_ms = node.clock.uptime_ms();
         if batches != self.batches || node.journal.pending_bytes() == 0 {
-            (self.batches, self.since_ms) = (batches, now_ms);
+            self.batches = batches;
+            self.since_ms = now_ms;
         }
         now_ms.saturating_sub(self.since_ms) >= STALLED_MS
     }

@@ -7,7 +7,8 @@ use crate::subscriber_memory::CREDIT_BYTES_MIN;
 
 /// Adjusts the limits to the last memory reading. Blocks the thread.
 pub(crate) fn adjust(node: &Node) {
-    let (memory, reading) = (&node.subscriber_memory, node.alarms.reading());
+    let memory = &node.subscriber_memory;
+    let reading = node.alarms.reading();
     let watermark = reading.memory_limit;
     if watermark == 0 {
         return;
@@ -37,7 +38,8 @@ pub fn make_room_for_connection(node: &Node) {
 
 /// `applies` is given the new and the previous reduction of the credit.
 fn divide_credit(node: &Node, applies: impl FnOnce(u64, u64) -> bool) {
-    let (memory, watermark) = (&node.subscriber_memory, node.alarms.reading().memory_limit);
+    let memory = &node.subscriber_memory;
+    let watermark = node.alarms.reading().memory_limit;
     let mut applied = memory.credit_cut_bytes.lock();
     let full_credit = node.settings.delivery_credit_bytes.0;
     let connections = node.connections.lock().len().max(1) as u64;

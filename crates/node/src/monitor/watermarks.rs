@@ -50,8 +50,8 @@ fn check(marks: &mut Watermarks, node: &Node) {
     };
     let of_memory = is_over(memory_limit, alarms.is_raised(Alarm::Memory));
     let of_disk = is_under(disk_free_limit, alarms.is_raised(Alarm::DiskLow));
-    let (used, free): (log::Field<'_>, log::Field<'_>) =
-        (("memory_used", &memory_used), ("disk_free", &disk_free));
+    let used: log::Field<'_> = ("memory_used", &memory_used);
+    let free: log::Field<'_> = ("disk_free", &disk_free);
     let was_tight = alarms.is_near_limit();
     let is_tight =
         is_over(memory_tight, was_tight) || disk_free_limit > 0 && is_under(disk_tight, was_tight);

@@ -21,7 +21,8 @@ pub(super) async fn suspend(
     patience: Duration,
 ) -> Vec<MovedClient> {
     let asked = quiesced.into_iter().filter_map(|(connection, one)| {
-        let (seed, (suspended, state)) = (exported.remove(&connection)?, oneshot::channel());
+        let seed = exported.remove(&connection)?;
+        let (suspended, state) = oneshot::channel();
         let step = Exported {
             term,
             channels: seed.channels,
@@ -45,7 +46,8 @@ pub(super) async fn collect<K, T>(
     asked: Vec<(K, oneshot::Receiver<T>)>,
     patience: Duration,
 ) -> Vec<(K, T)> {
-    let (deadline, mut answers) = (Instant::now() + patience, Vec::with_capacity(asked.len()));
+    let deadline = Instant::now() + patience;
+    let mut answers = Vec::with_capacity(asked.len());
     for (key, mut answer) in asked {
         let given = match answer.try_recv() {
             Ok(given) => Some(given),
@@ -84,7 +86,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_connections_that_take_both_steps_are_moved() {
-        let (mut asked, mut tasks) = (Vec::new(), Vec::new());
+        let mut asked = Vec::new();
+        let mut tasks = Vec::new();
         let (mut silent, answer) = MoveRequest::new();
         asked.push((ConnectionId(0), answer));
         for number in 1..=3 {

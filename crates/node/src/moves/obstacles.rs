@@ -37,7 +37,8 @@ pub(crate) fn ask_obstacles(
     let Some(own) = node.this.upgrade().filter(|_| node.has_feature_level(2)) else {
         return BTreeMap::new();
     };
-    let (view, groups): (_, Vec<GroupId>) = (cluster.view(), groups.into_iter().collect());
+    let view = cluster.view();
+    let groups: Vec<GroupId> = groups.into_iter().collect();
     let claims = groups.iter().filter_map(|group| view.claims.get(group));
     let mut leaders: Vec<_> = claims.map(|claim| claim.leader).collect();
     leaders.sort_unstable();

@@ -58,7 +58,8 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
         return;
     };
     node.moves.running.fetch_add(1, Ordering::AcqRel);
-    let (node, is_settled) = (Arc::clone(node), false);
+    let node = Arc::clone(node);
+    let is_settled = false;
     let begun = Move {
         node: Arc::clone(&node),
         shard,
@@ -98,7 +99,8 @@ impl Move {
 
     /// Connects to the successor. `None` if it can no longer take over.
     async fn offer(&self, cluster: &Cluster, bytes: u64) -> Option<Result<Successor, Refusal>> {
-        let (Plan { leadership, to, .. }, deadline) = (&self.plan, Instant::now() + OFFER_PATIENCE);
+        let Plan { leadership, to, .. } = &self.plan;
+        let deadline = Instant::now() + OFFER_PATIENCE;
         let is_confirmed = || cluster.engine().confirm_transfer(leadership);
         while is_confirmed() {
             let connect = Box::pin(Successor::connect(cluster, *to, leadership, bytes));
@@ -162,7 +164,8 @@ impl Move {
     ) -> Option<promotion::Kept<'a>> {
         let began = Instant::now();
         let asked = self.blocking(|_, shard| shard.request_move()).await?;
-        let (asked_count, patience) = (asked.len(), step_patience(node, asked.len()));
+        let asked_count = asked.len();
+        let patience = step_patience(node, asked.len());
         let quiesced = connections::collect(asked, patience).await;
         let clients: Vec<_> = quiesced.iter().map(|(id, one)| (*id, one.client)).collect();
         let export =
@@ -203,7 +206,8 @@ impl Move {
             }
         };
         let tail = transport::encode_clients(position, &clients);
-        let (count, size) = (clients.len(), bytes.len() + tail.len());
+        let count = clients.len();
+        let size = bytes.len() + tail.len();
         if sent.is_ok() {
             sent = self.transmit(cluster, size, successor.finish(&tail)).await;
         }
@@ -267,7 +271,8 @@ impl Move {
     /// Returns whether the leadership is to be transferred regardless.
     fn report_failure(&self, cluster: &Cluster, refusal: &Refusal, retries: bool) -> bool {
         let stays = retries || self.plan.is_optional && !matches!(refusal, Refusal::Disabled);
-        let (group, why) = (self.plan.leadership.group, refusal.to_string());
+        let group = self.plan.leadership.group;
+        let why = refusal.to_string();
         if stays {
             obstacles::note_failure(&self.node, group, &why);
         }
@@ -282,7 +287,8 @@ impl Move {
 
     fn count_failure(&self, cluster: &Cluster, what: &str, why: &str) {
         self.node.moves.counters.lock().failures += 1;
-        let (name, to) = (&self.shard.name, self.successor_name(cluster));
+        let name = &self.shard.name;
+        let to = self.successor_name(cluster);
         log::warn(what, &[("virtual_host", name), ("to", &to), ("why", &why)]);
     }
 
@@ -323,7 +329,8 @@ impl Move {
         &self,
         work: impl FnOnce(&Node, &ShardDriver) -> T + Send + 'static,
     ) -> Option<T> {
-        let (node, shard) = (Arc::clone(&self.node), Arc::clone(&self.shard));
+        let node = Arc::clone(&self.node);
+        let shard = Arc::clone(&self.shard);
         spawn_blocking(move || work(&node, &shard)).await.ok()
     }
 }

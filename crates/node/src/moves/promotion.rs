@@ -29,7 +29,8 @@ pub(super) struct Kept<'a> {
 }
 
 pub(super) fn keep(node: &Node, group: GroupId, handoff: Handoff) -> Kept<'_> {
-    let (term, mut handoffs) = (handoff.position.term, node.moves.handoffs.lock());
+    let term = handoff.position.term;
+    let mut handoffs = node.moves.handoffs.lock();
     if handoffs
         .get(&group)
         .is_none_or(|other| other.position.term < term)
@@ -42,7 +43,8 @@ pub(super) fn keep(node: &Node, group: GroupId, handoff: Handoff) -> Kept<'_> {
 impl Kept<'_> {
     /// Completes when this node has used the handoff, another node leads, or the time is up.
     pub(super) async fn until_unneeded(self, cluster: &Cluster) {
-        let (mut changes, me) = (cluster.view.subscribe(), cluster.me());
+        let mut changes = cluster.view.subscribe();
+        let me = cluster.me();
         let is_replaced = || {
             let view = cluster.view();
             let claim = view.claims.get(&self.group);
@@ -83,7 +85,8 @@ pub(crate) fn start_shard(
         shard.start(now_ms, name, log);
         return None;
     };
-    let (mut clients, mut ids) = (handoff.clients, BTreeMap::new());
+    let mut clients = handoff.clients;
+    let mut ids = BTreeMap::new();
     for client in &mut clients {
         let id = ConnectionId(node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1);
         ids.insert(std::mem::replace(&mut client.connection, id), id);

@@ -43,7 +43,8 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
     let Some(cluster) = &node.cluster else {
         return Ok(());
     };
-    let (deadline, mut targets) = (Instant::now() + PATIENCE, BTreeMap::new());
+    let deadline = Instant::now() + PATIENCE;
+    let mut targets = BTreeMap::new();
     loop {
         let behind = behind(node, cluster, &targets);
         let Some(groups) = name_groups(&node.catalog.read(), |one| behind.contains(&one)) else {
@@ -104,7 +105,8 @@ async fn commit(node: &Node, groups: &[u64]) -> Indexes {
     let mut committed = Vec::new();
     let wait = async {
         for (index, leadership) in begun {
-            let (group, marks) = (leadership.group, CommitMarks::Leader(leadership));
+            let group = leadership.group;
+            let marks = CommitMarks::Leader(leadership);
             if node.log.committed(&marks, index).await.is_ok() {
                 committed.push((group.0, index));
             }

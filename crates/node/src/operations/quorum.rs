@@ -31,7 +31,9 @@ fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
     else {
         return Ok(());
     };
-    let (view, placements, me) = (cluster.view(), catalog.placements(), cluster.me());
+    let view = cluster.view();
+    let placements = catalog.placements();
+    let me = cluster.me();
     let is_critical = |group: GroupId| {
         let claim = view.claims.get(&group);
         let intended = placements.get(&group).map(|one| &one.members);

@@ -117,7 +117,8 @@ fn spread_leaders(
     groups: &BTreeSet<GroupId>,
     obstacles: &Obstacles,
 ) -> Step {
-    let (nodes, view) = (in_service(catalog, cluster), cluster.view());
+    let nodes = in_service(catalog, cluster);
+    let view = cluster.view();
     let lacks_leader = |group| groups.contains(&group) && !view.claims.contains_key(&group);
     if let Some(groups) = name_groups(catalog, lacks_leader) {
         return Step::Waiting(groups);

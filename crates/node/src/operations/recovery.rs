@@ -113,7 +113,9 @@ pub async fn carry_out(
     by: &Name,
     plan: &Plan,
 ) -> Result<(), ChangeError> {
-    let (own, user, view) = (Arc::clone(node), by.clone(), cluster.view.subscribe());
+    let own = Arc::clone(node);
+    let user = by.clone();
+    let view = cluster.view.subscribe();
     let remove = move || {
         change(&own, &user, |draft| {
             let view = Arc::clone(&view.borrow());
@@ -205,7 +207,8 @@ fn force(node: &Node, group: GroupId, replica: &Replica) -> bool {
         time_ms: replica.time_ms,
     };
     node.cluster.as_ref().is_some_and(|cluster| {
-        let (members, view) = (cluster.peers.members(), cluster.view());
+        let members = cluster.peers.members();
+        let view = cluster.view();
         members.iter().all(|peer| view.alive.contains(&peer.id))
             && cluster.engine().force_single_voter(group, end)
     })

@@ -37,7 +37,9 @@ pub fn begin(
 ) -> Result<Begun, ChangeError> {
     let begun = change(node, by, |draft| {
         let mut member = find(&draft.catalog, name)?.clone();
-        let (id, view, before) = (member.peer.id, cluster.view(), draft.catalog.placements());
+        let id = member.peer.id;
+        let view = cluster.view();
+        let before = draft.catalog.placements();
         if draft.catalog.staying_nodes() == [id] {
             return Err(format!("{name} is the last node of the cluster").into());
         }

@@ -158,7 +158,8 @@ impl PagingFile {
             if *count > 0 {
                 continue;
             }
-            let (start, end) = (block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);
+            let start = block * BLOCK_BYTES;
+            let end = (block + 1) * BLOCK_BYTES;
             self.used_blocks -= 1;
             self.end = self.end.max(end);
             match self.holes.last_mut() {
@@ -184,7 +185,9 @@ impl PagingFile {
     /// The next records to write, about `bytes_max` in size, and the number of pending records that
     /// they cover. Records that are no longer referenced are skipped.
     pub(super) fn next_write(&self, bytes_max: u64) -> (Vec<(Address, Arc<Message>)>, usize) {
-        let (mut records, mut count, mut bytes) = (Vec::new(), 0, 0);
+        let mut records = Vec::new();
+        let mut count = 0;
+        let mut bytes = 0;
         for (address, message) in &self.pending {
             if bytes >= bytes_max {
                 break;

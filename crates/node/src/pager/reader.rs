@@ -44,7 +44,8 @@ impl Pager {
         let mut messages = Vec::with_capacity(origins.len());
         let state = self.state.lock();
         for (at, origin) in origins.iter().enumerate() {
-            let (address, message) = (Address::of(*origin), state.in_memory(*origin));
+            let address = Address::of(*origin);
+            let message = state.in_memory(*origin);
             if let (None, Some(file)) = (&message, state.files.get(&address.file)) {
                 let handle = Arc::clone(&file.handle);
                 unread.push(Unread {

@@ -55,8 +55,11 @@ pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<
     let long = [head.u32().ok()?, head.u32().ok()?].map(|length| length as usize);
     let [exchange, routing_key] = short.map(|length| head.bytes(length).ok());
     let [properties, notes] = long.map(|length| head.bytes(length).ok());
-    let (exchange, routing_key, properties) = (exchange?, routing_key?, properties?);
-    let (notes, body) = (notes?, head.rest());
+    let exchange = exchange?;
+    let routing_key = routing_key?;
+    let properties = properties?;
+    let notes = notes?;
+    let body = head.rest();
     if pieces.is_empty() && notes.is_empty() {
         let message = Message::copied_into(spare, exchange, routing_key, properties, body);
         return Some(message);
@@ -68,7 +71,8 @@ pub(super) fn decode(record: &Bytes, spare: Option<Arc<Message>>) -> Option<Arc<
     let message = if chunks.is_empty() {
         Message::copied(exchange, routing_key, properties, body)
     } else {
-        let (exchange, routing_key) = (Name::new(exchange)?, Name::new(routing_key)?);
+        let exchange = Name::new(exchange)?;
+        let routing_key = Name::new(routing_key)?;
         Message::new(&exchange, &routing_key, properties, chunks, 0)
     };
     Some(Arc::new(message.with_notes(notes)))

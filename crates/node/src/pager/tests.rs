@@ -10,7 +10,8 @@ use super::*;
 fn message(number: u8, bytes: usize) -> Arc<Message> {
     let body = vec![number; bytes];
     let parts = body.chunks(100_000).map(Bytes::copy_from_slice).collect();
-    let (exchange, key) = (Name::from("x"), Name::from("key"));
+    let exchange = Name::from("x");
+    let key = Name::from("key");
     let message = Message::new(&exchange, &key, &[0, number], parts, 100_000);
     Arc::new(message.with_notes(&vec![7; usize::from(number % 2)]))
 }

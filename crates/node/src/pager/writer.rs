@@ -30,7 +30,8 @@ impl Pager {
     /// Works until [`Pager::stop`]. Nothing is written while `is_disk_short`, which leaves the
     /// remaining space to the journal. `on_progress` is called when publishers may be able to go on.
     pub(crate) fn run(&self, is_disk_short: impl Fn() -> bool, on_progress: impl Fn()) {
-        let (mut buffer, mut last_file) = (Vec::new(), 0);
+        let mut buffer = Vec::new();
+        let mut last_file = 0;
         while self.wait(&mut buffer) {
             self.free_space();
             let result = if is_disk_short() {

@@ -57,7 +57,8 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Arc<Workers>) {
 
 /// Lets other threads step the engine, until [`run`] has ended.
 pub(super) fn enable_inline_steps(node: &Arc<Node>, cluster: &Cluster, workers: &Arc<Workers>) {
-    let (node, workers) = (Arc::downgrade(node), Arc::downgrade(workers));
+    let node = Arc::downgrade(node);
+    let workers = Arc::downgrade(workers);
     cluster.inbox.set_inline_step(move |bytes| {
         if let Some((node, workers)) = node.upgrade().zip(workers.upgrade())
             && let Some(cluster) = &node.cluster
@@ -86,7 +87,8 @@ fn run_step(
     mut engine: MutexGuard<'_, Engine<OsDisk>>,
     ticks: bool,
 ) {
-    let (alarms, now_ms) = (&node.alarms, node.clock.now_ms());
+    let alarms = &node.alarms;
+    let now_ms = node.clock.now_ms();
     engine.set_alarms(alarms.has_disk_room(), alarms.is_raised(Alarm::Memory));
     let received = step
         .take_inputs()
@@ -104,7 +106,8 @@ fn run_step(
         }
     });
     let has_more = has_more.unwrap_or_else(|why| stop_node(&why));
-    let (events, is_current) = (engine.take_events(), engine.is_current(GroupId::CATALOG));
+    let events = engine.take_events();
+    let is_current = engine.is_current(GroupId::CATALOG);
     let lacks_room = engine.lacks_room();
     MutexGuard::unlock_fair(engine);
     crate::monitor::set_majority_disk_low(node, lacks_room);
@@ -121,7 +124,8 @@ fn run_step(
 }
 
 fn resources(node: &Node) -> Resources {
-    let (reading, segment) = (node.alarms.reading(), node.settings.segment_bytes.0);
+    let reading = node.alarms.reading();
+    let segment = node.settings.segment_bytes.0;
     // Publishers are throttled below twice the limit and two segments. A checkpoint comes too late
     // for up to two more.
     let reserved = reading
@@ -142,7 +146,8 @@ fn resources(node: &Node) -> Resources {
 /// Records that the catalog is current. This goes through the leadership thread, after the changes
 /// that it has yet to apply.
 fn note_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
-    let (noted_ms, now_ms) = (&cluster.catalog_asked_ms, node.clock.uptime_ms());
+    let noted_ms = &cluster.catalog_asked_ms;
+    let now_ms = node.clock.uptime_ms();
     if now_ms >= noted_ms.load(Ordering::Relaxed) {
         noted_ms.store(now_ms + 1000, Ordering::Relaxed);
         let _ = workers.changes.send(Change::CatalogIsCurrent(now_ms));
@@ -182,7 +187,8 @@ fn dispatch(
         cluster.peers.send(to, lane, frame);
     };
     let change = |change| drop(workers.changes.send(change));
-    let (mut committed, mut has_waiters) = (Vec::new(), false);
+    let mut committed = Vec::new();
+    let mut has_waiters = false;
     for event in events {
         match event {
             Event::Send { to, message } => {

@@ -28,7 +28,8 @@ const WRONG_TOKEN: &str = "the join token is not valid or has expired: create an
 
 /// Makes a token with which one node can join through this one. Blocks the thread.
 pub fn new_token(node: &Node, cluster: &Cluster, by: &Name) -> Result<Token, ChangeError> {
-    let (token, now_ms) = (cluster.peers.credentials().token(), node.clock.now_ms());
+    let token = cluster.peers.credentials().token();
+    let now_ms = node.clock.now_ms();
     change(node, by, |draft| {
         let tokens = &mut draft.catalog.tokens;
         let expired = tokens.iter().filter(|(_, one)| one.expires_at_ms < now_ms);

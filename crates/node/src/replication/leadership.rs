@@ -191,7 +191,8 @@ fn apply_catalog(
         update_view(cluster);
     }
     if has_members || changed.groups.changes().next().is_some() {
-        let (placements, next) = (changed.placements(), changed.cluster_entry().next_group);
+        let placements = changed.placements();
+        let next = changed.cluster_entry().next_group;
         cluster.engine().set_groups(placements, GroupId(next))?;
         node.ingest_changed.notify_one();
     }

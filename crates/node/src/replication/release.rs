@@ -21,7 +21,8 @@ pub(super) fn committed(node: &Node, shards: &[Arc<ShardDriver>], thread: &Sende
     if shards.is_empty() {
         return;
     }
-    let (now, mut released) = (Instant::now(), FlushList::new());
+    let now = Instant::now();
+    let mut released = FlushList::new();
     for shard in shards {
         shard.take_committed(now, &mut released);
     }

@@ -77,7 +77,8 @@ async fn send(
         let (rest, Some(piece)) = read.await.map_err(text)?? else {
             break;
         };
-        (outgoing, bytes) = (rest, bytes + piece.len());
+        outgoing = rest;
+        bytes = bytes + piece.len();
         let written = timeout(PATIENCE, write_frame(&mut stream, &piece));
         written.await.map_err(text)?.map_err(text)?;
     }

@@ -131,7 +131,8 @@ async fn measure(
     to: NodeId,
 ) -> Option<(Room, u64)> {
     let room = cluster.peers.call::<_, Option<Room>>(to, SERVICE, &group.0);
-    let (room, node) = (room.await.ok()??, Arc::clone(node));
+    let room = room.await.ok()??;
+    let node = Arc::clone(node);
     let needed = spawn_blocking(move || replica_bytes(&node, group));
     Some((room, needed.await.ok()??))
 }

@@ -139,7 +139,8 @@ impl Import<'_> {
     }
 
     fn session(&mut self, session: &Session) -> Result<(), Failure> {
-        let (node, name) = (self.node, &session.client.client_id);
+        let node = self.node;
+        let name = &session.client.client_id;
         session.check(&node.settings)?;
         let mut access = if session.client.bridge || self.bridges.contains(name) {
             require(!self.bridges.is_occupied(name), Reason::Exists)?;
@@ -214,7 +215,8 @@ impl Import<'_> {
 
     /// Gives a complete session the topic rules of its owner, which are kept in memory.
     fn review(&self, id: QueueId) {
-        let (node, vhost) = (self.node, &self.shard.name);
+        let node = self.node;
+        let vhost = &self.shard.name;
         self.shard.with_batch(node, |batch, touched| {
             let rules = node.topic_rules.lock().clone();
             let client = batch.shard().session_client(id);
@@ -225,7 +227,8 @@ impl Import<'_> {
     }
 
     fn check_caller(&self, topic: &str) -> Result<(), Failure> {
-        let (settings, mut key) = (&self.node.settings, Vec::new());
+        let settings = &self.node.settings;
+        let mut key = Vec::new();
         settings
             .topic_translation()
             .write_key(topic.as_bytes(), &mut key);

@@ -46,7 +46,8 @@ impl Permissions {
         }
         self.key.clear();
         self.translation.write_key(text, &mut self.key);
-        let (exchange, key) = (self.exchange.as_bytes(), self.key.as_slice());
+        let exchange = self.exchange.as_bytes();
+        let key = self.key.as_slice();
         Some(
             self.guard.may(Subject::exchange(exchange, right))?
                 && self.guard.may(Subject::Topic {

@@ -400,7 +400,8 @@ fn rights_of_session(
     node: &Node,
     client: &SessionClient,
 ) -> Option<TopicRights> {
-    let (scope, owner) = (client.listener.as_bytes(), &client.owner);
+    let scope = client.listener.as_bytes();
+    let owner = &client.owner;
     let rights_of = |user: &Name, is_anonymous| {
         rules?.rights_of(scope, &client.client_id, user.as_bytes(), is_anonymous)
     };

@@ -125,7 +125,8 @@ fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
     if error.kind() != io::ErrorKind::PermissionDenied {
         return None;
     }
-    let (user, dir) = (rustix::process::geteuid().as_raw(), data_dir.display());
+    let user = rustix::process::geteuid().as_raw();
+    let dir = data_dir.display();
     let owner_of = |path: &Path| Some((path.to_owned(), path.metadata().ok()?.uid()));
     let nearest = std::path::absolute(data_dir)
         .ok()?

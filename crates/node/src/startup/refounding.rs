@@ -22,7 +22,8 @@ impl Refounding {
     pub fn open(settings: &Settings) -> Result<Self, String> {
         let mut recovery = Recovery::new(ShardSettings::default());
         let journal = data_dir::open_journal(settings, &mut recovery)?;
-        let (replicas, mut catalog) = (Offline::new(recovery.finish())?, Catalog::default());
+        let replicas = Offline::new(recovery.finish())?;
+        let mut catalog = Catalog::default();
         for fact in replicas.catalog() {
             catalog.apply(&fact)?;
         }
@@ -41,7 +42,8 @@ impl Refounding {
 
     /// The virtual hosts of which the directory has no replica.
     pub fn lost_vhosts(&self) -> Vec<Name> {
-        let (groups, kept) = (self.catalog.groups.iter(), self.replicas.groups());
+        let groups = self.catalog.groups.iter();
+        let kept = self.replicas.groups();
         let lost = groups.filter(|(_, group)| !kept.contains(&GroupId(group.id)));
         lost.map(|([name], _)| name.clone()).collect()
     }
@@ -49,7 +51,8 @@ impl Refounding {
     /// Makes `me` the only member and voter. Lost virtual hosts start empty. Returns the journal,
     /// which is closed but keeps the lock.
     pub fn commit(self, me: &Peer) -> Result<impl Sized + use<>, String> {
-        let (mut catalog, kept) = (self.catalog.clone(), self.replicas.groups());
+        let mut catalog = self.catalog.clone();
+        let kept = self.replicas.groups();
         catalog.members.remove_where(|_| true);
         catalog.removed.remove_where(|_| true);
         catalog.tokens.remove_where(|_| true);
@@ -61,9 +64,11 @@ impl Refounding {
             .max(kept.last().map_or(0, |last| last.0 + 1));
         for (key, group) in self.catalog.groups.iter() {
             let mut group = group.clone();
-            (group.founders, group.voters) = (Vec::new(), vec![me.id]);
+            group.founders = Vec::new();
+            group.voters = vec![me.id];
             if !kept.contains(&GroupId(group.id)) {
-                (group.id, group.founders) = (entry.next_group, vec![me.id]);
+                group.id = entry.next_group;
+                group.founders = vec![me.id];
                 entry.next_group += 1;
             }
             catalog.groups.set(key.clone(), group);

@@ -18,7 +18,8 @@ use crate::driver::Node;
 pub fn reset(node: &Node, by: &Actor, is_forced: bool) -> Result<(), ChangeError> {
     check_state(node)?;
     let turn = CatalogLock::take(node, by);
-    let (mut marked, mut fresh) = (turn.draft(), turn.draft());
+    let mut marked = turn.draft();
+    let mut fresh = turn.draft();
     for shard in node.shards.all() {
         let entry = marked.catalog.vhost(shard.name.as_bytes());
         if entry.protected_from_deletion && !is_forced {

@@ -26,7 +26,8 @@ pub(super) fn start_shards(
     mut recovery: Recovery,
     check: impl FnOnce(&[Recovered]) -> Result<(), String>,
 ) -> Result<Shards, String> {
-    let (settings, mut configured) = (rule_checker.settings, Vec::new());
+    let settings = rule_checker.settings;
+    let mut configured = Vec::new();
     for name in &settings.virtual_hosts {
         let name = Name::new(name.as_bytes())
             .ok_or_else(|| format!("virtual host name {name:?} is too long"))?;
@@ -52,7 +53,9 @@ pub(super) fn start_shards(
     check(&recovered)?;
     let took_ms = clock.uptime_ms();
     for one in &recovered {
-        let (mut run, mut needed, mut found) = ((0, 0, 0), 0, 0);
+        let mut run = (0, 0, 0);
+        let mut needed = 0;
+        let mut found = 0;
         one.shard.needs(&mut |first, count, references| {
             let (of, records, each) = run;
             if each == references && of + records == first {

@@ -56,7 +56,8 @@ pub(super) async fn run(node: Arc<Node>) {
 
 async fn disconnect(node: &Node, cluster: &Cluster) {
     let last = &cluster.drain.last_connection;
-    let (mut clients, mut has_mqtt) = (Vec::<ConnectionId>::new(), false);
+    let mut clients = Vec::<ConnectionId>::new();
+    let mut has_mqtt = false;
     for link in node.connections.lock().values() {
         if is_own_client(link) && link.id.0 > last.load(Ordering::Acquire) {
             clients.push(link.id);

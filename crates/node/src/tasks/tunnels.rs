@@ -14,7 +14,8 @@ pub(super) async fn watch(node: Arc<Node>) {
     let is_enabled = move || own.has_feature_level(2);
     // It outlives this task, because a stopping node's clients still need their trunks.
     tokio::spawn(Arc::clone(&cluster.trunks).run(cluster.view.subscribe(), is_enabled));
-    let (mut changes, mut seen) = (cluster.view.subscribe(), Arc::default());
+    let mut changes = cluster.view.subscribe();
+    let mut seen = Arc::default();
     loop {
         let view = cluster.view();
         if !Arc::ptr_eq(&seen, &view) {

@@ -18,7 +18,8 @@ use super::{Pattern, Rule, RuleSet};
 
 /// Adds the rules of `mqtt_acl_file`. An error names the file and the line.
 pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), String> {
-    let (mut user, mut denying_patterns) = (None::<String>, Vec::new());
+    let mut user = None::<String>;
+    let mut denying_patterns = Vec::new();
     read_lines("mqtt_acl_file", &settings.mqtt_acl_file, |line, place| {
         if let Some(character) = invisible_character(line) {
             return Err(format!(

@@ -36,7 +36,8 @@ impl Exporter {
 
     /// Queues the spans of all steps but the confirms that wait for their commit.
     pub(super) fn send(&mut self) {
-        let (now, mut ready) = (clock::system_ms(), Vec::new());
+        let now = clock::system_ms();
+        let mut ready = Vec::new();
         for (vhost, envelope, step) in std::mem::take(&mut self.steps) {
             match text::time(&step) {
                 Some(end) => ready.extend(span(&vhost, &envelope, &step, end)),
@@ -53,7 +54,8 @@ impl Exporter {
                 "spans of traced messages were dropped: trace fewer messages, or check trace_otlp_url",
                 &[("count", &self.dropped)],
             );
-            (self.dropped, self.logged_ms) = (0, now);
+            self.dropped = 0;
+            self.logged_ms = now;
         }
     }
 }

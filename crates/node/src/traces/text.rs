@@ -120,7 +120,8 @@ fn who(client: &Client) -> String {
         .client_name
         .as_ref()
         .map(|name| format!(", '{}'", Escaped(name.as_bytes())));
-    let (protocol, name) = (peer.protocol, name.unwrap_or_default());
+    let protocol = peer.protocol;
+    let name = name.unwrap_or_default();
     format!("user '{user}' ({protocol}, {}{name})", peer.connection)
 }
 

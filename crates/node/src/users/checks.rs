@@ -210,7 +210,8 @@ mod tests {
             let opened = Mutex::new(opened);
             let done = Arc::new(Mutex::new(Vec::new()));
             let memories = Arc::new(AtomicUsize::new(0));
-            let (log, fresh) = (Arc::clone(&done), Arc::clone(&memories));
+            let log = Arc::clone(&done);
+            let fresh = Arc::clone(&memories);
             let work = move |user: &[u8], password: &Secret, memory: &mut Memory| {
                 let _ = opened.lock().recv();
                 if memory.is_empty() {
@@ -235,7 +236,8 @@ mod tests {
             password: &str,
             from: IpAddr,
         ) -> tokio::task::JoinHandle<Option<bool>> {
-            let (checks, user) = (Arc::clone(&self.checks), user.to_owned());
+            let checks = Arc::clone(&self.checks);
+            let user = user.to_owned();
             let password = Secret::new(password);
             tokio::spawn(async move {
                 let proof = [number; 64];

@@ -41,7 +41,8 @@ impl UserTable {
     /// Loads the users. An error names the file and the line.
     pub(super) fn load(settings: &Settings) -> Result<Self, String> {
         let listeners = settings.scoped_listeners()?;
-        let (mut sets, mut numbers) = (vec![settings], BTreeMap::new());
+        let mut sets = vec![settings];
+        let mut numbers = BTreeMap::new();
         for listener in &listeners {
             let own = &listener.settings;
             let known = sets.iter().position(|other| {

@@ -124,7 +124,8 @@ fn another_password_in_the_settings_closes_only_mqtt_clients() {
         settings.users.insert("bob".to_owned(), user);
         settings
     };
-    let (old, new) = (with_password("old"), with_password("new"));
+    let old = with_password("old");
+    let new = with_password("new");
     let voucher = Member::new(&old, Catalog::default()).log_in("bob");
     let [same, other] = [&old, &new].map(|settings| Member::new(settings, Catalog::default()));
     assert!(same.redeem(&voucher, Protocol::Mqtt).is_ok());

@@ -33,9 +33,11 @@ fn issue(sts: &Mock, key: &str, lifetime_seconds: i64) {
 
 #[test]
 fn sources_are_used_in_order() {
-    let (mock, home) = (Mock::new(), tempfile::tempdir().unwrap());
+    let mock = Mock::new();
+    let home = tempfile::tempdir().unwrap();
     let path = |name| home.path().join(name).display().to_string();
-    let (home, token) = (path(""), path("token"));
+    let home = path("");
+    let token = path("token");
     let mut variables = vec![
         ("HOME", home.as_str()),
         ("AWS_ACCESS_KEY_ID", ""),
@@ -92,7 +94,8 @@ fn sources_are_used_in_order() {
 
 #[test]
 fn shared_files_are_read_as_editors_save_them() {
-    let (mock, file) = (Mock::new(), tempfile::NamedTempFile::new().unwrap());
+    let mock = Mock::new();
+    let file = tempfile::NamedTempFile::new().unwrap();
     let text = format!(
         "\u{feff}[ default ] ; a comment\r\n# region = wrong\r\n\r\n  Region\t=\u{a0}r1  # a comment\r\n\
          aws_access_key_id = \"key\"\r\naws_secret_access_key = hidden\r\naws_session_token =\r\n\
@@ -120,11 +123,9 @@ fn shared_files_are_read_as_editors_save_them() {
 
 #[test]
 fn a_web_identity_is_cached_and_renewed() {
-    let (mock, sts, token) = (
-        Mock::new(),
-        Mock::new(),
-        tempfile::NamedTempFile::new().unwrap(),
-    );
+    let mock = Mock::new();
+    let sts = Mock::new();
+    let token = tempfile::NamedTempFile::new().unwrap();
     let store = mock.store_with(&[
         (
             "AWS_WEB_IDENTITY_TOKEN_FILE",
@@ -161,7 +162,8 @@ fn a_web_identity_is_cached_and_renewed() {
 
 #[test]
 fn valid_credentials_are_kept_while_their_renewal_fails() {
-    let (sts, token) = (Mock::new(), tempfile::NamedTempFile::new().unwrap());
+    let sts = Mock::new();
+    let token = tempfile::NamedTempFile::new().unwrap();
     let variables = [
         (
             "AWS_WEB_IDENTITY_TOKEN_FILE",

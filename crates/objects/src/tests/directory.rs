@@ -105,7 +105,8 @@ fn only_stale_temporary_files_are_removed() {
 
 #[test]
 fn delete_does_not_follow_symbolic_links() {
-    let (root, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let root = tempfile::tempdir().unwrap();
+    let outside = tempfile::tempdir().unwrap();
     let file = outside.path().join("1");
     fs::write(&file, "").unwrap();
     symlink(&outside, root.path().join("a")).unwrap();

@@ -49,7 +49,8 @@ fn bad_locations_and_variables_name_the_fix() {
 
 #[test]
 fn https_goes_through_the_proxy_unless_the_host_is_excepted() {
-    let (proxy, direct) = (Mock::new(), Mock::new());
+    let proxy = Mock::new();
+    let direct = Mock::new();
     let keys = [
         ("AWS_ACCESS_KEY_ID", "key"),
         ("AWS_SECRET_ACCESS_KEY", "hidden"),

@@ -3,7 +3,8 @@ use crate::{Formed, form};
 
 /// Returns the node, and whether it founded the cluster.
 async fn start(peers: &[String], position: usize) -> (Node, bool) {
-    let (dir, address) = (directory(), &peers[position]);
+    let dir = directory();
+    let address = &peers[position];
     match soon(form(SECRET, peers, ("node", address), dir.path()))
         .await
         .unwrap()
@@ -48,7 +49,8 @@ async fn nobody_founds_while_a_peer_does_not_answer() {
 #[tokio::test]
 async fn bad_settings_are_errors() {
     let a = Node::found();
-    let (dir, address) = (directory(), free_address());
+    let dir = directory();
+    let address = free_address();
     let peers = [address.clone(), a.peers.me().address.clone()];
     for (secret, peers, expected) in [
         (

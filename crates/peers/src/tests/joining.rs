@@ -61,7 +61,9 @@ async fn a_wrong_token_never_reaches_the_admit_hook() {
 #[tokio::test]
 async fn a_retry_keeps_the_node_id() {
     let a = Node::found();
-    let (token, dir, address) = (a.token(), directory(), free_address());
+    let token = a.token();
+    let dir = directory();
+    let address = free_address();
     let (seen, mut requests) = unbounded_channel();
     let answers = Mutex::new(vec![Ok(Vec::new()), Err("no quorum".to_owned())]);
     a.peers.on_join(move |request| {

@@ -50,7 +50,8 @@ impl Node {
 
     fn start_as(version: Version, credentials: Credentials, dir: Arc<TempDir>) -> Self {
         let peers = Peers::bind_as(version, credentials, dir.path()).unwrap();
-        let ((input, inputs), (refused, refusals)) = (unbounded_channel(), unbounded_channel());
+        let (input, inputs) = unbounded_channel();
+        let (refused, refusals) = unbounded_channel();
         peers.on_refused(move |refusal| drop(refused.send(refusal)));
         peers.set_secret(SECRET).unwrap();
         let member = peers.clone();
@@ -112,7 +113,8 @@ impl Node {
 
     /// Sends until a frame arrives, because a lane drops frames while it reconnects.
     async fn reaches(&self, other: &mut Self) {
-        let (from, to) = (self.id(), other.id());
+        let from = self.id();
+        let to = other.id();
         let bytes = crate::proof::random::<8>().to_vec();
         let expected = Input::Frame {
             from,

@@ -16,8 +16,10 @@ async fn a_removed_node_is_disconnected_and_stays_refused() {
         .set_members(vec![a.peers.me().clone()], vec![b.id()]);
     assert!(soon(stream.read_u8()).await.is_err());
     assert_eq!(b.refusal().await, Refusal::Removed);
-    let (a, b) = (a.stop(), b.stop());
-    let (a, mut b) = (Node::start(a), Node::start(b));
+    let a = a.stop();
+    let b = b.stop();
+    let a = Node::start(a);
+    let mut b = Node::start(b);
     assert_eq!(b.refusal().await, Refusal::Removed);
     assert!(a.inputs.is_empty() && a.refusals.is_empty());
 }
@@ -97,8 +99,10 @@ async fn an_old_copy_is_refused_after_all_have_restarted() {
     let copy = copy_of(b.dir.path());
     let b = Node::start(b.stop());
     b.reaches(&mut a).await;
-    let (a, _b) = (a.stop(), b.stop());
-    let (a, mut copy) = (Node::start(a), Node::start(copy));
+    let a = a.stop();
+    let _b = b.stop();
+    let a = Node::start(a);
+    let mut copy = Node::start(copy);
     assert_eq!(copy.refusal().await, Refusal::OldCopy);
     assert!(!a.peers.is_connected(copy.id()));
 }
@@ -128,7 +132,9 @@ async fn a_node_below_the_required_protocol_cannot_join() {
     let a = Node::start_as(newer, load(&dir), dir);
     a.admit().await;
     a.peers.require_protocol(4).unwrap();
-    let (token, address, dir) = (a.token(), free_address(), directory());
+    let token = a.token();
+    let address = free_address();
+    let dir = directory();
     let error = join(&token, "old", &address, dir.path())
         .await
         .err()

@@ -47,7 +47,8 @@ async fn a_small_frame_is_written_by_its_sender() {
     let (a, mut b) = pair().await;
     let _stalled = stall_lanes(&a).await;
     a.peers.send(b.id(), Lane::Control, vec![7]);
-    let (from, bytes) = (a.id(), vec![7].into());
+    let from = a.id();
+    let bytes = vec![7].into();
     assert_eq!(b.input().await, Input::Frame { from, bytes });
 }
 
@@ -62,7 +63,8 @@ async fn a_peer_that_does_not_read_blocks_no_sender_and_loses_no_frame() {
     }
     drop(stalled);
     for frame in frames() {
-        let (from, bytes) = (a.id(), frame.into());
+        let from = a.id();
+        let bytes = frame.into();
         let intact = b.input().await == Input::Frame { from, bytes };
         assert!(intact);
     }
@@ -72,7 +74,8 @@ async fn a_peer_that_does_not_read_blocks_no_sender_and_loses_no_frame() {
 async fn a_stopped_peer_is_lost_and_returns_with_its_stored_members() {
     let (mut a, b) = pair().await;
     b.reaches(&mut a).await;
-    let (id, dir) = (b.id(), b.stop());
+    let id = b.id();
+    let dir = b.stop();
     while a.input().await != Input::Lost(id) {}
     let mut b = Node::start(dir);
     assert_eq!(b.peers.members(), a.peers.members());
@@ -140,7 +143,8 @@ async fn a_burst_of_streams_is_served() {
     });
     let mut streams = JoinSet::new();
     for number in 0..600_u32 {
-        let (peers, to) = (a.peers.clone(), b.id());
+        let peers = a.peers.clone();
+        let to = b.id();
         streams.spawn(async move {
             let mut stream = peers.open(to, "echo").await.unwrap();
             write_frame(&mut stream, &number.to_be_bytes())

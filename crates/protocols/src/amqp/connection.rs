@@ -455,7 +455,8 @@ fn describe_close(node: &Node, reason: &CloseReason) -> (Logger, String) {
 
 /// A violation with the reply text that the client received.
 fn describe(what: &str, violation: &Violation) -> String {
-    let (code, detail) = (violation.code, text_of(&violation.detail));
+    let code = violation.code;
+    let detail = text_of(&violation.detail);
     format!("{what}: {} {} - {detail}", code.number(), code.name())
 }
 

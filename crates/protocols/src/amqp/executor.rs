@@ -128,7 +128,8 @@ impl<'a> Executor<'a> {
             Verdict::Denied => return,
             Verdict::Unknown => return self.done.held.push(Action::Command(command)),
         }
-        let (node, link) = (self.batch.node, self.batch.link);
+        let node = self.batch.node;
+        let link = self.batch.link;
         let last = matches!(command, Command::ConnectionClosed { .. });
         let asks_for_content = is_get(&command);
         let Some((batch, touched)) = self.batch.lock() else {

@@ -284,7 +284,8 @@ impl Connection {
         let batch = LazyBatch::new(node, link, touched);
         let guard = self.framed.permissions.guard.as_deref_mut();
         let mut executor = Executor::new(batch, slot, guard, &mut self.work);
-        let (mut rest, mut stop) = (input, None);
+        let mut rest = input;
+        let mut stop = None;
         let has_survived = isolation::survives(link, || stop = executor.run(&mut rest).err());
         let assembling = executor.finish();
         node.flush(touched);

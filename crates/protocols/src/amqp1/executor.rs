@@ -55,10 +55,8 @@ impl<'a> Executor<'a> {
 
     /// Unlocks the shard. Returns the bytes of incomplete messages.
     pub(super) fn finish(mut self) -> u64 {
-        let (link, assembling) = (
-            self.batch.link,
-            self.endpoint(|one| Some(one.assembling_bytes())),
-        );
+        let link = self.batch.link;
+        let assembling = self.endpoint(|one| Some(one.assembling_bytes()));
         self.batch.finish();
         self.denied
             .iter()
@@ -227,7 +225,8 @@ impl<'a> Executor<'a> {
                 }
             }
         }
-        let (node, link) = (self.batch.node, self.batch.link);
+        let node = self.batch.node;
+        let link = self.batch.link;
         link.flow.publisher.store(true, Ordering::Relaxed);
         if let Some((batch, touched)) = self.batch.lock() {
             batch.transfer(transfer, touched);

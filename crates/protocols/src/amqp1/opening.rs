@@ -65,7 +65,8 @@ fn describe(refusal: &Refusal, virtual_host: &Name) -> (u16, String) {
 impl Connection {
     /// Reads the handshake up to its next request. Returns the bytes used.
     pub(super) fn shake_hands(&mut self, input: &[u8]) -> usize {
-        let (mut rest, mut replies) = (input, Vec::new());
+        let mut rest = input;
+        let mut replies = Vec::new();
         let request = loop {
             let Stage::Opening(handshake) = &mut self.stage else {
                 return 0;
@@ -184,7 +185,8 @@ impl Connection {
     }
 
     fn enter_shard(&mut self, open: &Open, virtual_host: &Name) {
-        let (node, link) = (&self.state.node, &self.state.link);
+        let node = &self.state.node;
+        let link = &self.state.link;
         let cluster_name = node.catalog.read().cluster_name().to_owned();
         let common = crate::stream::server_properties(&node.settings, &cluster_name);
         let properties = [&common[..], &[("node", host::node_name())]].concat();

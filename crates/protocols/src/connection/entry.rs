@@ -82,10 +82,12 @@ impl ResumableTunnel {
     /// Relays until the tunnel ends, and returns why it did.
     async fn run(mut self: Box<Self>, handler: &mut impl Handler) -> String {
         let state = handler.state();
-        let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
+        let node = Arc::clone(&state.node);
+        let link = Arc::clone(&state.link);
         // Not every client has heartbeats, and the leader cannot probe this socket.
         let _ = blocked::probe(&link);
-        let (offered, mut timer) = (self.registration.offered(), pin!(sleep(Duration::ZERO)));
+        let offered = self.registration.offered();
+        let mut timer = pin!(sleep(Duration::ZERO));
         let end = loop {
             if let Err(end) = self.review(state) {
                 break end;
@@ -209,7 +211,8 @@ impl ResumableTunnel {
         let node = &state.node;
         let cluster = node.cluster.as_ref().ok_or(End::Lost)?;
         self.reviewed = self.upstream.stage();
-        let (vhost, view) = (self.registration.vhost(), cluster.view());
+        let vhost = self.registration.vhost();
+        let view = cluster.view();
         let group = cluster
             .group_of(vhost.as_bytes())
             .filter(|group| group.0 == self.group);

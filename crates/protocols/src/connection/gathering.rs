@@ -82,7 +82,8 @@ impl Gathering {
             }
             self.follows_pause = is_pause;
         }
-        (self.run, self.short_reads) = (Run::default(), 0);
+        self.run = Run::default();
+        self.short_reads = 0;
         self.before.reads > 0
     }
 
@@ -90,7 +91,8 @@ impl Gathering {
     /// the reads on both sides of a pause may be short, and input may lag by two pauses. The
     /// required rate is higher to make up for that.
     fn still_gains(&mut self, last_bytes: u32) -> bool {
-        let (before, pause) = (self.before, self.before.usual_pause_micros());
+        let before = self.before;
+        let pause = self.before.usual_pause_micros();
         let is_short = last_bytes <= 2 * before.bytes / u32::from(before.reads);
         self.short_reads = if is_short { self.short_reads + 1 } else { 0 };
         let micros = self.run.micros.saturating_sub(2 * pause);
@@ -190,7 +192,8 @@ mod tests {
     /// then waits for a reply after `window` writes.
     fn waits(bytes: usize, interval_micros: u64, window: u64) -> usize {
         let mut now = Instant::now();
-        let (mut gathering, mut has_waited) = (Gathering::new(now), false);
+        let mut gathering = Gathering::new(now);
+        let mut has_waited = false;
         let read = |_: &u32| {
             let micros = if has_waited { 1100 } else { interval_micros };
             let writes = (micros / interval_micros).min(window);
@@ -226,7 +229,10 @@ mod tests {
     fn bursts(pause_micros: u64, awaits_reply: bool) -> (u64, u64) {
         let start = Instant::now();
         let mut gathering = Gathering::new(start);
-        let (mut now, mut next_write, mut written, mut reads) = (0, 0, 0, 0);
+        let mut now = 0;
+        let mut next_write = 0;
+        let mut written = 0;
+        let mut reads = 0;
         while written < 300 * 2000 {
             now = next_write.max(now);
             let before = written;

@@ -30,7 +30,8 @@ impl Permissions {
     /// Loads the permissions that a new login would get, once a virtual host is open. The caller
     /// then calls [`Self::apply`], or closes the connection after an error.
     pub(crate) fn reload<R>(&mut self, state: &ConnectionState<R>) -> Result<(), Revocation> {
-        let (node, link) = (&state.node, &state.link);
+        let node = &state.node;
+        let link = &state.link;
         let Some((identity, shard)) = link.identity().zip(link.shard()) else {
             return Ok(());
         };

@@ -99,7 +99,9 @@ impl Arrival {
         handshake: Handshake,
     ) -> (ConnectionState<R>, Start) {
         let input = std::mem::take(&mut self.start.input);
-        let (node, offered, mut entry) = (&self.node, &self.start.offered, self.handover.entry);
+        let node = &self.node;
+        let offered = &self.start.offered;
+        let mut entry = self.handover.entry;
         let info = ConnectionInfo {
             at_ms: self.connected_at_ms,
             local: entry.local,
@@ -115,7 +117,8 @@ impl Arrival {
         link.set_identity(self.identity);
         *link.opened.lock() = Some(Arc::new(info));
         let mut state = ConnectionState::new(node, link, reader, &self.handover.listener);
-        (state.slot, state.recording) = (Some(slot), None);
+        state.slot = Some(slot);
+        state.recording = None;
         // It did not connect during an alarm, so it takes no place that is reserved for consumers.
         state.unblock();
         if node.settings.reverse_dns_lookups {
@@ -149,7 +152,8 @@ impl Start {
     pub(crate) fn spawn(mut self, handler: impl Restored) {
         let mut task = Task(handler);
         let state = task.0.state();
-        let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
+        let node = Arc::clone(&state.node);
+        let link = Arc::clone(&state.link);
         if self.ticket.is_none() {
             self.offered.shard.batch(&node).add_connection(&link);
         }
@@ -190,7 +194,8 @@ impl Start {
             resumption.set_ticket(ticket);
         }
         review(handler).await.map_err(LoginRefused::retry_text)?;
-        let (connection, bytes) = (link.id, u64::MAX);
+        let connection = link.id;
+        let bytes = u64::MAX;
         let state = handler.state();
         shard
             .batch(node)
@@ -290,7 +295,8 @@ mod tests {
     async fn the_barrier_opens_when_all_have_arrived_or_are_gone() {
         let mut first = StartBarrier::new();
         first.deadline += Duration::from_hours(1);
-        let (mut second, refused) = (first.clone(), first.clone());
+        let mut second = first.clone();
+        let refused = first.clone();
         let cx = &mut Context::from_waker(Waker::noop());
         let mut waiting = pin!(first.wait());
         assert!(waiting.as_mut().poll(cx).is_pending());

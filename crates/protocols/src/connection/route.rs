@@ -128,7 +128,8 @@ impl<R> ConnectionState<R> {
         let Some(recording) = self.recording.take_if(|one| one.admission.is_none()) else {
             return Route::Here;
         };
-        let (node, link) = (&*self.node, &*self.link);
+        let node = &*self.node;
+        let link = &*self.link;
         let reached = Box::pin(node.until_stopped(reach(node, link, vhost, *recording))).await;
         match reached.unwrap_or_else(|| Err(ServerClose::Shutdown.text().to_owned())) {
             Ok(Reached::Here(admission)) => {
@@ -194,7 +195,8 @@ async fn reach(
         input: recording.input,
     };
     let is_resumable = recording.is_resumable && node.keeps_connections();
-    let (deadline, find) = (deadline(), || cluster.leader_of(vhost.as_bytes()));
+    let deadline = deadline();
+    let find = || cluster.leader_of(vhost.as_bytes());
     loop {
         let leader = match wait(node, cluster, deadline, find).await {
             Ok(leader) => leader,

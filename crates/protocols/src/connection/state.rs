@@ -152,7 +152,8 @@ impl<R> ConnectionState<R> {
     /// Reads until `input` has that many bytes, the peer is gone, the deadline has passed or the
     /// node closes its connections. The handler that follows acts on all but the first.
     pub(crate) async fn read_ahead(&mut self, input: &mut Vec<u8>, count: usize, deadline_ms: u64) {
-        let (node, link) = (Arc::clone(&self.node), Arc::clone(&self.link));
+        let node = Arc::clone(&self.node);
+        let link = Arc::clone(&self.link);
         while input.len() < count && !*node.stopping.borrow() {
             let read = poll_fn(|cx| {
                 with_buffer(|buffer| {
@@ -351,7 +352,8 @@ impl<R> Drop for ConnectionState<R> {
     /// Also runs after a panic and when the runtime shuts down.
     fn drop(&mut self) {
         self.count_assembling(0);
-        let (node, link) = (&self.node, &self.link);
+        let node = &self.node;
+        let link = &self.link;
         if let Some(substream) = link.substream() {
             // The link may live on for a while, in a list of its shard.
             substream.reset();

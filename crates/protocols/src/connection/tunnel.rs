@@ -100,7 +100,8 @@ impl Tunnel {
     /// Returns the reason if it is up to this node to close the client.
     async fn copy(&mut self, handler: &mut impl Handler) -> Option<String> {
         let state = handler.state();
-        let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
+        let node = Arc::clone(&state.node);
+        let link = Arc::clone(&state.link);
         let cluster = node.cluster.as_ref()?;
         loop {
             if cluster.has_replaced(self.vhost.as_bytes(), self.leader) {

@@ -356,7 +356,8 @@ impl Connection {
         let now_ms = self.state.now_ms();
         // A tunnel's first input begins with the upgrade, and the entry node has answered all of it.
         let is_replayed = self.state.link.tunnel_origin.is_some() && !websocket.is_open();
-        let (mut sayings, mut end) = (Vec::new(), None);
+        let mut sayings = Vec::new();
+        let mut end = None;
         self.in_batch(|inbound, executor| {
             while let Some(came) = websocket.next(&mut bytes) {
                 match came {
@@ -392,7 +393,8 @@ impl Connection {
 
     /// Resumes or ends a publisher that is not being read. Returns whether it changed anything.
     fn update_blocked(&mut self) -> bool {
-        let (state, service) = (&mut self.state, &self.service);
+        let state = &mut self.state;
+        let service = &self.service;
         let cause = state.check_alarms(|| {
             let open = service.open.load(Ordering::Relaxed);
             takes_last_places(open as u64, service.connections_max as u64)
@@ -436,7 +438,8 @@ impl Connection {
 
     /// Runs `work` with an executor for its actions, then flushes the affected connections.
     fn in_batch(&mut self, work: impl FnOnce(&mut Inbound, &mut Executor<'_>)) {
-        let (node, link) = (&self.state.node, &self.state.link);
+        let node = &self.state.node;
+        let link = &self.state.link;
         let batch = LazyBatch::new(node, link, &mut self.state.touched);
         let mut executor = Executor::new(batch, &mut self.access);
         let inbound = self.inbound.expand();

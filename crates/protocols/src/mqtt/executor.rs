@@ -166,7 +166,8 @@ impl Sink for Executor<'_> {
     }
 
     fn discard(&mut self, reason: ReasonCode, answer: Option<Outgoing>) {
-        let (connection, mut after) = (self.batch.link.id, 0);
+        let connection = self.batch.link.id;
+        let mut after = 0;
         if self.has_record()
             && let Some((batch, _)) = self.batch.lock()
         {

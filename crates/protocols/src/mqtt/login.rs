@@ -51,7 +51,8 @@ pub(crate) async fn check(
     session: Option<Session<'_>>,
 ) -> Option<Result<Progress, Refused>> {
     let state = handler.state();
-    let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
+    let node = Arc::clone(&state.node);
+    let link = Arc::clone(&state.link);
     let from = (from, link.certificate());
     let admitted = pin!(admit(&node, service, (login, challenge), from, session));
     let progress = await_login(handler, login.is_renewal, admitted).await?;
@@ -97,7 +98,8 @@ fn check_scope(
     client_id: &[u8],
     identity: &Identity,
 ) -> Result<(), Refused> {
-    let (user, scope) = (identity.name.as_bytes(), service.scope.as_bytes());
+    let user = identity.name.as_bytes();
+    let scope = service.scope.as_bytes();
     let table = node.users.table();
     let is_user = identity.stamp.is_some();
     let takes_any_name = service.certificate_login && service.certificate_any_user;
@@ -168,7 +170,8 @@ async fn admit(
         // A password without a user name (MQTT 5.0) identifies nobody.
         return Ok(Progress::Proved(anonymous(node, service, from)?, None));
     };
-    let (table, scope) = (node.users.table(), service.scope.as_bytes());
+    let table = node.users.table();
+    let scope = service.scope.as_bytes();
     if service.unknown_user != UnknownUser::Checked
         && (node.users.stamp(user).is_none() || table.is_foreign(user, scope))
         && let Ok(mut identity) = anonymous(node, service, from)

@@ -176,7 +176,8 @@ impl Service {
         client_id: &Bytes,
         (node, link): (&Node, &ConnectionHandle),
     ) -> Authorization {
-        let (reloadable, shard) = (self.reloadable(), link.shard());
+        let reloadable = self.reloadable();
+        let shard = link.shard();
         let context = AccessContext {
             rules: reloadable.rules.as_deref(),
             scope: self.scope.as_bytes(),
@@ -244,7 +245,8 @@ impl Reloadable {
 
 /// The HTTP listener selects the path itself.
 fn websocket_options(listener: &Listener) -> Option<websocket::Options> {
-    let (settings, is_http) = (&listener.settings, listener.protocol == Protocol::Http);
+    let settings = &listener.settings;
+    let is_http = listener.protocol == Protocol::Http;
     (is_http || listener.protocol == Protocol::MqttWs).then(|| websocket::Options {
         path: if is_http {
             String::new()

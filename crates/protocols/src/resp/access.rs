@@ -26,7 +26,8 @@ impl Connection {
         &mut self,
         credentials: Option<(Bytes, Secret)>,
     ) -> Option<Result<(), String>> {
-        let (node, vhost) = (&self.state.node, &self.client.service.vhost);
+        let node = &self.state.node;
+        let vhost = &self.client.service.vhost;
         let unavailable = if is_led_elsewhere(node, vhost) {
             Some(lost_leader_text(vhost))
         } else {
@@ -92,7 +93,8 @@ impl Connection {
     }
 
     fn open_session(&mut self, identity: &Identity) -> Result<(), Refused> {
-        let (node, link) = (&self.state.node, &self.state.link);
+        let node = &self.state.node;
+        let link = &self.state.link;
         let shard = link
             .shard()
             .ok_or_else(|| unavailable("the virtual host is not open"))?;
@@ -126,7 +128,8 @@ impl Connection {
 
     /// Logs a refused login, and returns the reply.
     fn refuse(&mut self, login: &Login, Refused { reason, advice }: Refused) -> String {
-        let (node, link) = (&self.state.node, &self.state.link);
+        let node = &self.state.node;
+        let link = &self.state.link;
         let service = &self.client.service;
         let user = shown(login::claimed_user(service, login, link.certificate()));
         let fields = link.fields(&[("protocol", &"resp"), ("user", &user), ("why", &advice)]);
@@ -167,7 +170,9 @@ impl Connection {
 
     /// After a login, a reload or a change to its user, applies the current rules and permissions.
     pub(super) fn review(&mut self) {
-        let (node, link, client) = (&self.state.node, &self.state.link, &mut self.client);
+        let node = &self.state.node;
+        let link = &self.state.link;
+        let client = &mut self.client;
         if !client.has_session || !link.take_permission_check() {
             return;
         }
@@ -190,8 +195,10 @@ impl Connection {
 
     /// Suspends and resumes subscriptions. Whatever awaits the backend's answer is unchanged.
     pub(super) fn review_session(&mut self) {
-        let (node, link) = (&self.state.node, &self.state.link);
-        let (access, touched) = (&mut self.client.access, &mut self.state.touched);
+        let node = &self.state.node;
+        let link = &self.state.link;
+        let access = &mut self.client.access;
+        let touched = &mut self.state.touched;
         let Some(shard) = link.shard() else {
             return;
         };

@@ -280,7 +280,8 @@ impl Connection {
 
     /// Answers the complete requests of the input in one batch.
     fn execute(&mut self) {
-        let (node, link) = (&self.state.node, &self.state.link);
+        let node = &self.state.node;
+        let link = &self.state.link;
         let name = self.client.name.clone();
         let batch = LazyBatch::new(node, link, &mut self.state.touched);
         let mut executor = Executor::new(batch, &mut self.client);

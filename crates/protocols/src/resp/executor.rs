@@ -174,7 +174,8 @@ impl<'a> Executor<'a> {
             Command::Reset => {
                 self.unsubscribe(Outbound::reset);
                 self.client.transaction = None;
-                (self.client.is_logged_in, self.client.name) = (false, Bytes::new());
+                self.client.is_logged_in = false;
+                self.client.name = Bytes::new();
                 self.reply(Reply::Status("RESET"));
             }
             Command::Quit => {
@@ -213,7 +214,8 @@ impl<'a> Executor<'a> {
 
     fn check_publish(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), Stop> {
         let node = self.batch.node;
-        let (config, access) = (&self.client.service.config, &mut self.client.access);
+        let config = &self.client.service.config;
+        let access = &mut self.client.access;
         if payload.len() as u64 > config.message_bytes_max {
             return Err("ERR the message exceeds message_bytes_max"
                 .to_owned()
@@ -236,7 +238,8 @@ impl<'a> Executor<'a> {
     }
 
     fn check_alarms(&self) -> Result<(), Stop> {
-        let (node, link) = (self.batch.node, self.batch.link);
+        let node = self.batch.node;
+        let link = self.batch.link;
         node.alarms.on_publish(&link.flow);
         if link.flow.is_blocked.load(Ordering::Relaxed)
             && node.alarms.blocked_reason(&link.flow).is_some()
@@ -269,7 +272,8 @@ impl<'a> Executor<'a> {
         kind: Kind,
         names: &[Argument<'_>],
     ) -> Result<Vec<Subscription>, Stop> {
-        let (config, access) = (&self.client.service.config, &mut self.client.access);
+        let config = &self.client.service.config;
+        let access = &mut self.client.access;
         let parse = |name: &Argument<'_>| names::subscription(config, kind, name);
         let wanted = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
         // Counting asks every question, so that one wait answers them all.
@@ -330,10 +334,8 @@ impl<'a> Executor<'a> {
             let new = names.iter().filter(is_new).count();
             (current.count() + new, current.patterns().len() + new)
         });
-        let (all_max, patterns_max) = (
-            self.batch.node.settings.mqtt_subscriptions_max,
-            Subscriptions::PATTERNS_MAX,
-        );
+        let all_max = self.batch.node.settings.mqtt_subscriptions_max;
+        let patterns_max = Subscriptions::PATTERNS_MAX;
         if kind == Kind::Pattern && patterns.max(names.len()) > patterns_max {
             Err(format!(
                 "ERR too many patterns: the limit is {patterns_max}"
@@ -382,7 +384,8 @@ impl<'a> Executor<'a> {
     /// Logs a connection's first denial, subject to a rate limit.
     fn deny(&mut self, action: &str, name: &[u8], why: &str) -> Stop {
         let channel = channel_of_topic(name);
-        let (client, name) = (&mut *self.client, shown(&channel));
+        let client = &mut *self.client;
+        let name = shown(&channel);
         let uptime_ms = self.batch.node.clock.uptime_ms();
         if !client.has_logged_denial && client.service.may_log_denial(uptime_ms) {
             client.has_logged_denial = true;

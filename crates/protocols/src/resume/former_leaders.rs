@@ -17,8 +17,10 @@ pub(super) struct FormerLeaders(Arc<Mutex<BTreeMap<u64, u64>>>);
 impl FormerLeaders {
     /// Follows the view until the runtime ends.
     pub(super) fn watch(cluster: &Cluster) -> Self {
-        let (leaders, me) = (Self::default(), cluster.me());
-        let (own, mut changes) = (leaders.clone(), cluster.view.subscribe());
+        let leaders = Self::default();
+        let me = cluster.me();
+        let own = leaders.clone();
+        let mut changes = cluster.view.subscribe();
         cluster.runtime.spawn(async move {
             let mut seen = Arc::default();
             loop {

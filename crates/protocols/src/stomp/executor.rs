@@ -104,7 +104,8 @@ impl Broker for Executor<'_> {
 
     #[inline]
     fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
-        let (alarms, flow) = (&self.batch.node.alarms, &self.batch.link.flow);
+        let alarms = &self.batch.node.alarms;
+        let flow = &self.batch.link.flow;
         alarms.on_publish(flow);
         if alarms.needs_consumers() && alarms.blocked_reason(flow).is_some() {
             return Err(Stop::Room);
@@ -140,7 +141,8 @@ impl Broker for Executor<'_> {
     }
 
     fn request(&mut self, request: Request) -> Result<(), Stop> {
-        let (link, channel) = (self.batch.link, self.channel);
+        let link = self.batch.link;
+        let channel = self.channel;
         if let Some((batch, touched)) = self.batch.lock() {
             batch.execute(Command::Request { channel, request }, touched);
             batch.park(link);

@@ -67,7 +67,8 @@ impl Connection {
 
     /// Returns the kind of login as RabbitMQ names it, or `None` if the connection has ended.
     async fn log_in(&mut self, connect: &mut Connect) -> Option<&'static str> {
-        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
+        let node = Arc::clone(&self.state.node);
+        let link = Arc::clone(&self.state.link);
         let password = Secret::new(connect.passcode.take().unwrap_or_else(|| GUEST.into()));
         let of_upgrade = self
             .websocket
@@ -146,7 +147,8 @@ impl Connection {
             }
             return self.fail(&Fault::fatal("Bad CONNECT", why), log::info);
         }
-        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
+        let node = Arc::clone(&self.state.node);
+        let link = Arc::clone(&self.state.link);
         let settings = &node.settings;
         let version = match settings.product.as_str() {
             "RabbitMQ" => host::RABBITMQ_VERSION,
@@ -198,7 +200,8 @@ impl Connection {
 }
 
 async fn check(node: &Node, claim: Claim<'_>, from: IpAddr) -> Result<Identity, LoginRefused> {
-    let (protocol, settings) = (Protocol::Stomp, &node.settings);
+    let protocol = Protocol::Stomp;
+    let settings = &node.settings;
     let Credentials { user, password } = match claim {
         Claim::Password(credentials) => credentials,
         Claim::Certificate(certificate) => {

@@ -56,7 +56,8 @@ impl FrameHandler for Connection {
         let guard = self.framed.permissions.guard.as_deref_mut();
         let mut executor =
             Executor::new(batch, &mut self.handshake, guard, &mut self.published_bytes);
-        let (mut used, mut stop) = (0, None);
+        let mut used = 0;
+        let mut stop = None;
         let has_survived =
             isolation::survives(link, || (used, stop) = executor.run(&self.framed.input));
         executor.finish();

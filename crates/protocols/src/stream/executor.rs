@@ -72,7 +72,8 @@ impl<'a> Executor<'a> {
 
     /// Returns how many bytes were used, and why not all complete frames, if so.
     pub(super) fn run(&mut self, input: &[u8]) -> (usize, Option<Stop>) {
-        let (mut rest, mut run) = (input, Run::default());
+        let mut rest = input;
+        let mut run = Run::default();
         let stop = loop {
             let (frame, behind) = match split_frame(rest, self.handshake.frame_bytes_max()) {
                 Ok(Some(parts)) => parts,
@@ -95,7 +96,8 @@ impl<'a> Executor<'a> {
 
     /// Unlocks the shard.
     pub(super) fn finish(self) {
-        let (node, link) = (self.batch.node, self.batch.link);
+        let node = self.batch.node;
+        let link = self.batch.link;
         self.batch.finish();
         let Some(((request, error), shard)) = self.failure.zip(link.shard()) else {
             return;
@@ -163,7 +165,8 @@ impl<'a> Executor<'a> {
         publishes: &Publishes<'i>,
         run: &mut Run<'i>,
     ) -> Result<(), Stop> {
-        let (alarms, flow) = (&self.batch.node.alarms, &self.batch.link.flow);
+        let alarms = &self.batch.node.alarms;
+        let flow = &self.batch.link.flow;
         alarms.on_publish(flow);
         if flow.is_blocked.load(Ordering::Relaxed) && alarms.blocked_reason(flow).is_some() {
             return Err(Stop::Wait(Wait::Room));
@@ -196,7 +199,8 @@ impl<'a> Executor<'a> {
     }
 
     fn request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), Stop> {
-        let (request, guard) = ((self.batch.link.id, tag.0, action), &mut self.guard);
+        let request = (self.batch.link.id, tag.0, action);
+        let guard = &mut self.guard;
         let Some((batch, touched)) = lock_if_leading(&mut self.batch) else {
             return Ok(());
         };

@@ -110,7 +110,9 @@ impl Handshake {
         command: Command<'_>,
         batch: &mut LazyBatch<'_>,
     ) -> Result<(), Stop> {
-        let (node, link, is_replayed) = (batch.node, batch.link, self.is_replayed);
+        let node = batch.node;
+        let link = batch.link;
+        let is_replayed = self.is_replayed;
         let mut send = |outgoing: Outgoing<'_>| {
             if !is_replayed {
                 batch.send(|outbound| outbound.stream().map(|one| one.send(outgoing)));
@@ -159,7 +161,8 @@ impl Handshake {
                 if frame_max != 0 {
                     self.frame_max = self.frame_max.min(frame_max.max(FRAME_BYTES_LEAST));
                 }
-                (self.stage, self.heartbeat_seconds) = (Stage::Tuned, heartbeat_seconds.into());
+                self.stage = Stage::Tuned;
+                self.heartbeat_seconds = heartbeat_seconds.into();
             }
             // Some clients answer `Tune` twice, or only after they have sent `Open`.
             (Command::Tune { .. }, Stage::Tuned | Stage::Open) => {}
@@ -277,8 +280,10 @@ impl Connection {
     }
 
     fn enter_shard(&mut self) {
-        let (state, handshake) = (&self.state, &mut self.handshake);
-        (handshake.stage, handshake.is_replayed) = (Stage::Open, false);
+        let state = &self.state;
+        let handshake = &mut self.handshake;
+        handshake.stage = Stage::Open;
+        handshake.is_replayed = false;
         if let Some(shard) = state.link.shard() {
             let chunk_bytes = CHUNK_BYTES.min(handshake.frame_max - FRAME_BYTES_LEAST / 8);
             shard.batch(&state.node).open_stream_client(
@@ -321,7 +326,8 @@ pub(crate) fn server_properties<'a>(
 /// Where the client is to open further connections: unless this node advertises a host, the
 /// address that it has reached. Every node serves every stream.
 fn endpoint(node: &Node, link: &ConnectionHandle) -> (String, u16) {
-    let (settings, is_tls) = (&node.settings, link.tls().is_some());
+    let settings = &node.settings;
+    let is_tls = link.tls().is_some();
     let reached = link.local().ok();
     let mut port = reached.map_or(0, |address| address.port());
     let mut host = settings.stream_advertised_host.clone();

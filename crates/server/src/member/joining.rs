@@ -37,7 +37,8 @@ pub(super) async fn become_member(
     settings: &Settings,
     signals: &mut Option<Signals>,
 ) -> Result<Credentials, String> {
-    let (method, data_dir) = (method(settings)?, &settings.data_dir);
+    let method = method(settings)?;
+    let data_dir = &settings.data_dir;
     let locked = lock_directory(data_dir)?;
     if locked.has_journal {
         return Err(format!(
@@ -84,7 +85,8 @@ fn method(settings: &Settings) -> Result<Method, String> {
 }
 
 async fn join(settings: &Settings, method: &Method) -> Result<Credentials, String> {
-    let (address, data_dir) = (settings.cluster.as_str(), &settings.data_dir);
+    let address = settings.cluster.as_str();
+    let data_dir = &settings.data_dir;
     let name = match settings.node_name.as_str() {
         "" => name_for(address),
         name => name.to_owned(),

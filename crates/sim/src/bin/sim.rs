@@ -53,8 +53,11 @@ fn main() -> ExitCode {
 
 /// Runs `--seeds` seeds, then continues until `--operations` is reached or a seed has failed.
 fn run_cluster(mode: &str, mut words: impl Iterator<Item = String>) -> Result<ExitCode, String> {
-    let (mut settings, mut seeds, mut operations) = (cluster::Settings::new(1, 3000), 1, 0);
-    let (resumes, mut relay_bug) = (mode == "resume", None);
+    let mut settings = cluster::Settings::new(1, 3000);
+    let mut seeds = 1;
+    let mut operations = 0;
+    let resumes = mode == "resume";
+    let mut relay_bug = None;
     while let Some(option) = words.next() {
         let value = words
             .next()
@@ -76,7 +79,9 @@ fn run_cluster(mode: &str, mut words: impl Iterator<Item = String>) -> Result<Ex
             _ => return Err(format!("unknown option {option}")),
         }
     }
-    let (mut total, mut failures, end) = (cluster::Report::default(), 0, settings.seed + seeds);
+    let mut total = cluster::Report::default();
+    let mut failures = 0;
+    let end = settings.seed + seeds;
     while settings.seed < end || failures == 0 && total.count("operations") < operations {
         let (outcome, command) = if resumes {
             let command = settings.resuming_command(relay_bug);

@@ -81,7 +81,8 @@ impl Publisher {
             1 => ("", &[Target::Expiring]),
             _ => ("amq.fanout", &FAN_OUT),
         };
-        let (number, is_persistent) = (context.new_message(targets), !context.env.prng.one_in(12));
+        let number = context.new_message(targets);
+        let is_persistent = !context.env.prng.one_in(12);
         context.env.history.message(number).is_persistent = is_persistent;
         let mut properties = Vec::new();
         let delivery_mode = Some(1 + u8::from(is_persistent));
@@ -106,7 +107,8 @@ impl Publisher {
 
 impl Role for Publisher {
     fn connect(&mut self, context: &mut ClientContext<'_>) {
-        (self.unconfirmed, self.sequence) = (BTreeMap::new(), 0);
+        self.unconfirmed = BTreeMap::new();
+        self.sequence = 0;
         open(
             context,
             [match self.mode {
@@ -266,7 +268,8 @@ impl Role for Binder {
             let history = &mut context.env.history;
             let bound_from = (reply == Reply::QueueBindOk).then(|| history.next_number());
             history.group(context.group).bound_from = bound_from;
-            (self.is_waiting, self.binds) = (false, bound_from.is_none());
+            self.is_waiting = false;
+            self.binds = bound_from.is_none();
         }
         Ok(())
     }

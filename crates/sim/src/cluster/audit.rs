@@ -72,7 +72,8 @@ impl World {
 
 impl States {
     fn compare(&mut self, group: GroupId, fact: u64, node: NodeId, shard: &Shard) -> CheckResult {
-        let (states, state) = (self.0.entry(group).or_default(), State::of(shard));
+        let states = self.0.entry(group).or_default();
+        let state = State::of(shard);
         if let Some((other, known)) = states.get(&fact) {
             return ensure(state == *known, || {
                 let difference = difference(&state.entries, &known.entries);
@@ -94,7 +95,8 @@ impl States {
 
 impl State {
     fn of(shard: &Shard) -> Self {
-        let (mut entries, mut facts) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut facts = Vec::new();
         shard.freeze().write(&mut |fact| match fact {
             Fact::Page {
                 queue,
@@ -125,7 +127,8 @@ impl State {
 
 impl Host {
     fn check_records(&self, group: GroupId, shard: &Shard) -> CheckResult {
-        let (id, mut facts) = (self.id, BTreeMap::<u64, u32>::new());
+        let id = self.id;
+        let mut facts = BTreeMap::<u64, u32>::new();
         shard.needs(&mut |first, records, references| {
             (first..first + records).for_each(|fact| *facts.entry(fact).or_default() += references);
         });
@@ -134,7 +137,8 @@ impl Host {
             .iter()
             .map(|(fact, count)| (locate(*fact).index, *count))
             .collect();
-        let (shard, records) = (locate(0).shard, needed.iter().map(|one| RecordIndex(one.0)));
+        let shard = locate(0).shard;
+        let records = needed.iter().map(|one| RecordIndex(one.0));
         for (fact, read) in facts.keys().zip(self.journal.payloads(shard, records)) {
             read.map_err(|why| {
                 format!("fact {fact} of {group:?} cannot be read on node {id}: {why}")

@@ -101,7 +101,8 @@ impl<'a> ClientContext<'a> {
     }
 
     pub(super) fn new_message(&mut self, targets: &[Target]) -> MessageNumber {
-        let (prng, chunk_bytes) = (&mut self.env.prng, self.env.scenario.shard.chunk_bytes);
+        let prng = &mut self.env.prng;
+        let chunk_bytes = self.env.scenario.shard.chunk_bytes;
         let length_max = if prng.one_in(25) { 4 * chunk_bytes } else { 40 };
         let number = self
             .env
@@ -151,7 +152,8 @@ impl Client {
         let Some(host) = hosts.get_mut(&link.node) else {
             return Ok(());
         };
-        let (connection, now_ms) = (link.connection, host.now_ms(env));
+        let connection = link.connection;
+        let now_ms = host.now_ms(env);
         let is_served = host.is_serving(env);
         let Some(driver) = host.drivers.get_mut(&self.group) else {
             return Ok(());

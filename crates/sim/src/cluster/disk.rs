@@ -166,7 +166,8 @@ impl DiskFile for NodeFile {
 
 /// The offsets and numbers of the bodies that begin in these bytes.
 fn bodies_in(bytes: &[u8]) -> Vec<(usize, MessageNumber)> {
-    let (mut found, mut at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut at = 0;
     while at < bytes.len() {
         if bytes[at] == MARKER[0]
             && let Some(number) = bytes[at..]

@@ -118,7 +118,8 @@ impl Driver {
         if self.is_exported {
             return None;
         }
-        let (now, shard) = (self.leadership.time_ms(node_ms), &mut *self.shard);
+        let now = self.leadership.time_ms(node_ms);
+        let shard = &mut *self.shard;
         let mut log = GroupLog {
             leadership: &self.leadership,
             proposal: None,
@@ -130,7 +131,8 @@ impl Driver {
         if shard.is_resumable() {
             log.proposal().begin_batch();
         }
-        let (mut barrier, mut effects) = (self.leadership.barrier(), Vec::new());
+        let mut barrier = self.leadership.barrier();
+        let mut effects = Vec::new();
         for input in self.queued.drain(..) {
             input.execute(shard, now, &mut log, &mut effects);
         }

@@ -108,8 +108,10 @@ impl World {
             .flat_map(|host| [host.id; 3])
             .chain(nodes.clone())
             .collect();
-        let (prng, step) = (&mut self.env.prng, self.env.step);
-        let (id, other) = (prng.pick(&likely), prng.pick(&nodes));
+        let prng = &mut self.env.prng;
+        let step = self.env.step;
+        let id = prng.pick(&likely);
+        let other = prng.pick(&nodes);
         let resumes = self.env.scenario.resumes;
         let steps = prng.pick(&[5, 40, 150, 300]) + prng.below(50);
         let until = step + if resumes { steps / 2 } else { steps };
@@ -233,7 +235,8 @@ impl World {
     }
 
     fn partition(&mut self, id: NodeId, other: NodeId, until: u64) -> &'static str {
-        let (prng, cuts) = (&mut self.env.prng, &mut self.env.network.cuts);
+        let prng = &mut self.env.prng;
+        let cuts = &mut self.env.network.cuts;
         let side = if prng.one_in(2) {
             [id, id]
         } else {
@@ -295,7 +298,8 @@ impl World {
 
     /// Kills a node or cuts its power. The node restarts after a random delay.
     pub(super) fn stop(&mut self, id: NodeId, cuts_power: bool) -> &'static str {
-        let (prng, step) = (&mut self.env.prng, self.env.step);
+        let prng = &mut self.env.prng;
+        let step = self.env.step;
         let machine = self.machines.get_mut(&id).expect("it exists");
         if let Some(host) = self.hosts.remove(&id) {
             self.env.report.note(

@@ -189,7 +189,8 @@ impl History {
     }
 
     pub(super) fn delivered(&mut self, delivery: Delivery<'_>) -> CheckResult<MessageNumber> {
-        let (number, target) = (self.identify(delivery.message)?, delivery.target);
+        let number = self.identify(delivery.message)?;
+        let target = delivery.target;
         let sent = self.message(number);
         if !sent.is_persistent {
             return Ok(number);
@@ -236,7 +237,8 @@ impl History {
             let missing = sent.targets & !sent.acknowledged;
             let is_due = sent.is_persistent && committed.contains(&sent.transaction);
             ensure(missing == 0 || !is_due || !exists(sent.group), || {
-                let (group, targets) = (sent.group, sent.targets);
+                let group = sent.group;
+                let targets = sent.targets;
                 let kind = if sent.is_confirmed {
                     "confirmed"
                 } else {

@@ -200,7 +200,8 @@ impl Host {
     pub(super) fn run_leadership(&mut self, env: &mut Env) -> CheckResult {
         match self.changes.pop_front() {
             Some(Event::Promoted { leadership, shard }) => {
-                let (group, term) = (leadership.group, leadership.term);
+                let group = leadership.group;
+                let term = leadership.term;
                 env.note(format_args!(
                     "node {} leads {group:?} in term {term}",
                     self.id

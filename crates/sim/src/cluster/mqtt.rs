@@ -132,7 +132,8 @@ impl Session {
             ensure(session_present || !self.exists, || {
                 "a session is lost".into()
             })?;
-            (self.exists, self.is_open) = (true, true);
+            self.exists = true;
+            self.is_open = true;
         }
         context.closes |= matches!(output, SessionOutput::Ended(_));
         Ok(Some(output))
@@ -343,7 +344,8 @@ impl Role for RetainedReader {
                     self.retained_min
                 )
             })?;
-            (self.is_done, context.closes) = (true, !context.env.is_recovering);
+            self.is_done = true;
+            context.closes = !context.env.is_recovering;
             if copy.retain {
                 context.env.history.check_majority(number, "delivered")?;
             }

@@ -95,12 +95,14 @@ impl World {
     /// Makes a random change to the plan. Returns the kind of change, for the report.
     pub(super) fn change_plan(&mut self) -> &'static str {
         let mut plan = self.plan().clone();
-        let (groups, prng) = (plan.virtual_hosts(), &mut self.env.prng);
+        let groups = plan.virtual_hosts();
+        let prng = &mut self.env.prng;
         let mut members = plan.any_voters(1 + usize::from(self.env.scenario.has_damage), prng);
         let new_node = plan.nodes.iter().max().expect("a node") + 1;
         let kind = match prng.below(12) {
             0..3 if groups.len() < GROUPS_MAX => {
-                let (group, founders) = (plan.next_group, members.voters.clone());
+                let group = plan.next_group;
+                let founders = members.voters.clone();
                 self.env.history.note_voters(group, founders.clone());
                 plan.placements
                     .insert(group, Placement { founders, members });

@@ -173,7 +173,8 @@ impl World {
             return Ok(());
         }
         let driver = leader.drivers.get(&group).ok_or("has no shard")?;
-        let (leadership, shard) = (&driver.leadership, &driver.shard);
+        let leadership = &driver.leadership;
+        let shard = &driver.shard;
         ensure(leadership.committed() == leadership.appended(), || {
             "has uncommitted facts".into()
         })?;

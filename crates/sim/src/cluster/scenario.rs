@@ -93,7 +93,8 @@ impl Settings {
 
     fn command_of(&self, mode: &str, bug: Option<impl fmt::Debug>) -> String {
         let bug = bug.map_or_else(String::new, |bug| format!(" --sabotage {bug:?}"));
-        let (seed, steps) = (self.seed, self.steps);
+        let seed = self.seed;
+        let steps = self.steps;
         format!("cargo run -p menzil-sim -- {mode} --seed {seed} --steps {steps}{bug}")
     }
 }
@@ -147,15 +148,18 @@ impl Scenario {
         if let Some(bug) = settings.bug {
             scenario.has_damage = bug == Bug::DropDamaged;
             scenario.shard.content_bytes_max = 1000;
-            (scenario.entry_bytes, scenario.batch_max) = (300, 6);
-            (scenario.log_bytes, scenario.checkpoint_one_in) = (0, 10);
+            scenario.entry_bytes = 300;
+            scenario.batch_max = 6;
+            scenario.log_bytes = 0;
+            scenario.checkpoint_one_in = 10;
             scenario.fault_one_in = if bug == Bug::NoTombstone { 15 } else { 100 };
         }
         scenario
     }
 
     pub(super) fn prepare_resumption(&mut self, prng: &mut Prng) {
-        (self.resumes, self.has_damage) = (true, false);
+        self.resumes = true;
+        self.has_damage = false;
         self.fault_one_in = prng.pick(&[20, 40, 80]);
         self.checkpoint_one_in = prng.pick(&[30, 100, 300]);
     }

@@ -18,7 +18,8 @@ struct SingleLog<'a>(&'a Journal<NodeDisk>, ShardId);
 
 /// Writes a catalog, and a virtual host with confirmed messages before and after a checkpoint.
 pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
-    let (settings, group) = (env.scenario.shard.clone(), GroupId(1));
+    let settings = env.scenario.shard.clone();
+    let group = GroupId(1);
     let mut nothing = Recovery::new(settings.clone());
     let journal = Journal::open(disk.clone(), env.scenario.journal.clone(), &mut nothing);
     let journal = journal.map_err(|why| why.to_string())?;
@@ -26,7 +27,8 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
     SingleLog(&journal, ShardId::CATALOG).append(&plan::fact_of(0), 0);
     env.history.note_voters(group, vec![1]);
 
-    let (mut shard, mut log) = (Shard::new(settings), SingleLog(&journal, SHARD));
+    let mut shard = Shard::new(settings);
+    let mut log = SingleLog(&journal, SHARD);
     shard.start(EPOCH_MS, &Name::from("/"), &mut log);
     let checkpoint_round = env.prng.below(12);
     let mut publisher = Publisher::confirming();

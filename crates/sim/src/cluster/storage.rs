@@ -111,7 +111,8 @@ impl Host {
     }
 
     fn advance(&mut self, stage: Stage, env: &mut Env) -> CheckResult<Option<Stage>> {
-        let (id, now_ms) = (self.id, self.now_ms(env));
+        let id = self.id;
+        let now_ms = self.now_ms(env);
         Ok(match stage {
             Stage::Freeze(group) => Some(match self.engine.freeze(group) {
                 Some(checkpoint) => Stage::Install(Box::new(checkpoint)),

@@ -77,7 +77,8 @@ fn send(context: &mut ClientContext<'_>, request: Request) {
 impl StreamClient {
     fn check_end(&mut self, end: u64) -> CheckResult {
         self.end = Some(end);
-        let (confirmed, read) = (self.confirmed, self.read.len() as u64);
+        let confirmed = self.confirmed;
+        let read = self.read.len() as u64;
         ensure(end >= confirmed.max(read), || {
             format!(
                 "a stream has lost messages: it ends at {end}, with {confirmed} confirmed and {read} read"
@@ -96,8 +97,10 @@ impl StreamClient {
         })?;
         let mut entries = Reader::new(&data);
         while let Ok(message) = entries.long_string() {
-            let (mut message, offset) = (Reader::new(message), self.position);
-            let (number, connection) = (message.u64(), message.u64().unwrap_or_default());
+            let mut message = Reader::new(message);
+            let offset = self.position;
+            let number = message.u64();
+            let connection = message.u64().unwrap_or_default();
             ensure(number == Ok(offset), || {
                 format!("offset {offset} has message {number:?}: one is doubled or missing")
             })?;
@@ -118,11 +121,17 @@ impl Role for StreamClient {
     fn connect(&mut self, context: &mut ClientContext<'_>) {
         let oldest = self.truncated.0;
         self.position = oldest + context.env.prng.below(self.read.len() as u64 - oldest + 1);
-        (self.sent, self.end, self.truncated.1) = (self.confirmed, None, 0);
+        self.sent = self.confirmed;
+        self.end = None;
+        self.truncated.1 = 0;
         context.inputs = vec![Input::Stream(context.connection, Request::Open)];
         let stream = STREAM;
-        let (name, arguments, properties) = (&b"once"[..], Vec::new(), Vec::new());
-        let (publisher, subscription, start) = (0, 0, StartOffset::Offset(self.position));
+        let name = &b"once"[..];
+        let arguments = Vec::new();
+        let properties = Vec::new();
+        let publisher = 0;
+        let subscription = 0;
+        let start = StartOffset::Offset(self.position);
         for action in [
             StreamAction::Create { stream, arguments },
             StreamAction::DeclarePublisher {
@@ -166,7 +175,8 @@ impl Role for StreamClient {
                 self.confirmed = ids.into_iter().fold(self.confirmed, u64::max);
             }
             StreamOutput::Chunk(chunk) => {
-                let (subscription, credit) = (0, 1);
+                let subscription = 0;
+                let credit = 1;
                 send(
                     context,
                     Request::Action(StreamAction::Credit {
@@ -196,7 +206,8 @@ impl Role for StreamClient {
         }
         let count = 1 + context.env.prng.below(context.env.scenario.batch_max);
         let entries = (self.sent..self.sent + count).map(|number| {
-            let (mut entry, both) = (Vec::new(), [number, context.connection.0]);
+            let mut entry = Vec::new();
+            let both = [number, context.connection.0];
             entry.put_long_string(&both.map(u64::to_be_bytes).concat());
             (number + 1, entry)
         });

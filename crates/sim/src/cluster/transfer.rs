@@ -45,7 +45,9 @@ impl Transfer {
 impl World {
     pub(super) fn run_transfers(&mut self) -> CheckResult {
         for mut transfer in std::mem::take(&mut self.env.transfers) {
-            let (group, (from, started), to) = (transfer.group, transfer.from, transfer.to);
+            let group = transfer.group;
+            let (from, started) = transfer.from;
+            let to = transfer.to;
             let is_sent = match self.advance(&mut transfer) {
                 Ok(false) => {
                     self.env.transfers.push(transfer);
@@ -83,7 +85,9 @@ impl World {
 
     /// Returns whether the snapshot is installed. An error only ends the transfer.
     fn advance(&mut self, transfer: &mut Transfer) -> CheckResult<bool> {
-        let (group, from, to) = (transfer.group, transfer.from.0, transfer.to);
+        let group = transfer.group;
+        let from = transfer.from.0;
+        let to = transfer.to;
         if self.env.prng.one_in(2) {
             if transfer.pieces.is_empty() && transfer.staged.is_none() {
                 let sender = self
@@ -95,10 +99,12 @@ impl World {
                 ensure(self.env.network.connects(from, to), || {
                     "no connection".into()
                 })?;
-                let (mut has_asked, mut is_lossy) = (false, false);
+                let mut has_asked = false;
+                let mut is_lossy = false;
                 let mut ask = |fact| {
                     let copy = self.ask_replicas(from, group, fact);
-                    (has_asked, is_lossy) = (true, is_lossy || copy == RecordCopy::Damaged);
+                    has_asked = true;
+                    is_lossy = is_lossy || copy == RecordCopy::Damaged;
                     copy
                 };
                 let piece = transfer
@@ -171,7 +177,8 @@ impl World {
             if driver.leadership.is_over() || !wanted.iter().all(is_committed) {
                 continue;
             }
-            let (queue, mut repairs) = (*queue, 0);
+            let queue = *queue;
+            let mut repairs = 0;
             let messages = self.read_messages(id, group, wanted, &mut repairs)?;
             let host = self.hosts.get_mut(&id).expect("it runs");
             let driver = host.drivers.get_mut(&group).expect("it leads");
@@ -225,7 +232,8 @@ impl World {
         repairs: &mut u64,
     ) -> Option<Vec<Vec<u8>>> {
         let host = &self.hosts[&id];
-        let (leadership, mut records) = (&host.drivers[&group].leadership, Vec::new());
+        let leadership = &host.drivers[&group].leadership;
+        let mut records = Vec::new();
         for fact in wanted.chunks.indexes().chain([wanted.origin.index]) {
             let record = leadership.offsets.locate(FactIndex(fact));
             let copy = match host.journal.payload(leadership.shard, record) {

@@ -160,7 +160,8 @@ impl World {
 
     /// Adds the machines and clients of the last plan, and ends the clients of deleted groups.
     pub(super) fn follow_plan(&mut self) {
-        let (nodes, groups) = (self.plan().nodes.clone(), self.plan().virtual_hosts());
+        let nodes = self.plan().nodes.clone();
+        let groups = self.plan().virtual_hosts();
         for id in nodes {
             self.machines.entry(id).or_insert_with(|| Machine {
                 disk: NodeDisk::new(id, self.env.prng.next(), self.env.history.synced_on.clone()),

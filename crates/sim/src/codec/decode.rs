@@ -122,7 +122,8 @@ impl Codec {
         }
         let method = match id {
             (20, 40) => {
-                let (code, text) = (reader.u16()?, reader.short_string()?);
+                let code = reader.u16()?;
+                let text = reader.short_string()?;
                 ServerMethod::Refused {
                     why: format!("{code} {}", String::from_utf8_lossy(text)),
                 }

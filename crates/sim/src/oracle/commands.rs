@@ -173,7 +173,8 @@ impl Oracle {
 
     /// Adds the message to all its target queues. A queue may still refuse it.
     fn route(&mut self, number: MessageNumber) {
-        let (now, executed) = (self.now, self.command_count);
+        let now = self.now;
+        let executed = self.command_count;
         let Some(message) = self.message_mut(number) else {
             return;
         };

@@ -254,7 +254,8 @@ impl Oracle {
                     .message(**later)
                     .is_some_and(|later| later.is_acked() && later.sent_at > message.acked_at)
         });
-        let (mut count, mut bytes) = (0, message.length as u64);
+        let mut count = 0;
+        let mut bytes = message.length as u64;
         for (later, _) in later {
             count += 1;
             bytes += self

@@ -233,7 +233,8 @@ impl Oracle {
         };
         let second = message.confirm_result.replace(accepted).is_some();
         message.acked_at = moment;
-        let (executed, is_durable) = (message.command_number, message.is_durable());
+        let executed = message.command_number;
+        let is_durable = message.is_durable();
         if second {
             return self.fail(format!("a second verdict on message {number}"));
         }

@@ -122,7 +122,8 @@ impl Oracle {
                 Some((*number, other))
             });
             if let Some((number, other)) = twice {
-                let (one, other) = (QUEUES[queue].name, QUEUES[other].name);
+                let one = QUEUES[queue].name;
+                let other = QUEUES[other].name;
                 return self.fail(format!(
                     "doubled: message {number} in queue {one} and, as its dead letter, in {other}"
                 ));
@@ -148,7 +149,8 @@ impl Oracle {
         let (number, lacking) = promised
             .find_map(|number| Some((number, self.find_missing(queue, number, is_found)?)))?;
         let entry = self.queues[lacking].entries.get(&number);
-        let (name, lacking) = (QUEUES[queue].name, QUEUES[lacking].name);
+        let name = QUEUES[queue].name;
+        let lacking = QUEUES[lacking].name;
         Some(format!(
             "lost: message {number} of queue {name} is not in {lacking} ({entry:?})"
         ))
@@ -230,7 +232,8 @@ impl Oracle {
     /// Checks that each transaction was recovered completely or not at all.
     fn audit_transactions(&mut self, recovered: &Recovered) {
         for (id, transaction) in &self.transactions {
-            let (mut done, mut undone) = (Vec::new(), Vec::new());
+            let mut done = Vec::new();
+            let mut undone = Vec::new();
             for number in &transaction.publishes {
                 let (there, lacking) = self.partition_targets(*number, recovered);
                 done.extend(
@@ -325,7 +328,8 @@ impl Oracle {
         }
         if source.is_some() {
             entry.is_potential = true;
-            (entry.was_received, entry.was_sent) = (false, false);
+            entry.was_received = false;
+            entry.was_sent = false;
         }
     }
 

@@ -85,7 +85,8 @@ fn seeds_7_to_12_pass_with_all_features() {
 }
 
 fn run_with_all_features(seeds: Range<u64>) {
-    let (mut delayed, mut resent) = (0, 0);
+    let mut delayed = 0;
+    let mut resent = 0;
     for seed in selected(seeds) {
         let tally = run_seed(&Settings::new(seed, 1500).later(2)).tally;
         delayed += tally.delayed;
@@ -109,7 +110,8 @@ fn the_same_seed_gives_the_same_trace() {
         let settings = Settings::new(seed, 1500);
         assert_eq!(run_seed(&settings), run_seed(&settings), "seed {seed}");
     }
-    let (one, other) = (Settings::new(5, 800), Settings::new(6, 800));
+    let one = Settings::new(5, 800);
+    let other = Settings::new(6, 800);
     assert_ne!(run_seed(&one).trace, run_seed(&other).trace);
 }
 

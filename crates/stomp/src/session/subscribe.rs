@@ -26,7 +26,8 @@ impl Session {
     ) -> Result<(), Stop> {
         let durable_id = durable_id(frame)?;
         let destination = Destination::of(frame)?;
-        let (tag, mode) = (consumer_tag_of(frame)?, ack_mode_of(frame)?);
+        let tag = consumer_tag_of(frame)?;
+        let mode = ack_mode_of(frame)?;
         let prefetch = frame.number("prefetch-count")?.unwrap_or(0);
         let arguments = consumer_arguments(frame)?;
         if broker.outbound(|one| one.subscription(tag.as_bytes()).is_some()) == Some(true) {

@@ -222,7 +222,8 @@ impl Rig {
     /// its `receipt-id` or `message` header, and its body.
     pub(crate) fn output(&mut self, committed: u64) -> Vec<String> {
         self.host.outbound.committed(committed);
-        let (mut sending, mut bytes) = (SendBuffer::default(), Vec::new());
+        let mut sending = SendBuffer::default();
+        let mut bytes = Vec::new();
         self.host.outbound.hand_over(&mut sending);
         while sending.pending_bytes() > 0 {
             let mut slices = Vec::new();
@@ -231,7 +232,8 @@ impl Rig {
             sending.advance(part.len());
             bytes.extend(part);
         }
-        let (mut rest, mut frames) = (bytes.as_slice(), Vec::new());
+        let mut rest = bytes.as_slice();
+        let mut frames = Vec::new();
         while !rest.is_empty() {
             let start = rest.windows(2).position(|two| two == b"\n\n").unwrap() + 2;
             let head = String::from_utf8_lossy(&rest[..start]);
@@ -240,8 +242,10 @@ impl Rig {
             let end = start + header("content-length:").map_or(0, |text| text.parse().unwrap());
             assert_eq!(rest[end..end + 2], *b"\0\n");
             let name = header("message:").or_else(|| header("receipt-id:"));
-            let (command, body) = (head.lines().next().unwrap(), &rest[start..end]);
-            let (name, body) = (name.unwrap_or_default(), String::from_utf8_lossy(body));
+            let command = head.lines().next().unwrap();
+            let body = &rest[start..end];
+            let name = name.unwrap_or_default();
+            let body = String::from_utf8_lossy(body);
             frames.push(format!("{command}|{name}|{body}"));
             rest = &rest[end + 2..];
         }

@@ -86,7 +86,8 @@ impl Broker {
         broker
             .shard
             .open_stream_client(PUBLISHER, Name::from("guest"), 0);
-        let (stream, arguments) = (STREAM, Vec::new());
+        let stream = STREAM;
+        let arguments = Vec::new();
         broker.request(PUBLISHER.0, &StreamAction::Create { stream, arguments });
         let declare = StreamAction::DeclarePublisher {
             publisher: 0,
@@ -98,7 +99,8 @@ impl Broker {
     }
 
     fn request(&mut self, connection: u64, action: &StreamAction<'_>) {
-        let (request, mut effects) = ((ConnectionId(connection), 0, action), Vec::new());
+        let request = (ConnectionId(connection), 0, action);
+        let mut effects = Vec::new();
         self.shard
             .stream_request(0, request, &mut |_| Some(true), &mut self.log, &mut effects);
         self.handle(effects);
@@ -113,7 +115,8 @@ impl Broker {
             wire.put_long_string(&message);
             self.published.push(message);
         }
-        let (mut reader, mut effects) = (Reader::new(&wire), Vec::new());
+        let mut reader = Reader::new(&wire);
+        let mut effects = Vec::new();
         let all = [0; 4].map(|id| StreamPublish {
             id,
             filter: None,
@@ -160,7 +163,8 @@ impl Broker {
             let is_intact = self.damaged != Some(one.sequence.0);
             (one.sequence, is_intact.then_some(message))
         };
-        let (messages, mut effects) = (wanted.iter().map(read).collect(), Vec::new());
+        let messages = wanted.iter().map(read).collect();
+        let mut effects = Vec::new();
         let fetched = Command::Fetched { queue, messages };
         self.shard.execute(0, fetched, &mut self.log, &mut effects);
         self.handle(effects);
@@ -200,13 +204,15 @@ impl Broker {
 
     /// Encodes a chunk, and checks its header and its messages as a client would.
     fn receive(&mut self, reader: u64, chunk: Effect) {
-        let (mut outbound, mut sending) = (Outbound::default(), SendBuffer::default());
+        let mut outbound = Outbound::default();
+        let mut sending = SendBuffer::default();
         outbound.delivers_committed = reader.is_multiple_of(2);
         outbound.handle(chunk);
         outbound.committed(u64::MAX);
         outbound.flush();
         outbound.hand_over(&mut sending);
-        let (mut slices, mut bytes) = (Vec::new(), Vec::new());
+        let mut slices = Vec::new();
+        let mut bytes = Vec::new();
         sending.transmit(&mut slices);
         let received = self.received.get_mut(&reader).unwrap();
         for slice in slices {
@@ -221,10 +227,12 @@ impl Broker {
         assert_eq!(frame.u16(), Ok(8));
         let committed_bytes = 8 * (usize::from(frame.u16().unwrap()) - 1);
         frame.bytes(1 + committed_bytes + 2).unwrap();
-        let (entries, messages) = (frame.u16().unwrap(), frame.u32().unwrap());
+        let entries = frame.u16().unwrap();
+        let messages = frame.u32().unwrap();
         frame.bytes(16).unwrap();
         let first = frame.u64().unwrap();
-        let (checksum, length) = (frame.u32().unwrap(), frame.u32().unwrap());
+        let checksum = frame.u32().unwrap();
+        let length = frame.u32().unwrap();
         frame.bytes(8).unwrap();
         assert_eq!(checksum, crc32fast::hash(frame.rest()));
         assert_eq!(length as usize, frame.rest().len());

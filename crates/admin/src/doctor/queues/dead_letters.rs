@@ -20,7 +20,8 @@ pub(super) fn sources_by_target<'a>(
 ) -> Map<QueueId, Vec<&'a QueueView>> {
     let mut sources: Vec<_> = sources.iter().collect();
     sources.sort_by_key(|source| Reverse(source.counters.dead_lettered));
-    let (mut by_target, mut scratch) = (Map::<_, Vec<_>>::default(), Targets::new());
+    let mut by_target = Map::<_, Vec<_>>::default();
+    let mut scratch = Targets::new();
     for source in sources.into_iter().take(FOLLOWED_MAX) {
         let Some((exchange, key)) = source.dead_letter_route() else {
             continue;

@@ -27,7 +27,8 @@ pub(super) struct Suspect<'a> {
 
 impl Suspect<'_> {
     pub(super) fn backlog(&self) -> Option<Finding> {
-        let (queue, trend) = (self.queue, self.symptoms.trend?);
+        let queue = self.queue;
+        let trend = self.symptoms.trend?;
         if dead_letters::only_delays(queue) {
             return None;
         }
@@ -83,7 +84,8 @@ impl Suspect<'_> {
             Some((binding, topology.count_from(source.id)))
         });
         let Some((BindingView { source, key, .. }, bindings)) = wide else {
-            let (text, fix) = (format!("{text}.{origin}"), format!("{remedy}.{limit}"));
+            let text = format!("{text}.{origin}");
+            let fix = format!("{remedy}.{limit}");
             return self.finding(Kind::GrowingBacklog, text, fix);
         };
         let matching = if key.as_bytes().contains(&b'#') {
@@ -164,7 +166,8 @@ impl Suspect<'_> {
         if self.holds_failures() {
             return self.replay();
         }
-        let (definition, name) = (&self.queue.definition, self.name());
+        let definition = &self.queue.definition;
+        let name = self.name();
         let has = |key: &[u8]| definition.arguments.find(key).is_some();
         if has(b"x-max-length") || has(b"x-max-length-bytes") {
             return format!(
@@ -228,7 +231,8 @@ impl Suspect<'_> {
             };
             bindings.into_iter().find(is_shared).map(|one| one.source)
         })?;
-        let (name, source) = (self.name(), quoted(source));
+        let name = self.name();
+        let source = quoted(source);
         let text = format!(
             "Queue {name} is full and refused {} {}, while other queues of exchange {source} \
              accepted them. Publishers get a nack, and each retry duplicates the message in those \
@@ -245,7 +249,8 @@ impl Suspect<'_> {
     }
 
     pub(super) fn full(&self) -> Option<Finding> {
-        let (queue, symptoms) = (self.queue, self.symptoms);
+        let queue = self.queue;
+        let symptoms = self.symptoms;
         let is_short = queue
             .length_limits()
             .0
@@ -270,7 +275,8 @@ impl Suspect<'_> {
     }
 
     pub(super) fn retry_loop(&self) -> Option<Finding> {
-        let (name, now) = (self.name(), self.host.now);
+        let name = self.name();
+        let now = self.host.now;
         let Symptoms {
             requeued, rejected, ..
         } = self.symptoms;

@@ -248,7 +248,8 @@ impl Caller {
 
     /// The caller of a long request, with its current rights. 401 once its login has ended.
     pub(crate) async fn renewed(&self, parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
-        let (node, token) = (&admin.node, credentials(&parts.headers, "bearer"));
+        let node = &admin.node;
+        let token = credentials(&parts.headers, "bearer");
         if token.is_some_and(|token| token.starts_with(sessions::PREFIX)) {
             return Self::of_request(parts, admin).await;
         }

@@ -68,7 +68,8 @@ pub(crate) async fn log_in(State(admin): State<Admin>, request: Request) -> Repl
         },
         None => crate::http::request::body::parse(&body)?,
     };
-    let (user, password) = (username.as_bytes(), Secret::new(password));
+    let user = username.as_bytes();
+    let password = Secret::new(password);
     let caller = Caller::log_in(&admin.node, &parts, user, password).await?;
     ok(&open_session(&admin, &caller)?)
 }

@@ -78,7 +78,8 @@ pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply 
     let redirect_uri =
         redirect_uri.ok_or_else(|| ApiError::bad_request("redirect_uri: missing"))?;
     let random = || random_text().ok_or_else(|| ApiError::unavailable("no random numbers"));
-    let (state, code_verifier) = (random()?, random()?);
+    let state = random()?;
+    let code_verifier = random()?;
     let challenge = Base64UrlUnpadded::encode_string(&Sha256::digest(&code_verifier));
     let server = server(&node, query.text("resource_server"))?;
     let redirect_uri = callback_uri(server, redirect_uri);

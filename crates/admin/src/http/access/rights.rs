@@ -33,7 +33,8 @@ pub(crate) async fn show(
     query: Query,
 ) -> Reply {
     caller.check_sees(&node, &vhost)?;
-    let (identity, vhost) = (&caller.identity, vhost.as_bytes());
+    let identity = &caller.identity;
+    let vhost = vhost.as_bytes();
     let target = Target::of(&query)?;
     let has_access = may(&node, identity, vhost, Subject::VirtualHost).await?;
     ok(&Rights {

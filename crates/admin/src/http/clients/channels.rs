@@ -114,7 +114,8 @@ impl Listed for Item<'_> {
     }
 
     fn field(&self, path: &str) -> Option<Value> {
-        let (connection, channel) = (self.connection, &self.channel);
+        let connection = self.connection;
+        let channel = &self.channel;
         Some(match path {
             "name" => self.name().into(),
             "vhost" => text(&connection.shard.name).into(),

@@ -141,7 +141,9 @@ impl Listed for Item<'_> {
     }
 
     fn json(&self) -> Value {
-        let (consumer, shard, connection) = (&self.consumer, self.shard, self.connection());
+        let consumer = &self.consumer;
+        let shard = self.shard;
+        let connection = self.connection();
         let id = consumer.channel.channel;
         let channel = connection.as_ref().map(|connection| {
             let has_channels = connection.link.protocol != Protocol::Stream;

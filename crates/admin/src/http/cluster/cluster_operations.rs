@@ -35,7 +35,8 @@ pub(crate) async fn begin_removal(
     Body(asked): Body<Removal>,
 ) -> Reply {
     blocking(move || {
-        let (cluster, by) = (cluster_of(&node)?, &caller.identity.name);
+        let cluster = cluster_of(&node)?;
+        let by = &caller.identity.name;
         let is_forced = asked.force.unwrap_or_default();
         let begun = removal::begin((&node, cluster), by, &asked.node, is_forced)?;
         ok(&json!({
@@ -81,7 +82,8 @@ pub(crate) async fn recover_vhost(
     caller: Caller,
     Body(asked): Body<VhostRecovery>,
 ) -> Reply {
-    let (cluster, vhost) = (cluster_of(&node)?, &asked.vhost);
+    let cluster = cluster_of(&node)?;
+    let vhost = &asked.vhost;
     let plan = recovery::plan(&node, cluster, vhost).await?;
     let is_accepted = asked.accept_data_loss.unwrap_or_default();
     if is_accepted {
@@ -205,7 +207,8 @@ pub(crate) async fn transfer_leader(
     Body(asked): Body<LeaderTransfer>,
 ) -> Reply {
     blocking(move || {
-        let (cluster, name) = (cluster_of(&node)?, &asked.node);
+        let cluster = cluster_of(&node)?;
+        let name = &asked.node;
         let status = vhost_status(&node, asked.vhost.as_bytes());
         let (group, status) = status.ok_or_else(ApiError::not_found)?;
         let is_moved = status.leader.as_ref() == Some(name);

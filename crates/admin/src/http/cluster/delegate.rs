@@ -60,7 +60,8 @@ impl Drop for Loan {
 impl Delegate {
     /// For one request, which must keep the loan until its response has ended.
     pub(crate) fn lend(admin: &Admin, caller: &Caller) -> Option<(Self, Loan)> {
-        let (key, loans) = (random_text()?, Arc::clone(&admin.loans));
+        let key = random_text()?;
+        let loans = Arc::clone(&admin.loans);
         loans.0.lock().insert(key.clone(), caller.identity.clone());
         Some((Self::of(&admin.node, caller, &key), Loan(loans, key)))
     }
@@ -168,7 +169,8 @@ pub(crate) async fn log_out(node: &Node, token: &str) -> Result<(), ApiError> {
 }
 
 fn other_issuer<'a>(node: &'a Node, token: &str) -> Option<(&'a Cluster, NodeId)> {
-    let (cluster, issuer) = (node.cluster.as_ref()?, issuer(token)?);
+    let cluster = node.cluster.as_ref()?;
+    let issuer = issuer(token)?;
     (issuer != cluster.me() && node.catalog.read().member(issuer).is_some())
         .then_some((cluster, issuer))
 }

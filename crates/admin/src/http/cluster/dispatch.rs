@@ -103,11 +103,13 @@ async fn to_node(front: &Front, name: &str, mut parts: Parts, body: Content) -> 
 
 /// A read is repeated if the leader changes meanwhile. A change is sent once.
 async fn to_leader(front: &Front, vhost: &str, parts: Parts, body: Content) -> Reply {
-    let (cluster, deadline) = (front.cluster()?, Instant::now() + patience(&parts));
+    let cluster = front.cluster()?;
+    let deadline = Instant::now() + patience(&parts);
     if vhost.len() > Name::BYTES_MAX {
         return Ok(front.call(parts, body).await);
     }
-    let (vhosts, mut body) = ([Name::cut(vhost.as_bytes())], Some(body));
+    let vhosts = [Name::cut(vhost.as_bytes())];
+    let mut body = Some(body);
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let found = cluster.wait_for(left, || cluster.leader_of(vhost.as_bytes()));
@@ -210,7 +212,8 @@ impl Front {
         if is_owner || rule::is_diagnostic(&parts.method, &parts.uri) {
             return Ok(());
         }
-        let (cluster, clock) = (self.cluster()?, &self.admin.node.clock);
+        let cluster = self.cluster()?;
+        let clock = &self.admin.node.clock;
         let current =
             cluster.wait_for(patience(parts), || cluster.check_catalog(clock.uptime_ms()));
         Ok(current.await?)

@@ -66,10 +66,8 @@ fn among(
     links: Vec<Arc<Link>>,
     question: &Question,
 ) -> Result<Explained, ApiError> {
-    let (shard, vhosts) = (
-        caller.seen_shard(node, &question.vhost).ok(),
-        caller.seen_vhosts(node),
-    );
+    let shard = caller.seen_shard(node, &question.vhost).ok();
+    let vhosts = caller.seen_vhosts(node);
     let explained = with_surroundings(node, caller, (question.vhost.as_bytes(), links), |around| {
         of_server(shard.as_deref(), &vhosts, around, question)
     });

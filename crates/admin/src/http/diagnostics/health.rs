@@ -36,7 +36,8 @@ pub(crate) async fn check_local_alarms(State(node): State<Arc<Node>>) -> Reply {
 }
 
 fn alarms(node: &Node, others: &Reports, reason: &str) -> Reply {
-    let (own, mut alarms) = (Arc::new(Report::of(node)), Vec::new());
+    let own = Arc::new(Report::of(node));
+    let mut alarms = Vec::new();
     for report in std::iter::once(&own).chain(others.values()) {
         let resources = report.alarms.iter();
         alarms.extend(resources.map(|one| json!({"node": report.name, "resource": one})));

@@ -93,7 +93,8 @@ fn scope(name: &str, query: &Query) -> Result<Scope, ApiError> {
 }
 
 async fn scrape(admin: Admin, scope: Scope) -> Reply {
-    let (monitor, lock) = (Arc::clone(&admin.backups.monitor), admin.scrapes);
+    let monitor = Arc::clone(&admin.backups.monitor);
+    let lock = admin.scrapes;
     let text = metrics::scrape(admin.node, admin.ingest, admin.links, monitor, lock, scope)
         .await
         .map_err(ApiError::internal)?;

@@ -29,14 +29,16 @@ pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadReques
 }
 
 fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Value {
-    let (node, mut readings) = (&request.node, Vec::new());
-    let (mut queues, mut exchanges, mut channels, mut consumers) = (0, 0, 0, 0);
+    let node = &request.node;
+    let mut readings = Vec::new();
+    let mut queues = 0;
+    let mut exchanges = 0;
+    let mut channels = 0;
+    let mut consumers = 0;
     let mut oldest = Vec::new();
     for shard in &request.shards {
-        let (lengths, objects) = (
-            request.lengths(shard),
-            shard.inspect(Shard::summary_of_objects),
-        );
+        let lengths = request.lengths(shard);
+        let objects = shard.inspect(Shard::summary_of_objects);
         readings.push(Reading::of_virtual_host(shard, lengths));
         oldest.extend(
             lengths
@@ -50,7 +52,8 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
     }
     let mut churn = rates.sum(&readings, Group::Churn);
     churn.extend(rates.sum(&[Reading::of_node(node)], Group::Churn));
-    let (settings, catalog) = (&node.settings, node.catalog.read());
+    let settings = &node.settings;
+    let catalog = node.catalog.read();
     let cluster_tags = catalog.global_parameters.get([CLUSTER_TAGS]);
     let no_tags = json!({});
     let mut object = json!({

@@ -107,7 +107,8 @@ pub(crate) async fn show(State(admin): State<Admin>, request: ReadRequest) -> Re
         .answer(move |request, rates| {
             let shard = request.shard()?;
             let mut graph = Graph::of(shard, &request.history, rates.now_ms(shard));
-            let (node, scope) = (&request.node, (shard.name.as_bytes(), admin.links.list()));
+            let node = &request.node;
+            let scope = (shard.name.as_bytes(), admin.links.list());
             with_surroundings(node, &request.caller, scope, |around| {
                 graph.add_collections(node, shard, around.may_read);
                 graph.add_links(&shard.name, around);
@@ -149,7 +150,8 @@ fn map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
     let nodes: BTreeMap<usize, TopologyNode> = nodes.collect();
     let mut edges = BTreeMap::new();
     for link in &graph.links {
-        let (from, to) = (folded.unit_of(link.from), folded.unit_of(link.to));
+        let from = folded.unit_of(link.from);
+        let to = folded.unit_of(link.to);
         let Some((source, destination)) =
             nodes.get(&to).and_then(|to| Some((nodes.get(&from)?, to)))
         else {

@@ -98,7 +98,8 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
     let samples = samples::of(&request, &exchange).await?;
     request
         .answer(move |request, rates| {
-            let (shard, name) = (request.shard()?, &exchange.name);
+            let shard = request.shard()?;
+            let name = &exchange.name;
             let now_ms = rates.now_ms(shard);
             let mut seen = shard.inspect(|shard| shard.unroutable_of(now_ms, name.as_bytes()));
             withhold_keys(request, shard, seen.as_mut_slice());

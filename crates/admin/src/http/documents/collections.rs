@@ -193,7 +193,9 @@ fn readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
     }
     for info in stored.unwrap_or_default() {
         let one = all.entry(info.name).or_default();
-        (one.count, one.bytes, one.indexes) = (Some(info.count), Some(info.bytes), info.indexes);
+        one.count = Some(info.count);
+        one.bytes = Some(info.bytes);
+        one.indexes = info.indexes;
     }
     let mut listed = Vec::new();
     for (name, mut one) in all {
@@ -215,7 +217,8 @@ fn log_change(
     name: &CollectionName,
     more: &[log::Field<'_>],
 ) {
-    let (change, name) = (&collections.change, name.to_string());
+    let change = &collections.change;
+    let name = name.to_string();
     let by = change.caller.name();
     let fields: [log::Field<'_>; 3] = [
         ("vhost", &change.shard.name),

@@ -96,7 +96,8 @@ pub(crate) async fn put(
         ..rule
     };
     rule.check().map_err(invalid)?;
-    let (asked, host) = (rule.clone(), at.shard.name.clone());
+    let asked = rule.clone();
+    let host = at.shard.name.clone();
     let creator = creator(&at.node, &at.caller, move |node, owner| {
         rule_checker(node).check(owner, &host, &asked)
     })

@@ -175,15 +175,20 @@ fn page(
     query: &Query,
     may_read: impl Fn(&Message) -> Result<bool, ApiError>,
 ) -> Result<BacklogPage, ApiError> {
-    let (format, filter) = (format_of(query)?, Filter::of(query)?);
+    let format = format_of(query)?;
+    let filter = Filter::of(query)?;
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
     let count = usize::try_from(count.clamp(1, MESSAGES_MAX)).unwrap_or(1);
     start.after = Sequence(query.number("after")?.unwrap_or(0));
     let shown_bytes = format.truncate.filter(|_| !filter.reads_bodies());
     start.body_bytes = shown_bytes.unwrap_or(u64::MAX);
-    let (mut page, mut last, mut failure) = (BacklogPage::default(), u64::MAX, None);
+    let mut page = BacklogPage::default();
+    let mut last = u64::MAX;
+    let mut failure = None;
     for state in [EntryState::Unacknowledged, EntryState::Ready] {
-        let (mut cursor, mut found, mut bytes) = (start.clone(), 0, 0);
+        let mut cursor = start.clone();
+        let mut found = 0;
+        let mut bytes = 0;
         cursor.state = state;
         let at_once = if filter.is_empty() { count } else { usize::MAX };
         let progress = scan::walk(&mut cursor, at_once as u64, |entry, message| {
@@ -220,7 +225,8 @@ fn shown(
     message: &Message,
     format: Format,
 ) -> BacklogMessage {
-    let (sequence, qos) = (entry.sequence().0, entry.qos());
+    let sequence = entry.sequence().0;
+    let qos = entry.qos();
     let due_at = || timestamp(cursor.shard.to_system_time(&cursor.node, entry.due_at()));
     BacklogMessage {
         id: sequence.to_string(),

@@ -45,7 +45,8 @@ pub(crate) struct Capture {
 
 impl Capture {
     pub(crate) fn of(shard: &Shard, exchange: &Name) -> Self {
-        let (name, topology) = (capture_name(exchange), shard.topology());
+        let name = capture_name(exchange);
+        let topology = shard.topology();
         let definition = topology.exchange(exchange.as_bytes());
         let alternate = definition.and_then(|one| topology.alternate_of(one.id));
         let is_argument =
@@ -86,8 +87,10 @@ impl Capture {
 )))]
 pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     let exchange = exchanges::find(&change.shard, &name)?.definition.name;
-    let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
-    let (vhost, asked) = (shard.name.clone(), exchange.clone());
+    let node = Arc::clone(&change.node);
+    let shard = Arc::clone(&change.shard);
+    let vhost = shard.name.clone();
+    let asked = exchange.clone();
     let check = move |_: &Node, owner: &Owner| check_capture(owner, &vhost, &asked);
     let creator = creator(&node, &change.caller, check).await?;
     if let Some(obstacle) = shard
@@ -122,12 +125,13 @@ pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>
 pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
     // The exchange may have been deleted since the capture began.
     let exchange = name.exchange();
-    let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
-    let (name, owner) = (
-        capture_name(&exchange),
-        Owner::present(&node.users, &change.caller.identity),
-    );
-    let (driver, policy, asked) = (Arc::clone(&shard), text(&name), exchange.clone());
+    let node = Arc::clone(&change.node);
+    let shard = Arc::clone(&change.shard);
+    let name = capture_name(&exchange);
+    let owner = Owner::present(&node.users, &change.caller.identity);
+    let driver = Arc::clone(&shard);
+    let policy = text(&name);
+    let asked = exchange.clone();
     blocking(move || {
         check_capture(&owner, &driver.name, &asked)?;
         Ok(policies::clear(&node, &driver, (&policy, false))?)
@@ -136,7 +140,8 @@ pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>)
     set_creator(&change, &exchange, None).await?;
     let state = || shard.inspect(|shard| Capture::of(shard, &exchange));
     if state().messages.unwrap_or(0) == 0 {
-        let (if_unused, nowait) = (false, false);
+        let if_unused = false;
+        let nowait = false;
         let deletions = vec![
             Request::QueueDelete {
                 queue: name.clone(),

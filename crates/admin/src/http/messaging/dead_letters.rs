@@ -99,7 +99,8 @@ struct DeadLetterGroups {
     responses((status = 200, body = Listing<DeadLetterQueue>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     let work = |request: &ReadRequest| {
-        let (mut queues, mut reads_left) = (Vec::new(), HEADS_READ_MAX);
+        let mut queues = Vec::new();
+        let mut reads_left = HEADS_READ_MAX;
         for shard in &request.shards {
             queues.extend(queues_of(&request.node, shard, &mut reads_left));
         }

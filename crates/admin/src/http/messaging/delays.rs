@@ -136,7 +136,8 @@ pub(crate) async fn list(
     if let Some(name) = name {
         check(&change, name, &[Right::Read]).await?;
     }
-    let (after, limit) = (query.number("after")?.unwrap_or(0), query.number("limit")?);
+    let after = query.number("after")?.unwrap_or(0);
+    let limit = query.number("limit")?;
     let mut readable = Vec::new();
     for one in exchanges_of(&change.shard, name)? {
         if has_any(&change, one.exchange.as_bytes(), &[Right::Read]).await? {
@@ -450,7 +451,8 @@ pub(crate) fn cancel_all(
     if shard.list_delays(exchange, Sequence(0), 0).is_none() {
         return Err(no_exchange(name, vhost));
     }
-    let (mut cancelled, mut absent) = (Vec::new(), Vec::new());
+    let mut cancelled = Vec::new();
+    let mut absent = Vec::new();
     for some in ids.chunks(CANCELLED_AT_ONCE) {
         let mut touched = FlushList::new();
         let mut batch = shard.batch(node);

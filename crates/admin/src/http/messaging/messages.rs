@@ -180,7 +180,8 @@ pub(crate) async fn get(
     let count_max = wanted.count.0.min(MESSAGES_MAX);
     let (sender, settled) = tokio::sync::oneshot::channel();
     let work = move |mut client: Client| async move {
-        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let mut messages = Vec::new();
+        let mut bytes = 0;
         while (messages.len() as u64) < count_max
             && bytes < MESSAGES_BYTES_MAX as u64
             && let Some(got) = client.get(name.name()).await?

@@ -189,7 +189,8 @@ fn payloads(messages: &[PeekedMessage]) -> impl Iterator<Item = &Payload> {
 }
 
 fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError> {
-    let (format, filter) = (format_of(query)?, Filter::of(query)?);
+    let format = format_of(query)?;
+    let filter = Filter::of(query)?;
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
     cursor.state = state_of(query)?;
     scan::seek(cursor, query)?;
@@ -204,7 +205,8 @@ fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError>
     cursor.body_bytes = shown_bytes.unwrap_or(u64::MAX);
     let at_once = if filter.is_empty() { count } else { u64::MAX };
     let start = cursor.clone();
-    let (mut messages, mut bytes) = (Vec::new(), 0);
+    let mut messages = Vec::new();
+    let mut bytes = 0;
     let progress = scan::walk(cursor, at_once, |entry, message| {
         let counted = entry.counted_properties(message);
         if filter.matches(message, counted.as_deref(), entry.body_bytes()) {

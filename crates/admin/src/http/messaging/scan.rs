@@ -98,7 +98,8 @@ pub(crate) fn walk(
     at_once: u64,
     mut visit: impl FnMut(&PeekedEntry, &Message) -> bool,
 ) -> Progress {
-    let (mut scanned, mut bytes) = (0, 0);
+    let mut scanned = 0;
+    let mut bytes = 0;
     loop {
         let run = cursor.next_run(usize::try_from(at_once).unwrap_or(usize::MAX));
         let mut is_last = true;

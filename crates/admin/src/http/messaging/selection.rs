@@ -36,7 +36,8 @@ pub(super) struct MessageConditions {
 impl MessageConditions {
     /// A search ignores an empty condition. Here that would select every message, so it is refused.
     pub(super) fn filter(&self) -> Result<Filter, ApiError> {
-        let (given, mut pairs) = (json!(self), Vec::new());
+        let given = json!(self);
+        let mut pairs = Vec::new();
         for (name, value) in given.as_object().into_iter().flatten() {
             let values = value
                 .as_array()

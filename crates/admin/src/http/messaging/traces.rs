@@ -229,7 +229,8 @@ fn permitted<'n>(
 /// Checks that the exchange or queue exists, and is not exclusive to another user. Returns its
 /// identifier.
 fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<Option<u64>, ApiError> {
-    let (shard, name) = (&*change.shard, name.as_bytes());
+    let shard = &*change.shard;
+    let name = name.as_bytes();
     let reader = StoryReader::new(&change.node, &change.caller, shard);
     if kind == TraceKind::Queue && reader.is_exclusive_to_other(name) {
         return Err(ApiError::bad_request(format_args!(
@@ -258,12 +259,14 @@ fn record(
     shard: &ShardDriver,
     search: &Search,
 ) -> Result<Option<TraceRecord>, ApiError> {
-    let (node, summary) = (&request.node, shard.inspect(Shard::story_summary));
+    let node = &request.node;
+    let summary = shard.inspect(Shard::story_summary);
     let reader = StoryReader::new(node, &request.caller, shard);
     if summary.traces.is_empty() || !reader.may(Subject::VirtualHost)? {
         return Ok(None);
     }
-    let (now, running_since) = (shard.system_time_ms(node), shard.running_since_ms(node));
+    let now = shard.system_time_ms(node);
+    let running_since = shard.running_since_ms(node);
     let mut traces = Vec::new();
     for trace in &summary.traces {
         if trace.ends_at + RETENTION_MS > now && reader.may_trace(trace.kind, &trace.name)? {

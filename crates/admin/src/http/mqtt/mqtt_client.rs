@@ -38,7 +38,9 @@ pub(super) struct UserProperty {
 impl<'a> MqttClient<'a> {
     /// 401 unless the caller may open the virtual host.
     pub(super) async fn of(change: &'a Change, client_id: &str) -> Result<Self, ApiError> {
-        let (node, identity, vhost) = (&change.node, &change.caller.identity, &change.shard.name);
+        let node = &change.node;
+        let identity = &change.caller.identity;
+        let vhost = &change.shard.name;
         let client_id = Bytes::copy_from_slice(client_id.as_bytes());
         let ask = PermissionCheck {
             client_id: Some(&client_id),
@@ -121,7 +123,8 @@ impl<'a> MqttClient<'a> {
         let owner = anonymous::stored_owner(node, &self.access.identity);
         let owner =
             owner.ok_or_else(|| ApiError::bad_request("the user name is too long for MQTT"))?;
-        let (names, rights) = ((self.client_id, owner), self.access.topics);
+        let names = (self.client_id, owner);
+        let rights = self.access.topics;
         let mut session =
             Session::open_temporary(Arc::clone(node), Arc::clone(shard), names, rights);
         if matches!(session.next().await?, SessionOutput::Opened { .. }) {

@@ -81,7 +81,8 @@ pub(crate) async fn publish(change: Change, request: axum::extract::Request) -> 
 }
 
 fn checked(settings: &Settings, message: NewMqttMessage) -> Result<Checked, ApiError> {
-    let (topic, levels_max) = (message.topic, settings.mqtt_topic_levels_max);
+    let topic = message.topic;
+    let levels_max = settings.mqtt_topic_levels_max;
     if topic.len() > STRING_BYTES_MAX
         || TopicName::parse(topic.as_bytes(), text_policy(settings), levels_max).is_err()
     {
@@ -130,7 +131,8 @@ fn checked(settings: &Settings, message: NewMqttMessage) -> Result<Checked, ApiE
 fn properties(settings: &Settings, all: &[UserProperty]) -> Result<PropertyList, ApiError> {
     let mut list = PropertyList::default();
     for UserProperty { name, value } in all {
-        let (name, value) = (name.as_bytes(), value.as_bytes());
+        let name = name.as_bytes();
+        let value = value.as_bytes();
         list.push(Property::User { name, value });
     }
     let is_short = |one: &UserProperty| one.name.len().max(one.value.len()) <= STRING_BYTES_MAX;

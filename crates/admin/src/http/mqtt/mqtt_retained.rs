@@ -119,7 +119,9 @@ fn page(request: &ReadRequest, after: &[u8]) -> Reply {
     };
     let truncate = checked_truncate(query.number("truncate")?)?;
     let size = truncate.map_or(size, |_| size.min(PAYLOADS_MAX));
-    let (mut items, mut bytes, mut next) = (Vec::<RetainedView>::new(), 0, None);
+    let mut items = Vec::<RetainedView>::new();
+    let mut bytes = 0;
+    let mut next = None;
     for one in views::retained(request.shard()?, filter, after) {
         if items.len() as u64 == size || bytes > PAGE_BYTES {
             next = items.last().map(|last| text_of(&last.topic));

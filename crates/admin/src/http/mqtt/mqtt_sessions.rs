@@ -122,7 +122,8 @@ fn end(
     is_meant: impl Fn(&Shard, &SessionSummary) -> bool,
     which: log::Field<'_>,
 ) -> Result<usize, NotLeader> {
-    let (caller, shard) = (&change.caller, &change.shard);
+    let caller = &change.caller;
+    let shard = &change.shard;
     let may_end = reach(&change.node, caller, Tag::Administrator);
     let count = shard.delete_sessions(&change.node, clients, |shard, one| {
         may_end(one) && is_meant(shard, one)
@@ -144,7 +145,8 @@ fn end(
 /// With that tag all sessions, else the caller's own. A session that version 0.1.0 stored under the
 /// name of anonymous clients is nobody's until it is resumed.
 pub(crate) fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> bool {
-    let (has_all, name) = (caller.has(tag), &caller.identity.name);
+    let has_all = caller.has(tag);
+    let name = &caller.identity.name;
     let is_ambiguous = menzil_node::sessions::anonymous::is_anonymous_name(node, name);
     move |session| {
         has_all

@@ -120,7 +120,8 @@ fn check_filters(settings: &Settings, filters: &[String]) -> Result<(), ApiError
             "filters: give 1 to {FILTERS_MAX} topic filters"
         )));
     }
-    let (policy, levels_max) = (text_policy(settings), settings.mqtt_topic_levels_max);
+    let policy = text_policy(settings);
+    let levels_max = settings.mqtt_topic_levels_max;
     for text in filters {
         let why = match TopicFilter::parse(text.as_bytes(), policy, levels_max) {
             Ok(filter) if filter.group().is_some() => {

@@ -73,7 +73,8 @@ fn levels(
     request: &ReadRequest,
     truncate: u64,
 ) -> Result<(Vec<RetainedLevel>, Option<String>), ApiError> {
-    let (query, shard) = (&request.query, request.shard()?);
+    let query = &request.query;
+    let shard = request.shard()?;
     let prefix = query.text("prefix").unwrap_or_default();
     let after = query.text("after").unwrap_or_default();
     for (name, text) in [("prefix", prefix), ("after", after)] {
@@ -85,7 +86,8 @@ fn levels(
     }
     // The slash distinguishes the level with the empty name from no cursor.
     let after = after.strip_suffix('/').map(str::as_bytes);
-    let (mut levels, mut bytes) = (Vec::<RetainedLevel>::new(), 0);
+    let mut levels = Vec::<RetainedLevel>::new();
+    let mut bytes = 0;
     loop {
         let last = levels.last().map(|last| last.name.as_slice());
         let found =

@@ -73,7 +73,8 @@ pub(crate) fn read(
     messages: &[RetainedView],
     bytes: u64,
 ) -> Result<Vec<Option<RetainedContent>>, ApiError> {
-    let (node, shard) = (&request.node, request.shard()?);
+    let node = &request.node;
+    let shard = request.shard()?;
     let reader = TopicReader::new(node, &request.caller, shard.name.as_bytes());
     if !is_allowed(reader.owner.check(reader.vhost, Subject::VirtualHost))? {
         return Ok(Vec::new());

@@ -49,8 +49,10 @@ pub(crate) async fn copy(
 ) -> Reply {
     let is_dry_run = query.condition("dry_run")?;
     exchanges::find(&change.shard, &source)?;
-    let (shard, source) = (Arc::clone(&change.shard), source.exchange());
-    let (from, to) = (keys.from.name(), keys.to.name());
+    let shard = Arc::clone(&change.shard);
+    let source = source.exchange();
+    let from = keys.from.name();
+    let to = keys.to.name();
     let collections = shard.inspect(|shard| missed_collections(shard, &source, &from, &to));
     let bindings = blocking(move || {
         let old = old_bindings(&shard, &source, &from);

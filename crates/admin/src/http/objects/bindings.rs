@@ -159,17 +159,16 @@ impl Ends {
     }
 
     fn all(&self, shard: &ShardDriver) -> Vec<BindingView> {
-        let (mut all, source) = (
-            all(shard, &Bindings::To(self.destination())),
-            self.source.exchange(),
-        );
+        let mut all = all(shard, &Bindings::To(self.destination()));
+        let source = self.source.exchange();
         all.retain(|binding| binding.source == source);
         all
     }
 
     /// Tools also send the binding key as it is, where there are no arguments.
     fn find(&self, shard: &ShardDriver) -> Result<BindingView, ApiError> {
-        let (all, wanted) = (self.all(shard), &self.properties_key);
+        let all = self.all(shard);
+        let wanted = &self.properties_key;
         let is_plain = |one: &&BindingView| one.arguments.is_empty() && text(&one.key) == *wanted;
         let exact = all.iter().find(|one| properties_key(one) == *wanted);
         found(exact.or_else(|| all.iter().find(is_plain)).cloned())
@@ -261,7 +260,9 @@ pub(crate) fn request(
     of_queue: fn(QueueBind) -> Request,
     of_exchange: fn(ExchangeBind) -> Request,
 ) -> Request {
-    let (source, routing_key, arguments) = (binding.source, binding.key, binding.arguments);
+    let source = binding.source;
+    let routing_key = binding.key;
+    let arguments = binding.arguments;
     match binding.destination {
         Object::Queue(queue) => of_queue(QueueBind {
             queue,

@@ -84,7 +84,8 @@ impl Listed for Item<'_> {
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     let work = move |request: &ReadRequest, rates: &Rates<'_>| {
         let shard = request.shard()?;
-        let (exchange, policies) = (find(shard, &name)?, shard.inspect(Shard::view_policies));
+        let exchange = find(shard, &name)?;
+        let policies = shard.inspect(Shard::view_policies);
         request.query.one(json(shard, &policies, &exchange, rates))
     };
     request.answer(work).await

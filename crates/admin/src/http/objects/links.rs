@@ -102,7 +102,9 @@ struct Bridge {
 }
 
 fn describe(link: &Link) -> Value {
-    let (key, status, route) = (&link.key, link.status(), link.route());
+    let key = &link.key;
+    let status = link.status();
+    let route = link.route();
     let shared = shared(link, &status);
     let error = shared
         .last_error
@@ -115,7 +117,8 @@ fn describe(link: &Link) -> Value {
         LinkState::Paused => ["terminated", "shutdown"],
     };
     if key.kind.family() == Family::Bridge {
-        let (name, uri) = (text_of(key.name.as_bytes()), status.destination_uri);
+        let name = text_of(key.name.as_bytes());
+        let uri = status.destination_uri;
         let state = if shared.paused {
             "paused"
         } else {
@@ -130,11 +133,9 @@ fn describe(link: &Link) -> Value {
         });
     }
     if key.kind.family() == Family::Federation {
-        let (id, upstream, uri) = (
-            key.id(),
-            text_of(key.upstream.as_bytes()),
-            status.source_uri,
-        );
+        let id = key.id();
+        let upstream = text_of(key.upstream.as_bytes());
+        let uri = status.source_uri;
         return json!(FederationLink {
             id,
             upstream,
@@ -467,7 +468,8 @@ pub(crate) async fn put(
              %2A%2A%2A if that is the password",
         ));
     }
-    let ([vhost, component, _], asked) = (key.clone(), value.clone());
+    let [vhost, component, _] = key.clone();
+    let asked = value.clone();
     let creator = creator(&node, &caller, move |node, owner| {
         menzil_links::permit(node, owner, [&vhost, &component], &asked)
     })

@@ -90,7 +90,8 @@ fn find(
         component.is_none_or(|wanted| one.component == wanted)
             && name.is_none_or(|wanted| one.name == wanted)
     });
-    let (user, is_administrator) = (Some(caller.name()), caller.administrator().is_ok());
+    let user = Some(caller.name());
+    let is_administrator = caller.administrator().is_ok();
     let shown = found.map(|mut one| {
         if is_link(&one.component) && !is_administrator && one.created_by != user {
             super::links::passwords::mask(&mut one.value);

@@ -208,11 +208,10 @@ fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewP
 /// declaration, for every name that it can match. A policymaker without any permission has the tag
 /// only to manage policies for others, unless topics are forbidden to that user.
 fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), Denial> {
-    let (shard, identity) = (&change.shard, &change.caller.identity);
-    let (owner, vhost) = (
-        Owner::present(&change.node.users, identity),
-        shard.name.as_bytes(),
-    );
+    let shard = &change.shard;
+    let identity = &change.caller.identity;
+    let owner = Owner::present(&change.node.users, identity);
+    let vhost = shard.name.as_bytes();
     let has_right = |right| identity.authority.allows_some_name(vhost, right);
     if owner.is_administrator()
         || ![Right::Configure, Right::Write, Right::Read]

@@ -35,7 +35,8 @@ impl QueueSnapshot {
     pub(crate) fn of(shard: &ShardDriver) -> Self {
         let taken = Instant::now();
         let queues: Vec<_> = views::queues(shard).collect();
-        let (mut names, mut order) = (String::new(), Vec::with_capacity(queues.len()));
+        let mut names = String::new();
+        let mut order = Vec::with_capacity(queues.len());
         for (index, queue) in queues.iter().enumerate() {
             let start = names.len();
             names.push_str(&text_of(queue.definition.name.as_bytes()));
@@ -101,7 +102,9 @@ impl Watched {
             return snapshot;
         }
         let lifetime = thread_time().saturating_sub(began) * LIFETIME_PER_COPY_TIME;
-        let (snapshots, id, taken) = (Arc::clone(&self.snapshots), shard.id, snapshot.taken);
+        let snapshots = Arc::clone(&self.snapshots);
+        let id = shard.id;
+        let taken = snapshot.taken;
         snapshots.0.lock().insert(id, Arc::clone(&snapshot));
         tokio::spawn(async move {
             tokio::time::sleep(lifetime).await;

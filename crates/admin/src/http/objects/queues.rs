@@ -98,8 +98,10 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
 }
 
 fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
-    let (node, shard) = (&request.node, request.shard()?);
-    let (queue, policies) = (&find(shard, name)?, &shard.inspect(Shard::view_policies));
+    let node = &request.node;
+    let shard = request.shard()?;
+    let queue = &find(shard, name)?;
+    let policies = &shard.inspect(Shard::view_policies);
     let mut object = Item {
         name: &text(&queue.definition.name),
         shard,
@@ -286,7 +288,9 @@ impl Listed for Item<'_> {
             extend(&mut object, json!({ "delivery_limit": limit }));
         }
         if let Some(stream) = self.queue.stream {
-            let (first, next, lag) = (stream.first_offset, stream.next_offset, stream.lag_max);
+            let first = stream.first_offset;
+            let next = stream.next_offset;
+            let lag = stream.lag_max;
             extend(
                 &mut object,
                 json!({ "first_offset": first, "next_offset": next, "offset_lag": lag }),

@@ -193,7 +193,9 @@ pub(crate) async fn truncate(
             .unwrap_or(0))
     });
     let removed = removed.await??;
-    let (vhost, stream, user) = (&change.shard.name, &name.name(), &change.caller.name());
+    let vhost = &change.shard.name;
+    let stream = &name.name();
+    let user = &change.caller.name();
     log::info(
         "stream truncated",
         &[
@@ -288,7 +290,8 @@ async fn check(change: &Change, stream: &Short, right: Right) -> Result<(), ApiE
     if change.may(Subject::Queue(stream.as_bytes(), right)).await? {
         return Ok(());
     }
-    let (right, stream) = (right.name(), Escaped(stream.as_bytes()));
+    let right = right.name();
+    let stream = Escaped(stream.as_bytes());
     Err(ApiError::not_authorised(format_args!(
         "this needs {right} permission on stream '{stream}'"
     )))

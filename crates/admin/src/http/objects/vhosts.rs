@@ -77,7 +77,8 @@ fn cluster_state(node: &Node, vhost: &[u8]) -> Value {
     let Some(cluster) = &node.cluster else {
         return json!({ host::node_name(): "running" });
     };
-    let (view, has_leader) = (cluster.view(), cluster.leader_of(vhost).is_ok());
+    let view = cluster.view();
+    let has_leader = cluster.leader_of(vhost).is_ok();
     let state = |id| match (view.alive.contains(&id), has_leader) {
         (false, _) => "nodedown",
         (true, false) => "stopped",

@@ -130,7 +130,8 @@ pub(crate) async fn read_bounded(
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(too_large());
     }
-    let (began, mut bytes) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut bytes = Vec::new();
     loop {
         let earned = Duration::from_secs(bytes.len() as u64 / BYTES_A_SECOND_MIN);
         let deadline = (began + earned).min(Instant::now()) + PATIENCE;

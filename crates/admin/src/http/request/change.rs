@@ -75,7 +75,8 @@ impl Change {
     ) -> Result<T, ApiError> {
         let reader = budget::reader().ok();
         let task = tokio::spawn(async move {
-            let (node, marks) = (Arc::clone(&self.node), self.shard.marks.clone());
+            let node = Arc::clone(&self.node);
+            let marks = self.shard.marks.clone();
             let mut client = Client::open(self.node, self.shard, &self.caller.identity).await?;
             client.set_reader(reader.clone());
             let _attribution = client.attribute_to(self.caller.actor());
@@ -104,7 +105,8 @@ pub(crate) fn existing_shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver
 
 /// 404 for a queue or exchange.
 pub(crate) fn missing_object(kind: &str, name: &[u8], vhost: &str) -> ApiError {
-    let (name, vhost) = (Escaped(name), Escaped(vhost.as_bytes()));
+    let name = Escaped(name);
+    let vhost = Escaped(vhost.as_bytes());
     missing(&format!(
         "there is no {kind} '{name}' in virtual host '{vhost}'"
     ))

@@ -107,7 +107,8 @@ impl Query {
         if self.page()?.is_some() {
             self.filter(&mut items, "name", &[])?;
         }
-        let (counts, wanted) = ((total_count, items.len()), self.wanted()?);
+        let counts = (total_count, items.len());
+        let wanted = self.wanted()?;
         if let Some(part) = self.part() {
             let first = self.sorted(&items, 0..wanted.end).into_iter();
             let mut rows = first.map(|item| {

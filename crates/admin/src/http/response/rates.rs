@@ -27,7 +27,8 @@ impl<'a> Rates<'a> {
     pub(crate) fn new(node: &Node, history: &'a History, query: &Query) -> Result<Self, ApiError> {
         let mut ranges = Vec::new();
         for (group, option) in OPTIONS {
-            let (age, step) = (format!("{option}_age"), format!("{option}_incr"));
+            let age = format!("{option}_age");
+            let step = format!("{option}_incr");
             let Some(range) = query.number(&age)?.zip(query.number(&step)?) else {
                 continue;
             };
@@ -131,7 +132,8 @@ impl<'a> Rates<'a> {
 
     #[expect(clippy::cast_precision_loss, reason = "an average")]
     fn details(&self, keys: &[Key], place: usize, group: Group) -> Value {
-        let (history, left) = (self.history, self.samples_left.get());
+        let history = self.history;
+        let left = self.samples_left.get();
         let rate = history.rate(keys, place);
         let Some((_, range)) = self.ranges.iter().find(|(of, _)| *of == group && left > 0) else {
             return json!({ "rate": rate });

@@ -33,7 +33,8 @@ impl AccessEntry {
                 .map_or(&[][..], HeaderValue::as_bytes)
         };
         let referer = value(header::REFERER).split(|byte| *byte == b'?').next();
-        let (method, path) = (request.method(), request.uri().path());
+        let method = request.method();
+        let path = request.uri().path();
         let request = http::Request {
             peer,
             line: format!("{method} {path} {:?}", request.version()),

@@ -122,8 +122,10 @@ impl Service {
             if let Some(user) = &self.system_user {
                 request.extensions_mut().insert(Arc::clone(user));
             }
-            let (site, visit) = (Arc::clone(&self.site), self.site.enter(&mut request));
-            let (router, place) = (router.clone(), Place::new(&slot));
+            let site = Arc::clone(&self.site);
+            let visit = self.site.enter(&mut request);
+            let router = router.clone();
+            let place = Place::new(&slot);
             is_query.store(queries_documents(&request), Ordering::Relaxed);
             let is_upgrade =
                 has_mqtt && is_mqtt(&request) && upgrade.try_send(head_of(&request)).is_ok();

@@ -75,7 +75,8 @@ impl Site {
     /// The response to a request that must not reach the router: a preflight, a forged change, or
     /// the prefix without the slash that the console's relative links need.
     pub(super) fn intercept<B>(&self, visit: &Visit, request: &Request<B>) -> Option<Response> {
-        let (method, headers) = (request.method(), request.headers());
+        let method = request.method();
+        let headers = request.headers();
         if !visit.has_prefix && request.uri().path() == self.prefix {
             return Some(Redirect::temporary(&format!("{}/", self.prefix)).into_response());
         }

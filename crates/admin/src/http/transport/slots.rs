@@ -33,7 +33,9 @@ impl Slots {
             taken.evict_stranger()?;
         }
         taken.last_number += 1;
-        let (number, lane, evicted) = (taken.last_number, lane_of(peer), Arc::<Notify>::default());
+        let number = taken.last_number;
+        let lane = lane_of(peer);
+        let evicted = Arc::<Notify>::default();
         taken.all.insert(number, lane);
         let strangers = taken.strangers.entry(lane).or_default();
         strangers.insert(number, Arc::clone(&evicted));

@@ -85,7 +85,8 @@ impl Socket {
             let Some(slot) = api.slot(Ipv4Addr::LOCALHOST.into()) else {
                 continue;
             };
-            let (node, api) = (Arc::clone(&node), api.clone());
+            let node = Arc::clone(&node);
+            let api = api.clone();
             tokio::spawn(async move {
                 let api = api.for_system_user(system_user::of_peer(&stream).await);
                 let served = api.serve(&node, &mut stream, (Peer::Owner, &slot), false);

@@ -64,8 +64,10 @@ fn similar_frames() -> impl Strategy<Value = Vec<u8>> {
 
 /// Encodes a request chosen by `seed`.
 fn request(channel: u16, seed: u64) -> Vec<u8> {
-    let (flag, tag) = (seed & 1 == 1, seed >> 8);
-    let (ticket, arguments) = (0, &b""[..]);
+    let flag = seed & 1 == 1;
+    let tag = seed >> 8;
+    let ticket = 0;
+    let arguments = &b""[..];
     method(
         channel,
         &match seed % 9 {

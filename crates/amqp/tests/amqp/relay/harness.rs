@@ -82,7 +82,8 @@ impl Entry {
     }
 
     pub(super) fn try_crash(&mut self, progress: ChannelProgress) -> Result<Resumed, String> {
-        let (mut out, channels) = (RelayOutput::default(), vec![progress]);
+        let mut out = RelayOutput::default();
+        let channels = vec![progress];
         let state = self
             .relay
             .resume(self.now, &Progress { channels }, &mut out)?;

@@ -135,7 +135,8 @@ pub(in crate::config) fn config_file(environment: Environment<'_>) -> Option<Pat
 pub(in crate::config) fn of_variables(
     environment: Environment<'_>,
 ) -> Result<Translation, ConfigError> {
-    let (mut entries, mut out) = (Entries::default(), Translation::default());
+    let mut entries = Entries::default();
+    let mut out = Translation::default();
     variables::read(environment, &mut entries, &mut out)?;
     apply(entries, out)
 }

@@ -169,7 +169,8 @@ impl Load {
     /// From publish to confirm of a durable message, one at a time; µs.
     async fn confirm_p50(&self) -> Result<f64, Failure> {
         let channel = self.confirming().await?;
-        let (start, mut times) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+let mut times = Vec::new();
         while start.elapsed() < self.time {
             let sent = Instant::now();
             acknowledged(self.publish(&channel, PERSISTENT).await?.await?)?;
@@ -198,7 +199,8 @@ impl Load {
     async fn end_to_end_p50(&self) -> Result<f64, Failure> {
         let mut consumer = self.consumer().await?;
         let channel = self.channel().await?;
-        let (start, mut times) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+let mut times = Vec::new();
         while start.elapsed() < self.time {
             let sent = Instant::now();
             let _unconfirmed = self.publish(&channel, TRANSIENT).await?;
@@ -216,7 +218,8 @@ impl Load {
         let mut consumer = self.consumer().await?;
         let channel = self.channel().await?;
         let room = Arc::new(Semaphore::new(BACKLOG));
-        let (load, taken) = (self.clone(), room.clone());
+        let load = self.clone();
+let taken = room.clone();
         let publisher = tokio::spawn(async move {
             while let Ok(place) = taken.acquire().await {
                 place.forget();
@@ -224,7 +227,8 @@ impl Load {
             }
             Ok::<(), Failure>(())
         });
-        let (start, mut delivered) = (Instant::now(), 0u32);
+        let start = Instant::now();
+let mut delivered = 0u32;
         while start.elapsed() < self.time {
             consumer
                 .next()

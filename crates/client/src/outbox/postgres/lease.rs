@@ -100,7 +100,8 @@ impl Leases {
 
     async fn lease_rows(&mut self) -> Result<Claim, Error> {
         self.lease = fastrand::i64(..);
-        let (sql, lease) = (claim_sql(&self.outbox.table, &self.options), self.lease);
+        let sql = claim_sql(&self.outbox.table, &self.options);
+        let lease = self.lease;
         let key = self.next_key.clone();
         let parameters: &Parameters<'_> = &[(&key, Type::TEXT), (&lease, Type::INT8)];
         let claims = self.query(&sql, parameters, |row| {
@@ -198,7 +199,8 @@ impl Store for Leases {
 /// Leases a batch under the mark `$2`, from the keys that start at `$1`. Heads and rows without a
 /// key take turns in it, each with the oldest first.
 fn claim_sql(table: &str, options: &RelayOptions) -> String {
-    let (rows, bytes) = (options.batch_rows.max(1), options.batch_bytes.max(1));
+    let rows = options.batch_rows.max(1);
+    let bytes = options.batch_bytes.max(1);
     let seconds = options.lease.as_secs_f64();
     format!(
         "WITH RECURSIVE heads AS (

@@ -168,7 +168,8 @@ pub(super) fn read(file: &Connection, after: i64, options: &RelayOptions) -> Res
         "SELECT id, number, message_id, exchange, routing_key, mandatory, properties, body
          FROM outbox WHERE id > ? AND failure IS NULL ORDER BY id",
     )?;
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     let mut found = select.query([after])?;
     while let Some(row) = found.next()? {
         let stored = Stored {

@@ -49,14 +49,17 @@ impl Store for Reader {
     async fn claim(&mut self) -> Result<Batch, Error> {
         let is_due = self.is_at_end && self.retry_at.is_some_and(|at| at <= Instant::now());
         if self.outbox.0.has_retried.swap(false, Ordering::SeqCst) || is_due {
-            (self.position, self.retry_at) = (0, None);
+            self.position = 0;
+            self.retry_at = None;
         }
-        let (position, options) = (self.position, self.options.clone());
+        let position = self.position;
+        let options = self.options.clone();
         let read = self
             .outbox
             .call(move |file| file::read(file, position, &options));
         let page = read.await?;
-        (self.position, self.is_at_end) = (page.position, page.is_last);
+        self.position = page.position;
+        self.is_at_end = page.is_last;
         Ok(Batch {
             is_outbox_empty: page.rows.is_empty() && self.retry_at.is_none(),
             rows: page.rows,
@@ -66,12 +69,14 @@ impl Store for Reader {
 
     async fn settle(&mut self, outcomes: &Outcomes) -> Result<(), Error> {
         if outcomes.is_incomplete {
-            (self.position, self.retry_at) = (0, None);
+            self.position = 0;
+            self.retry_at = None;
         } else if !outcomes.postponed.is_empty() {
             let due = after(Instant::now(), self.options.retry_delay);
             self.retry_at.get_or_insert(due);
         }
-        let (confirmed, failed) = (outcomes.confirmed.clone(), outcomes.failed.clone());
+        let confirmed = outcomes.confirmed.clone();
+        let failed = outcomes.failed.clone();
         self.outbox
             .call(move |file| file::settle(file, &confirmed, &failed))
             .await

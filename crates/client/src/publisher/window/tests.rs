@@ -71,7 +71,8 @@ impl Model {
             1 | 2 => Kind::Unroutable,
             _ => Kind::Good,
         };
-        let (message, name) = (Message::new("", "", "body"), self.items.len().to_string());
+        let message = Message::new("", "", "body");
+        let name = self.items.len().to_string();
         let (message, seconds) = match self.random.u8(..8) {
             0 => (message.with_header("name", name), 1 << 20),
             1 => (message.with_id("same").with_header("name", name), 1 << 20),
@@ -115,11 +116,13 @@ impl Model {
             assert!(first.is_none() || !self.pending().is_empty(), "stalled");
             return;
         };
-        let (index, item) = (first.unwrap(), &mut self.items[first.unwrap()]);
+        let index = first.unwrap();
+        let item = &mut self.items[first.unwrap()];
         assert_eq!(entry.properties(), item.message.properties, "order");
         self.sequence += 1;
         item.attempts += 1;
-        (item.state, item.sequence) = (Some(MessageState::Pending), self.sequence);
+        item.state = Some(MessageState::Pending);
+        item.sequence = self.sequence;
         self.unread.push_back((self.sequence, index));
     }
 
@@ -161,9 +164,10 @@ impl Model {
             if is_ack {
                 self.end(index, None);
             } else if item.state.is_some() {
-                (item.nacks, item.is_stored) = (item.nacks + 1, false);
-                (item.state, item.retry_at) =
-                    (Some(MessageState::Waiting), Some(self.now + RETRY_DELAY));
+                item.nacks = item.nacks + 1;
+                item.is_stored = false;
+                item.state = Some(MessageState::Waiting);
+                item.retry_at = Some(self.now + RETRY_DELAY);
                 if item.nacks > RETRIES {
                     self.end(index, Some(Failure::Rejected));
                 }
@@ -191,7 +195,8 @@ impl Model {
         }
         self.unread.clear();
         self.unconfirmed.clear();
-        (self.sequence, self.has_expired_pending) = (0, false);
+        self.sequence = 0;
+        self.has_expired_pending = false;
     }
 
     fn tick(&mut self) {
@@ -307,13 +312,15 @@ fn the_window_agrees_with_the_model() {
 #[test]
 fn a_refusal_costs_few_copies_and_round_trips() {
     let mut window = Window::new(&PublisherOptions::default());
-    let (now, bad) = (Instant::now(), 1000);
+    let now = Instant::now();
+    let bad = 1000;
     for _ in 0..2 * bad {
         let entry = Entry::new(&mut Message::new("", "", ""), now, oneshot::channel().0);
         window.push(entry.unwrap());
     }
     let error = Error::reply(ErrorKind::ChannelClosed, 406, b"");
-    let (mut copies, mut round_trips) = (std::collections::HashMap::<u64, u32>::new(), 0);
+    let mut copies = std::collections::HashMap::<u64, u32>::new();
+    let mut round_trips = 0;
     while !window.is_empty() {
         let next = || window.next_to_send(usize::MAX).map(|one| one.number);
         let batch: Vec<_> = std::iter::from_fn(next).collect();

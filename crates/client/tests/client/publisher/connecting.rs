@@ -15,7 +15,8 @@ async fn refusal(url: &str) -> Error {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refused_login_fails_at_once_without_the_password() {
-    let (broker, silent) = (Broker::shared(), Listener::new().await);
+    let broker = Broker::shared();
+    let silent = Listener::new().await;
     broker.api(
         "PUT",
         "users/known",

@@ -24,7 +24,8 @@ fn hasty() -> PublisherOptions {
 
 /// Publishes until the broker blocks the connection, which it does only to those that publish.
 async fn provoke_block(publisher: &Publisher) -> (Vec<String>, Vec<Confirmation>) {
-    let (mut ids, mut sent) = (Vec::new(), Vec::new());
+    let mut ids = Vec::new();
+    let mut sent = Vec::new();
     while publisher.snapshot().blocked.is_none() {
         let id = ids.len().to_string();
         sent.extend(send(publisher, "x", &[&id]).await);
@@ -86,8 +87,10 @@ async fn the_window_limits_messages_and_bytes() {
         (100, 2500, 1000, 2),
         (100, 2500, 9000, 1),
     ] {
-        let (listener, mut limits) = (Listener::new().await, patient());
-        (limits.window_messages, limits.window_bytes) = (messages, bytes);
+        let listener = Listener::new().await;
+        let mut limits = patient();
+        limits.window_messages = messages;
+        limits.window_bytes = bytes;
         let publisher = Publisher::start(listener.options(), limits);
         let mut broker = listener.mock().await;
         let message = Message::new("", "", "x".repeat(body_bytes));
@@ -109,7 +112,8 @@ async fn the_window_limits_messages_and_bytes() {
 
 #[tokio::test]
 async fn a_message_expires_while_the_broker_is_down_and_while_it_waits_for_room() {
-    let (listener, mut limits) = (Listener::new().await, hasty());
+    let listener = Listener::new().await;
+    let mut limits = hasty();
     limits.window_messages = 1;
     let publisher = Publisher::start(listener.options(), limits);
     drop(listener.accept().await);
@@ -156,7 +160,8 @@ async fn a_message_expires_while_the_broker_is_silent_or_blocked() {
 #[tokio::test]
 async fn close_names_the_open_messages_in_every_state() {
     for state in ["Waiting", "Pending", "Unknown", "blocked"] {
-        let (listener, mut limits) = (Listener::new().await, patient());
+        let listener = Listener::new().await;
+        let mut limits = patient();
         limits.window_messages = 1;
         let publisher = Publisher::start(listener.options(), limits);
         let mut events = publisher.events();
@@ -211,7 +216,8 @@ async fn close_names_the_open_messages_in_every_state() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_messages_are_still_sent_after_a_close_or_a_drop() {
-    let (broker, proxy) = (Broker::shared(), Listener::new().await);
+    let broker = Broker::shared();
+    let proxy = Listener::new().await;
     for name in ["closed", "dropped"] {
         let publisher = Publisher::start(with_topology(proxy.options(), name), patient());
         let mut events = publisher.events();

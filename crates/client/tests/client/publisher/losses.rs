@@ -41,7 +41,8 @@ async fn the_broker_is_frozen_before_a_publish_and_then_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_broker_is_killed_between_commit_and_confirm() {
-    let (broker, proxy) = (Broker::new(), Listener::new().await);
+    let broker = Broker::new();
+    let proxy = Listener::new().await;
     let publisher = Publisher::start(with_topology(proxy.options(), "x"), patient());
     let mut events = publisher.events();
     let mut link = proxy.proxy(broker.port).await;
@@ -67,10 +68,13 @@ async fn the_broker_is_killed_between_commit_and_confirm() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_connection_is_cut_at_every_byte_of_a_confirm() {
     const ACK_BYTES: usize = 21;
-    let (broker, proxy, name) = (Broker::shared(), Listener::new().await, "cut-confirm");
+    let broker = Broker::shared();
+    let proxy = Listener::new().await;
+    let name = "cut-confirm";
     let publisher = Publisher::start(with_topology(proxy.options(), name), patient());
     let mut events = publisher.events();
-    let (mut link, mut sequence) = (proxy.proxy(broker.port).await, 1);
+    let mut link = proxy.proxy(broker.port).await;
+    let mut sequence = 1;
     let ids: Vec<_> = (0..=ACK_BYTES).map(|cut| cut.to_string()).collect();
     expect_events(&mut events, &["connected"]).await;
     for (cut, id) in ids.iter().enumerate() {
@@ -99,7 +103,8 @@ async fn the_connection_is_cut_at_every_byte_of_a_confirm() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_connection_is_cut_at_every_byte_of_a_return() {
-    let (broker, proxy) = (Broker::shared(), Listener::new().await);
+    let broker = Broker::shared();
+    let proxy = Listener::new().await;
     let publisher = Publisher::start(proxy.options(), patient());
     let mut events = publisher.events();
     let sent = send_all(&publisher, [Message::new("", "nowhere", "a").with_id("a")]).await;
@@ -127,7 +132,9 @@ async fn the_connection_is_cut_at_every_byte_of_a_return() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_reconnects_in_a_row_keep_the_order() {
-    let (broker, proxy, name) = (Broker::shared(), Listener::new().await, "twice");
+    let broker = Broker::shared();
+    let proxy = Listener::new().await;
+    let name = "twice";
     let publisher = Publisher::start(with_topology(proxy.options(), name), patient());
     let mut events = publisher.events();
     let mut link = proxy.proxy(broker.port).await;

@@ -52,7 +52,8 @@ fn headers() -> (Table, Vec<u8>) {
         (V::Void, b"V"),
         (V::Binary(Bytes::from_static(b"\0")), b"x\0\0\0\x01\0"),
     ];
-    let (mut table, mut bytes) = (Table::new(), Vec::new());
+    let mut table = Table::new();
+    let mut bytes = Vec::new();
     for (name, (value, encoded)) in (b'a'..=b'z').zip(fields) {
         table.insert(&[name][..], value);
         bytes.extend([&[1, name], encoded].concat());
@@ -67,11 +68,17 @@ async fn properties_and_bodies_arrive_unchanged() {
     let (table, fields) = headers();
     let mut message = Message::new("", "unchanged", "").with_id("id");
     let all = &mut message.properties;
-    (all.content_type, all.content_encoding) = (Some("a/b".into()), Some("gzip".into()));
-    (all.headers, all.priority, all.timestamp) = (Some(table), Some(9), Some(1));
-    (all.correlation_id, all.reply_to) = (Some(b"\xff"[..].into()), Some("r".into()));
-    (all.expiration, all.kind) = (Some("9000000".into()), Some("k".into()));
-    (all.user_id, all.app_id) = (Some("guest".into()), Some("".into()));
+    all.content_type = Some("a/b".into());
+    all.content_encoding = Some("gzip".into());
+    all.headers = Some(table);
+    all.priority = Some(9);
+    all.timestamp = Some(1);
+    all.correlation_id = Some(b"\xff"[..].into());
+    all.reply_to = Some("r".into());
+    all.expiration = Some("9000000".into());
+    all.kind = Some("k".into());
+    all.user_id = Some("guest".into());
+    all.app_id = Some("".into());
     all.cluster_id = Some("z".into());
     let expected = [
         &b"\xff\xfc\x03a/b\x04gzip"[..],

@@ -25,7 +25,8 @@ async fn fill(broker: &Broker, name: &str, retries: u32) -> Publisher {
         .declare(Exchange::new(name, "direct"))
         .declare(Binding::new(name, name, "key"));
     let mut limits = patient();
-    (limits.retries, limits.retry_delay) = (retries, Duration::from_millis(10));
+    limits.retries = retries;
+    limits.retry_delay = Duration::from_millis(10);
     let publisher = connect(options, limits).await;
     attempts(send(&publisher, name, &["a"]).await).await;
     publisher
@@ -64,7 +65,8 @@ async fn a_nacked_message_is_confirmed_once_the_queue_has_room() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unroutable_message_is_returned_alone() {
-    let (broker, name) = (Broker::shared(), "unroutable");
+    let broker = Broker::shared();
+    let name = "unroutable";
     let publisher = connect(with_topology(broker.options(), name), patient()).await;
     let events = publisher.events();
     let mut messages = ["a", "b", "c", "d"].map(|id| message(name, id));
@@ -87,7 +89,8 @@ async fn an_unroutable_message_is_returned_alone() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_return_finds_its_message_among_identical_bodies() {
-    let (broker, name) = (Broker::shared(), "twins");
+    let broker = Broker::shared();
+    let name = "twins";
     let mut binding = Binding::new("amq.headers", name, "");
     binding.arguments = Table::new().with("to", "key");
     let options = with_topology(broker.options(), name).declare(binding);
@@ -130,7 +133,9 @@ async fn a_return_finds_its_message_among_identical_bodies() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_queue_returns_messages_until_it_is_declared_again() {
-    let (broker, proxy, name) = (Broker::shared(), Listener::new().await, "deleted-queue");
+    let broker = Broker::shared();
+    let proxy = Listener::new().await;
+    let name = "deleted-queue";
     let publisher = Publisher::start(with_topology(proxy.options(), name), patient());
     let mut events = publisher.events();
     let mut link = proxy.proxy(broker.port).await;
@@ -161,7 +166,9 @@ async fn a_deleted_queue_returns_messages_until_it_is_declared_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_exchange_is_declared_again_only_if_it_is_in_the_topology() {
-    let (broker, proxy, name) = (Broker::shared(), Listener::new().await, "deleted-exchange");
+    let broker = Broker::shared();
+    let proxy = Listener::new().await;
+    let name = "deleted-exchange";
     let owner = Publisher::start(with_topology(proxy.options(), name), patient());
     let owner_events = owner.events();
     let link = proxy.proxy(broker.port).await;

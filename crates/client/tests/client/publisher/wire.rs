@@ -97,7 +97,8 @@ impl Link {
         while !open.is_empty() {
             let frame = self.take().await;
             assert_eq!(frame[7..11], ACK);
-            let (tag, multiple) = (frame[18], frame[19] == 1);
+            let tag = frame[18];
+            let multiple = frame[19] == 1;
             open.retain(|one| *one > tag || *one < tag && !multiple);
         }
     }

@@ -32,7 +32,8 @@ async fn wait_for(client: &Client, condition: &str) {
 
 fn options(lease: Duration) -> RelayOptions {
     let mut options = RelayOptions::default();
-    (options.batch_rows, options.lease) = (4, lease);
+    options.batch_rows = 4;
+    options.lease = lease;
     options.retry_delay = Duration::from_millis(10);
     options.poll_interval = Duration::from_millis(10);
     options
@@ -59,7 +60,8 @@ impl Setup {
     }
 
     fn relay(&self, publisher: Publisher, lease: Duration) -> (Relay, mpsc::Receiver<RelayEvent>) {
-        let ((sender, events), port) = (mpsc::channel(), self.postgres.port);
+        let (sender, events) = mpsc::channel();
+        let port = self.postgres.port;
         let report = move |event| drop(sender.send(event));
         (
             self.outbox
@@ -85,7 +87,8 @@ impl Setup {
 #[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn only_commits_are_published_and_a_late_one_keeps_its_place() {
     let setup = Setup::new(&[]).await;
-    let (outbox, port) = (&setup.outbox, setup.postgres.port);
+    let outbox = &setup.outbox;
+    let port = setup.postgres.port;
     let message = |body| Message::new("", "orders", body);
     let (relay, _) = setup.relay(setup.publisher(), PATIENCE);
     let mut client = connect(port).await.unwrap();
@@ -127,7 +130,8 @@ async fn only_commits_are_published_and_a_late_one_keeps_its_place() {
 #[ignore = "needs PostgreSQL; `make test-all` runs it"]
 async fn a_bad_message_fails_alone_and_can_be_retried_or_discarded() {
     let setup = Setup::new(&[]).await;
-    let (outbox, client) = (&setup.outbox, &setup.client);
+    let outbox = &setup.outbox;
+    let client = &setup.client;
     outbox
         .add(client, Some("k"), Message::new("missing", "", ""))
         .await
@@ -260,7 +264,8 @@ async fn a_batch_is_limited_in_bytes() {
     for key in [Some("a"), Some("b"), None, None] {
         setup.add(key, "orders", &"x".repeat(10_000)).await;
     }
-    let (publisher, port) = (setup.publisher(), setup.postgres.port);
+    let publisher = setup.publisher();
+    let port = setup.postgres.port;
     let mut options = options(PATIENCE);
     options.batch_bytes = 20_000;
     let _relay = setup
@@ -298,7 +303,8 @@ async fn three_relays_keep_the_order_of_keys_through_nacks_and_kills() {
     let sql = format!("CREATE TABLE counters AS SELECT generate_series(1, {KEYS}) key, 0 AS last");
     setup.client.batch_execute(&sql).await.unwrap();
     let writers = [(); 3].map(|()| {
-        let (outbox, port) = (setup.outbox.clone(), setup.postgres.port);
+        let outbox = setup.outbox.clone();
+        let port = setup.postgres.port;
         tokio::spawn(async move {
             for key in (1..=KEYS).cycle().take(48) {
                 while write(&outbox, port, key).await.is_err() {
@@ -314,7 +320,8 @@ async fn three_relays_keep_the_order_of_keys_through_nacks_and_kills() {
             publisher,
         )
     };
-    let (mut relays, mut bodies) = ([start(), start(), start()], Vec::new());
+    let mut relays = [start(), start(), start()];
+    let mut bodies = Vec::new();
     for round in 0..6 {
         let postponed = || {
             relays
@@ -355,7 +362,8 @@ async fn three_relays_keep_the_order_of_keys_through_nacks_and_kills() {
     .await;
     bodies.extend(setup.broker.drain_bodies("limited"));
 
-    let (mut seen, mut found) = (HashSet::new(), BTreeMap::<i32, Vec<i32>>::new());
+    let mut seen = HashSet::new();
+    let mut found = BTreeMap::<i32, Vec<i32>>::new();
     for body in bodies.iter().filter(|body| seen.insert(*body)) {
         let (key, number) = body.split_once(' ').unwrap();
         found

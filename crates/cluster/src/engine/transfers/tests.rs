@@ -94,9 +94,11 @@ impl Cluster {
 
     /// Returns whether the node did anything.
     fn step(&mut self, node: NodeId) -> bool {
-        let (now_ms, place) = (self.now_ms, usize::try_from(node).unwrap() - 1);
+        let now_ms = self.now_ms;
+        let place = usize::try_from(node).unwrap() - 1;
         let (engine, journal) = &mut self.engines[place];
-        let (has_more, journal) = (engine.turn(now_ms).unwrap(), Arc::clone(journal));
+        let has_more = engine.turn(now_ms).unwrap();
+        let journal = Arc::clone(journal);
         let events = engine.take_events();
         let is_busy = journal.step().unwrap().is_some() || has_more || !events.is_empty();
         for event in events {

@@ -77,7 +77,8 @@ fn decide(rules: &[OrderedRule], text: &[u8], applies: fn(&[u8], &[u8]) -> bool)
 /// `$`.
 pub(super) fn covers(wide: &[u8], narrow: &[u8]) -> bool {
     let is_separator = |byte: &u8| *byte == b'/';
-    let (mut wide, mut narrow) = (wide.split(is_separator), narrow.split(is_separator));
+    let mut wide = wide.split(is_separator);
+    let mut narrow = narrow.split(is_separator);
     loop {
         match (wide.next(), narrow.next()) {
             (Some(b"#"), _) | (None, None) => return true,

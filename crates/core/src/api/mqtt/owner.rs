@@ -53,7 +53,8 @@ impl SessionOwner {
             Some((&UNVERIFIED, names)) => {
                 let mut names = names.splitn(2, |byte| *byte == UNVERIFIED);
                 let mut next = || Name::cut(names.next().unwrap_or_default());
-                let (listed, given) = (next(), next());
+                let listed = next();
+                let given = next();
                 Self::Unverified { listed, given }
             }
             Some(_) | None => Self::Unmarked(Name::cut(owner)),

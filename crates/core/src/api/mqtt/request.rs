@@ -159,7 +159,8 @@ impl TopicPublish<'_> {
             }
             Body::Parts(parts) => parts.to_vec(),
         };
-        let (exchange, routing_key) = (Name::cut(exchange), Name::cut(routing_key));
+        let exchange = Name::cut(exchange);
+        let routing_key = Name::cut(routing_key);
         Message::new(&exchange, &routing_key, properties, parts, inline_bytes_max)
             .with_notes(&notes)
     }

@@ -52,7 +52,8 @@ impl TopicRights {
     /// read are then withheld. A shared subscription may not be wider, because a message withheld
     /// from one member would be lost to the others.
     pub fn refusal(&self, filter: &[u8]) -> Option<u8> {
-        let (is_shared, wanted) = (split_shared_filter(filter).is_some(), plain_filter(filter));
+        let is_shared = split_shared_filter(filter).is_some();
+        let wanted = plain_filter(filter);
         let denies = if is_shared { overlaps } else { filter_covers };
         let allows = if is_shared { filter_covers } else { overlaps };
         if let Some((_, code)) = self.denied.iter().find(|(rule, _)| denies(rule, wanted)) {
@@ -94,7 +95,8 @@ pub fn overlaps(left: &[u8], right: &[u8]) -> bool {
     if is_dollar_topic_excluded(left, right) || is_dollar_topic_excluded(right, left) {
         return false;
     }
-    let (mut left, mut right) = (split_levels(left), split_levels(right));
+    let mut left = split_levels(left);
+    let mut right = split_levels(right);
     loop {
         match (left.next(), right.next()) {
             (Some(b"#"), _) | (_, Some(b"#")) | (None, None) => return true,
@@ -149,7 +151,8 @@ mod tests {
         for (wide, in_wide) in &sets {
             for (narrow, in_narrow) in &sets {
                 let both = || in_wide.iter().zip(in_narrow);
-                let (left, right) = (wide.as_bytes(), narrow.as_bytes());
+                let left = wide.as_bytes();
+                let right = narrow.as_bytes();
                 assert_eq!(
                     overlaps(left, right),
                     both().any(|(a, b)| *a && *b),

@@ -92,7 +92,9 @@ impl Chunk {
             && self.start < self.from
             && let Some(batch) = BatchMetadata::from_message(&first.message)
         {
-            (content.entries, content.messages, rest) = (batch.entries, batch.messages, others);
+            content.entries = batch.entries;
+            content.messages = batch.messages;
+            rest = others;
             let body = contiguous_body(&first.message);
             let wanted = self.skip_entries_before_offset(&body, &mut content);
             each(body.slice_ref(wanted), None);
@@ -120,7 +122,8 @@ impl Chunk {
         body: &'a [u8],
         content: &mut ChunkContent,
     ) -> &'a [u8] {
-        let (mut reader, mut wanted) = (Reader::new(body), body);
+        let mut reader = Reader::new(body);
+        let mut wanted = body;
         while let Ok(entry) = StreamEntry::read(&mut reader)
             && content.first_offset + u64::from(entry.messages) <= self.from
             && content.entries > 1

@@ -53,7 +53,8 @@ impl<'a> Translator<'a> {
 
     /// Reads the rest of `(?i-s)` or `(?i-s:…)`.
     fn translate_flag_group(&mut self) -> ParseResult<PatternFragment> {
-        let (mut flags, mut is_on) = (self.flags, true);
+        let mut flags = self.flags;
+        let mut is_on = true;
         loop {
             match self.next_byte() {
                 Some(b'-') => is_on = false,
@@ -85,7 +86,8 @@ impl<'a> Translator<'a> {
     }
 
     fn translate_capture_group(&mut self, name: Option<&'a [u8]>) -> ParseResult<PatternFragment> {
-        let (at, is_closed) = (self.groups.len(), false);
+        let at = self.groups.len();
+        let is_closed = false;
         self.groups.push(CaptureGroup { name, is_closed });
         let piece =
             self.translate_group_body(if self.captures { "(" } else { "(?:" }, self.flags)?;

@@ -42,10 +42,8 @@ impl Inclusion {
 }
 
 fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
-    let (inner, outer) = (
-        translate_pcre(inner, false).ok()?,
-        translate_pcre(outer, false).ok()?,
-    );
+    let inner = translate_pcre(inner, false).ok()?;
+    let outer = translate_pcre(outer, false).ok()?;
     if outer.backtracks || inner.has_backreference {
         return None;
     }
@@ -83,7 +81,8 @@ fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
 /// least the same names. In a translated pattern, every parenthesis belongs to a group.
 fn strip_lookaround_assertions(text: &str) -> String {
     let text = text.replace("(?>", "(?:");
-    let (mut kept, mut depth) = (String::new(), 0_usize);
+    let mut kept = String::new();
+    let mut depth = 0_usize;
     for (at, character) in text.char_indices() {
         let starts = |opening| text.get(at..).is_some_and(|rest| rest.starts_with(opening));
         match character {

@@ -61,7 +61,8 @@ fn parse_negated_pattern(text: &str) -> Option<(String, &'static str)> {
 
 /// Returns the first position of `wanted` outside any group or character class.
 fn find_outside_groups(text: &str, wanted: char) -> Option<usize> {
-    let (mut depth, mut class) = (0_u32, None);
+    let mut depth = 0_u32;
+    let mut class = None;
     let mut characters = text.char_indices();
     while let Some((position, character)) = characters.next() {
         match (character, class) {

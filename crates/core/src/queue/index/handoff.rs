@@ -144,7 +144,8 @@ impl QueueIndex {
 
     fn restore_entry(&mut self, entry: &MovedEntry, mut loaded: LoadedItem, reach: u64) {
         let item = &mut loaded.item;
-        (item.failed, item.acquired) = (entry.failed, entry.acquired);
+        item.failed = entry.failed;
+        item.acquired = entry.acquired;
         item.redelivered = entry.redelivered;
         let item = *item;
         if entry.placement == Placement::Ready && !item.redelivered && !item.durable {

@@ -100,7 +100,8 @@ impl QueueIndex {
     /// Inserts a queue entry into index page `at`. If the entry precedes that page, and the
     /// previous page is decoded and has room, appends it to the previous page instead.
     fn insert_into_index_page(&mut self, at: usize, loaded: LoadedItem) {
-        let (entries_max, sequence) = (2 * self.entries_per_index_page(), loaded.sequence());
+        let entries_max = 2 * self.entries_per_index_page();
+        let sequence = loaded.sequence();
         let beside_max = (self.entries_per_index_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
         let is_behind = self.pages.get(at).is_some_and(|page| page.first > sequence);
         let before = at.checked_sub(1).filter(|_| is_behind);

@@ -40,7 +40,9 @@ impl QueueIndex {
     /// can be read again from disk go to `pool`.
     pub(crate) fn take_run(&mut self, count: usize, pool: &mut MessagePool) {
         let count = count.min(self.head.len());
-        let (mut body_bytes, mut total_bytes, mut evicted_bytes) = (0, 0, 0);
+        let mut body_bytes = 0;
+        let mut total_bytes = 0;
+        let mut evicted_bytes = 0;
         for loaded in self.head.range_mut(..count) {
             body_bytes += loaded.item.extent.body_bytes;
             total_bytes += loaded.item.extent.total_bytes;
@@ -71,7 +73,8 @@ impl QueueIndex {
             .unsettled
             .first()
             .is_some_and(|loaded| loaded.item.durable);
-        let (mut next, end) = (first.0, first.0 + count);
+        let mut next = first.0;
+        let end = first.0 + count;
         self.unsettled.remove_oldest_while(|loaded| {
             if next == end || loaded.item.sequence.0 != next || loaded.item.durable != durable {
                 return false;

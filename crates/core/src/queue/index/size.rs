@@ -43,7 +43,8 @@ impl QueueIndex {
 
     /// Checks the cached byte totals against the entries; for tests.
     pub(super) fn check_byte_totals(&self) {
-        let (mut bodies, mut transient) = (0, 0);
+        let mut bodies = 0;
+        let mut transient = 0;
         for item in self.all_items() {
             bodies += item.extent.body_bytes;
             transient += item.memory_only_bytes();

@@ -41,7 +41,8 @@ impl EntriesSnapshot {
     /// Returns the entries of the snapshot in order, and the number of entries that the queue had
     /// from the first of them onward. It may read index pages from disk.
     pub(crate) fn into_entries(self) -> (Vec<(LoadedItem, Option<u64>)>, u64) {
-        let (mut entries, mut remaining) = (self.entries, self.remaining);
+        let mut entries = self.entries;
+        let mut remaining = self.remaining;
         let paged = self.pages.into_iter();
         for loaded in paged.flat_map(|page| page.into_entries(self.durable)) {
             if loaded.sequence() < self.first {

@@ -44,7 +44,8 @@ impl QueueIndex {
         let listed = self.head.len() + self.tail.len() + self.requeued.len();
         let listed = listed as u64 + self.unsettled_count() + self.delayed_count();
         let mut budget = VISITS_MAX.checked_sub(listed)?;
-        let (mut ready, mut others) = (Count::default(), Count::default());
+        let mut ready = Count::default();
+        let mut others = Count::default();
         for page in &self.pages {
             match &page.form {
                 IndexPageContent::Packed(_) => {}

@@ -226,7 +226,8 @@ fn check_steps_against_model(
                 index = reload_from_checkpoint(&index)?;
                 model.entries.retain(|_, (item, _)| item.durable);
                 for (item, unacked) in model.entries.values_mut() {
-                    (item.redelivered, *unacked) = (false, false);
+                    item.redelivered = false;
+                    *unacked = false;
                 }
             }
         }
@@ -259,7 +260,8 @@ fn requeue_many(index: &mut QueueIndex, model: &mut ReferenceModel, every: u64) 
     for (sequence, (item, unacked)) in &mut model.entries {
         if *unacked && sequence % every == 0 {
             assert!(index.requeue(item.sequence));
-            (item.redelivered, *unacked) = (true, false);
+            item.redelivered = true;
+            *unacked = false;
         }
     }
     index.compact_requeued_entries();

@@ -123,7 +123,9 @@ impl ReplayMatches {
         bytes: u64,
         page_budget: &Arc<IndexMemoryBudget>,
     ) -> u64 {
-        let (mut kept, mut count, mut bytes) = (0, count, bytes);
+        let mut kept = 0;
+        let mut count = count;
+        let mut bytes = bytes;
         let mut fits = |extent: &Extent| {
             let fits = count > 0 && extent.body_bytes <= bytes;
             count = if fits { count - 1 } else { 0 };

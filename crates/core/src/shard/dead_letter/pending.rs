@@ -132,7 +132,8 @@ impl Queues {
         {
             return false;
         }
-        let (mut count, mut bytes) = (queue.index.ready_count(), queue.ready_size_for_limit());
+        let mut count = queue.index.ready_count();
+        let mut bytes = queue.ready_size_for_limit();
         let mut gone = Vec::new();
         for item in queue.index.ready_items().take(room) {
             if !queue.settings.exceeds_length_limit(count, bytes) {

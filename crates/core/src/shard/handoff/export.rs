@@ -54,7 +54,8 @@ impl Shard {
     /// Estimates the size of a handoff. It stops counting once the result exceeds `bytes_max`.
     #[doc(hidden)]
     pub fn handoff_bytes(&self, bytes_max: u64) -> u64 {
-        let (clients, mut messages) = (&self.clients, MessageTable::default());
+        let clients = &self.clients;
+        let mut messages = MessageTable::default();
         let objects = clients.connections.len() + clients.channels.len() + clients.consumers.len();
         let mut bytes = (objects + self.queues.by_id.len()) as u64 * OBJECT_BYTES;
         for channel in clients.channels.values() {
@@ -131,7 +132,8 @@ struct Exporter<'a> {
 
 impl Exporter<'_> {
     fn describe(&mut self) -> State {
-        let (shard, table) = (self.shard, &self.shard.queues.by_id);
+        let shard = self.shard;
+        let table = &self.shard.queues.by_id;
         let resident = table.resident().filter(|queue| is_exported(queue));
         let mut queues: Vec<_> = resident.map(|queue| self.queue(queue)).collect();
         let dormant = table.dormant_in_slots(0, usize::MAX);
@@ -158,7 +160,8 @@ impl Exporter<'_> {
     }
 
     fn connection(&mut self, id: ConnectionId) -> Option<MovedConnection> {
-        let (shard, clients) = (self.shard, &self.shard.clients);
+        let shard = self.shard;
+        let clients = &self.shard.clients;
         let open = clients.connections.get(&id)?;
         let channels = open.channels.iter().filter_map(|&channel| {
             let key = ChannelKey {
@@ -235,7 +238,8 @@ impl Exporter<'_> {
     }
 
     fn consumers(&self) -> Vec<MovedConsumer> {
-        let (queues, consumers) = (&self.shard.queues.by_id, &self.shard.clients.consumers);
+        let queues = &self.shard.queues.by_id;
+        let consumers = &self.shard.clients.consumers;
         let in_order = queues.resident().flat_map(|one| one.consumers.iter_all());
         let moved = in_order.filter_map(|recipient| {
             let consumer = consumers.get_by_slot(recipient.slot, recipient.consumer)?;

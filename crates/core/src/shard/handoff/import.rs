@@ -67,7 +67,8 @@ impl Shard {
         }
         for moved in state.refused {
             if let Some(message) = messages.get(moved.message) {
-                let (queues, watch) = (&mut self.queues, &mut self.watch);
+                let queues = &mut self.queues;
+                let watch = &mut self.watch;
                 let message = (message, moved.was_durable);
                 self.dead_letter_state.schedule_dead_letter_copies(
                     queues,
@@ -83,7 +84,8 @@ impl Shard {
     /// Creates the connection with its record and exclusive queues, but without credit. Its
     /// channels have no state yet.
     fn import_connection(&mut self, cx: &mut Context<'_>, moved: &MovedConnection) {
-        let (connection, clients) = (moved.id, &mut self.clients);
+        let connection = moved.id;
+        let clients = &mut self.clients;
         let user = moved.user.clone();
         clients.open_connection(&self.settings, connection, user, moved.cancel_notify);
         if let Some(open) = clients.connections.get_mut(&connection) {
@@ -114,7 +116,8 @@ impl Shard {
     }
 
     fn import_consumer(&mut self, moved: MovedConsumer) -> Option<()> {
-        let (clients, key) = (&mut self.clients, moved.channel);
+        let clients = &mut self.clients;
+        let key = moved.channel;
         let queue = self.queues.by_id.get_mut(&moved.queue)?;
         let channel = clients.channels.get_mut(&key)?;
         channel.consumers.insert(moved.tag.clone(), moved.id);
@@ -150,7 +153,8 @@ impl Shard {
     }
 
     fn import_reader(&mut self, now: u64, moved: MovedReader) -> Option<()> {
-        let (stream, id) = (self.queues.by_id.get(&moved.stream)?, moved.consumer);
+        let stream = self.queues.by_id.get(&moved.stream)?;
+        let id = moved.consumer;
         let consumers = &self.clients.consumers;
         let filter = consumers.get(&id).and_then(|consumer| {
             let name = &stream.definition.name;
@@ -195,7 +199,8 @@ impl Shard {
         }
         channel.mode = mode;
         channel.consumer_unacked = consumer_unacked;
-        (channel.last_tag, channel.earlier_tags) = (moved.last_tag, moved.last_tag);
+        channel.last_tag = moved.last_tag;
+        channel.earlier_tags = moved.last_tag;
         channel.prefetch_next = moved.prefetch_next;
         channel.prefetch_channel = moved.prefetch_channel;
         channel.reads_streams = moved.reads_streams;
@@ -304,13 +309,15 @@ impl Shard {
         messages: &[Arc<Message>],
         holders: &Holders,
     ) -> Option<()> {
-        let (id, queues) = (moved.id, &mut self.queues);
+        let id = moved.id;
+        let queues = &mut self.queues;
         let slot = queues.by_id.slot_of(&id)?;
         let queue = queues.by_id.get_by_slot_mut(slot, id)?;
         for entry in &mut moved.entries {
             let holder = || holders.get(&(id, entry.sequence));
             if entry.placement == Placement::Unacked && holder().is_none() {
-                (entry.placement, entry.redelivered) = (Placement::Ready, true);
+                entry.placement = Placement::Ready;
+                entry.redelivered = true;
             }
             if entry.message.is_some() {
                 queue.order.record_sequence(entry.sequence);
@@ -319,7 +326,8 @@ impl Shard {
         }
         let reach = queues.content.queue_memory_limit(!queue.settings.is_lazy);
         queue.index.restore_entries(&moved.entries, messages, reach);
-        let (marks, below) = (&moved.recovered, moved.recovered.below.clone());
+        let marks = &moved.recovered;
+        let below = moved.recovered.below.clone();
         queue
             .index
             .set_delivered_before_crash(below, marks.sent_bits, marks.end);
@@ -329,7 +337,8 @@ impl Shard {
         queue.reset_counters();
         import_dead_letters(queue, moved);
         for seen in &moved.keys {
-            let (key, at) = (seen.key, seen.at);
+            let key = seen.key;
+            let at = seen.at;
             queue.record_deduplication_key(DeduplicationEntry { key, at, index: 0 }, false);
         }
         queues.update_message_memory_usage(id, slot);
@@ -341,7 +350,8 @@ impl Shard {
 /// Blocks the message group of an unacknowledged or delayed entry. The groups of ready entries are
 /// read again from their messages.
 fn import_group(queue: &mut Queue, entry: &MovedEntry, holders: &Holders) {
-    let (id, sequence) = (queue.definition.id, entry.sequence);
+    let id = queue.definition.id;
+    let sequence = entry.sequence;
     let Some(groups) = &mut queue.groups else {
         return;
     };

@@ -55,7 +55,8 @@ impl MessageTable {
         if let Some(message) = content.as_ref().filter(|_| !item.is_on_disk()) {
             return self.add(message);
         }
-        let (location, new) = (Location::Disk(item.origin), self.messages.len());
+        let location = Location::Disk(item.origin);
+        let new = self.messages.len();
         let position = self.add_at(location, content.as_ref(), item.extent.total_bytes);
         if position == new && content.is_none() {
             self.unread.push(FetchRequest {
@@ -143,13 +144,17 @@ pub(super) fn read_messages(reader: &mut Reader<'_>) -> Option<Vec<Arc<Message>>
 }
 
 fn read_message(reader: &mut Reader<'_>) -> Option<Message> {
-    let (exchange, routing_key) = (reader.short_string().ok()?, reader.short_string().ok()?);
-    let (properties, notes) = (reader.long_string().ok()?, reader.long_string().ok()?);
-    let (body, chunks) = (reader.long_string().ok()?, Vec::<Bytes>::read(reader)?);
+    let exchange = reader.short_string().ok()?;
+    let routing_key = reader.short_string().ok()?;
+    let properties = reader.long_string().ok()?;
+    let notes = reader.long_string().ok()?;
+    let body = reader.long_string().ok()?;
+    let chunks = Vec::<Bytes>::read(reader)?;
     let message = if chunks.is_empty() {
         Message::copied(exchange, routing_key, properties, body)
     } else {
-        let (exchange, routing_key) = (Name::new(exchange)?, Name::new(routing_key)?);
+        let exchange = Name::new(exchange)?;
+        let routing_key = Name::new(routing_key)?;
         Message::new(&exchange, &routing_key, properties, chunks, 0)
     };
     Some(match notes {

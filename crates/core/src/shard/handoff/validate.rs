@@ -46,7 +46,8 @@ struct Validator<'a> {
 
 impl Validator<'_> {
     fn check(&mut self) -> Checked {
-        let (shard, state) = (self.shard, self.state);
+        let shard = self.shard;
+        let state = self.state;
         ensure(shard.is_resumable(), "the log has no transient objects")?;
         ensure_counters([state.next_queue, state.next_consumer])?;
         let is_sorted = state.queues.is_sorted_by(|a, b| a.id < b.id);
@@ -131,8 +132,10 @@ impl Validator<'_> {
     }
 
     fn check_consumers(&self) -> Checked {
-        let (queues, sessions) = (&self.shard.queues, &self.shard.sessions);
-        let (mut queue_of, mut tags) = (Map::default(), Set::default());
+        let queues = &self.shard.queues;
+        let sessions = &self.shard.sessions;
+        let mut queue_of = Map::default();
+        let mut tags = Set::default();
         let mut of_streams = Set::default();
         for moved in &self.state.consumers {
             let is_new = moved.id.0 < self.state.next_consumer

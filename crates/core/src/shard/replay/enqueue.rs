@@ -28,7 +28,8 @@ impl Shard {
         if self.topology.has_binding(&binding) {
             return Ok(());
         }
-        let (mut written, mut volatile) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut volatile = Vec::new();
         if !replay.durable {
             self.record_transient_binding(cx, binding.source);
         }

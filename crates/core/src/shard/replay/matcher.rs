@@ -125,7 +125,8 @@ impl ReplayMatcher<'_> {
         };
         let must_copy = self.queues.must_copy_message_to_journal(&item);
         if must_copy {
-            (item.origin, item.extent.chunks) = (Origin::default(), Chunks::default());
+            item.origin = Origin::default();
+            item.extent.chunks = Chunks::default();
         }
         let targets = match &entry.content {
             Some(message) => self.target_queues_of(replay, message),
@@ -261,7 +262,8 @@ fn truncate_to_one_disk_read(
     bytes_max: u64,
     from_behind: bool,
 ) -> Vec<ScannedEntry> {
-    let (mut room, mut is_first) = (bytes_max, true);
+    let mut room = bytes_max;
+    let mut is_first = true;
     let mut fits = |entry: &ScannedEntry| {
         let bytes = entry.item.extent.total_bytes;
         let fits = bytes <= room || is_first;

@@ -68,7 +68,8 @@ impl Counts {
     /// Sets the outcome of the last publish.
     fn set_outcome(&mut self, code: u8) {
         self.needs_fact = true;
-        let (number, outcomes) = (self.progress.publishes, &mut self.progress.outcomes);
+        let number = self.progress.publishes;
+        let outcomes = &mut self.progress.outcomes;
         if let Some(mut earlier) = outcomes.pop_if(|last| last.last == number)
             && earlier.first < number
         {
@@ -243,8 +244,9 @@ impl Clients {
     /// Takes the changed counts of some channels of one connection, as its report and as its fact.
     /// The flag says whether the fact is needed even if the batch has written nothing.
     fn take_changes(&mut self, touched: &[(ConnectionId, u16)]) -> (Progress, Progress, bool) {
-        let (mut report, mut written, mut needs_fact) =
-            (Progress::default(), Progress::default(), false);
+        let mut report = Progress::default();
+        let mut written = Progress::default();
+        let mut needs_fact = false;
         for &(connection, number) in touched {
             let tracker = self.tracker.as_mut();
             let client = tracker.and_then(|tracker| tracker.clients.get_mut(&connection));

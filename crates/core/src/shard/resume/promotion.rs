@@ -77,7 +77,8 @@ impl Shard {
 
     /// Whether a durable object has the name of a transient one, as after a repair of the journal.
     fn has_name_conflict(&self) -> bool {
-        let (table, topology) = (&self.resume.table, &self.topology);
+        let table = &self.resume.table;
+        let topology = &self.topology;
         table
             .exchanges
             .values()

@@ -132,7 +132,8 @@ impl Shard {
         };
         // The entry node does not know that a global `basic.qos` then acts for each consumer.
         if state.prefetch_channel != 0 && self.settings.rules.disables("global_qos") {
-            (channel.prefetch_next, channel.prefetch_channel) = (state.prefetch_channel, 0);
+            channel.prefetch_next = state.prefetch_channel;
+            channel.prefetch_channel = 0;
         }
         if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
             connection.channels.insert(key.channel);

@@ -184,7 +184,8 @@ impl Table {
         if *change == SessionChange::Ended {
             if let Some(owner) = self.session_owners.remove(&id) {
                 self.change_record(owner, |record| {
-                    (record.session, record.clean_session) = (None, None);
+                    record.session = None;
+                    record.clean_session = None;
                 });
             }
         } else if describes_clean_session(change)

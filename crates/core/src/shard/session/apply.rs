@@ -110,7 +110,8 @@ impl Shard {
                 topic,
             } => {
                 if let Some(session) = self.queues.session_by_id(id) {
-                    let (options, behind) = (Options(options), topic);
+                    let options = Options(options);
+                    let behind = topic;
                     session.retained_cursors.insert(
                         filter,
                         RetainedDeliveryCursor {
@@ -225,7 +226,8 @@ impl Sessions {
         };
         let limits = Arc::clone(self.queue_settings.get_or_insert_with(|| limits().into()));
         let session = Session::new(client_id.clone(), user);
-        let (entries, page_budget) = (settings.index_page_entries, Arc::clone(&queues.page_budget));
+        let entries = settings.index_page_entries;
+        let page_budget = Arc::clone(&queues.page_budget);
         let queue = Queue::for_mqtt_session(definition, limits, session, entries, page_budget);
         queues.add_queue(queue);
         self.clients.insert(client_id, id);

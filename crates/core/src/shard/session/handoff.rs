@@ -73,7 +73,8 @@ impl MovedSession {
     /// Returns the entries in flight, without those that only reserve a packet identifier. `None`
     /// if two have the same identifier.
     pub(in crate::shard) fn sent_entries(&self) -> Option<Vec<Sequence>> {
-        let (mut window, mut used) = (InFlightWindow::default(), Set::default());
+        let mut window = InFlightWindow::default();
+        let mut used = Set::default();
         window.set_packet_id_offsets(self.shifts.clone(), 0);
         let mut sent = Vec::new();
         for &sequence in self.in_flight.keys() {
@@ -109,7 +110,8 @@ impl Shard {
     ) -> Option<()> {
         let slot = self.queues.by_id.slot_of(&id)?;
         let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
-        let (session, index) = (queue.role.session_mut()?, &queue.index);
+        let session = queue.role.session_mut()?;
+        let index = &queue.index;
         session.revoked_below = moved.revoked_below;
         session.had_will |= moved.had_will;
         session.assigned = moved.assigned;
@@ -137,7 +139,8 @@ impl Shard {
                 session.released.extend(is_released.then_some(sequence));
             }
         }
-        let (connection, client) = (owner?, moved.client?);
+        let connection = owner?;
+        let client = moved.client?;
         self.set_session_topic_rules(cx, (id, slot), client.rights.map(Arc::new), true);
         let limits = (client.receive_max, client.repeats_refused);
         self.attach_connection((id, slot), connection, limits);

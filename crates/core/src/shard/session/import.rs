@@ -78,7 +78,8 @@ impl Shard {
         if admission.is_refused() {
             return Err(Refusal::Limit);
         }
-        let (pending, nothing) = (PendingEntries::default(), (Vec::new(), false));
+        let pending = PendingEntries::default();
+        let nothing = (Vec::new(), false);
         self.enqueue_message(cx, outgoing.message, admission, &pending, nothing);
         Ok(())
     }
@@ -129,7 +130,8 @@ impl Shard {
             options: Options::RETAIN_AS_PUBLISHED.with_qos(publish.qos),
         };
         let outgoing = self.imported_publish(publish, vec![target]);
-        let (pending, mut admission) = (PendingEntries::default(), AdmissionResult::default());
+        let pending = PendingEntries::default();
+        let mut admission = AdmissionResult::default();
         self.admission_checker()
             .admit_to_sessions(cx, &outgoing, &pending, &mut admission);
         check_room(!admission.is_disk_full)?;

@@ -97,7 +97,8 @@ impl Queues {
     /// Removes from a route the sessions whose Redis glob patterns exclude the topic. Returns the
     /// CPU time used, in steps of [`crate::budget`].
     pub(super) fn apply_glob_filters(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
-        let (channel, mut all_steps) = (channel_of_topic(topic), 0);
+        let channel = channel_of_topic(topic);
+        let mut all_steps = 0;
         route.sessions.retain(|target| {
             let Some(session) = self.session((target.session, target.slot)) else {
                 return true;

@@ -514,7 +514,8 @@ impl Shard {
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> Message {
-        let (queues, settings) = (&self.queues, &self.settings);
+        let queues = &self.queues;
+        let settings = &self.settings;
         let message = build_stored_message(queues, settings, publisher, publish, route);
         if !route.is_bridged || settings.rules.stamps.is_none() {
             return message;

@@ -98,7 +98,8 @@ impl Qos0Backlogs {
         backlog.record_delivery_progress(queue, self.batch);
         self.has_batch_added = true;
         if backlog.bytes == 0 {
-            (backlog.after, backlog.began) = (after, self.batch);
+            backlog.after = after;
+            backlog.began = self.batch;
         }
         let bytes = total_bytes + ENTRY_BYTES;
         backlog.bytes += bytes;
@@ -188,8 +189,10 @@ impl Shard {
     #[cold]
     fn trim_qos0_backlogs(&mut self, log: &mut dyn Log, bytes_max: u64) {
         let backlogs = &mut self.sessions.qos0;
-        let (mut moving, mut stalled) = (Vec::new(), Vec::new());
-        let (batch, mut spared_bytes) = (backlogs.batch, 0);
+        let mut moving = Vec::new();
+        let mut stalled = Vec::new();
+        let batch = backlogs.batch;
+        let mut spared_bytes = 0;
         backlogs.by_queue.retain(|id, backlog| {
             let Some(queue) = self.queues.by_id.get(id) else {
                 return false;
@@ -214,7 +217,8 @@ impl Shard {
         let sum = |sizes: &[(u64, QueueId)]| sizes.iter().map(|(bytes, _)| bytes).sum::<u64>();
         let stalled_bytes = sum(&stalled);
         let bytes = sum(&moving) + stalled_bytes;
-        (backlogs.bytes, backlogs.spared_bytes) = (bytes + spared_bytes, spared_bytes);
+        backlogs.bytes = bytes + spared_bytes;
+        backlogs.spared_bytes = spared_bytes;
         let dropped_max = std::mem::take(&mut backlogs.added_bytes) + TRIM_BYTES_MAX;
         // Aim below the limit, so that the next message does not trigger dropping again.
         let wanted = bytes_max - (bytes_max / 16).min(TRIM_BYTES_MAX);
@@ -238,7 +242,8 @@ impl Shard {
         let mut remaining = sizes.len() as u64;
         for (bytes, id) in sizes {
             let kept = bytes.min(room / remaining);
-            (room, remaining) = (room - kept, remaining - 1);
+            room = room - kept;
+            remaining = remaining - 1;
             if kept < bytes {
                 self.drop_oldest_qos0(log, id, bytes - kept);
             }
@@ -257,7 +262,9 @@ impl Shard {
         else {
             return;
         };
-        let (mut ranges, mut bytes, mut durable) = (Ranges::new(), 0, false);
+        let mut ranges = Ranges::new();
+        let mut bytes = 0;
+        let mut durable = false;
         for item in queue.index.ready_items_after(backlog.after) {
             backlog.after = item.sequence;
             if !is_droppable_qos0(&item, is_qos0_group) {
@@ -284,7 +291,8 @@ impl Shard {
         if ranges.is_empty() {
             return;
         }
-        let (queue, why) = (id, Why::Overflow);
+        let queue = id;
+        let why = Why::Overflow;
         self.sessions.qos0.is_dropping = true;
         self.journal_without_fsync(log, Fact::Settled { queue, ranges, why }, durable);
         self.sessions.qos0.is_dropping = false;

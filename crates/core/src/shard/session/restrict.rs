@@ -253,7 +253,8 @@ impl Shard {
             .session_client(id)
             .filter(|one| one.connection.is_none());
         if let Some((client, place)) = client.zip(self.queues.by_id.slot_of(&id)) {
-            let (user, exchange) = (client.owner.name(), client.exchange.as_bytes());
+            let user = client.owner.name();
+            let exchange = client.exchange.as_bytes();
             self.remove_will_unless_permitted(
                 &mut Context { now, log, effects },
                 (id, place),
@@ -350,7 +351,8 @@ impl Shard {
         } else {
             return;
         };
-        let (session, is_written) = (at.0, self.queues.is_session_durable(at));
+        let session = at.0;
+        let is_written = self.queues.is_session_durable(at);
         self.journal_and_apply(cx, Fact::Session { session, change }, is_written);
         if split_shared_filter(&filter).is_some() {
             self.handle_shared_member_change(cx, at, &filter);

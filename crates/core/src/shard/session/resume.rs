@@ -141,8 +141,8 @@ impl Queues {
             .collect();
         let mut completed = Vec::new();
         for item in sent {
-            let (sequence, is_released) =
-                (item.sequence, session.released.contains(&item.sequence));
+            let sequence = item.sequence;
+            let is_released = session.released.contains(&item.sequence);
             let packet_id = session.in_flight.packet_id_of(sequence);
             let is_held = held.get(&packet_id).is_some_and(|one| {
                 one.qos == DeliveryFlags::from_sequence(sequence).qos

@@ -103,13 +103,11 @@ impl Shard {
         let ahead = (self.settings.sessions.messages_max / 2).clamp(1, RETAINED_READY_MAX);
         let ready = Some(queue.index.ready_count()).filter(|ready| *ready <= ahead / 2)?;
         let (filter, sending) = queue.role.session()?.retained_cursors.first_key_value()?;
-        let (
-            filter,
-            RetainedDeliveryCursor {
-                options,
-                resume_after: behind,
-            },
-        ) = (filter.clone(), sending.clone());
+        let filter = filter.clone();
+        let RetainedDeliveryCursor {
+            options,
+            resume_after: behind,
+        } = sending.clone();
         let bytes_ahead = self.settings.sessions.bytes_max / 2;
         let bytes = Some(queue.ready_size_for_limit()).filter(|bytes| *bytes <= bytes_ahead / 2)?;
         let searches = &mut self.sessions.searches;
@@ -134,10 +132,8 @@ impl Shard {
             .iter()
             .filter(|(_, kept)| kept.expires_at.is_none_or(|at| at > cx.now));
         let end = first + living.clone().count() as u64;
-        let (places, head) = (
-            mqtt_session_sequence(first, 0)..mqtt_session_sequence(end, 0),
-            queue.next_delivery_sequence(),
-        );
+        let places = mqtt_session_sequence(first, 0)..mqtt_session_sequence(end, 0);
+        let head = queue.next_delivery_sequence();
         queue
             .role
             .session_mut()?

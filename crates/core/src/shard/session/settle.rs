@@ -68,7 +68,8 @@ impl Shard {
             }
             return;
         };
-        let (sequence, is_reservation) = (one.sequence, one.is_reservation());
+        let sequence = one.sequence;
+        let is_reservation = one.is_reservation();
         if DeliveryFlags::from_sequence(sequence).qos != 2 {
             self.disconnect_for_wrong_ack(cx, connection);
             return;

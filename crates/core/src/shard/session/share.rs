@@ -142,7 +142,9 @@ impl Shard {
         let Some(session) = queue.role.session() else {
             return;
         };
-        let (mut entries, mut groups, mut durable) = (Vec::new(), Vec::new(), false);
+        let mut entries = Vec::new();
+        let mut groups = Vec::new();
+        let mut durable = false;
         for (sequence, link) in &session.assigned {
             let Some(was_sent) = queue.index.was_sent(*sequence) else {
                 continue;
@@ -262,7 +264,8 @@ impl Sessions {
         queue: Queue,
         filter: &Bytes,
     ) {
-        let (id, name) = (queue.definition.id, queue.definition.name.clone());
+        let id = queue.definition.id;
+        let name = queue.definition.name.clone();
         queues.add_queue(queue);
         let Some(place) = queues.by_id.slot_of(&id) else {
             return;

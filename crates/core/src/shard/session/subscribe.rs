@@ -61,7 +61,8 @@ impl Shard {
         let may_be_stopped = session.revoked_below.0 > 0;
         let mut codes = Vec::with_capacity(filters.len());
         let mut facts = Vec::new();
-        let (mut wanted, mut of_system) = (Vec::new(), Vec::new());
+        let mut wanted = Vec::new();
+        let mut of_system = Vec::new();
         let mut bytes = 0;
         let mut shares = SharedSubscriptionQuota {
             joined: session

@@ -121,7 +121,8 @@ impl Shard {
         ));
         let sessions = std::mem::take(&mut route.sessions);
         let outgoing = RoutedPublish::from_mqtt_publish(message, &publish, sessions, &route);
-        let (pending, mut admission) = (PendingEntries::default(), AdmissionResult::default());
+        let pending = PendingEntries::default();
+        let mut admission = AdmissionResult::default();
         self.admission_checker()
             .admit_to_sessions(cx, &outgoing, &pending, &mut admission);
         // A `$SYS/` message never displaces a client's message.

@@ -140,7 +140,8 @@ impl Streams {
             ..
         } = &mut reader.role
         {
-            (*taker, *messages) = (None, None);
+            *taker = None;
+            *messages = None;
             reader.cursor = Cursor::new(reader.cursor.next, 0);
         } else {
             self.remove_reader(stream, id);

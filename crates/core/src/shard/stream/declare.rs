@@ -183,7 +183,8 @@ impl Queues {
         exchange: &[u8],
         routing_key: &[u8],
     ) -> Option<Vec<QueueId>> {
-        let (exchange, mut targets) = (topology.exchange(exchange)?.id, Targets::default());
+        let exchange = topology.exchange(exchange)?.id;
+        let mut targets = Targets::default();
         let keys = RoutingKeys::one(routing_key);
         let _routed = topology.route(exchange, &keys, &Properties::default(), &mut targets);
         let queues = targets.queues().iter().copied();

@@ -94,7 +94,8 @@ impl Shard {
             return;
         };
         let line = self.streams.rotations.get_mut(&id).map(std::mem::take);
-        let (mut line, mut ended) = (line.unwrap_or_default(), Vec::new());
+        let mut line = line.unwrap_or_default();
+        let mut ended = Vec::new();
         for number in line.changed.drain(..) {
             if let Some(reader) = readers.get_mut(&number)
                 && self.store_acknowledged_offset(cx.log, id, reader)
@@ -130,7 +131,8 @@ impl Shard {
         self.streams
             .decompressed
             .resume_decompression(&mut self.budget);
-        let (mut idle_visits, has_other_readers) = (0, readers.len() > 1);
+        let mut idle_visits = 0;
+        let has_other_readers = readers.len() > 1;
         for _ in 0..line.waiting.len() {
             let Some(number) = line.waiting.pop_front() else {
                 break;
@@ -291,7 +293,8 @@ impl StreamDispatcher<'_> {
             let Some(entry) = cursor.peek(source.first) else {
                 break StopReason::Starved;
             };
-            let (index, end) = (entry.index, entry.end);
+            let index = entry.index;
+            let end = entry.end;
             let open = || StreamMessages::new(&source.name, &entry.loaded.message, from, end);
             let rest = messages.get_or_insert_with(open);
             if !rest.prepare_decompressed_batch(
@@ -319,7 +322,8 @@ impl StreamDispatcher<'_> {
                 continue;
             };
             if !selector.is_empty() {
-                let (subject, mut steps) = ((message.exchange(), message.properties()), 0);
+                let subject = (message.exchange(), message.properties());
+                let mut steps = 0;
                 let matches =
                     selector.matches(subject, self.settings.to_wall_clock(cx.now), &mut steps);
                 self.budget.spend(steps);
@@ -361,21 +365,17 @@ impl StreamDispatcher<'_> {
             .clients
             .consumers
             .get_by_slot(consumer_ref.slot, consumer_ref.consumer)?;
-        let (to, no_ack, slot) = (
-            consumer.channel,
-            consumer.no_ack,
-            self.queues.by_id.slot_of(&id)?,
-        );
+        let to = consumer.channel;
+        let no_ack = consumer.no_ack;
+        let slot = self.queues.by_id.slot_of(&id)?;
         let channel_slot = consumer.channel_slot;
         let tag = self
             .clients
             .channels
             .get_by_slot_mut(channel_slot, to)?
             .next_delivery_tag();
-        let (queue, offset) = (
-            self.queues.by_id.get_by_slot_mut(slot, id)?,
-            position.offset,
-        );
+        let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
+        let offset = position.offset;
         let message_id;
         let mut delivering = Delivering {
             to,
@@ -430,7 +430,8 @@ impl StreamDispatcher<'_> {
             .counters
             .delivered += 1;
         self.queues.counters.delivered += 1;
-        let (sequence, consumer) = (Sequence(offset), Some(consumer_ref));
+        let sequence = Sequence(offset);
+        let consumer = Some(consumer_ref);
         self.clients.track_unacked_delivery(
             self.queues,
             cx.now,
@@ -549,7 +550,9 @@ impl Streams {
             start,
             from: cursor.next,
         };
-        let (mut after, mut entries, mut end) = (source.copied_index, 0, start);
+        let mut after = source.copied_index;
+        let mut entries = 0;
+        let mut end = start;
         while let Some(entry) = cursor.peek(source.first).filter(|entry| entry.start == end) {
             let message = &entry.loaded.message;
             let bytes = chunk.credit_bytes + message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
@@ -562,7 +565,9 @@ impl Streams {
                 break;
             }
             chunk.entries.push(entry.loaded.clone());
-            (chunk.credit_bytes, after, end) = (bytes, after.max(entry.index), entry.end);
+            chunk.credit_bytes = bytes;
+            after = after.max(entry.index);
+            end = entry.end;
             cursor.next = end;
         }
         Some((chunk, after))

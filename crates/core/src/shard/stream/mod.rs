@@ -207,8 +207,10 @@ impl Queues {
             // `from` is beyond the stream's end if the records of the last messages were damaged.
             queue.advance_sequence_past(Sequence(from));
         } else if let StreamChange::Regrouped { from } = change {
-            let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
-            let (count, releases) = (0, &mut self.releases);
+            let first = Sequence(from.saturating_add(1));
+            let last = Sequence(u64::MAX);
+            let count = 0;
+            let releases = &mut self.releases;
             let gone = &mut RemovedEntryCounter { count, releases };
             queue
                 .index

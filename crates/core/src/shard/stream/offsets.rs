@@ -157,7 +157,8 @@ impl Clients {
 impl MonitoringState {
     pub(super) fn warn_offset_evicted(&mut self, queues: &Queues, id: QueueId, name: &Name) {
         if let Some(queue) = queues.by_id.get(&id) {
-            let (stream, name) = (queue.definition.name.clone(), name.clone());
+            let stream = queue.definition.name.clone();
+            let name = name.clone();
             self.warnings.add(Warning::NameForgotten { stream, name });
         }
     }

@@ -69,7 +69,8 @@ impl Shard {
                 ids.sort_unstable_by_key(|id| (Some(*id) <= last_id, *id));
                 ids.dedup();
             }
-            let (after, error) = (*result.as_ref().unwrap_or(&0), result.err());
+            let after = *result.as_ref().unwrap_or(&0);
+            let error = result.err();
             last_error = error.clone().or(last_error);
             cx.send_to_stream_client(
                 connection,
@@ -102,8 +103,10 @@ impl Shard {
         };
         let is_named = !publisher.name.is_empty();
         let mut last_id = self.queues.last_publishing_id(publisher);
-        let (mut batch, mut count, mut first_id, mut duplicates) =
-            (BatchBuilder::default(), 0, None, 0);
+        let mut batch = BatchBuilder::default();
+        let mut count = 0;
+        let mut first_id = None;
+        let mut duplicates = 0;
         let bytes_max = self.settings.rules.batch_bytes_max;
         for publish in publishes {
             let is_duplicate = is_named && last_id.is_some_and(|last| publish.id <= last);
@@ -133,7 +136,8 @@ impl Shard {
                     batch.add(publish);
                     first_id.get_or_insert(publish.id);
                     publisher.refused.record_stored(publish.id);
-                    (last_id, publisher.gap) = (Some(publish.id), None);
+                    last_id = Some(publish.id);
+                    publisher.gap = None;
                 }
             }
             count += 1;

@@ -52,7 +52,8 @@ impl Streams {
         };
         let run_bytes = self.disk_read_bytes_max(settings);
         let bytes_max = queues.content.shared_stream_bytes_max();
-        let (mut wanted, mut shared_count) = (Vec::new(), 0);
+        let mut wanted = Vec::new();
+        let mut shared_count = 0;
         cursor.read_ahead(&queue.index, queue.stream_end_offset(), run_bytes, |item| {
             if let Some(entry) = self.shared.get(id, item) {
                 shared_count += 1;
@@ -106,8 +107,10 @@ impl Streams {
         let Some(readers) = self.readers.get_mut(&id) else {
             return;
         };
-        let (entry, end) = (LoadedEntry::new(message), item.sequence.0);
-        let (mut slowest, mut nearest) = (u64::MAX, None);
+        let entry = LoadedEntry::new(message);
+        let end = item.sequence.0;
+        let mut slowest = u64::MAX;
+        let mut nearest = None;
         for reader in readers.values_mut().filter(|reader| reader.is_active()) {
             reader
                 .cursor

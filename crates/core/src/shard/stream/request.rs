@@ -148,7 +148,8 @@ impl Shard {
                 credit,
                 ref properties,
             } => {
-                let (key, stream) = ((connection, subscription), find(stream)?);
+                let key = (connection, subscription);
+                let stream = find(stream)?;
                 let reader = self.queues.new_subscription(
                     &self.topology,
                     &self.settings,
@@ -222,7 +223,8 @@ impl Shard {
             }
             StreamAction::Stats { stream } => {
                 let (queue, stream) = state(stream)?;
-                let (first, end) = (stream.first, queue.stream_end_offset());
+                let first = stream.first;
+                let end = queue.stream_end_offset();
                 let offsets = (first < end).then(|| [first, stream.last_entry.max(first), end - 1]);
                 return Ok(StreamReply::Stats(offsets));
             }

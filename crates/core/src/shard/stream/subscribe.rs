@@ -237,7 +237,8 @@ impl Streams {
             .subscription_mut()?;
         let client = self.clients.get_mut(&member.connection)?;
         client.last_correlation = client.last_correlation.wrapping_add(1);
-        let (subscription, correlation) = (member.number, client.last_correlation);
+        let subscription = member.number;
+        let correlation = client.last_correlation;
         member.activity = if is_active {
             ActiveConsumerState::Activating(correlation)
         } else {
@@ -276,10 +277,8 @@ impl Streams {
                 .then_some((stream, id, member))
         })?;
         let is_active = member.activity == ActiveConsumerState::Activating(correlation);
-        let (group, cursor) = (
-            member.group.clone()?,
-            queues.cursor_at_start_offset(settings, stream, start.unwrap_or(member.start)),
-        );
+        let group = member.group.clone()?;
+        let cursor = queues.cursor_at_start_offset(settings, stream, start.unwrap_or(member.start));
         let reader = self.get_and_schedule_reader(stream, id)?;
         reader.cursor = cursor;
         reader.subscription_mut()?.activity = if is_active {

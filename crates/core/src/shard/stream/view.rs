@@ -82,7 +82,8 @@ impl Shard {
     pub fn browse_stream(&self, name: &[u8], start: StartOffset, count: u64) -> Option<StreamRun> {
         let id = self.queues.stream_id(&self.topology, name)?;
         let from = self.queues.resolve_start_offset(&self.settings, id, start);
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for item in self
             .queues
             .by_id
@@ -166,7 +167,8 @@ impl Clients {
                 ..
             } => {
                 let consumer = self.consumers.get(&(*consumer_ref)?.consumer)?;
-                let (channel, tag) = (consumer.channel, consumer.tag.clone());
+                let channel = consumer.channel;
+                let tag = consumer.tag.clone();
                 (
                     ReaderKind::Consumer { channel, tag },
                     progress.as_ref().map(|one| one.name.clone()),

@@ -42,7 +42,8 @@ impl Shard {
         let is_timed = (self.watch.cost_of_all.walks + 1).is_multiple_of(TIMED_EVERY);
         let clock = self.settings.nanoseconds.filter(|_| is_timed);
         let read = || clock.map_or(0, |clock| clock());
-        let (visits, began) = (targets.visits(), read());
+        let visits = targets.visits();
+        let began = read();
         let found = walk(self.router(), targets);
         let took = read().saturating_sub(began);
         let own = self.watch.costs.entry(exchange).or_default();

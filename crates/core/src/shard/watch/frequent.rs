@@ -63,7 +63,8 @@ impl FrequentUnroutableKeys {
         };
         if known.is_none() {
             key.clone_into(&mut entry.key);
-            (entry.hash, entry.first_at) = (hash, at);
+            entry.hash = hash;
+            entry.first_at = at;
             entry.counts = UnroutableCounts::default();
         }
         entry.weight += 1;

@@ -161,7 +161,8 @@ impl Shard {
             unroutable: false,
             is_moved: false,
         };
-        let (mut cx, mut pending) = (Context { now, log, effects }, PendingEntries::default());
+        let mut cx = Context { now, log, effects };
+        let mut pending = PendingEntries::default();
         let admission =
             self.admission_checker()
                 .check_admission(&mut cx, &held, false, &mut pending);

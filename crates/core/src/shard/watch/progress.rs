@@ -35,7 +35,8 @@ impl Shard {
     pub fn consumer_progress(&self, view: &ConsumerView) -> Option<ConsumerProgress> {
         let channel = self.clients.channels.get(&view.channel)?;
         let id = channel.consumers.get(&view.tag)?;
-        let (consumer, consumed) = (self.clients.consumers.get(id)?, channel.delivery_counts());
+        let consumer = self.clients.consumers.get(id)?;
+        let consumed = channel.delivery_counts();
         let to_settle = consumed.deliver + consumed.get;
         Some(ConsumerProgress {
             id: id.0,

@@ -49,7 +49,8 @@ impl UnroutableSamples {
             return;
         }
         self.0.truncate(SAMPLES_MAX - 1);
-        let (properties, body) = (missed.properties, missed.body_head);
+        let properties = missed.properties;
+        let body = missed.body_head;
         self.0.push_front(UnroutableSample {
             at,
             key: Name::cut(missed.key),

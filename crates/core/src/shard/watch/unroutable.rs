@@ -179,7 +179,8 @@ impl ExchangeUnroutableStats {
     fn count_message(&mut self, missed: &UnroutableMessage<'_>, at: u64) {
         let [mut current, previous] = self.counts_in_time_windows(at);
         current.count_message(missed.fate);
-        (self.windows, self.last_at) = ([current, previous], at);
+        self.windows = [current, previous];
+        self.last_at = at;
         self.counts.count_message(missed.fate);
         self.keys.count_key(missed.key, missed.fate, at);
     }
@@ -207,10 +208,8 @@ impl Shard {
     /// The exchanges that had unroutable messages since the process started; at most 256, in no
     /// particular order.
     pub fn unroutable(&self, now: u64) -> Vec<UnroutableExchange> {
-        let (tables, at) = (
-            self.watch.unroutable.tables.iter(),
-            self.settings.to_wall_clock(now),
-        );
+        let tables = self.watch.unroutable.tables.iter();
+        let at = self.settings.to_wall_clock(now);
         tables
             .map(|(name, table)| table.to_report(name, at))
             .collect()

@@ -25,10 +25,8 @@ impl Topology {
     /// exchanges whose names start with `ignored`.
     pub fn probe(&self, exchange: &Name, key: &Name, ignored: Option<&str>) -> Option<Probe> {
         let mut targets = Targets::new();
-        let (from, keys) = (
-            self.exchange(exchange.as_bytes())?.id,
-            RoutingKeys::one(key.as_bytes()),
-        );
+        let from = self.exchange(exchange.as_bytes())?.id;
+        let keys = RoutingKeys::one(key.as_bytes());
         let _routed = self.route(from, &keys, &Properties::default(), &mut targets);
         let counts = |name: &Name| {
             ignored.is_none_or(|prefix| !name.as_bytes().starts_with(prefix.as_bytes()))
@@ -61,9 +59,11 @@ impl Topology {
     /// exchanges on its route.
     #[doc(hidden)]
     pub fn matching_bindings(&self, exchange: &Name, key: &Name, count: usize) -> Vec<BindingView> {
-        let (keys, properties) = (RoutingKeys::one(key.as_bytes()), Properties::default());
-        let (mut targets, mut scratch, mut found) =
-            (Targets::new(), BindingMatchBuffers::default(), Vec::new());
+        let keys = RoutingKeys::one(key.as_bytes());
+        let properties = Properties::default();
+        let mut targets = Targets::new();
+        let mut scratch = BindingMatchBuffers::default();
+        let mut found = Vec::new();
         if let Some(from) = self.exchange(exchange.as_bytes()) {
             let _routed = self.route(from.id, &keys, &properties, &mut targets);
         }

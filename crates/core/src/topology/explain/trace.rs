@@ -157,7 +157,8 @@ impl Traversal<'_, '_, '_> {
         exchange: &Exchange,
         (from, has_waited): (Arrival, bool),
     ) {
-        let (topology, definition) = (self.topology, &exchange.definition);
+        let topology = self.topology;
+        let definition = &exchange.definition;
         let wait = definition.delays().then_some(match self.delay {
             None => Wait::NotAsked,
             Some(_) if has_waited => Wait::Before,
@@ -219,7 +220,8 @@ impl Traversal<'_, '_, '_> {
     /// Returns the matching bindings by slot, each once, and how one of them is chosen.
     fn find_matches(&mut self, index: &BindingIndex) -> (Vec<IndexedBinding>, Option<Choice>) {
         let living = self.topology.destination_filter();
-        let (mut ends, mut choice) = (Vec::new(), None);
+        let mut ends = Vec::new();
+        let mut choice = None;
         match index {
             BindingIndex::Default => ends.extend(self.default_exchange_matches()),
             BindingIndex::Single(single) => {

@@ -50,21 +50,20 @@ pub(super) fn find_near_miss(
     if is_clearly_different(pattern, key) {
         return None;
     }
-    let (pattern, key) = (split_words(pattern), split_words(key));
+    let pattern = split_words(pattern);
+    let key = split_words(key);
     let is_many = |word: &[u8]| has_wildcards && word == b"#";
     let is_one = |word: &[u8]| has_wildcards && word == b"*";
     let is_literal = |word: &[u8]| !is_many(word) && !is_one(word);
     // At least one literal word must remain after the edit, or every key would almost match.
     let literals = pattern.iter().filter(|word| is_literal(word)).count();
     let manies = pattern.iter().filter(|word| is_many(word)).count();
-    let (least, most) = (
-        pattern.len() - manies,
-        if manies > 0 {
-            usize::MAX
-        } else {
-            pattern.len()
-        },
-    );
+    let least = pattern.len() - manies;
+    let most = if manies > 0 {
+        usize::MAX
+    } else {
+        pattern.len()
+    };
     if key.len() + 1 < least || key.len().saturating_sub(1) > most {
         return None;
     }
@@ -122,7 +121,9 @@ pub(super) fn find_near_miss(
     let Reverse((in_pattern, in_key)) = change.place;
     let wanted = pattern.get(in_pattern).copied().unwrap_or_default();
     let given = key.get(in_key).copied().unwrap_or_default();
-    let (place, wanted, given) = (in_key + 1, Name::cut(wanted), Name::cut(given));
+    let place = in_key + 1;
+    let wanted = Name::cut(wanted);
+    let given = Name::cut(given);
     let miss = match change.kind {
         WordEditKind::Misspelt | WordEditKind::DifferentWord => Miss::Word {
             place,
@@ -142,7 +143,8 @@ fn is_clearly_different(pattern: &[u8], key: &[u8]) -> bool {
     let differs =
         |(wanted, given): (&[u8], &[u8])| wanted != given && !matches!(wanted, b"*" | b"#");
     let is_dot = |byte: &u8| *byte == b'.';
-    let (mut wanted, mut given) = (pattern.split(is_dot), key.split(is_dot));
+    let mut wanted = pattern.split(is_dot);
+    let mut given = key.split(is_dot);
     if !pattern.contains(&b'#') && wanted.clone().count() == given.clone().count() {
         return wanted.zip(given).filter(|pair| differs(*pair)).count() > 1;
     }

@@ -70,7 +70,8 @@ fn queues_reached_with_cc(
     cc: &[&str],
     bcc: &[&str],
 ) -> Vec<u64> {
-    let (cc, bcc) = (encode_key_array(cc), encode_key_array(bcc));
+    let cc = encode_key_array(cc);
+    let bcc = encode_key_array(bcc);
     let value = |bytes| read_value(&mut Reader::new(bytes)).unwrap();
     let headers = TableBuilder::new()
         .field("CC", value(&cc))
@@ -220,7 +221,8 @@ fn with_match_mode(mode: &str, table: &Table) -> Table {
 #[test]
 fn headers_match_as_they_do_in_rabbitmq() {
     let nested = |bytes: &'static [u8]| read_value(&mut Reader::new(bytes)).unwrap();
-    let (array, table) = (nested(b"A\0\0\0\0"), nested(b"F\0\0\0\0"));
+    let array = nested(b"A\0\0\0\0");
+    let table = nested(b"F\0\0\0\0");
     let array_of_array = nested(b"A\0\0\0\x05A\0\0\0\0");
     let array_of_table = nested(b"A\0\0\0\x05F\0\0\0\0");
     let a = |value| table_with_one_field("a", value);

@@ -344,8 +344,9 @@ fn a_property_is_hashed_in_place_of_the_routing_key() {
         )
     };
     let plain = consistent_hash_exchange(TableBuilder::new());
-    let (message, correlation, timestamp) =
-        (of("message_id"), of("correlation_id"), of("timestamp"));
+    let message = of("message_id");
+    let correlation = of("correlation_id");
+    let timestamp = of("timestamp");
     for number in 0..100_u64 {
         let text = number.to_string();
         let expected = plain.queue_for_key(&text);

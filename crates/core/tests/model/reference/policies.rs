@@ -62,7 +62,8 @@ impl Host {
     }
 
     pub(super) fn settings_of(&self, queue: u8, own: &Arguments) -> Settings {
-        let (users, operators) = (self.matching(queue, false), self.matching(queue, true));
+        let users = self.matching(queue, false);
+        let operators = self.matching(queue, true);
         let lowest = |own: Option<u64>, key: fn(&Definition) -> Option<u64>| {
             let all = [own, users.say(key), operators.say(key)];
             all.into_iter().flatten().min()

@@ -69,7 +69,8 @@ impl Host {
     pub(super) fn expire_retrying(&mut self, id: u8) {
         let now = self.now;
         let queue = self.queue(id);
-        let (mut ended, mut left) = (Vec::new(), std::mem::take(&mut queue.resting));
+        let mut ended = Vec::new();
+        let mut left = std::mem::take(&mut queue.resting);
         left.retain(|_, (_, entry)| {
             let is_over = entry.expires_at.is_some_and(|at| at <= now);
             if is_over {

@@ -19,7 +19,8 @@ impl Host {
             for out in self.channel(channel).out.values_mut() {
                 if out.consumer == Some(number) {
                     back.push((out.queue, out.number, out.place));
-                    (out.consumer, out.number) = (None, NONE);
+                    out.consumer = None;
+                    out.number = NONE;
                 }
             }
             for (queue, queue_number, place) in back {

@@ -89,8 +89,10 @@ fn headers_world() -> World {
 #[test]
 fn headers_example() {
     let mut world = headers_world();
-    let (read, write) = (("type", text("read")), ("type", text("write")));
-    let (group, topic) = (("resource", text("group")), ("resource", text("topic")));
+    let read = ("type", text("read"));
+    let write = ("type", text("write"));
+    let group = ("resource", text("group"));
+    let topic = ("resource", text("topic"));
     let mut of = |headers: &[(&str, Value<'_>)]| reached_with(&mut world, "x", "k", headers, &AB);
     assert_eq!(of(&[read, group]), AB);
     assert_eq!(of(&[read]), ["B"]);

@@ -109,7 +109,8 @@ fn cc_and_bcc_add_routing_keys_and_bcc_is_removed() {
         "direct",
         &[("a", &["a"]), ("b", &["b"]), ("c", &["c"])],
     );
-    let (cc, bcc) = (list(&["b", "a"]), list(&["c", "b"]));
+    let cc = list(&["b", "a"]);
+    let bcc = list(&["c", "b"]);
     let value = |bytes| read_value(&mut Reader::new(bytes)).unwrap();
     let headers = arguments(&[("CC", value(&cc)), ("BCC", value(&bcc))]);
     let properties = Properties {
@@ -314,7 +315,8 @@ fn adding_a_queue_moves_fewer_keys_with_consistent_hashing_than_with_modulus() {
             .filter(|(before, after)| before != after)
             .count()
     };
-    let (modulus, consistent) = (moved("x-modulus-hash"), moved("x-consistent-hash"));
+    let modulus = moved("x-modulus-hash");
+    let consistent = moved("x-consistent-hash");
     assert!(modulus > 140, "{modulus} of 200");
     assert!((20..60).contains(&consistent), "{consistent} of 200");
 }

@@ -47,7 +47,8 @@ impl Log for Uncounted {
 
 impl Leader {
     pub(super) fn new(settings: ShardSettings) -> Self {
-        let (mut shard, mut log) = (Shard::new(settings.clone()), Records::default());
+        let mut shard = Shard::new(settings.clone());
+        let mut log = Records::default();
         shard.set_replicated();
         shard.set_resumable(true);
         shard.start(1_000, &name("/"), &mut log);
@@ -78,7 +79,8 @@ impl Leader {
 
     /// Answers disk reads and runs due timers until nothing is left. Returns the other effects.
     pub(super) fn settle(&mut self, mut effects: Vec<Effect>) -> Vec<Effect> {
-        let (mut all, mut reads) = (Vec::new(), VecDeque::new());
+        let mut all = Vec::new();
+        let mut reads = VecDeque::new();
         loop {
             self.shard.finish(&mut self.log);
             for effect in effects.drain(..) {
@@ -107,7 +109,8 @@ impl Leader {
         let Request::Publish(publish) = &request else {
             return self.execute(Command::Request { channel, request });
         };
-        let (mut effects, publish) = (Vec::new(), publish.borrowed());
+        let mut effects = Vec::new();
+        let publish = publish.borrowed();
         self.shard
             .publish_in_place(self.now, channel, &publish, &mut self.log, &mut effects);
         self.settle(effects)
@@ -132,7 +135,8 @@ impl Leader {
     }
 
     fn register(&mut self, number: u64) {
-        let (connection, client) = (self.id(number), ClientId { node: 1, number });
+        let connection = self.id(number);
+        let client = ClientId { node: 1, number };
         self.shard
             .register_client(connection, client, &mut self.log)
             .unwrap();
@@ -152,7 +156,8 @@ impl Leader {
         connection: u64,
         publish: &TopicPublish<'_>,
     ) -> Vec<Effect> {
-        let (mut effects, connection) = (Vec::new(), self.id(connection));
+        let mut effects = Vec::new();
+        let connection = self.id(connection);
         self.shard
             .publish_topic(self.now, connection, publish, &mut self.log, &mut effects);
         self.settle(effects)
@@ -227,7 +232,8 @@ impl Leader {
     }
 
     pub(super) fn give_credit(&mut self) -> Vec<Effect> {
-        let (mut effects, bytes) = (Vec::new(), self.settings.credit_bytes);
+        let mut effects = Vec::new();
+        let bytes = self.settings.credit_bytes;
         for connection in self.connections.clone() {
             let connection = self.id(connection);
             effects.extend(self.execute(Command::Drained { connection, bytes }));

@@ -169,7 +169,8 @@ impl Workload {
                 });
             }
             _ => {
-                let (all, has_restarted) = (self.moved.connections.clone(), self.below(3) == 0);
+                let all = self.moved.connections.clone();
+                let has_restarted = self.below(3) == 0;
                 let effects = self.moved.move_with(&all, has_restarted);
                 assert_eq!(self.moved.shard.pending_clients(), []);
                 self.compare("move", &[], &effects);
@@ -178,7 +179,8 @@ impl Workload {
     }
 
     fn both(&mut self, what: &str, act: impl Fn(&mut Leader) -> Vec<Effect>) {
-        let (expected, actual) = (act(&mut self.stayed), act(&mut self.moved));
+        let expected = act(&mut self.stayed);
+        let actual = act(&mut self.moved);
         self.compare(what, &expected, &actual);
         for effect in &expected {
             self.receive(effect);
@@ -419,10 +421,8 @@ impl Workload {
     }
 
     fn publish_topic(&mut self, connection: u64) {
-        let (topic, body) = (
-            ["t/a", "t/b"][self.below(2) as usize],
-            self.steps.to_string(),
-        );
+        let topic = ["t/a", "t/b"][self.below(2) as usize];
+        let body = self.steps.to_string();
         let qos = (self.below(3) as u8).max(u8::from(topic == "t/b"));
         let publish = TopicPublish {
             qos,

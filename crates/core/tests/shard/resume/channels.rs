@@ -164,7 +164,8 @@ fn a_channel_that_announced_message_identifiers_is_closed() {
 fn an_unknown_client_or_an_invalid_state_is_refused() {
     let mut world = leader();
     let valid = describe(&world, 1);
-    let (mut twice, mut huge) = (valid.clone(), valid.clone());
+    let mut twice = valid.clone();
+    let mut huge = valid.clone();
     twice.channels.extend(valid.channels.clone());
     huge.channels[0].last_tag = u64::MAX;
     fail_over(&mut world);

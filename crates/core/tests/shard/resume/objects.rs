@@ -31,7 +31,8 @@ fn an_exclusive_queue_returns_only_for_an_owner_with_a_record() {
     register(&mut world, 2);
     declare_exclusive(&mut world, key(1, 1), "of 1");
     world.bind("of 1", "amq.fanout", "");
-    let (state, id) = (describe(&world, 1), world.shard.topology().queue(b"of 1"));
+    let state = describe(&world, 1);
+    let id = world.shard.topology().queue(b"of 1");
     fail_over(&mut world);
     assert_eq!(world.shard.topology().queue(b"of 1"), id);
     assert!(!has_queue(&world, "of 3"));
@@ -224,7 +225,8 @@ fn a_will_is_not_delivered_while_a_next_leader_could_resume_its_client() {
         let effects = if is_abandoned {
             abandon(world, 2)
         } else {
-            let (with_will, expiry) = (true, None);
+            let with_will = true;
+            let expiry = None;
             world.execute(Command::Session {
                 connection: ConnectionId(2),
                 request: SessionRequest::Leave { with_will, expiry },

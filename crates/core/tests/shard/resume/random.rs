@@ -16,7 +16,9 @@ fn request_of(world: &World, (kind, a, b, flags): (u8, u8, u8, u8)) -> Request {
     let [durable, auto_delete, exclusive] = [1, 2, 4].map(|bit| flags & bit != 0);
     let mut fields = [("a", Value::I32(1)), ("b", Value::I32(2))];
     fields.rotate_left(durable.into());
-    let (routing_key, nowait, fields) = (Name::empty(), false, arguments(&fields));
+    let routing_key = Name::empty();
+    let nowait = false;
+    let fields = arguments(&fields);
     match kind {
         0 | 1 => Request::QueueDeclare(QueueDeclare {
             queue,

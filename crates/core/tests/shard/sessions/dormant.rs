@@ -41,7 +41,8 @@ fn a_session_is_dormant_again_once_its_messages_are_acknowledged() {
 
 /// Performs one step for one of three clients. Returns what the clients receive.
 fn step(clients: &mut Clients, (kind, client, number): (u8, u64, u8)) -> Vec<String> {
-    let (qos, packet_id) = (number % 3, u16::from(number));
+    let qos = number % 3;
+    let packet_id = u16::from(number);
     match kind {
         0 => clients.connect(client, clean().will("t", 0)),
         1 | 2 => clients.connect(client, lasting().will("t", 2)),
@@ -63,11 +64,13 @@ fn reports(shard: &mut Shard) -> String {
     sessions.sort_by(|a, b| a.client_id.cmp(&b.client_id));
     let mut owned = shard.sessions_of(|_| true);
     owned.sort_unstable();
-    let (draft, mut facts) = (shard.draft(), Vec::new());
+    let draft = shard.draft();
+    let mut facts = Vec::new();
     shard
         .freeze_draft(draft)
         .write(&mut |fact| fact.encode(&mut facts));
-    let (summary, bytes) = (shard.summary(), shard.checkpoint_bytes());
+    let summary = shard.summary();
+    let bytes = shard.checkpoint_bytes();
     format!("{stats:?} {sessions:?} {owned:?} {summary:?} {bytes} {facts:?}")
 }
 

@@ -131,7 +131,8 @@ impl Chart<'_> {
         let means = || rows.iter().flatten().flatten().map(Summary::mean);
         let low = means().fold(f64::INFINITY, f64::min);
         let high = means().fold(f64::NEG_INFINITY, f64::max);
-        let (low_label, high_label) = (rounded(low), rounded(high));
+        let low_label = rounded(low);
+        let high_label = rounded(high);
         // Rounding errors alone must not fill the scale.
         let range = (high - low).max(high.abs() * 1e-9);
         let bar = |column: &Option<Summary>| {
@@ -177,7 +178,8 @@ impl Chart<'_> {
     fn time_axis(&self, indent: usize, corner: char, count: usize) -> [String; 2] {
         let (start, end) = self.period();
         let distance = (end - start) * TICK_COLUMNS / i64::try_from(count).unwrap_or(1);
-        let (mut axis, mut labels) = (vec!['─'; count], String::new());
+        let mut axis = vec!['─'; count];
+        let mut labels = String::new();
         for (time, label) in self.clock.ticks(start, end, distance) {
             let at = column(time, (start, end), count);
             let is_free = labels.is_empty() || labels.len() < at;

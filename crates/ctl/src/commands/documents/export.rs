@@ -207,10 +207,8 @@ impl Arguments {
         let beside =
             beside.and_then(|file| tempfile::tempfile_in(file.canonicalize().ok()?.parent()?).ok());
         let file = beside.map_or_else(tempfile::tempfile, Ok)?;
-        let (mut saved, mut columns) = (
-            BufWriter::with_capacity(BUFFER_BYTES, file),
-            Columns::default(),
-        );
+        let mut saved = BufWriter::with_capacity(BUFFER_BYTES, file);
+        let mut columns = Columns::default();
         documents.each(|one| {
             columns.add(&Cells::of(one, &[])?)?;
             Ok(writeln!(saved, "{one}")?)

@@ -178,7 +178,8 @@ impl Latest {
         if selection.json {
             print_json(&results);
         } else {
-            let (clock, now) = (selection.clock(), Timestamp::now().as_millisecond());
+            let clock = selection.clock();
+            let now = Timestamp::now().as_millisecond();
             let row = |result: &Json| {
                 let cells = Cells::of(result.get(), &[])?;
                 let time = number(&cells, "time")?;

@@ -46,7 +46,8 @@ impl Conditions {
 
     /// As query parameters, each of which starts with `&`. It is empty without conditions.
     pub(crate) fn query(&self) -> String {
-        let (given, mut parameters) = (self.json(), Vec::new());
+        let given = self.json();
+        let mut parameters = Vec::new();
         for (name, value) in given.as_object().into_iter().flatten() {
             let single = Some(value).filter(|value| !value.is_array() && !value.is_null());
             let values = items(value).iter().chain(single);

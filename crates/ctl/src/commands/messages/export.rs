@@ -42,7 +42,8 @@ impl Arguments {
         {
             confirm(&format!("Overwrite {}?", file.display()), self.yes)?;
         }
-        let (count, conditions) = (self.count.unwrap_or(u64::MAX), self.conditions.query());
+        let count = self.count.unwrap_or(u64::MAX);
+        let conditions = self.conditions.query();
         let route = path(&["queues", vhost, &self.queue, "export"]);
         let limit = self.count.map(|count| format!("&count={count}"));
         let url = format!(

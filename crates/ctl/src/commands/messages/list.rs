@@ -45,8 +45,11 @@ pub(super) struct Arguments {
 
 impl Arguments {
     pub(super) fn run(&self, client: &Client, vhost: &str) -> Result<(), Error> {
-        let (route, mut rows) = (self.route(vhost), vec![self.titles()]);
-        let (mut next, mut found, mut withheld) = (Some(self.after.to_string()), 0, 0);
+        let route = self.route(vhost);
+        let mut rows = vec![self.titles()];
+        let mut next = Some(self.after.to_string());
+        let mut found = 0;
+        let mut withheld = 0;
         while let Some(after) = next.as_ref().filter(|_| found < self.count) {
             let target = format!("{route}&count={}&after={after}", self.count - found);
             let page = client.send(client.request("GET", &target), &[])?;

@@ -224,9 +224,11 @@ impl<'a> Job<'a> {
     }
 
     fn repeat(&self, start: &Value, is_dry_run: bool) -> Totals {
-        let (ids, ready) = (self.selection.id.len() as u64, number(start, "remaining"));
+        let ids = self.selection.id.len() as u64;
+        let ready = number(start, "remaining");
         let bar = progress_bar(Some(if ids > 0 { ids } else { ready }));
-        let (mut totals, mut after) = (Totals::default(), field(start, "next").clone());
+        let mut totals = Totals::default();
+        let mut after = field(start, "next").clone();
         // A repeated request would copy messages twice, or exceed `--count`.
         let can_retry = !is_dry_run && self.removes_messages() && self.selection.count.is_none();
         let mut answered_at = Instant::now();

@@ -57,7 +57,9 @@ pub(crate) struct Search {
 impl Search {
     /// Searches up to where the stream ended at the first request.
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
-        let (mut start, mut found, mut first_end) = (self.from, Vec::new(), None);
+        let mut start = self.from;
+        let mut found = Vec::new();
+        let mut first_end = None;
         let mut seen = SeenStream::default();
         let unsearched = loop {
             let wanted = usize::from(self.count).saturating_sub(found.len());
@@ -126,7 +128,8 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Resu
                 return Ok(());
             }
         }
-        let (end, scanned) = (number(&page, "end_offset"), number(&page, "scanned"));
+        let end = number(&page, "end_offset");
+        let scanned = number(&page, "scanned");
         let reached = number(&page, "next_offset");
         let missed = reached.saturating_sub(next + scanned);
         if missed > 0 {

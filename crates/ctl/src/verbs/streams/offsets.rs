@@ -65,7 +65,8 @@ pub(crate) struct Reset {
 
 impl Reset {
     pub(super) fn run(&self, context: &Context) -> Result<(), Error> {
-        let (client, vhost) = (&context.client, context.vhost());
+        let client = &context.client;
+        let vhost = context.vhost();
         let offset = [
             "queues",
             vhost,
@@ -119,7 +120,8 @@ fn warn(reset: &Value) {
 }
 
 pub(super) fn list(context: &Context, stream: Option<&str>) -> Result<(), Error> {
-    let (client, vhost) = (&context.client, context.vhost());
+    let client = &context.client;
+    let vhost = context.vhost();
     if let Some(stream) = stream {
         // A misspelt name must not look like a stream without lag.
         client.get(&["queues", vhost, stream, "stream"])?;

@@ -15,7 +15,8 @@ pub(super) async fn unless_stopped<T>(
     client: &Client,
     statement: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    let (control, mut statement) = (Control::current(), pin!(statement));
+    let control = Control::current();
+    let mut statement = pin!(statement);
     loop {
         if let Ok(result) = timeout(CHECK_INTERVAL, &mut statement).await {
             return result;

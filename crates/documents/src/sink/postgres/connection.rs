@@ -89,10 +89,8 @@ async fn connect(server: &Server) -> Result<Client, String> {
         Ok(client) => return Ok(client),
         Err(error) => error,
     };
-    let (why, rejected) = (
-        login_failure(&first),
-        SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
-    );
+    let why = login_failure(&first);
+    let rejected = SqlState::INVALID_AUTHORIZATION_SPECIFICATION;
     let Some(fallback) = server
         .fallback
         .as_ref()

@@ -48,7 +48,8 @@ pub(super) async fn create(
     if is_listed(client, name, path).await? {
         return Ok(false);
     }
-    let (table, index) = (client.table(name), names::path_index(name, path));
+    let table = client.table(name);
+    let index = names::path_index(name, path);
     let key = names::key(key, PostgresQueryBuilder);
     // With `id`, the documents of one key are in arrival order, as they are in SQLite.
     build(client, &index, &format!("{table} (({key}), id)")).await?;

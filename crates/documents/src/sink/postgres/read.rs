@@ -27,7 +27,8 @@ pub(super) async fn state(client: &Session, name: &CollectionName) -> Result<Sta
         .await;
     let row = row.map_err(|error| collection_error(name, error))?;
     let row = row.ok_or_else(|| errors::no_collection(name))?;
-    let (sequence, last_id) = (unsigned(&row, 0)?, unsigned(&row, 1)?);
+    let sequence = unsigned(&row, 0)?;
+    let last_id = unsigned(&row, 1)?;
     Ok(State {
         cursor: Cursor { sequence, last_id },
         count: unsigned(&row, 2)?,

@@ -39,7 +39,9 @@ impl Server {
             ));
         }
         // tokio-postgres knows neither `sslrootcert` nor the modes that verify.
-        let (mut mode, mut roots, mut others) = (None, None, Vec::new());
+        let mut mode = None;
+        let mut roots = None;
+        let mut others = Vec::new();
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             match parameter.split_once('=') {
                 Some(("sslmode", value)) => mode = Some(value),
@@ -87,7 +89,8 @@ impl Server {
     /// The database and its first host.
     pub(in crate::sink) fn location(&self) -> String {
         let database = self.config.get_dbname().or_else(|| self.config.get_user());
-        let (database, address) = (database.unwrap_or_default(), self.address());
+        let database = database.unwrap_or_default();
+        let address = self.address();
         format!("PostgreSQL database {database:?} at {address}")
     }
 
@@ -135,7 +138,8 @@ fn parse(url: &str) -> Result<Config, Error> {
 /// Refuses parameters with which no connection could succeed.
 fn check_usable(config: &Config) -> Result<(), Error> {
     let hosts = config.get_hosts().len();
-    let (ports, addresses) = (config.get_ports().len(), config.get_hostaddrs().len());
+    let ports = config.get_ports().len();
+    let addresses = config.get_hostaddrs().len();
     if config.get_channel_binding() == ChannelBinding::Require {
         Err(invalid(
             "channel_binding=require is not supported: remove it, and use sslmode=verify-full",

@@ -26,17 +26,16 @@ pub(super) async fn open_collection(
     client: &Session,
     name: &CollectionName,
 ) -> Result<Cursor, Error> {
-    let (schema, table) = (&client.schema, client.table(name));
+    let schema = &client.schema;
+    let table = client.table(name);
     let last_id = match read::state(client, name).await {
         Err(Error::NotFound(_)) => 0,
         // The table was dropped outside Menzil. The collection starts again, empty.
         Ok(state) if !schema::has_table(client, name.as_str()).await? => state.cursor.last_id,
         state => return Ok(state?.cursor),
     };
-    let (key, index) = (
-        names::column_index(name, "id"),
-        names::column_index(name, "received_at"),
-    );
+    let key = names::column_index(name, "id");
+    let index = names::column_index(name, "received_at");
     // A valid name contains no quotes.
     let create = format!(
         "CREATE TABLE {table} (id bigint CONSTRAINT {key} PRIMARY KEY, topic text NOT NULL, \
@@ -191,7 +190,9 @@ fn put_field(buffer: &mut BytesMut, prefix: &[u8], value: &[u8]) {
 
 /// The size that a document had when it was appended. PostgreSQL prints it with added spaces.
 fn compact_bytes(json: &str) -> u64 {
-    let (mut bytes, mut is_string, mut is_escaped) = (0, false, false);
+    let mut bytes = 0;
+    let mut is_string = false;
+    let mut is_escaped = false;
     for byte in json.bytes() {
         is_string ^= byte == b'"' && !is_escaped;
         is_escaped = byte == b'\\' && !is_escaped;

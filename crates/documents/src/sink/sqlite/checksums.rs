@@ -115,7 +115,8 @@ pub(super) fn each_id(
 }
 
 fn entry(row: &Row<'_>) -> rusqlite::Result<[u8; ENTRY_BYTES]> {
-    let (id, received_at): (i64, i64) = (row.get(0)?, row.get(2)?);
+    let id: i64 = row.get(0)?;
+    let received_at: i64 = row.get(2)?;
     let checksum = crc32_iscsi(row.get_ref(3)?.as_bytes()?)
         ^ crc32_iscsi(row.get_ref(1)?.as_bytes()?).rotate_left(11)
         ^ crc32_iscsi(&received_at.to_le_bytes()).rotate_left(22);

@@ -172,7 +172,8 @@ impl Copies {
 
     /// Stores a page if it continues this copy, and repeats its source's deletions and indexes.
     pub fn write(&self, page: &Page) -> Result<CopyState, Error> {
-        let (source, name) = (&page.source, &page.source.name);
+        let source = &page.source;
+        let name = &page.source.name;
         let sqlite = self.sqlite()?;
         let stored = self.transaction(|db| {
             let own = self.open_in(db, name, source.generation)?;
@@ -348,7 +349,8 @@ impl Database for OfGeneration<'_> {
     }
 
     fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
-        let (sqlite, work) = (self.0.sqlite()?, RefCell::new(work));
+        let sqlite = self.0.sqlite()?;
+        let work = RefCell::new(work);
         sqlite
             .exists()?
             .then_some(())
@@ -379,7 +381,8 @@ pub(super) fn copy_generation(
 
 /// Deletes rows that retention has deleted from `source`, and returns their number.
 fn delete_expired(db: &Connection, source: &CopyState, rows_max: u64) -> Result<usize, Error> {
-    let (time, last_id) = (source.first_received_at, source.cursor.last_id);
+    let time = source.first_received_at;
+    let last_id = source.cursor.last_id;
     if write::has_table(db, SERIES_STATE)? {
         // The series of this copy may need documents that it will never get.
         db.execute(

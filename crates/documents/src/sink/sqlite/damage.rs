@@ -169,7 +169,8 @@ impl CollectionFile {
     /// Keeps the intact documents of a closed file, and gives up the others. Returns a report.
     pub fn repair(&self) -> Result<Vec<String>, Error> {
         let sqlite = self.sqlite()?;
-        let (path, aside) = (&sqlite.path, file::quarantined(&sqlite.path, 0));
+        let path = &sqlite.path;
+        let aside = file::quarantined(&sqlite.path, 0);
         let documents = || {
             let Some(mut db) = file::open_closed(path)? else {
                 return Ok(0);

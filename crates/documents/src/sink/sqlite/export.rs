@@ -85,16 +85,22 @@ pub(super) fn rows(
              ORDER BY id",
             names::table(name)
         ))?;
-        let (mut found, mut checker) = (select.query([after, last])?, Checker::new(db, name));
-        let (mut rows, mut bytes, mut previous) = (Vec::new(), 0, after);
+        let mut found = select.query([after, last])?;
+        let mut checker = Checker::new(db, name);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        let mut previous = after;
         while bytes < page_bytes
             && let Some(row) = found.next()?
         {
-            let (id, topic, doc): (u64, String, String) = (row.get(0)?, row.get(1)?, row.get(4)?);
+            let id: u64 = row.get(0)?;
+            let topic: String = row.get(1)?;
+            let doc: String = row.get(4)?;
             if id <= previous || !checker.is_intact(row)? {
                 return Ok(Err(id));
             }
-            (previous, bytes) = (id, bytes + topic.len() + doc.len());
+            previous = id;
+            bytes = bytes + topic.len() + doc.len();
             rows.push(Row {
                 id,
                 topic,

@@ -121,7 +121,8 @@ impl Writer {
     ) -> Result<T, Error> {
         let behavior = TransactionBehavior::Immediate;
         let db = self.connection.transaction_with_behavior(behavior)?;
-        let (changes, pages) = (db.total_changes(), number(&db, "page_count")?);
+        let changes = db.total_changes();
+        let pages = number(&db, "page_count")?;
         let result = change(&db)?;
         let is_change = db.total_changes() != changes;
         if is_change {
@@ -285,7 +286,8 @@ pub(super) fn quarantined(path: &Path, number: u32) -> PathBuf {
 /// Renames a closed database with its log, if they exist.
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Error> {
     for suffix in ["", "-wal"] {
-        let (from, to) = (with_suffix(from, suffix), with_suffix(to, suffix));
+        let from = with_suffix(from, suffix);
+        let to = with_suffix(to, suffix);
         if let Err(error) = fs::rename(&from, &to).and_then(|()| sync_parent(&to))
             && error.kind() != ErrorKind::NotFound
         {

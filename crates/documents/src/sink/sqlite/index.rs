@@ -18,7 +18,8 @@ pub(super) fn create(
     let insert = "INSERT OR IGNORE INTO _indexes VALUES (?1, ?2)";
     let is_new = db.execute(insert, [name.as_str(), path])? > 0;
     if is_new {
-        let (table, index) = (names::table(name), names::path_index(name, path));
+        let table = names::table(name);
+        let index = names::path_index(name, path);
         let key = names::key(key, SqliteQueryBuilder);
         db.execute(&format!("CREATE INDEX {index} ON {table} ({key})"), [])?;
     }
@@ -47,7 +48,8 @@ pub(super) fn remove(db: &Connection, name: &CollectionName, path: &str) -> Resu
 /// Gives the column `topic` an index for users' SQL if a field that repeats it has one, and
 /// otherwise deletes it. The broker's queries do not need it, and release 0.2.0 did not create it.
 pub(super) fn update_topic_index(db: &Connection, name: &CollectionName) -> Result<(), Error> {
-    let (table, index) = (names::table(name), names::column_index(name, "topic"));
+    let table = names::table(name);
+    let index = names::column_index(name, "topic");
     Ok(db.execute_batch(&if lists_topic(db, name)? {
         format!("CREATE INDEX IF NOT EXISTS {index} ON {table} (topic)")
     } else {

@@ -23,7 +23,8 @@ const MEMORY_BYTES: usize = 4 << 20;
 
 /// Replaces `target`, which may be `source`, and quarantines it. Returns a report.
 pub(super) fn run(source: &Path, target: &Path) -> Result<Vec<String>, Error> {
-    let (temporary, mut report) = (target.with_extension("tmp"), Vec::new());
+    let temporary = target.with_extension("tmp");
+    let mut report = Vec::new();
     file::remove(&temporary)?;
     let mut writer = Writer::open(&temporary)?;
     if let Some(db) = file::open_damaged(source)? {
@@ -65,10 +66,12 @@ fn collection(
 ) -> Result<String, Error> {
     let state = write::state(db, name).ok().flatten();
     let start = writer.transaction(|new| write::open_collection(new, name))?;
-    let (ids, mut kept) = (ids(db, name), 0);
+    let ids = ids(db, name);
+    let mut kept = 0;
     for batch in ids.chunks(BATCH_ROWS) {
         writer.transaction(|new| {
-            let (mut rows, mut bytes) = (Vec::new(), 0);
+            let mut rows = Vec::new();
+            let mut bytes = 0;
             for id in batch {
                 let found = match export::rows(db, name, id - 1, *id, usize::MAX) {
                     Err(error) if errors::as_damage(&error).is_some() => continue,
@@ -174,7 +177,8 @@ fn copy_rows(db: &Connection, new: &Connection, table: &str, clauses: &str) -> R
 
 /// The ids that a collection may have, ascending.
 fn ids(db: &Connection, name: &CollectionName) -> Vec<u64> {
-    let (table, index) = (names::table(name), names::column_index(name, "received_at"));
+    let table = names::table(name);
+    let index = names::column_index(name, "received_at");
     let mut ids = Vec::new();
     let mut scan = |clauses: &str| {
         let mut select = db.prepare(&format!("SELECT id FROM {table} {clauses}"))?;

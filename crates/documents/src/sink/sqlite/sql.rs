@@ -98,12 +98,14 @@ pub(super) fn run(
 
 /// The size of the collections that the user can read, and of their largest document.
 fn readable_sizes(db: &Connection, access: &Access) -> Result<(u64, i32), Error> {
-    let (mut all_bytes, mut largest_bytes) = (0, 0);
+    let mut all_bytes = 0;
+    let mut largest_bytes = 0;
     let mut select = db.prepare("SELECT lower(name), bytes, largest_bytes FROM _collections")?;
     for row in select.query_map([], |row| <(String, u64, i32)>::try_from(row))? {
         let (table, bytes, largest) = row?;
         if access.can_read(&table) {
-            (all_bytes, largest_bytes) = (all_bytes + bytes, largest.max(largest_bytes));
+            all_bytes = all_bytes + bytes;
+            largest_bytes = largest.max(largest_bytes);
         }
     }
     Ok((all_bytes, largest_bytes))
@@ -120,7 +122,8 @@ fn supervise(
         // SQLite's heap limit then applies to them.
         db.execute_batch("PRAGMA temp_store = MEMORY")?;
     }
-    let (control, mut files_due) = (Control::current(), Instant::now());
+    let control = Control::current();
+    let mut files_due = Instant::now();
     let mut check = move || {
         let now = Instant::now();
         if now >= deadline {
@@ -176,7 +179,8 @@ fn execute(
         )));
     }
     let columns: Vec<_> = statement.column_names().map(str::to_owned).collect();
-    let (mut rows, mut memory) = (Vec::new(), Memory::new());
+    let mut rows = Vec::new();
+    let mut memory = Memory::new();
     let mut cursor = statement.query([]).map_err(statement_error)?;
     while let Some(row) = cursor.next().map_err(statement_error)? {
         if rows.len() == ROWS_MAX {

@@ -15,7 +15,8 @@ pub(super) fn open_collection(db: &Connection, name: &CollectionName) -> Result<
         return Ok(state.cursor);
     }
     check_unused(db, name)?;
-    let (table, index) = (names::table(name), names::column_index(name, "received_at"));
+    let table = names::table(name);
+    let index = names::column_index(name, "received_at");
     db.execute_batch(&format!(
         "CREATE TABLE {table} (id INTEGER PRIMARY KEY, topic TEXT NOT NULL, \
          received_at INTEGER NOT NULL, doc BLOB NOT NULL);
@@ -50,7 +51,8 @@ pub(super) fn append(
         checksums::record(db, name, first_id)?;
     }
     let sizes = rows.iter().map(|row| row.doc.len());
-    let (bytes, largest) = (sizes.clone().sum::<usize>(), sizes.max().unwrap_or(0));
+    let bytes = sizes.clone().sum::<usize>();
+    let largest = sizes.max().unwrap_or(0);
     let mut update = db.prepare_cached(
         "UPDATE _collections SET sequence = ?2, last_id = ?3, count = count + ?4, \
          bytes = bytes + ?5, largest_bytes = max(largest_bytes, ?6) WHERE name = ?1",

@@ -150,7 +150,8 @@ impl Generator {
             "2027-01-01",
             "2015-06-30",
         ]);
-        let (hour, minute) = (self.rng.u8(..24), self.rng.u8(..60));
+        let hour = self.rng.u8(..24);
+        let minute = self.rng.u8(..60);
         let end = self.pick(&["Z", ".250Z", "+03:00", "-08:00"]);
         json!(format!("{day}T{hour:02}:{minute:02}:07{end}"))
     }
@@ -195,10 +196,8 @@ impl Generator {
 
     /// No generated point is on one of its edges.
     fn triangle(&mut self) -> Value {
-        let (lon, lat) = (
-            f64::from(self.rng.i32(-12..=12) * 10),
-            f64::from(self.rng.i32(-3..=3) * 10),
-        );
+        let lon = f64::from(self.rng.i32(-12..=12) * 10);
+        let lat = f64::from(self.rng.i32(-3..=3) * 10);
         let [a, b, c] =
             [[-51.37, -43.11], [54.73, -31.93], [7.19, 48.59]].map(|[x, y]| [lon + x, lat + y]);
         if self.rng.bool() {
@@ -271,7 +270,8 @@ impl Generator {
                 ),
                 3 | 4 if top => {
                     let mut bound = || json!(f64::from(self.rng.i8(-2..30)) / 2.0);
-                    let (a, b) = (bound(), bound());
+                    let a = bound();
+                    let b = bound();
                     let forms = [
                         json!({"$gt": a, "$lte": b}),
                         json!({"$gte": a}),
@@ -319,7 +319,8 @@ impl Generator {
     }
 
     fn date(&mut self) -> Value {
-        let (unit, size) = (self.pick(&UNITS), self.pick(&[1, 1, 2, 5, 7, 100]));
+        let unit = self.pick(&UNITS);
+        let size = self.pick(&[1, 1, 2, 5, 7, 100]);
         let mut options = json!({"date": {"$toDate": "$t"}, "unit": unit, "binSize": size});
         if self.rng.bool() {
             options["startOfWeek"] = json!(self.pick(&["mon", "Friday", "sat", "sunday"]));
@@ -337,11 +338,13 @@ impl Generator {
 
     /// An expression whose value is a multiple of a power of two, null or missing.
     fn number(&mut self, depth: u8) -> Value {
-        let (constant, dotted) = (self.eighths(), json!({"$getField": "pm2.5"}));
+        let constant = self.eighths();
+        let dotted = json!({"$getField": "pm2.5"});
         let Some(below) = depth.checked_sub(1) else {
             return self.pick(&[json!("$n"), json!("$n"), dotted, json!({"$abs": constant})]);
         };
-        let (a, b) = (self.number(below), self.number(below));
+        let a = self.number(below);
+        let b = self.number(below);
         match self.rng.u8(..9) {
             0..=2 => json!({self.pick(&["$add", "$subtract", "$multiply"]): [a, b]}),
             3 => json!({self.pick(&["$abs", "$floor", "$ceil", "$toInt", "$toLong"]): a}),
@@ -421,7 +424,8 @@ impl Generator {
     }
 
     fn projection(&mut self) -> Value {
-        let (mut fields, keep) = (Map::new(), self.rng.bool());
+        let mut fields = Map::new();
+        let keep = self.rng.bool();
         for choices in [["a", "a.b", "a.b.c", "a.0"], ["b", "b.c", "b.a", "c"]] {
             let value = match self.rng.u8(..8) {
                 0 | 1 if keep => self.expression(1),

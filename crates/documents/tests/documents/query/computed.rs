@@ -88,10 +88,8 @@ fn function(name: &str, all: &[Value]) -> Option<Value> {
         "$ceil" => json!(number(0).ceil()),
         // The generated numbers are eighths, so the scaling is exact wherever it matters.
         "$round" | "$trunc" => {
-            let (up, down) = (
-                10_f64.powf(number(1).max(0.0)),
-                10_f64.powf(-number(1).min(0.0)),
-            );
+            let up = 10_f64.powf(number(1).max(0.0));
+            let down = 10_f64.powf(-number(1).min(0.0));
             let round = if name == "$round" {
                 f64::round_ties_even
             } else {

@@ -30,7 +30,8 @@ struct Recorder {
 
 impl Recorder {
     fn new(store: &Store) -> Self {
-        let (sink, statements) = (store.sink("/"), Mutex::default());
+        let sink = store.sink("/");
+        let statements = Mutex::default();
         Self { sink, statements }
     }
 
@@ -323,7 +324,8 @@ fn check_topic_index(sink: &dyn Sink, has_index: &dyn Fn() -> bool, drop_it: &dy
         };
         Row::new(id, id, Source::Topic(topic.as_bytes()), b"{}")
     };
-    let (c, rows) = (name("c"), (1..=1000).map(row).collect::<Vec<_>>());
+    let c = name("c");
+    let rows = (1..=1000).map(row).collect::<Vec<_>>();
     load(sink, "c", &rows[..999]);
     assert!(!has_index());
     for path in ["_topic", "_routing_key"] {

@@ -35,7 +35,8 @@ pub(super) fn same(a: &Value, b: &Value) -> bool {
             a.keys().eq(b.keys()) && a.values().zip(b.values()).all(|(a, b)| same(a, b))
         }
         (Value::Number(a), Value::Number(b)) if a.is_f64() || b.is_f64() => {
-            let (a, b) = (a.as_f64().unwrap(), b.as_f64().unwrap());
+            let a = a.as_f64().unwrap();
+            let b = b.as_f64().unwrap();
             (a - b).abs() <= a.abs() * 1e-12
         }
         _ => a == b,
@@ -65,10 +66,12 @@ pub(super) fn load_twice(sink: &dyn Sink, seed: u64, rows: &[Row]) -> [String; 2
 fn check_cases(seed: u64, count: u32, sink: Option<&dyn Sink>) {
     let mut generator = Generator::new(seed, false);
     let rows = seeded_rows(&mut generator);
-    let (documents, collections) = (documents(&rows), sink.map(|it| load_twice(it, seed, &rows)));
+    let documents = documents(&rows);
+    let collections = sink.map(|it| load_twice(it, seed, &rows));
     for _ in 0..count {
         let case = generator.case();
-        let (body, expected) = (case.body(), reference::run(&case, &documents));
+        let body = case.body();
+        let expected = reference::run(&case, &documents);
         let results = match sink.zip(collections.as_ref()) {
             Some((sink, both)) => both
                 .iter()
@@ -112,7 +115,8 @@ fn sorts_that_follow_an_index_agree_with_the_reference(store: &Store) {
             }
             (generator.received_at(), payload)
         }));
-        let (documents, [_, indexed]) = (documents(&rows), load_twice(&*sink, seed, &rows));
+        let documents = documents(&rows);
+        let [_, indexed] = load_twice(&*sink, seed, &rows);
         for _ in 0..100 {
             let case = generator.indexed_case();
             let actual = stored(&*sink, &indexed, case.kind, &case.body()).unwrap();

@@ -134,7 +134,8 @@ fn days_follow_daylight_saving() {
 
 test_on_both_sinks!(time_fields_are_compared_with_iso_strings_and_dates);
 fn time_fields_are_compared_with_iso_strings_and_dates(store: &Store) {
-    let (six, seven) = ("2026-12-27T06:00:00Z", "2026-12-27T10:00:00+03:00");
+    let six = "2026-12-27T06:00:00Z";
+    let seven = "2026-12-27T10:00:00+03:00";
     let times = [
         json!(SIX - 1),
         json!(SIX),
@@ -358,11 +359,9 @@ fn polygons_have_edges_and_holes_and_may_cross_longitude_180(store: &Store) {
             [west, south]
         ])
     };
-    let (outline, hole, far) = (
-        square(0, 10, 0, 10),
-        square(4, 6, 4, 6),
-        square(170, -170, 0, 9),
-    );
+    let outline = square(0, 10, 0, 10);
+    let hole = square(4, 6, 4, 6);
+    let far = square(170, -170, 0, 9);
     let within =
         |kind, rings| json!({"$geoWithin": {"$geometry": {"type": kind, "coordinates": rings}}});
     let cases: [(Value, &[u64]); 4] = [

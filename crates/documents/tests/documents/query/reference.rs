@@ -203,15 +203,14 @@ fn element_matches(operand: &Value, element: &Value) -> bool {
 fn inside(value: &Value, shape: &Value) -> bool {
     let point = |it: &Value| {
         let pair = it.get("coordinates").unwrap_or(it);
-        let (lon, lat) = (
-            pair.get(0).or_else(|| it.get("lon")),
-            pair.get(1).or_else(|| it.get("lat")),
-        );
+        let lon = pair.get(0).or_else(|| it.get("lon"));
+        let lat = pair.get(1).or_else(|| it.get("lat"));
         Some([lon?.as_f64()?, lat?.as_f64()?])
     };
     let Some(it) = point(value) else { return false };
     if let Some(corners) = shape.get("$box") {
-        let (a, b) = (point(&corners[0]).unwrap(), point(&corners[1]).unwrap());
+        let a = point(&corners[0]).unwrap();
+        let b = point(&corners[1]).unwrap();
         return (0..2).all(|axis| (it[axis] - a[axis]) * (it[axis] - b[axis]) <= 0.0);
     }
     let flat = shape.get("$polygon");
@@ -323,7 +322,8 @@ pub(super) fn truncate(date: i64, options: &Value) -> i64 {
         _ => 12 * size,
     };
     // Walks through the calendar from January 1600.
-    let (mut time, mut bin) = (YEAR_2000 - 146_097 * DAY, 0);
+    let mut time = YEAR_2000 - 146_097 * DAY;
+    let mut bin = 0;
     for month in -4800_i64.. {
         if time > date {
             break;

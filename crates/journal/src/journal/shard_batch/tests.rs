@@ -46,7 +46,8 @@ fn shard_batches_give_the_same_records_references_and_commits_as_locked_batches(
                 .wrapping_add(1);
             usize::try_from(state >> 33).unwrap() % bound
         };
-        let (staged, locked) = (open(), open());
+        let staged = open();
+        let locked = open();
         let mut written = Vec::new();
         for _ in 0..25 {
             let shard = ShardId(u32::try_from(1 + below(3)).unwrap());
@@ -54,8 +55,10 @@ fn shard_batches_give_the_same_records_references_and_commits_as_locked_batches(
             let (mut ours, mut theirs) = (staged.shard_batch(shard, &marks), locked.batch());
             let (count, length_max) = [(1, 50), (100, 200), (30, 4000), (5, 300_000)][below(4)];
             for _ in 0..below(count + 1) {
-                let (byte, length) = (u8::try_from(below(256)).unwrap(), below(length_max));
-                let (class, encode) = (Class::Message, filled(byte, length));
+                let byte = u8::try_from(below(256)).unwrap();
+                let length = below(length_max);
+                let class = Class::Message;
+                let encode = filled(byte, length);
                 let index = ours.append_deferred(class, 2, encode);
                 assert_eq!(theirs.append_deferred(shard, class, 2, encode).index, index);
                 written.push((shard, index, vec![byte; length]));
@@ -91,8 +94,10 @@ fn shard_batches_give_the_same_records_references_and_commits_as_locked_batches(
 
 #[test]
 fn an_open_batch_delays_neither_other_shards_nor_the_writer() {
-    let (journal, other) = (open(), ShardId(2));
-    let (marks, other_marks) = (journal.marks(SHARD), journal.marks(other));
+    let journal = open();
+    let other = ShardId(2);
+    let marks = journal.marks(SHARD);
+    let other_marks = journal.marks(other);
     let mut batch = journal.shard_batch(SHARD, &marks);
     assert_eq!(batch.append(Class::Message, 0, filled(1, 10)), 1);
     journal
@@ -132,7 +137,8 @@ fn staged_bytes_take_space_from_other_shards_exactly_once() {
     let journal = open();
     journal.step().unwrap();
     let room = || (0_u64..4096).find(|kib| !journal.fits(kib << 10)).unwrap();
-    let (marks, before) = (journal.marks(SHARD), room());
+    let marks = journal.marks(SHARD);
+    let before = room();
     let mut batch = journal.shard_batch(SHARD, &marks);
     batch.append_lazy(Class::Message, filled(1, 100 << 10));
     assert_eq!(batch.uncounted_bytes(), 0);

@@ -7,12 +7,14 @@ use menzil_model::wire::Reader;
 
 /// The encoded filter set, unless it is empty. Each key is also the descriptor of its value.
 pub(super) fn of_arguments(arguments: &Table) -> Option<Vec<u8>> {
-    let (mut converted, mut out) = (Vec::new(), Vec::new());
+    let mut converted = Vec::new();
+    let mut out = Vec::new();
     write_table(&mut converted, arguments.fields());
     let Ok(Value::Map(pairs)) = menzil_amqp1_codec::read_value(&mut Reader::new(&converted)) else {
         return None;
     };
-    let (map, mut count) = (Compound::map(&mut out), 0);
+    let map = Compound::map(&mut out);
+    let mut count = 0;
     for (key, value) in pairs.encoded_pairs() {
         let name: &[u8] = match key.text().unwrap_or_default() {
             b"x-stream-offset" => b"rabbitmq:stream-offset-spec",

@@ -141,7 +141,8 @@ pub(super) fn number(value: Value<'_>) -> Option<u32> {
 pub(super) fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
     let input = transport.input();
     while let Some(&[a, b, c, d, offset]) = input.first_chunk() {
-        let (size, offset) = (u32::from_be_bytes([a, b, c, d]), 4 * u32::from(offset));
+        let size = u32::from_be_bytes([a, b, c, d]);
+        let offset = 4 * u32::from(offset);
         if size > FRAME_BYTES_MAX || !(8..=size).contains(&offset) {
             return Err(Malformed.into());
         }

@@ -44,8 +44,10 @@ pub(super) async fn declare(
 impl Session<'_> {
     /// Attaches the pair of links, with credit for two responses.
     fn attach(&mut self, next_incoming: u32) {
-        let (name, node) = (Value::string("management"), [Value::string("/management")]);
-        let (settled, first) = (Value::U8(1), Value::U8(0));
+        let name = Value::string("management");
+        let node = [Value::string("/management")];
+        let settled = Value::U8(1);
+        let first = Value::U8(0);
         for handle in [SENDER, RECEIVER] {
             let is_receiver = Value::Bool(handle == RECEIVER);
             Performative::of(code::ATTACH, &[name, handle, is_receiver, settled, first])
@@ -66,8 +68,10 @@ impl Session<'_> {
 
     /// Makes a request, and returns whether its status is 404.
     async fn is_missing(&mut self, method: &str, address: &[u8]) -> Result<bool, Fault> {
-        let (id, mut message) = ([self.requests], Vec::new());
-        let (to, subject) = (Value::String(address), Value::string(method));
+        let id = [self.requests];
+        let mut message = Vec::new();
+        let to = Value::String(address);
+        let subject = Value::string(method);
         let properties = [
             Value::Binary(&id),
             Value::Null,
@@ -85,7 +89,8 @@ impl Session<'_> {
         } else {
             write_value(&mut message, Value::Null);
         }
-        let (number, format) = (Value::U32(self.requests.into()), Value::U32(0));
+        let number = Value::U32(self.requests.into());
+        let format = Value::U32(0);
         Performative::of(
             code::TRANSFER,
             &[

@@ -82,10 +82,8 @@ impl Served<'_> {
         let mut events = Vec::new();
         while self.execute().await? {
             let is_waiting = !self.batch.is_empty();
-            let (reads, has_room) = (
-                !is_waiting || !self.pipe.has_backlog(),
-                !self.pipe.is_full(),
-            );
+            let reads = !is_waiting || !self.pipe.has_backlog();
+            let has_room = !self.pipe.is_full();
             tokio::select! {
                 result = self.pipe.transfer(reads) => result?,
                 result = self.end.events(&mut events), if has_room => {

@@ -80,7 +80,8 @@ impl Pipe {
         let Some(frame) = self.frame() else {
             return Ok(None);
         };
-        let (item, length) = (decode(frame), frame.len());
+        let item = decode(frame);
+        let length = frame.len();
         self.input.advance(LENGTH_BYTES + length);
         if length > BUFFER_BYTES {
             self.input = BytesMut::from(&*self.input);
@@ -97,7 +98,8 @@ impl Pipe {
     /// Completes when all output is written, or with `reads`, when something was read. It is cancel
     /// safe.
     pub(super) async fn transfer(&mut self, reads: bool) -> Result<(), Fault> {
-        let (peer, writes) = (self.peer, !self.output.is_empty());
+        let peer = self.peer;
+        let writes = !self.output.is_empty();
         let write = async {
             while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
                 match self.writer.write(rest).await? {

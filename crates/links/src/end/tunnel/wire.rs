@@ -182,7 +182,8 @@ fn event(tag: u8, reader: &mut Reader<'_>) -> Option<Event> {
             // A tunnel carries the events of a local end.
             is_too_large: false,
             id: if flag(reader)? {
-                let (source, number) = (reader.u64().ok()?, reader.u64().ok()?);
+                let source = reader.u64().ok()?;
+                let number = reader.u64().ok()?;
                 Some(MessageId { source, number })
             } else {
                 None

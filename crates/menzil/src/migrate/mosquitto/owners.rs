@@ -65,7 +65,8 @@ impl<'a> Owners<'a> {
             (None, None, None) => self.of_publisher(&own),
         };
         let owner = owner.ok_or("invalid")?;
-        let (is_named, is_found) = (self.is_named_bridge(id), is_bridge(self.database, session));
+        let is_named = self.is_named_bridge(id);
+        let is_found = is_bridge(self.database, session);
         if is_found && !is_named && self.has_other_hosts(session) {
             return Err("hosts");
         }

@@ -128,10 +128,12 @@ impl<'a> Progress<'a> {
         let whole = reported.keys().filter(|[_, kind, ..]| kind == "session");
         let whole: BTreeSet<_> = whole.map(|[_, _, name, _]| name).collect();
 
-        let (mut left_out, mut missing) = (LeftOut::new(), Positions::default());
+        let mut left_out = LeftOut::new();
+        let mut missing = Positions::default();
         let mut partial = BTreeMap::new();
         for ([reason, kind, name, filter], count) in reported {
-            let (session, topic) = (sessions.get(name.as_str()), topics.get(name.as_str()));
+            let session = sessions.get(name.as_str());
+            let topic = topics.get(name.as_str());
             let (position, (reason, messages)) = match (kind.as_str(), session, topic) {
                 ("retained", _, Some(at)) => (*at, self.explain_retained(reason, *at)),
                 ("session", Some(&(at, queued)), _) => {

@@ -107,7 +107,8 @@ impl<'a> Upload<'a> {
                 Err(_) => self.leave_out("invalid", "subscription", id, one.filter),
             }
         }
-        let (mut queue, mut continues) = (session.queue.iter(), None);
+        let mut queue = session.queue.iter();
+        let mut continues = None;
         loop {
             let messages = self.next_messages(id, &mut queue);
             let more = queue.len() > 0;
@@ -134,7 +135,8 @@ impl<'a> Upload<'a> {
 
     /// Takes entries until the request is full.
     fn next_messages(&mut self, id: &[u8], queue: &mut std::slice::Iter<'_, Entry>) -> Vec<Value> {
-        let (database, mut messages) = (self.database, Vec::new());
+        let database = self.database;
+        let mut messages = Vec::new();
         while self.bytes < REQUEST_BYTES
             && let Some(entry) = queue.next()
             && let Some(message) = database.messages.get(entry.message)

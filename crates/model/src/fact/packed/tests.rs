@@ -51,7 +51,8 @@ fn entries() -> impl Strategy<Value = Vec<StoredEntry>> {
     let expiry = prop_oneof![3 => Just(None), 3 => Just(Some(7_u64)), 1 => any::<Option<u64>>()];
     let one = (number(), any::<u16>(), number(), sparse(), sparse(), expiry);
     prop::collection::vec(one, 1..60).prop_map(|steps| {
-        let (mut sequence, mut record) = (0, 1 << 41);
+        let mut sequence = 0;
+        let mut record = 1 << 41;
         let step = |(gap, size, body_bytes, part, count, expires_at)| {
             sequence += u64::max(gap, 1);
             record = u64::wrapping_add(record, u64::from(u16::wrapping_add(size, 0) % 3));
@@ -90,7 +91,8 @@ fn regular() -> impl Strategy<Value = Vec<StoredEntry>> {
     );
     let many = (prop::collection::vec(one, 1..90), any::<bool>());
     many.prop_map(|(steps, expires)| {
-        let (mut last, mut at) = (entry(0, 0, 0), 1000);
+        let mut last = entry(0, 0, 0);
+        let mut at = 1000;
         let step = |(gap, records, size, part, later): (u64, u64, u64, u32, Option<u64>)| {
             last = entry(last.sequence.0 + gap, last.origin.index + records, size);
             last.origin.part = part;

@@ -153,7 +153,8 @@ impl Inbound {
     }
 
     fn pending_connect_of(&self, connect: &Connect<'_>) -> PendingConnect {
-        let (config, requested) = (&self.config, &connect.properties);
+        let config = &self.config;
+        let requested = &connect.properties;
         let number = |id| requested.number(id);
         let short = |id| match requested.find(id) {
             Some(Property::Short(_, value)) => Some(value),
@@ -258,7 +259,8 @@ impl Inbound {
 
     /// Returns the effective keep alive in seconds. The server can override it only in 5.0.
     fn keep_alive_of(&self, connect: &Connect<'_>) -> u16 {
-        let (requested, max) = (connect.keep_alive_s, self.config.keep_alive_max_s);
+        let requested = connect.keep_alive_s;
+        let max = self.config.keep_alive_max_s;
         let is_over = max > 0 && (requested == 0 || requested > max);
         if is_over && connect.version.is_5() {
             max
@@ -373,7 +375,8 @@ impl Inbound {
             }
             // Bridges set this will by default, and mosquitto accepts them without an ACL rule for
             // it.
-            let (topic, qos) = (Bytes::copy_from_slice(notes.topic), will.qos);
+            let topic = Bytes::copy_from_slice(notes.topic);
+            let qos = will.qos;
             out.action(Action::Denied { topic, qos });
             open.will = None;
         }

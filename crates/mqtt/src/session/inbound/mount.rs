@@ -23,7 +23,8 @@ pub(super) fn topic(config: &MqttConfig, topic: &[u8]) -> Result<Vec<u8>, Fault>
 /// Returns the filter below the mount point, which follows `$share/GROUP/`. `None` if the result is
 /// not a valid filter.
 pub(super) fn filter(config: &MqttConfig, filter: &TopicFilter<'_>) -> Option<Bytes> {
-    let (whole, levels) = (filter.as_bytes(), filter.levels());
+    let whole = filter.as_bytes();
+    let levels = filter.levels();
     if config.mount_point.is_empty() {
         return Some(Bytes::copy_from_slice(whole));
     }

@@ -107,7 +107,8 @@ impl Inbound {
         has_id: bool,
         out: &mut dyn Sink,
     ) -> Option<ReasonCode> {
-        let (config, filter) = (&self.config, &subscription.filter);
+        let config = &self.config;
+        let filter = &subscription.filter;
         if filter.group().is_some() && !config.shared_available {
             return Some(ReasonCode::SharedNotSupported);
         }

@@ -54,11 +54,13 @@ impl Inbound {
             payload,
         };
         if !may_publish(self.config.dollar_topics, topic, out) {
-            let (packet_id, qos) = (message.packet_id, message.qos);
+            let packet_id = message.packet_id;
+            let qos = message.qos;
             let topic = Bytes::copy_from_slice(topic);
             self.deny(packet_id, qos, topic, out);
         } else if self.config.checks_payload_format && !is_well_formed(&message) {
-            let (packet_id, qos) = (message.packet_id, message.qos);
+            let packet_id = message.packet_id;
+            let qos = message.qos;
             return refuse_format(packet_id, qos, out);
         } else {
             out.publish(&message);

@@ -41,7 +41,8 @@ impl Client {
     /// Connects with a will, which is its identifier on `t/will`.
     pub(super) fn connect(client_id: &str, expiry: u8) -> Self {
         let properties = [11, 0x11, 0, 0, 0, expiry, 0x21, 0, RECEIVE_MAX, 0x22, 0, 1];
-        let (head, id) = (b"\0\x04MQTT\x05\x0C\0\x3C", field(client_id));
+        let head = b"\0\x04MQTT\x05\x0C\0\x3C";
+        let id = field(client_id);
         let mut client = Self::default();
         client.write(0x10, &[head, &properties, &id, &[0], &field("t/will"), &id]);
         client

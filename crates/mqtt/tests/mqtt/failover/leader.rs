@@ -116,7 +116,8 @@ impl Leader {
             .collect();
         let handoff = Handoff::decode(&export.encode(read).unwrap()).unwrap();
         self.replace_shard(usize::MAX);
-        let (name, ids) = (Name::from("/"), BTreeMap::new());
+        let name = Name::from("/");
+        let ids = BTreeMap::new();
         self.shard
             .start_after_move(NOW, &name, handoff, &ids, &mut self.log)
             .unwrap();
@@ -180,11 +181,13 @@ impl Leader {
             rights: None,
             in_flight: &state.in_flight,
         };
-        let (ids, mut effects) = ((ConnectionId(id), client_id(id)), Vec::new());
+        let ids = (ConnectionId(id), client_id(id));
+        let mut effects = Vec::new();
         self.shard
             .resume_session_client(NOW, ids, resumed, &mut self.log, &mut effects)?;
         self.dispatch(effects);
-        let (connection, bytes) = (ConnectionId(id), u64::MAX);
+        let connection = ConnectionId(id);
+        let bytes = u64::MAX;
         self.execute(Command::Drained { connection, bytes });
         self.end_batch();
         Ok(())
@@ -221,7 +224,8 @@ impl Leader {
         if !inbound.wants_bytes() {
             let parameters = inbound.parameters(&self.links[&id].outbound).unwrap();
             self.parameters.insert(id, parameters.encode());
-            let (user, data) = (Name::from("user"), None);
+            let user = Name::from("user");
+            let data = None;
             inbound.authenticated(
                 NOW,
                 Admission::Granted { user, data },
@@ -236,7 +240,8 @@ impl Leader {
 
     pub(super) fn take_output(&mut self, id: u64) -> Vec<u8> {
         let outbound = &mut self.links.get_mut(&id).unwrap().outbound;
-        let (mut sending, mut slices) = (SendBuffer::default(), Vec::new());
+        let mut sending = SendBuffer::default();
+        let mut slices = Vec::new();
         outbound.committed(self.committed as u64);
         outbound.flush();
         outbound.hand_over(&mut sending);
@@ -258,7 +263,8 @@ impl Leader {
     fn end_batch(&mut self) {
         self.shard.finish(&mut self.log);
         if !self.log.has_appended() {
-            let (exchange, queue) = (0, 0);
+            let exchange = 0;
+            let queue = 0;
             self.log.append(&Fact::Numbering { exchange, queue }, 0);
         }
         self.log.batch_start = self.log.facts.len();
@@ -279,7 +285,8 @@ impl Leader {
     }
 
     fn dispatch(&mut self, effects: Vec<Effect>) {
-        let (barrier, mut reads) = (self.barrier(), Vec::new());
+        let barrier = self.barrier();
+        let mut reads = Vec::new();
         for mut effect in effects {
             if let Effect::Session { to, after, output } = &mut effect {
                 if !matches!(output, menzil_core::SessionOutput::Copy(_)) {
@@ -310,7 +317,8 @@ impl Sink for Executor<'_> {
                 request,
             });
             if opens {
-                let (shard, log) = (&mut leader.shard, &mut leader.log);
+                let shard = &mut leader.shard;
+                let log = &mut leader.log;
                 shard
                     .register_client(connection, client_id(*id), log)
                     .unwrap();
@@ -327,7 +335,8 @@ impl Sink for Executor<'_> {
 
     fn publish(&mut self, publish: &TopicPublish<'_>) {
         let Self(leader, id) = self;
-        let (from, mut effects) = ((ConnectionId(*id), leader.barrier()), Vec::new());
+        let from = (ConnectionId(*id), leader.barrier());
+        let mut effects = Vec::new();
         leader
             .shard
             .publish_topic_with_progress(NOW, from, publish, &mut leader.log, &mut effects);

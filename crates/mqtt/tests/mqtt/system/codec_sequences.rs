@@ -43,7 +43,8 @@ fn sequence(group: &Value, test: &Value) -> Sequence {
         4 => Version::V3_1_1,
         _ => Version::V5,
     };
-    let (mut sent, mut expected) = (Vec::new(), 0);
+    let mut sent = Vec::new();
+    let mut expected = 0;
     for step in test["msgs"].as_array().unwrap() {
         let payload = || hex(step["payload"].as_str().unwrap());
         match step["type"].as_str().unwrap() {
@@ -74,7 +75,8 @@ fn play(sequence: &Sequence, size: usize) -> Outcome {
     let rules = Rules::default();
     let mut bytes: Vec<u8> = sequence.sent.concat();
     bytes.extend(sequence_files::missing_byte(&sequence.name));
-    let (mut version, mut buffered) = (sequence.version, Vec::new());
+    let mut version = sequence.version;
+    let mut buffered = Vec::new();
     for piece in bytes.chunks(size) {
         buffered.extend_from_slice(piece);
         loop {
@@ -154,7 +156,10 @@ const NEEDS_SESSION: &[&str] = &[
 #[test]
 #[ignore = "needs Mosquitto's packet sequences; `make test-all` runs it"]
 fn codec_accepts_or_rejects_each_sequence_as_expected() {
-    let (mut count, mut refused, mut rest, mut wrong) = (0, 0, Vec::new(), Vec::new());
+    let mut count = 0;
+    let mut refused = 0;
+    let mut rest = Vec::new();
+    let mut wrong = Vec::new();
     for file in sequence_files::all() {
         let text = std::fs::read(file).unwrap();
         let groups: Value = serde_json::from_slice(&text).unwrap();

@@ -60,7 +60,8 @@ fn packets_match(received: &[u8], expected_bytes: &[u8]) -> bool {
 
 /// Removes the first packet from the buffer and returns it.
 fn first_packet(received: &mut Vec<u8>) -> Vec<u8> {
-    let (mut length, mut at) = (0, 1);
+    let mut length = 0;
+    let mut at = 1;
     loop {
         let Some(digit) = received.get(at) else {
             return std::mem::take(received);
@@ -181,7 +182,8 @@ fn play(name: &str, test: &Value, size: usize) -> Result<(), String> {
 #[test]
 #[ignore = "needs Mosquitto's packet sequences; `make test-all` runs it"]
 fn session_matches_mosquitto_on_all_sequences() {
-    let (mut played, mut wrong) = (0, Vec::new());
+    let mut played = 0;
+    let mut wrong = Vec::new();
     for file in sequence_files::all() {
         let groups: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
         for group in groups.as_array().unwrap() {

@@ -142,7 +142,8 @@ impl Queries {
         user: &str,
         dn: String,
     ) -> Result<Vec<String>, Failure> {
-        let (mut all, mut level) = (vec![dn.clone()], vec![dn]);
+        let mut all = vec![dn.clone()];
+        let mut level = vec![dn];
         let Some(base) = &self.settings.group_lookup_base else {
             return Ok(all);
         };

@@ -95,7 +95,8 @@ impl AuthorizationServer {
         if !backends.any(|entry| entry.starts_with("oauth2")) {
             return Err("oauth2.client_id is set: add \"oauth2\" to auth_backends".into());
         }
-        let (mut endpoints, mut discovery) = (None, None);
+        let mut endpoints = None;
+        let mut discovery = None;
         if own.authorization_endpoint.is_some() && own.token_endpoint.is_some() {
             endpoints = Some(Endpoints::new(&own, &Value::Null)?);
         } else if let Some(url) = &own.login_discovery_url {
@@ -169,7 +170,8 @@ impl AuthorizationServer {
 
     /// The outer error is an outage.
     async fn request_tokens(&self, grant: Grant<'_>) -> Result<Result<Tokens, Refusal>, Failure> {
-        let (endpoints, mut refusal) = (self.endpoints().await?, Refusal::default());
+        let endpoints = self.endpoints().await?;
+        let mut refusal = Refusal::default();
         for method in endpoints.methods {
             let (body, header) = self.token_request(grant, *method);
             let response = self

@@ -39,7 +39,8 @@ fn path(location: &str, server_id: &str) -> Option<String> {
         let mut parts = location.rsplit('/');
         parts.find_map(|part| part.strip_prefix(name)?.strip_prefix(':'))
     };
-    let (queue, exchange) = (part("queue"), part("exchange"));
+    let queue = part("queue");
+    let exchange = part("exchange");
     let is_ambiguous = queue.is_some() && exchange.is_some() && queue != exchange;
     let parts = [part("vhost"), queue.or(exchange), part("routing-key")];
     (scopes::matches(part("cluster")?, server_id) && !is_ambiguous)

@@ -46,7 +46,8 @@ impl<'a> Publisher<'a> {
 #[test]
 fn the_limit_is_low_only_while_a_quiet_client_waits_for_commits() {
     let turns = Turns::new();
-    let (mut bulk, mut quiet) = (Publisher::new(&turns, 1), Publisher::new(&turns, 2));
+    let mut bulk = Publisher::new(&turns, 1);
+    let mut quiet = Publisher::new(&turns, 2);
     assert_eq!(bulk.fill(READ_BYTES), ALONE_READS);
     quiet.publish(100);
     for _ in 0..3 {
@@ -65,7 +66,9 @@ fn bulk_publishers_and_publishers_without_confirms_do_not_lower_the_limit() {
     third.last.is_awaited = false;
     for seconds in 0..6 {
         let at = turns.created + Duration::from_secs(seconds);
-        (first.last.at, second.last.at, third.last.at) = (at, at, at);
+        first.last.at = at;
+        second.last.at = at;
+        third.last.at = at;
         third.publish(100);
         let reads = [first.fill(READ_BYTES), second.fill(READ_BYTES)];
         assert!(seconds * 1000 < MEMORY_MS || reads == [ALONE_READS; 2]);

@@ -98,7 +98,8 @@ pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> Reco
     let Some(status) = cluster.engine().status(group) else {
         return RecordCopy::Unknown;
     };
-    let (view, voters) = (cluster.view(), status.members.voters.into_iter());
+    let view = cluster.view();
+    let voters = status.members.voters.into_iter();
     let answers = voters.filter(|id| *id != cluster.me()).map(|other| {
         let asked = request_record(Arc::clone(&cluster.peers), other, (group, fact));
         let asked = async { tokio::time::timeout(REPLY_TIMEOUT, asked).await.ok()? };

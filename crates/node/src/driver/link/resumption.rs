@@ -324,7 +324,8 @@ mod tests {
         resumption.set_ticket(vec![7]);
         assert_eq!(due(&mut resumption.reports.lock(), u64::MAX), []);
         resumption.set_registered();
-        let (term, ticket) = (3, vec![7]);
+        let term = 3;
+        let ticket = vec![7];
         let sent = due(&mut resumption.reports.lock(), 0);
         assert_eq!(sent, [TunnelMessage::Ticket { term, ticket }]);
     }

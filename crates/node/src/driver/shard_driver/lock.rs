@@ -55,7 +55,8 @@ impl<T> TimedMutex<T> {
 
     pub(super) fn lock(&self) -> TimedGuard<'_, T> {
         let guard = self.mutex.lock();
-        let (records, since) = (&self.records, Instant::now());
+        let records = &self.records;
+        let since = Instant::now();
         let hold = Hold { records, since };
         TimedGuard { hold, guard }
     }
@@ -103,7 +104,8 @@ impl Hold<'_> {
         let now = Instant::now();
         let microseconds = u64::try_from(now.duration_since(self.since).as_micros());
         let microseconds = microseconds.unwrap_or(u64::MAX).min(MICROSECONDS_MAX);
-        let (minute, [even, odd]) = (self.records.minute(now), &self.records.by_minute);
+        let minute = self.records.minute(now);
+        let [even, odd] = &self.records.by_minute;
         let slot = if minute.is_multiple_of(2) { even } else { odd };
         let record = minute << MICROSECOND_BITS | microseconds;
         if record > slot.load(Relaxed) {

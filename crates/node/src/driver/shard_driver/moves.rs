@@ -112,7 +112,8 @@ impl ShardDriver {
         if leadership.is_over() {
             return None;
         }
-        let (mut log, mut connections) = (node.log.of(self.id, &self.marks), BTreeMap::new());
+        let mut log = node.log.of(self.id, &self.marks);
+        let mut connections = BTreeMap::new();
         for &(id, client) in clients {
             let link = state.connections.get(&id);
             let is_direct = link.map(|link| link.tunnel_origin.is_none());

@@ -122,7 +122,8 @@ impl ShardDriver {
         filter: &[u8],
         count_max: usize,
     ) -> Result<Option<(usize, bool)>, NotLeader> {
-        let (mut count, mut behind) = (0, None::<Vec<u8>>);
+        let mut count = 0;
+        let mut behind = None::<Vec<u8>>;
         while !*node.stopping.borrow() {
             let slice = self.with_batch(node, |batch, touched| {
                 let (shard, mut outlet, log) = batch.parts(touched);
@@ -267,7 +268,8 @@ impl Batch<'_> {
 
     /// Reports the shard's queued QoS 0 bytes to the node, and updates the shard's limit for them.
     pub(super) fn update_qos0_limit(&mut self) {
-        let (memory, shard) = (&self.node.subscriber_memory, &mut self.state.shard);
+        let memory = &self.node.subscriber_memory;
+        let shard = &mut self.state.shard;
         let bytes_max = memory.limit_for(&self.driver.subscriber_share, shard.qos0_bytes());
         shard.set_qos0_bytes_max(bytes_max);
     }

@@ -159,7 +159,8 @@ impl Batch<'_> {
         } else {
             ReplyKind::AmqpConfirm
         };
-        let (since, index) = (visit.since, self.log.awaited);
+        let since = visit.since;
+        let index = self.log.awaited;
         for (answer, count) in [
             (confirm, fates.verdicts()),
             (ReplyKind::Declare, visit.declares),

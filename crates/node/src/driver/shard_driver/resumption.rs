@@ -80,10 +80,8 @@ impl Batch<'_> {
 
     /// Notes it if the batch's own connection, or the one that it has removed, no longer has a record.
     pub(super) fn note_removed_records(&self) {
-        let (own, marks) = (
-            self.metrics.as_ref().map(|one| one.link),
-            &self.driver.marks,
-        );
+        let own = self.metrics.as_ref().map(|one| one.link);
+        let marks = &self.driver.marks;
         for link in own.into_iter().chain(self.removed_connection.as_deref()) {
             if let Some(resumption) = link.resumption()
                 && self.state.shard.client_of(link.id).is_none()

@@ -134,7 +134,8 @@ impl Batch<'_> {
             }
         }
         if let Some(time) = unfinished.commit {
-            let (driver, now) = (self.driver, Instant::now());
+            let driver = self.driver;
+            let now = Instant::now();
             let mut commits = driver.stories.commits.lock();
             if commits.len() < COMMITS_MAX {
                 commits.push(PendingCommit {

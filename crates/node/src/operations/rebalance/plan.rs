@@ -12,7 +12,8 @@ type Counts = BTreeMap<NodeId, usize>;
 /// changed any. `fixed` lists replicas that must stay, each as its group and its node.
 pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], fixed: &[(u64, NodeId)]) -> bool {
     let mut counts = count(nodes, groups.iter().flat_map(|group| &group.voters));
-    let (mut has_moved, mut next) = (false, 0);
+    let mut has_moved = false;
+    let mut next = 0;
     while let Some(((&from, &most), (&to, &least))) = counts
         .iter()
         .max_by_key(|one| one.1)
@@ -33,7 +34,8 @@ pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], fixed: &[(u64, No
         group.voters.retain(|voter| *voter != from);
         group.voters.push(to);
         counts.extend([(from, most - 1), (to, least + 1)]);
-        (has_moved, next) = (true, place + 1);
+        has_moved = true;
+        next = place + 1;
     }
     has_moved
 }
@@ -163,7 +165,8 @@ mod tests {
             founders: Vec::new(),
             voters: vec![1, 2, 3],
         };
-        let (mut groups, nodes) = ((0..10).map(group).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
+        let mut groups = (0..10).map(group).collect::<Vec<_>>();
+        let nodes = [1, 2, 3, 4, 5];
         assert!(replicas(&mut groups, &nodes, &[]));
         let counts = count(&nodes, groups.iter().flat_map(|group| &group.voters));
         assert!(counts.values().all(|count| *count == 6), "{counts:?}");

@@ -173,7 +173,8 @@ fn choose<'a>(
     let (login, own, identity) = admitted.next().ok_or(Reason::Owner)?;
     let users = node.users.table();
     let is_clear = admitted.all(|(other_login, other, _)| {
-        let (settings, scopes) = (&other.settings, [&own.scope, &other.scope]);
+        let settings = &other.settings;
+        let scopes = [&own.scope, &other.scope];
         rank(other_login, other) != rank(login, own)
             || !users.has_namesake(user, scopes.map(String::as_bytes))
                 && settings.mqtt_acl_file == own.settings.mqtt_acl_file
@@ -186,7 +187,8 @@ fn choose<'a>(
 
 /// The identity that a successful login under this name would have.
 fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Identity)> {
-    let (settings, users) = (&listener.settings, &node.users);
+    let settings = &listener.settings;
+    let users = &node.users;
     let anonymous = (settings.mqtt_anonymous != Anonymous::Never).then(|| {
         let listed = Some(settings.mqtt_anonymous_user.as_str()).filter(|name| !name.is_empty());
         anonymous::identity(node, Name::cut(listed.unwrap_or(ANONYMOUS).as_bytes()))
@@ -230,6 +232,7 @@ fn rights_on(
         listed => listed,
     };
     let rules = node.topic_rules.lock().clone()?;
-    let (scope, client_id) = (listener.scope.as_bytes(), client.client_id.as_bytes());
+    let scope = listener.scope.as_bytes();
+    let client_id = client.client_id.as_bytes();
     rules.rights_of(scope, client_id, user.as_bytes(), is_anonymous)
 }

@@ -110,7 +110,8 @@ impl Session {
 
 impl Subscription {
     pub(super) fn check(&self, settings: &Settings) -> Result<fact::Subscription, Failure> {
-        let (text, levels_max) = (self.filter.as_bytes(), settings.mqtt_topic_levels_max);
+        let text = self.filter.as_bytes();
+        let levels_max = settings.mqtt_topic_levels_max;
         let filter = TopicFilter::parse(text, policy(settings), levels_max);
         let is_plain = filter.is_ok_and(|filter| filter.group().is_none());
         require(is_plain && self.id <= REMAINING_BYTES_MAX, Reason::Invalid)?;
@@ -134,7 +135,8 @@ impl Message {
 
     /// A message that was sent does not expire, because its packet identifier is in use.
     pub(super) fn check(&self, settings: &Settings) -> Result<Content<'_>, Failure> {
-        let (text, topic) = (policy(settings), self.topic.as_bytes());
+        let text = policy(settings);
+        let topic = self.topic.as_bytes();
         let name = TopicName::parse(topic, text, settings.mqtt_topic_levels_max);
         require(name.is_ok() && self.qos <= 2, Reason::Invalid)?;
         require(self.topic.split('/').next() != Some("$SYS"), Reason::System)?;

@@ -36,7 +36,8 @@ pub(in crate::tasks) async fn publish_loop(node: Arc<Node>) {
     };
     let mut followed = log::follow();
     if let Some(cluster) = &node.cluster {
-        let (node, vhost) = (Arc::clone(&node), vhost.clone());
+        let node = Arc::clone(&node);
+        let vhost = vhost.clone();
         cluster.peers.answer(SERVICE, move |_, lines: Lines| {
             publish(&node, &vhost, lines);
             std::future::ready(())

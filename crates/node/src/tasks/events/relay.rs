@@ -149,10 +149,8 @@ fn admit(node: &Node, vhost: &Name) -> Option<Admission> {
 
 fn encode<'a>(events: impl Iterator<Item = &'a Notice>) -> Table {
     let all = events.fold(TableBuilder::new(), |all, event| {
-        let (key, headers) = (
-            text_of(event.routing_key.as_bytes()),
-            event.headers.clone().build(),
-        );
+        let key = text_of(event.routing_key.as_bytes());
+        let headers = event.headers.clone().build();
         all.field(&key, Value::LongString(headers.as_bytes()))
     });
     all.build()
@@ -163,10 +161,8 @@ fn decode(events: &Table) -> Option<Vec<Notice>> {
         let Value::LongString(headers) = headers else {
             return None;
         };
-        let (mut event, headers) = (
-            Notice::event(&text_of(routing_key)),
-            Table::copy_from(headers).ok()?,
-        );
+        let mut event = Notice::event(&text_of(routing_key));
+        let headers = Table::copy_from(headers).ok()?;
         for (name, value) in headers.fields() {
             event.headers = event.headers.field(&text_of(name), value);
         }

@@ -74,7 +74,8 @@ impl Connection {
         drop(outbound);
         input.append(&mut undecoded);
         self.actions = Vec::new();
-        let (config, now_ms) = (&self.listener.config, self.state.now_ms());
+        let config = &self.listener.config;
+        let now_ms = self.state.now_ms();
         let relay = exported.channels.as_ref().map(|channels| {
             Box::new(AmqpRelay::after_move(config, &session, channels, now_ms)) as Box<dyn Relay>
         });

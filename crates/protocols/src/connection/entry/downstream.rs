@@ -86,7 +86,8 @@ impl Downstream {
     /// Decodes input that the connection has already answered, from its first byte.
     pub(super) fn replay(&mut self, recorded: &mut [u8], take: impl FnMut(&[u8])) {
         self.decode(recorded, take);
-        (self.output, self.reply_bytes) = (Queue::default(), 0);
+        self.output = Queue::default();
+        self.reply_bytes = 0;
     }
 
     fn decode(&mut self, mut bytes: &mut [u8], mut take: impl FnMut(&[u8])) {
@@ -99,7 +100,8 @@ impl Downstream {
                 Came::Bytes(bytes) => take(bytes),
                 Came::Answer(saying) => answers.extend(saying.encode()),
                 Came::End(why, saying) => {
-                    (self.why_left, self.last_frame) = (Some(why), Some(saying));
+                    self.why_left = Some(why);
+                    self.last_frame = Some(saying);
                     break;
                 }
             }
@@ -149,7 +151,8 @@ impl Downstream {
             self.has_link_output = false;
             self.is_broken |= state.link.broken.load(Ordering::Acquire);
         }
-        let (link, writer) = (&state.link, state.link.writer());
+        let link = &state.link;
+        let writer = state.link.writer();
         if !self.is_broken && !self.output.is_empty() {
             let flushed = self.output.poll_flush(
                 cx,
@@ -162,7 +165,8 @@ impl Downstream {
             );
             self.is_broken = ready!(flushed).is_err();
         }
-        (self.output, self.reply_bytes) = (Queue::default(), 0);
+        self.output = Queue::default();
+        self.reply_bytes = 0;
         Poll::Ready(())
     }
 }

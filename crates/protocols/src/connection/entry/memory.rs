@@ -64,7 +64,8 @@ impl Memory {
             return true;
         }
         if now_ms >= self.interval_end_ms {
-            (self.read_bytes, self.interval_end_ms) = (0, now_ms + THROTTLE_INTERVAL_MS);
+            self.read_bytes = 0;
+            self.interval_end_ms = now_ms + THROTTLE_INTERVAL_MS;
         }
         !is_waiting && self.read_bytes < SMALL_BYTES
     }

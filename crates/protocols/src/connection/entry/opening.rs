@@ -147,7 +147,8 @@ impl Start {
             origin,
         } = self;
         let node = Arc::clone(&handler.state().node);
-        let (cluster, now_ms) = (node.cluster.as_ref()?, node.clock.now_ms());
+        let cluster = node.cluster.as_ref()?;
+        let now_ms = node.clock.now_ms();
         let (downstream, upstream) = match origin {
             Origin::Opened(mut opened) => {
                 let relay = handler.new_relay()?;

@@ -44,7 +44,8 @@ impl Relay for ByteRelay {
     }
 
     fn stop_keeping(&mut self) {
-        (self.input, self.keeps_nothing) = (Vec::new(), true);
+        self.input = Vec::new();
+        self.keeps_nothing = true;
     }
 
     fn silence_ms_max(&self) -> Option<u64> {
@@ -134,7 +135,8 @@ impl Scene {
                 ..ChannelProgress::default()
             }],
         });
-        let (leader, far) = (term, self.accepted.try_recv().unwrap());
+        let leader = term;
+        let far = self.accepted.try_recv().unwrap();
         let offer = Offer {
             leader,
             term,
@@ -166,7 +168,8 @@ fn ticket(term: u8) -> TunnelMessage {
 }
 
 fn resume(ticket: u8, output: &[u8]) -> TunnelMessage {
-    let (ticket, state) = (vec![ticket], output.to_vec());
+    let ticket = vec![ticket];
+    let state = output.to_vec();
     TunnelMessage::Resume { ticket, state }
 }
 

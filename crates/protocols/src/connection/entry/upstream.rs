@@ -311,10 +311,12 @@ impl Upstream {
             TunnelMessage::Ticket { term, ticket } => {
                 self.term = self.term.max(term);
                 if !matches!(self.ticket, Ticket::Denied) {
-                    (self.ticket, self.has_new_ticket) = (Ticket::Granted(ticket), true);
+                    self.ticket = Ticket::Granted(ticket);
+                    self.has_new_ticket = true;
                 }
                 if self.stage == Stage::Resuming {
-                    (self.stage, self.has_resumed) = (Stage::Serving, true);
+                    self.stage = Stage::Serving;
+                    self.has_resumed = true;
                 }
             }
             TunnelMessage::Flush => self.flush = Some(Box::default()),
@@ -355,7 +357,8 @@ impl Upstream {
             return Err(End::Lost);
         }
         let was_paused = self.stage == Stage::Paused;
-        (self.stage, self.unsent) = (Stage::Lost { was_paused }, Queue::default());
+        self.stage = Stage::Lost { was_paused };
+        self.unsent = Queue::default();
         Ok(())
     }
 
@@ -387,7 +390,8 @@ impl Upstream {
         let ticket = self.ticket_for_resume()?.to_vec();
         let state = self.relay.resume(now_ms, progress, &mut self.out);
         let state = state.map_err(End::NotResumed)?;
-        (self.unsent, self.is_relay_waiting) = (Queue::default(), false);
+        self.unsent = Queue::default();
+        self.is_relay_waiting = false;
         self.switch(offer, Stage::Resuming);
         self.queue_input();
         self.send(&TunnelMessage::Resume { ticket, state });
@@ -395,7 +399,9 @@ impl Upstream {
     }
 
     fn switch(&mut self, offer: Offer, stage: Stage) {
-        (self.leader, self.term, self.stage) = (offer.leader, offer.term, stage);
+        self.leader = offer.leader;
+        self.term = offer.term;
+        self.stage = stage;
         self.substream = Some(offer.substream);
         self.flush = None;
     }

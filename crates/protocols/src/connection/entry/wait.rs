@@ -70,7 +70,8 @@ mod tests {
 
     /// The time at which a wait ends, if its prospect changes at these times.
     fn end_ms(limit_ms: u64, prospects: &[(u64, Prospect)]) -> u64 {
-        let (mut wait, mut now_ms) = (Wait::new(0), 0);
+        let mut wait = Wait::new(0);
+        let mut now_ms = 0;
         loop {
             let (_, prospect) = prospects.iter().rfind(|(at, _)| *at <= now_ms).unwrap();
             if wait.is_over(now_ms, *prospect, limit_ms) {

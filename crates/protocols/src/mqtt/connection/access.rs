@@ -28,7 +28,8 @@ impl Connection {
             .filter(|_| !self.service.is_confined && login.step.is_none())
             .and_then(|whole| {
                 let colon = whole.iter().rposition(|byte| *byte == b':')?;
-                let (vhost, user) = (Name::new(whole.get(..colon)?)?, whole.slice(colon + 1..));
+                let vhost = Name::new(whole.get(..colon)?)?;
+                let user = whole.slice(colon + 1..);
                 let exists =
                     node.shards.get(vhost.as_bytes()).is_some() || is_led_elsewhere(node, &vhost);
                 let may_choose = node.users.look(|all| {
@@ -166,7 +167,8 @@ impl Connection {
 
     /// Computes the client's authorization from the current topic rules and permissions.
     pub(super) fn authorize(&mut self, identity: Arc<Identity>) {
-        let (node, link) = (&self.state.node, &self.state.link);
+        let node = &self.state.node;
+        let link = &self.state.link;
         let is_at_hand = identity.authority.is_at_hand();
         let client_id = self.inbound.client_id();
         self.access
@@ -197,7 +199,8 @@ impl Connection {
     /// If the client `resumes` the session, an older connection may still be attached to it. That
     /// one stays if this client is refused later, so it must gain nothing from this client's rules.
     fn review_session(&mut self, resumes: bool) {
-        let (node, link) = (&self.state.node, &self.state.link);
+        let node = &self.state.node;
+        let link = &self.state.link;
         let Some(shard) = link.shard() else {
             return;
         };
@@ -209,7 +212,8 @@ impl Connection {
         };
         let owner = self.stored_owner(&self.access.identity);
         if let Some(client) = client.filter(|client| resumes || is_ours(client)) {
-            let (id, touched) = (client.session, &mut self.state.touched);
+            let id = client.session;
+            let touched = &mut self.state.touched;
             let moves = client.connection.is_none() && client.listener != self.service.scope;
             let only_suspends =
                 resumes && client.connection.is_some() && node.topic_rules.lock().is_some();

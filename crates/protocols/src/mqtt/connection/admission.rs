@@ -115,7 +115,8 @@ impl Connection {
         if vhost == self.service.vhost {
             self.stay_for(&vhost).await?;
         }
-        let (service, from) = (Arc::clone(&self.service), self.address());
+        let service = Arc::clone(&self.service);
+        let from = self.address();
         let session = Some(Session {
             client_id: &login.client_id,
             vhost: vhost.as_bytes(),
@@ -176,14 +177,17 @@ impl Connection {
             let user = login::claimed_user(&self.service, login, self.state.link.certificate());
             self.warn("client refused by a limit", user, &[("setting", &setting)]);
         }
-        let (now_ms, refused) = (clock.now_ms(), Admission::Refused { reason });
+        let now_ms = clock.now_ms();
+        let refused = Admission::Refused { reason };
         self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
     }
 
     /// After a reload or a change to its user, treats the client as a new login would be treated.
     /// A connection that has just opened is reviewed even without a change.
     pub(super) fn review(&mut self, has_opened: bool) {
-        let (node, link, reloads) = (&self.state.node, &self.state.link, self.service.reloads());
+        let node = &self.state.node;
+        let link = &self.state.link;
+        let reloads = self.service.reloads();
         let is_reloaded = reloads != self.reloads;
         let is_outdated = link.shard().is_some() && (link.take_permission_check() || is_reloaded);
         if !is_outdated && !has_opened {
@@ -227,7 +231,8 @@ impl Connection {
 
     /// Where a drain sends the client: to the configured server, or else to another cluster node.
     pub(super) fn other_server(&self) -> Option<String> {
-        let (node, link) = (&self.state.node, &self.state.link);
+        let node = &self.state.node;
+        let link = &self.state.link;
         let reloadable = node.is_drained(link).then(|| self.service.reloadable())?;
         reloadable
             .server_reference
@@ -238,7 +243,8 @@ impl Connection {
     /// Redirects the client if another server is known, and otherwise disconnects it.
     pub(super) fn redirect_or(&mut self, otherwise: ReasonCode) {
         if let Some(server) = self.other_server() {
-            let (now_ms, reason) = (self.state.now_ms(), ReasonCode::UseAnotherServer);
+            let now_ms = self.state.now_ms();
+            let reason = ReasonCode::UseAnotherServer;
             self.in_batch(|inbound, out| inbound.redirect(now_ms, reason, Some(&server), out));
             return;
         }
@@ -299,7 +305,8 @@ impl Connection {
     }
 
     fn warn(&self, what: &str, user: &[u8], more: &[log::Field<'_>]) {
-        let (client_id, user) = (shown(self.inbound.client_id()), shown(user));
+        let client_id = shown(self.inbound.client_id());
+        let user = shown(user);
         let client = self
             .state
             .link

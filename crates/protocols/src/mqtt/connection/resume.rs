@@ -26,13 +26,16 @@ impl Connection {
         let suspended = SuspendedState::decode(state).ok_or(UNREADABLE)?;
         let parameters = Parameters::decode(&arrival.parameters).ok_or(UNREADABLE)?;
         let config = parameters.config_on(&service.config)?;
-        let (node, identity, address) = (&arrival.node, &arrival.identity, arrival.address);
+        let node = &arrival.node;
+        let identity = &arrival.identity;
+        let address = arrival.address;
         let client = (&*parameters.client_id, identity);
         login::check_resumed(node, &service, client, (address, arrival.vhost()))
             .map_err(|refused| refused.advice)?;
         let owner = service.share_owner(anonymous::stored_owner(node, identity).ok_or(UNREADABLE)?);
         let identity = service.share_identity(identity.clone(), arrival.vhost());
-        let (now_ms, both) = (node.clock.now_ms(), (&parameters, &suspended));
+        let now_ms = node.clock.now_ms();
+        let both = (&parameters, &suspended);
         let outbound = menzil_mqtt::Outbound::restore(&config, both, now_ms);
         let inbound = Inbound::restore(config, (arrival.id, owner), both, now_ms);
         let handshake = Handshake {
@@ -44,7 +47,8 @@ impl Connection {
         let is_crash = matches!(arrival.origin, Origin::Crash(_));
         let outbound = Outbound::Mqtt(CompactOutbound::new(outbound));
         let (state, start) = arrival.into_state(service.protocol, outbound, handshake);
-        let (link, mut connection) = (Arc::clone(&state.link), Self::new(state, service));
+        let link = Arc::clone(&state.link);
+        let mut connection = Self::new(state, service);
         connection.websocket = None;
         if !is_crash && let Some(shard) = link.shard() {
             shard
@@ -98,7 +102,8 @@ impl Connection {
     }
 
     pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
-        let (parameters, now_ms) = (self.parameters()?, self.state.now_ms());
+        let parameters = self.parameters()?;
+        let now_ms = self.state.now_ms();
         let mut outbound = self.state.link.outbound();
         let (state, input) = self.inbound.expand().suspend(now_ms, outbound.mqtt()?)?;
         drop(outbound);

@@ -132,7 +132,8 @@ impl Connection {
         let Some(host) = hosts.get_mut(&self.served.node) else {
             return Ok((false, true));
         };
-        let (now_ms, is_serving) = (host.now_ms(env), host.is_serving(env));
+        let now_ms = host.now_ms(env);
+        let is_serving = host.is_serving(env);
         let driver = host.drivers.get_mut(&self.group);
         let Some(driver) = driver.filter(|one| one.leadership.term == self.served.term) else {
             return Ok((false, true));
@@ -146,11 +147,10 @@ impl Connection {
 
     /// The end of what a lost leader has sent may never arrive.
     fn lose_some_output(&mut self, env: &mut Env) {
-        let (output, progress) = (&mut self.served.output, &mut self.served.progress);
-        let (length, count) = (
-            env.prng.index(output.len() + 1),
-            env.prng.index(progress.len() + 1),
-        );
+        let output = &mut self.served.output;
+        let progress = &mut self.served.progress;
+        let length = env.prng.index(output.len() + 1);
+        let count = env.prng.index(progress.len() + 1);
         env.report
             .note("bytes of output lost", (output.len() - length) as u64);
         output.truncate(length);
@@ -158,7 +158,8 @@ impl Connection {
     }
 
     fn pass_input(&mut self, env: &mut Env) {
-        let (now_ms, mut out) = (env.step * STEP_MS, RelayOutput::default());
+        let now_ms = env.step * STEP_MS;
+        let mut out = RelayOutput::default();
         match &mut self.relay {
             None => out.to_leader = std::mem::take(&mut self.socket),
             Some(relay) if relay.wants_input() => {
@@ -172,7 +173,8 @@ impl Connection {
 
     /// Output and progress are held up independently, so that either overtakes the other.
     fn pass_output(&mut self, is_waiting: bool, env: &mut Env) {
-        let (now_ms, mut out) = (env.step * STEP_MS, RelayOutput::default());
+        let now_ms = env.step * STEP_MS;
+        let mut out = RelayOutput::default();
         let Some(relay) = &mut self.relay else {
             out.to_client = std::mem::take(&mut self.served.output);
             return self.send(out);
@@ -216,7 +218,8 @@ impl Connection {
         hosts: &mut BTreeMap<NodeId, Host>,
         env: &mut Env,
     ) -> CheckResult<bool> {
-        let (group, term) = (self.group, self.served.term);
+        let group = self.group;
+        let term = self.served.term;
         let later = hosts.iter_mut().find_map(|(node, host)| {
             let is_serving = host.is_serving(env);
             let driver = host.drivers.get_mut(&group).filter(|_| is_serving)?;
@@ -268,7 +271,8 @@ impl Connection {
         if env.relay_bug == Some(RelayBug::ResentPublish) {
             progress.channels.clear();
         }
-        let (relay, mut out) = (self.relay.as_mut(), RelayOutput::default());
+        let relay = self.relay.as_mut();
+        let mut out = RelayOutput::default();
         let relay = relay.expect("a client with a ticket has a relay");
         let state = match relay.resume(env.step * STEP_MS, &progress, &mut out) {
             Ok(state) => state,
@@ -292,7 +296,8 @@ impl Connection {
         );
         env.report
             .note("bytes sent again", out.to_leader.len() as u64);
-        let (leader, connection) = ((node, driver.leadership.term), driver.add_relayed(env));
+        let leader = (node, driver.leadership.term);
+        let connection = driver.add_relayed(env);
         self.served
             .switch(leader, connection, Origin::Crash(&state));
         self.served.input.clear();

@@ -163,7 +163,8 @@ impl Ledger {
             _ if copy.was_delivered && !is_redelivered => "again without the redelivered flag",
             _ if copy.holder == Some(holder) => "again although no leader has crashed",
             _ => {
-                (copy.was_delivered, copy.holder) = (true, Some(holder));
+                copy.was_delivered = true;
+                copy.holder = Some(holder);
                 return Ok(());
             }
         };
@@ -215,7 +216,8 @@ impl Ledger {
             };
             let is_due = sent.group == group && sent.is_persistent && is_stored;
             ensure(is_complete || !is_due, || {
-                let (route, is_archived) = (sent.route, sent.is_archived);
+                let route = sent.route;
+                let is_archived = sent.is_archived;
                 format!("message {number} to {route:?} is lost; in the archive: {is_archived}")
             })?;
         }

@@ -114,7 +114,8 @@ impl World {
     fn hand_over(&mut self, node: NodeId, group: GroupId) -> CheckResult {
         let host = self.hosts.get_mut(&node).expect("it runs");
         let driver = host.drivers.get_mut(&group).expect("it leads");
-        let (planned, committed) = (&mut driver.planned_move, driver.leadership.committed());
+        let planned = &mut driver.planned_move;
+        let committed = driver.leadership.committed();
         let planned = planned.as_mut().expect("a move");
         let Some(exported) = planned
             .exported
@@ -122,15 +123,18 @@ impl World {
         else {
             return Ok(());
         };
-        let (successor, leadership) = (planned.successor, driver.leadership.clone());
+        let successor = planned.successor;
+        let leadership = driver.leadership.clone();
         driver.planned_move = None;
-        let (ids, mut clients) = (exported.export.connections(), BTreeMap::new());
+        let ids = exported.export.connections();
+        let mut clients = BTreeMap::new();
         for one in connections_of(&mut self.resuming, group, driver) {
             if ids.contains(&one.served.connection) {
                 clients.insert(one.id, one.suspend(driver, &self.env)?);
             }
         }
-        let (unread, mut repairs) = (exported.export.unread(), 0);
+        let unread = exported.export.unread();
+        let mut repairs = 0;
         let read = self.read_messages(node, group, unread, &mut repairs)?;
         let handoff = Rc::new(StoredHandoff {
             position: exported.log.position,
@@ -179,7 +183,8 @@ impl Connection {
 
     /// A client of the leader's own node gets a relay, which keeps its unexecuted input.
     fn suspend(&mut self, driver: &mut Driver, env: &Env) -> CheckResult<MovedClient> {
-        let (served, now_ms) = (&mut self.served, env.step * STEP_MS);
+        let served = &mut self.served;
+        let now_ms = env.step * STEP_MS;
         served.release(driver)?;
         let suspended = served.session.suspend(now_ms);
         let suspended = suspended.ok_or("a quiesced session cannot be suspended")?;
@@ -191,7 +196,8 @@ impl Connection {
                 to_leader: Vec::new(),
             };
             relay.on_client_input(now_ms, &std::mem::take(&mut input), &mut out);
-            (self.relay, self.has_ticket) = (Some(relay), true);
+            self.relay = Some(relay);
+            self.has_ticket = true;
             self.application.note_late_relay();
             self.send(out);
         }
@@ -210,7 +216,8 @@ impl Host {
         driver: &mut Driver,
         env: &mut Env,
     ) -> CheckResult {
-        let (group, term) = (driver.leadership.group, driver.leadership.term);
+        let group = driver.leadership.group;
+        let term = driver.leadership.term;
         let latest = env.ledger.terms.entry(group).or_default();
         *latest = term.max(*latest);
         let is_restarted = self.has_had_leader.insert(group);
@@ -223,7 +230,8 @@ impl Host {
         let Some(handoff) = handoff.filter(|one| one.position == driver.leadership.follows) else {
             return Ok(());
         };
-        let (state, mut ids) = (Handoff::decode(&handoff.shard)?, BTreeMap::new());
+        let state = Handoff::decode(&handoff.shard)?;
+        let mut ids = BTreeMap::new();
         for (client, mut moved) in handoff.clients.clone() {
             let id = driver.add_relayed(env);
             ids.insert(std::mem::replace(&mut moved.connection, id), id);

@@ -74,7 +74,8 @@ impl MqttApplication {
     }
 
     fn write(&mut self, first: u8, parts: &[&[u8]]) {
-        let (mut packet, rest) = (vec![first], parts.concat());
+        let mut packet = vec![first];
+        let rest = parts.concat();
         packet.put_varint(rest.len() as u64);
         packet.extend(rest);
         self.written.push(packet);
@@ -87,7 +88,8 @@ impl MqttApplication {
 
     fn publish(&mut self, env: &mut Env) {
         let number = env.ledger.send(self.group, self.number, Route::Topic);
-        let (packet_id, first) = (self.next_packet_id(), env.prng.pick(&[0x32, 0x34]));
+        let packet_id = self.next_packet_id();
+        let first = env.prng.pick(&[0x32, 0x34]);
         let payload = body::body(number, env.prng.pick(&[8, 20, 20, 40, 40, 300]));
         self.write(
             first,
@@ -159,7 +161,8 @@ impl MqttApplication {
         }
         match self.received.insert(number, self.crashes) {
             Some(crashes) if is_once || !publish.dup || crashes == self.crashes => {
-                let (qos, dup) = (publish.qos.number(), publish.dup);
+                let qos = publish.qos.number();
+                let dup = publish.dup;
                 Err(format!(
                     "message {number} with QoS {qos} comes again; DUP: {dup}"
                 ))
@@ -170,7 +173,8 @@ impl MqttApplication {
 
     /// A leader without records publishes wills before their clients learn that they are closed.
     fn may_lack_records(&self, env: &Env) -> bool {
-        let (ledger, group) = (&env.ledger, &self.group);
+        let ledger = &env.ledger;
+        let group = &self.group;
         ledger.has_had_full_disk || ledger.terms.get(group) == ledger.restart_terms.get(group)
     }
 }

@@ -146,7 +146,8 @@ async fn serve_one(
     write_frame(&mut stream, &[u8::from(shards.is_some())])
         .await
         .ok()?;
-    let (shards, caller) = (shards?, envelope.caller.accept(node, cluster, from).ok());
+    let shards = shards?;
+    let caller = envelope.caller.accept(node, cluster, from).ok();
     let admissions: Arc<[_]> = admissions?.into();
     let watched = envelope.watched_for.map(|age| Watched {
         snapshots: Arc::clone(&front.admin.snapshots),
@@ -159,7 +160,9 @@ async fn serve_one(
         if let Some(watched) = &watched {
             parts.extensions.insert(watched.clone());
         }
-        let (front, shards, caller) = (front.clone(), shards.clone(), caller.clone());
+        let front = front.clone();
+        let shards = shards.clone();
+        let caller = caller.clone();
         let admissions = Arc::clone(&admissions);
         async move {
             let answered = async {

@@ -39,7 +39,8 @@ struct Gathered {
 }
 
 pub(super) async fn answer(front: &Front, merge: Merge, mut parts: Parts) -> Reply {
-    let (cluster, deadline) = (front.cluster()?, Instant::now() + patience(&parts));
+    let cluster = front.cluster()?;
+    let deadline = Instant::now() + patience(&parts);
     let mut gathered = loop {
         let vhosts = merge.is_by_vhost().then(|| caller_of(&parts)).transpose()?;
         let vhosts = vhosts.map_or_else(Vec::new, |caller| caller.seen_vhosts(&front.admin.node));
@@ -111,13 +112,15 @@ async fn ask_all(
     }
     let mut asked = JoinSet::new();
     for (node, vhosts) in by_node {
-        let (front, parts) = (front.clone(), parts.clone());
+        let front = front.clone();
+        let parts = parts.clone();
         asked.spawn(async move {
             let part = ask_one(&front, node, &vhosts, &parts).await;
             (node, vhosts, part)
         });
     }
-    let (mut answers, members) = (asked.join_all().await, cluster.peers.members());
+    let mut answers = asked.join_all().await;
+    let members = cluster.peers.members();
     answers.sort_by_key(|(node, ..)| (*node != cluster.me(), *node));
     for (node, vhosts, part) in answers {
         let member = members.iter().find(|member| member.id == node);
@@ -199,7 +202,8 @@ fn names(all: Vec<&[u8]>) -> Option<HeaderValue> {
         .remove(b'_')
         .remove(b'.')
         .remove(b'@');
-    let (mut text, mut all) = (String::new(), all.into_iter());
+    let mut text = String::new();
+    let mut all = all.into_iter();
     while text.len() < NAMES_BYTES_MAX
         && let Some(name) = all.next()
     {

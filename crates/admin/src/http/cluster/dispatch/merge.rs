@@ -107,7 +107,9 @@ fn add_samples(sum: &mut Vec<Value>, mut part: Vec<Value>) {
 /// A finding that several nodes share is listed once, and those about the cluster are this node's.
 /// One about another node begins with its name.
 fn findings(nodes: &[String], parts: Vec<Value>) -> Value {
-    let (mut all, mut seen, mut omitted) = (Vec::new(), Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut seen = Vec::new();
+    let mut omitted = 0;
     for (number, (node, mut part)) in nodes.iter().zip(parts).enumerate() {
         omitted += part.get("omitted").and_then(Value::as_u64).unwrap_or(0);
         for mut finding in take_list(&mut part, "findings") {

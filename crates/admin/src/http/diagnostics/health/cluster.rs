@@ -62,7 +62,8 @@ pub(crate) async fn check_elected(
     caller: Caller,
     Path(parameters): Path<BTreeMap<String, String>>,
 ) -> Reply {
-    let (status, only) = (status_of(node).await?, parameters.get("name"));
+    let status = status_of(node).await?;
+    let only = parameters.get("name");
     let is_asked = |name: &String| only.is_none_or(|only| only == name && caller.sees(name));
     let vhosts = status.vhosts.iter();
     let down = vhosts.filter(|one| one.leader.is_none() && one.name.as_ref().is_some_and(is_asked));

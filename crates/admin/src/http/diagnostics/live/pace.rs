@@ -88,7 +88,8 @@ mod tests {
     #[test]
     fn an_expensive_request_delays_only_similar_ones_and_only_while_it_is_watched() {
         let pace = Arc::default();
-        let (cheap, medium) = (shares(&pace, &[200]), shares(&pace, &[15_000]));
+        let cheap = shares(&pace, &[200]);
+        let medium = shares(&pace, &[15_000]);
         let expensive = shares(&pace, &[1_000_000]);
         assert_eq!(cheap[0].interval(), INTERVAL_MIN);
         assert!(medium[0].interval() > INTERVAL_MIN);

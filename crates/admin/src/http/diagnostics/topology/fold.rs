@@ -61,7 +61,8 @@ impl Folded {
             shown: Vec::new(),
             unit_of: Vec::with_capacity(graph.points.len()),
         };
-        let (mut groups, mut centre) = (Map::default(), Vec::new());
+        let mut groups = Map::default();
+        let mut centre = Vec::new();
         for (index, point) in graph.points.iter().enumerate() {
             let new = folded.units.len();
             let class = classes

@@ -63,7 +63,8 @@ impl Graph<'_> {
             }
             let status = link.status();
             let summary = LinkSummary::of(link, &status);
-            let (id, name) = (format!("link:{}", link.key.id()), summary.name.clone());
+            let id = format!("link:{}", link.key.id());
+            let name = summary.name.clone();
             let index = self.add_other(id, &name, Role::Link(Box::new(summary)));
             if let Some(point) = self.points.get_mut(index) {
                 point.messages = status.lag().unwrap_or(0);

@@ -43,11 +43,11 @@ pub(super) async fn of(
     request: &ReadRequest,
     definition: &ExchangeDefinition,
 ) -> Result<Option<Vec<UnroutableMessage>>, ApiError> {
-    let (shard, exchange, right) = (request.shard()?, definition.name.as_bytes(), Right::Read);
-    let (identity, vhost) = (
-        &request.caller.identity,
-        PermissionCheck::virtual_host(shard.name.as_bytes()),
-    );
+    let shard = request.shard()?;
+    let exchange = definition.name.as_bytes();
+    let right = Right::Read;
+    let identity = &request.caller.identity;
+    let vhost = PermissionCheck::virtual_host(shard.name.as_bytes());
     let subject = Subject::exchange(exchange, right);
     if !request.caller.enters(shard.name.as_bytes())
         || identity

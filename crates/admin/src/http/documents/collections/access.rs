@@ -101,7 +101,8 @@ impl Collections {
     /// The sink, or 404 unless a collection has exactly that name: permissions are case-sensitive,
     /// while SQLite's table names are not. It blocks.
     pub(super) fn sink_of(&self, name: &CollectionName) -> Result<Arc<dyn Sink>, ApiError> {
-        let (sink, shard) = (self.sink()?, &self.change.shard);
+        let sink = self.sink()?;
+        let shard = &self.change.shard;
         let backlogs = self.ingest.backlogs(shard);
         if backlogs.iter().any(|one| one.collection == *name)
             || sink.collections()?.iter().any(|one| one.name == *name)

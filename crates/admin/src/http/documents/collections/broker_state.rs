@@ -101,7 +101,8 @@ impl Generator<'_> {
     }
 
     fn retained(&mut self) -> ControlFlow<()> {
-        let (node, shard) = (self.node, self.shard);
+        let node = self.node;
+        let shard = self.shard;
         let mut all = views::retained(shard, b"#", b"").peekable();
         while all.peek().is_some() {
             let some: Vec<_> = all.by_ref().take(RETAINED_AT_ONCE).collect();
@@ -180,7 +181,8 @@ impl Generator<'_> {
             let is_own = |id| connection(self.node, id).is_some_and(|one| self.caller.owns(&one));
             let is_readable =
                 view.owner.is_none_or(is_own) && self.may_read_queue(queue.name.as_bytes());
-            let (name, arguments) = (text(&queue.name), json_of(&queue.arguments));
+            let name = text(&queue.name);
+            let arguments = json_of(&queue.arguments);
             let mut document = json!({"_kind": "queue", "name": name, "arguments": arguments});
             if !is_readable {
                 extend(&mut document, json!({"readable": false}));

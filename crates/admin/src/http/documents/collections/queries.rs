@@ -123,7 +123,8 @@ impl Reader {
             Format::Array | Format::Object => Turn::of_query(&change.caller).await?,
         };
         let stopping = change.node.stopping.subscribe();
-        let (collections, deadline) = (Arc::clone(&self.collections), turn.deadline);
+        let collections = Arc::clone(&self.collections);
+        let deadline = turn.deadline;
         let names = Arc::new(Mutex::new(self.names().to_vec()));
         let is_truncated = Arc::new(AtomicBool::new(false));
         let shared = Arc::clone(&is_truncated);
@@ -131,7 +132,9 @@ impl Reader {
             turn.start(collections, names, move || {
                 let check = || self.may_reveal();
                 let mut writer = Writer::new(format, chunks, &check, stopping, deadline);
-                let (mut unchecked, mut count, mut failure) = (limit, 0_u64, None);
+                let mut unchecked = limit;
+                let mut count = 0_u64;
+                let mut failure = None;
                 self.run(&query, &body, deadline, &mut |document: &str| {
                     count += 1;
                     // The headers are sent with the first chunk, even if the query has not ended.

@@ -45,7 +45,8 @@ const BUCKETS_DEFAULT: u64 = 500;
     ),
     responses((status = 200, body = Vec<schemas::SeriesBucket>))))]
 pub(crate) async fn buckets(request: Request) -> Reply {
-    let (range, by) = (request.range()?, request.by()?);
+    let range = request.range()?;
+    let by = request.by()?;
     request.require_field()?;
     request
         .answer(Format::Array, move |found, writer, headers| {
@@ -208,7 +209,8 @@ impl FromRequestParts<Admin> for Request {
                 ))
             })?;
         }
-        let (node, vhost) = (&admin.node, &collections.change.shard.name);
+        let node = &admin.node;
+        let vhost = &collections.change.shard.name;
         let rules = ingest_rules::all(&node.settings, &node.catalog.read(), vhost);
         Ok(Self {
             rules: Rules::new(&rules, name.as_str()),
@@ -301,18 +303,15 @@ impl Request {
         self.collections
             .catch_up(std::slice::from_ref(&self.name))
             .await?;
-        let (turn, stopping) = (
-            Turn::of_query(&change.caller).await?,
-            change.node.stopping.subscribe(),
-        );
+        let turn = Turn::of_query(&change.caller).await?;
+        let stopping = change.node.stopping.subscribe();
         let deadline = turn
             .deadline
             .unwrap_or_else(|| Instant::now() + QUERY_TIME_MAX);
-        let (collections, headers) = (Arc::clone(&self.collections), Arc::new(OnceLock::new()));
-        let (names, own_headers) = (
-            Arc::new(Mutex::new(vec![self.name.clone()])),
-            Arc::clone(&headers),
-        );
+        let collections = Arc::clone(&self.collections);
+        let headers = Arc::new(OnceLock::new());
+        let names = Arc::new(Mutex::new(vec![self.name.clone()]));
+        let own_headers = Arc::clone(&headers);
         let mut response = results::respond(format, move |chunks| {
             turn.start(collections, names, move || {
                 let names = std::slice::from_ref(&self.name);
@@ -341,7 +340,8 @@ impl Request {
         patience: Instant,
         deadline: Instant,
     ) -> Result<Found<'a>, ApiError> {
-        let (rules, catalog) = (&self.rules, self.collections.change.node.catalog.read());
+        let rules = &self.rules;
+        let catalog = self.collections.change.node.catalog.read();
         if rules.has_series() && !ingest_rules::supports_readings(&catalog) {
             return Err(ApiError::unavailable(
                 "series begin once all nodes of the cluster are upgraded and running",

@@ -42,7 +42,8 @@ pub(crate) async fn run(
     if collections.change.node.settings.ingest_url.is_empty() {
         collections.catch_up_readable(&is_named).await?;
     }
-    let (sink, collections) = (collections.sink()?, Arc::new(collections));
+    let sink = collections.sink()?;
+    let collections = Arc::new(collections);
     let turn = Turn::of_query(&collections.change.caller).await?;
     let names = Arc::new(Mutex::new(Vec::new()));
     let running = turn.start(Arc::clone(&collections), Arc::clone(&names), move || {

@@ -55,7 +55,8 @@ impl Turn {
     ) -> Running<T> {
         let control = Control::new(&collections.change.caller.name());
         report_memory(&collections.change.node, &control);
-        let (of_thread, of_supervisor) = (control.clone(), control.clone());
+        let of_thread = control.clone();
+        let of_supervisor = control.clone();
         let supervisor = tokio::spawn(async move {
             let result = blocking(move || {
                 let _turn = self;

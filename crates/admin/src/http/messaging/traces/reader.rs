@@ -61,7 +61,8 @@ impl<'a> StoryReader<'a> {
     /// if the caller could not have received the message at all.
     pub(super) fn restrict(&self, story: &mut Story) -> Result<Option<usize>, Denial> {
         let may_subscribe = self.may_subscribe(story)?;
-        let (mut may_consume, mut hidden) = (false, 0);
+        let mut may_consume = false;
+        let mut hidden = 0;
         for mut step in std::mem::take(&mut story.steps) {
             if let Some(place) = &step.place {
                 if !self.may_read_place(place, may_subscribe)? {
@@ -81,7 +82,8 @@ impl<'a> StoryReader<'a> {
     /// Whether a binding or subscription of the caller could have received the message.
     fn may_subscribe(&self, story: &Story) -> Result<bool, Denial> {
         let message = &story.envelope;
-        let (exchange, key) = (message.exchange.as_bytes(), message.routing_key.as_bytes());
+        let exchange = message.exchange.as_bytes();
+        let key = message.routing_key.as_bytes();
         let may_bind = || is_allowed(self.topics.owner.check_binds(self.vhost, exchange, key));
         match &message.topic {
             Some(topic) => Ok(self.topics.may_read(topic)? && (exchange.is_empty() || may_bind()?)),

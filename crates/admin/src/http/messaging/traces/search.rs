@@ -63,7 +63,8 @@ impl Search {
         shard: &ShardDriver,
         reader: &StoryReader<'_>,
     ) -> Result<(Vec<TracedMessage>, Option<u64>), ApiError> {
-        let (mut found, mut before) = (Vec::new(), self.ids.end);
+        let mut found = Vec::new();
+        let mut before = self.ids.end;
         while self.limit > 0 && before > self.ids.start {
             let slice = shard.inspect(|shard| shard.traced_messages(before, SLICE_MESSAGES));
             before = slice.last().map_or(0, |oldest| oldest.id);

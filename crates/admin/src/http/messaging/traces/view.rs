@@ -110,7 +110,8 @@ impl TracedMessage {
 }
 
 fn gaps(story: &Story, hidden: usize) -> Vec<String> {
-    let (steps, headers) = (story.omitted_steps, story.envelope.omitted_headers);
+    let steps = story.omitted_steps;
+    let headers = story.envelope.omitted_headers;
     let has_publish = story
         .steps
         .first()

@@ -165,7 +165,8 @@ fn upstream_row<'m>(
     (key @ [vhost, component, name], value): (&[Name; 3], &Value),
     members: &'m [Member],
 ) -> Option<(LinkRow, Vec<&'m Member>)> {
-    let (component, name) = (text(component), text(name));
+    let component = text(component);
+    let name = text(name);
     let (kind, upstreams) = match component.as_str() {
         UPSTREAM => (LinkType::Upstream, vec![name.clone()]),
         UPSTREAM_SET => {
@@ -213,7 +214,8 @@ pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Re
     admin.links.refresh().await;
     request
         .answer(move |request, _| {
-            let (all, mut listed) = (admin.links.list(), Vec::new());
+            let all = admin.links.list();
+            let mut listed = Vec::new();
             for shard in &request.shards {
                 let members = members(&all, &shard.name);
                 let rows = rows(request, &shard.name, &members);

@@ -29,7 +29,8 @@ impl StorageCounter {
             queue.ready + queue.unsettled,
             queue.ready_bytes + queue.unsettled_bytes,
         );
-        let (mut persistent, mut in_memory) = (Some((0, 0)), Some((0, 0, 0)));
+        let mut persistent = Some((0, 0));
+        let mut in_memory = Some((0, 0, 0));
         if all.0 > 0 {
             let storage = shard.inspect(|shard| shard.view_queue_storage(name, self.may_be_paged));
             let storage = storage.unwrap_or_default();

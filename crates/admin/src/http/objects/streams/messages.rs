@@ -101,14 +101,17 @@ fn start_of(query: &Query) -> Result<StartOffset, ApiError> {
 }
 
 fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, ApiError> {
-    let (shard, filter) = (&change.shard, &search.filter);
+    let shard = &change.shard;
+    let filter = &search.filter;
     let stream_id = identity(change, name)?;
     let is_search = search.count > 0 && !filter.is_empty();
     let scanned_max = if is_search { SCANNED_MAX } else { search.count };
     let found = stream_messages(&change.node, shard, name.name(), search.start, scanned_max);
     let (mut next_offset, all) = found.ok_or_else(|| no_stream(shard, name))?;
-    let (mut messages, mut scanned) = (Vec::new(), 0);
-    let (mut found_bytes, mut scanned_bytes) = (0, 0);
+    let mut messages = Vec::new();
+    let mut scanned = 0;
+    let mut found_bytes = 0;
+    let mut scanned_bytes = 0;
     for one in all.take(usize::try_from(scanned_max).unwrap_or_default()) {
         next_offset = one.offset + 1;
         scanned += 1;

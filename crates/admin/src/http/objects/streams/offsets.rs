@@ -69,7 +69,8 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 }
 
 fn all(request: &ReadRequest) -> Vec<StreamOffset> {
-    let (mut items, wanted) = (Vec::new(), request.query.text("stream"));
+    let mut items = Vec::new();
+    let wanted = request.query.text("stream");
     for shard in &request.shards {
         let snapshot = request.queues(shard);
         for (stream, queue) in snapshot.queues() {
@@ -159,7 +160,8 @@ pub(crate) async fn reset(
 ) -> Reply {
     let consumer = consumer.name();
     check_offset_rights(&change, &name, &consumer).await?;
-    let (start, is_dry_run) = (body.start()?, query.condition("dry_run")?);
+    let start = body.start()?;
+    let is_dry_run = query.condition("dry_run")?;
     let done = commit(&change, |batch, touched| {
         let id = batch.shard().stream_id(name.as_bytes());
         let id = id.ok_or_else(|| no_stream(&change.shard, &name))?;
@@ -208,7 +210,8 @@ fn plan(
     let view = shard.view_stream(stream.as_bytes());
     let run = shard.browse_stream(stream.as_bytes(), start, 1);
     let (view, run) = view.zip(run).ok_or_else(ApiError::not_found)?;
-    let (resume_offset, end) = (run.from, view.summary.next_offset);
+    let resume_offset = run.from;
+    let end = view.summary.next_offset;
     if resume_offset > end {
         return Err(ApiError::bad_request(format_args!(
             "offset: the stream ends at offset {end}; use {end} to skip every message"

@@ -93,7 +93,8 @@ pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)
 
 /// Makes the request with the caller's permissions, as a connection that gets no reply.
 async fn carry_out(change: &Change, action: &StreamAction<'_>) -> Reply {
-    let (vhost, now_ms) = (&change.shard.name, change.node.clock.now_ms());
+    let vhost = &change.shard.name;
+    let now_ms = change.node.clock.now_ms();
     let mut guard = PermissionCache::of(
         &change.node.users,
         &change.caller.identity,

@@ -28,7 +28,8 @@ pub(super) fn add_common(operation: &mut Operation) {
     }
     if let Some((_, series)) = history {
         for (name, what) in *series {
-            let (age, step) = (format!("{name}_age"), format!("{name}_incr"));
+            let age = format!("{name}_age");
+            let step = format!("{name}_incr");
             let description = format!("Seconds of {what} history to return; needs `{step}`");
             add(operation, &age, u64::schema(), &description);
             let description = format!("Seconds between {what} samples");

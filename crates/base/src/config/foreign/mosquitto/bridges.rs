@@ -26,7 +26,8 @@ pub(super) fn add(
     entry: &Entry,
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
-    let (key, text) = (entry.key.as_str(), entry.value.as_str());
+    let key = entry.key.as_str();
+    let text = entry.value.as_str();
     let words = || {
         text.split_whitespace()
             .take_while(|word| !word.starts_with('#'))

@@ -75,7 +75,8 @@ fn names_of_true(
     prefix: &str,
     entries: &mut Entries,
 ) -> Result<Option<(Vec<String>, Entry)>, ConfigError> {
-    let (mut names, mut last) = (Vec::new(), None);
+    let mut names = Vec::new();
+    let mut last = None;
     for (name, entry) in entries.take_under(prefix) {
         if entry.boolean()? {
             names.push(name);
@@ -98,7 +99,8 @@ fn loopback_users(entries: &mut Entries, out: &mut Translation) -> Result<(), Co
     }
     // RabbitMQ's image lets guest in from anywhere. Here a variable has to name guest, as the
     // user or as the password of the default user.
-    let (user, password) = (entries.get("default_user"), entries.get("default_pass"));
+    let user = entries.get("default_user");
+    let password = entries.get("default_pass");
     let names_guest = |entry: &Entry| entry.value == GUEST && entry.place.starts_with("RABBITMQ_");
     if user.is_none_or(|entry| entry.value == GUEST)
         && user.into_iter().chain(password).any(names_guest)

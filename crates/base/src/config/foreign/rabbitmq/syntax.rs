@@ -98,7 +98,8 @@ impl Parser<'_> {
         if value.starts_with("encrypted:") {
             return Err("Menzil cannot decrypt values: write the value, or $(VARIABLE)".to_owned());
         }
-        let (mut expanded, mut rest) = (String::new(), value);
+        let mut expanded = String::new();
+        let mut rest = value;
         while let Some((before, after)) = rest.split_once("$(")
             && let Some((name, after)) = after.split_once(')')
         {
@@ -122,7 +123,8 @@ impl Parser<'_> {
 /// The error does not show the line, which may hold a password.
 fn split(line: &str) -> Result<(&str, &str), &'static str> {
     let (key, value) = line.split_once('=').unwrap_or((line, ""));
-    let (key, value) = (key.trim_end(), value.trim_start());
+    let key = key.trim_end();
+    let value = value.trim_start();
     let is_key = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.\\".contains(&byte);
     let quoted = value.strip_prefix('\'');
     let value = match quoted.and_then(|rest| rest.split_once('\'')) {

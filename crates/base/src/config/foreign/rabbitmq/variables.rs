@@ -101,7 +101,8 @@ pub(super) fn read(
              (listeners.ssl.default and ssl_options.*)",
         ));
     }
-    let (host, port) = (get("NODE_IP_ADDRESS"), get("NODE_PORT"));
+    let host = get("NODE_IP_ADDRESS");
+    let port = get("NODE_PORT");
     if host.is_some() || port.is_some() {
         let port = port.map_or(Ok(5672), |entry| entry.port(&entry.value))?;
         let host = host.as_ref().map(|entry| entry.value.as_str());

@@ -37,7 +37,9 @@ impl<'a> Candidate<'a> {
 
     pub(super) fn to_envelope(self, id: u64) -> Envelope {
         let all = Properties::of_stored(self.properties);
-        let (mut headers, mut omitted_headers, mut parent) = (Vec::new(), 0, None);
+        let mut headers = Vec::new();
+        let mut omitted_headers = 0;
+        let mut parent = None;
         for (name, field) in Fields::of(all.headers.unwrap_or_default()).encoded() {
             let is_parent = name == TRACEPARENT && parent.is_none();
             if is_parent && let Some((_, Value::LongString(text))) = Fields::of(field).next() {
@@ -83,6 +85,9 @@ fn parse_traceparent(text: &[u8]) -> Option<(u128, u64)> {
             |part: &&str| part.len() == digits && part.bytes().all(|one| one.is_ascii_hexdigit());
         u128::from_str_radix(parts.next().filter(is_valid)?, 16).ok()
     };
-    let (version, trace, span, _flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
+    let version = next(2)?;
+    let trace = next(32)?;
+    let span = next(16)?;
+    let _flags = next(2)?;
     (version != 0xff && trace != 0 && span != 0).then_some((trace, u64::try_from(span).ok()?))
 }

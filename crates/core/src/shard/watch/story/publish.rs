@@ -123,7 +123,8 @@ impl Shard {
             recorder.current = None;
             return;
         }
-        let (before, after) = (&before.counters, &self.queues.counters);
+        let before = &before.counters;
+        let after = &self.queues.counters;
         if after.delivered > before.delivered && !route.replies.is_empty() {
             recorder.add_plain_step(story, StepKind::Delivered, Detail::Reason("direct reply"));
         }

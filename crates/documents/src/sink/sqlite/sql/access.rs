@@ -38,7 +38,8 @@ impl Access {
         may_read: &dyn Fn(&CollectionName) -> bool,
     ) -> Result<Self, Error> {
         let mut readable = HashSet::from(TABLE_FUNCTIONS.map(str::to_owned));
-        let (mut existing, mut tables) = (HashSet::new(), HashMap::new());
+        let mut existing = HashSet::new();
+        let mut tables = HashMap::new();
         let mut select = db.prepare(
             "SELECT coalesce(rootpage, 0), lower(tbl_name) FROM sqlite_schema \
              UNION ALL SELECT 0, lower(name) FROM pragma_module_list",
@@ -89,7 +90,8 @@ impl Access {
         let mut explain = db
             .prepare(&format!("EXPLAIN {query}"))
             .map_err(statement_error)?;
-        let (mut instructions, mut calls) = (explain.raw_query(), 0);
+        let mut instructions = explain.raw_query();
+        let mut calls = 0;
         while let Some(instruction) = instructions.next().map_err(statement_error)? {
             let opcode: String = instruction.get("opcode")?;
             calls += i64::from(matches!(opcode.as_str(), "Function" | "PureFunc"));

@@ -71,7 +71,8 @@ pub(super) fn register(db: &Connection, originals: Connection) -> rusqlite::Resu
 
 fn check(name: &str, call: &Context<'_>, product_max: u64) -> rusqlite::Result<()> {
     let length = |at| call.get_raw(at).as_bytes().map_or(0, <[u8]>::len) as u64;
-    let (mut first, second) = (length(0), length(1));
+    let mut first = length(0);
+    let second = length(1);
     if name.ends_with("patch") {
         // The keys of the patch are also compared with each other.
         first += second;

@@ -40,7 +40,8 @@ impl Role for ArchiveReader {
         }
         if self.count == Some(self.received.len()) && !self.is_done {
             self.is_done = true;
-            let (ledger, group) = (&mut context.env.ledger, context.group);
+            let ledger = &mut context.env.ledger;
+            let group = context.group;
             if !ledger.has_checked_archive(group) {
                 ledger.check_archive(group, &self.received)?;
             }

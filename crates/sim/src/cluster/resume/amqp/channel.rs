@@ -202,7 +202,8 @@ impl Channel {
         ensure(tag == self.last_tag, || {
             format!("delivery {} has tag {tag}", self.last_tag)
         })?;
-        let (number, queue) = (content.number, self.role.queue());
+        let number = content.number;
+        let queue = self.role.queue();
         env.ledger
             .delivered((number, queue), (self.id, self.crashes), is_redelivered)?;
         env.report.note("redeliveries", is_redelivered.into());
@@ -283,7 +284,8 @@ impl Channel {
         };
         env.report
             .note("channels closed by a relay", is_of_relay.into());
-        let (role, count) = (self.role, self.unconfirmed.len());
+        let role = self.role;
+        let count = self.unconfirmed.len();
         ensure(is_expected, || {
             format!("a channel of {role:?} is closed: {reason}")
         })?;

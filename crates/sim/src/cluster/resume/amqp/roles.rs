@@ -81,7 +81,8 @@ impl Style {
 
 impl Channel {
     pub(super) fn plan_setup(&mut self, env: &mut Env) {
-        let (nowait, key) = (env.prng.one_in(2), self.id.to_string());
+        let nowait = env.prng.one_in(2);
+        let key = self.id.to_string();
         let prefetch = match self.style {
             _ if self.role == Role::Echo => 2,
             _ if self.is_final => 200,
@@ -285,7 +286,8 @@ impl Channel {
         (properties, body): (&Properties<'_>, &[u8]),
         payload_bytes: usize,
     ) {
-        let (number, mut header) = (self.number, Vec::new());
+        let number = self.number;
+        let mut header = Vec::new();
         write_frame(&mut header, HEADER, number, |out| {
             out.put(&[0, 60, 0, 0]);
             out.put_u64(body.len() as u64);
@@ -312,7 +314,8 @@ impl Channel {
             let mut delivery_tag = self.unsettled[at].0;
             let mut range = if multiple { 0..=at } else { at..=at };
             if self.style == Style::AcknowledgesAll {
-                (delivery_tag, range) = (0, 0..=0);
+                delivery_tag = 0;
+                range = 0..=0;
             }
             for (tag, number) in self.unsettled.drain(range) {
                 let copy = env.ledger.copy(number, self.role.queue());

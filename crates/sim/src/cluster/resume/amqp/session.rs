@@ -48,7 +48,8 @@ impl LeaderSession {
 
     /// Decodes input, and grants the login.
     fn decode(&mut self, bytes: &[u8], env: &mut Env) -> Vec<Action> {
-        let (inbound, mut actions) = (&mut self.session.inbound, Vec::new());
+        let inbound = &mut self.session.inbound;
+        let mut actions = Vec::new();
         let entropy = &mut || u128::from(env.prng.next());
         inbound.receive(0, bytes, entropy, &mut actions);
         while let Some(question) =
@@ -85,7 +86,8 @@ impl LeaderSession {
         else {
             return Ok(());
         };
-        let (channel, tag) = (channel.channel.number(), delivery_tag.0);
+        let channel = channel.channel.number();
+        let tag = delivery_tag.0;
         let first = if *multiple { 0 } else { tag };
         let last = if tag == 0 { u64::MAX } else { tag };
         let covered = self.unsettled.range((channel, first)..=(channel, last));
@@ -213,7 +215,8 @@ impl Session for LeaderSession {
 
     fn rebuild(&mut self, (driver, now_ms): (&mut Driver, u64), client: ClientId) -> CheckResult {
         let state = self.state.take().expect("a restored session");
-        let (ids, login) = ((self.connection, client), (Name::from("guest"), true));
+        let ids = (self.connection, client);
+        let login = (Name::from("guest"), true);
         let resumed = driver.batch_with(now_ms, |shard, now, log, effects| {
             shard.resume_client(now, ids, login, &state, log, effects)
         });

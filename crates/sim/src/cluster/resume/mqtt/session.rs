@@ -52,12 +52,14 @@ impl LeaderSession {
 
     /// Decodes input, and grants the login.
     fn decode(&mut self, bytes: &[u8]) -> Vec<Action> {
-        let (inbound, mut actions) = (&mut self.inbound, Actions(Vec::new()));
+        let inbound = &mut self.inbound;
+        let mut actions = Actions(Vec::new());
         inbound.receive(0, bytes, &mut || 0, &mut actions);
         if matches!(actions.0.last(), Some(Action::Authenticate(_))) {
             let parameters = inbound.parameters(&self.outbound);
             self.ticket = parameters.expect("a CONNECT").encode();
-            let (user, data) = (Name::from("guest"), None);
+            let user = Name::from("guest");
+            let data = None;
             inbound.authenticated(0, Admission::Granted { user, data }, &mut actions);
             inbound.receive(0, &[], &mut || 0, &mut actions);
         }
@@ -81,8 +83,11 @@ impl Session for LeaderSession {
         (bytes, client): (&[u8], Option<ClientId>),
         _: &mut Env,
     ) -> CheckResult<Option<u64>> {
-        let (actions, connection) = (self.decode(bytes), self.inbound.connection());
-        let (leadership, mut record, mut awaited) = (Arc::clone(&driver.leadership), None, None);
+        let actions = self.decode(bytes);
+        let connection = self.inbound.connection();
+        let leadership = Arc::clone(&driver.leadership);
+        let mut record = None;
+        let mut awaited = None;
         driver.batch_with(now_ms, |shard, now, log, effects| {
             let after = leadership.appended() + 1;
             for action in actions {
@@ -104,7 +109,8 @@ impl Session for LeaderSession {
                         }
                     }
                     Action::Publish(publish) if self.has_record => {
-                        let (from, publish) = ((connection, after), publish.borrowed());
+                        let from = (connection, after);
+                        let publish = publish.borrowed();
                         shard.publish_topic_with_progress(now, from, &publish, log, effects);
                         awaited = Some(after);
                     }
@@ -128,14 +134,16 @@ impl Session for LeaderSession {
     }
 
     fn transmit(&mut self, committed: u64) -> (Vec<u8>, u64) {
-        let (mut sending, mut bytes) = (SendBuffer::default(), Vec::new());
+        let mut sending = SendBuffer::default();
+        let mut bytes = Vec::new();
         self.outbound.committed(committed);
         self.outbound.flush();
         self.outbound.check_invariants();
         self.outbound.hand_over(&mut sending);
         let mut credit = self.outbound.take_credit();
         while sending.pending_bytes() > 0 {
-            let (mut slices, before) = (Vec::new(), bytes.len());
+            let mut slices = Vec::new();
+            let before = bytes.len();
             sending.transmit(&mut slices);
             for slice in &slices {
                 bytes.extend_from_slice(slice);
@@ -155,7 +163,8 @@ impl Session for LeaderSession {
 
     fn suspend(&mut self, _: u64) -> Option<Suspended> {
         let (state, input) = self.inbound.suspend(0, &mut self.outbound)?;
-        let (config, parameters) = (Arc::clone(&self.config), self.parameters());
+        let config = Arc::clone(&self.config);
+        let parameters = self.parameters();
         let relay = |in_flight| -> Box<dyn Relay> {
             Box::new(MqttRelay::after_move(
                 config,
@@ -172,8 +181,10 @@ impl Session for LeaderSession {
 
     fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>) {
         let (Origin::Move(state) | Origin::Crash(state)) = origin;
-        let (parameters, state) = (self.parameters(), SuspendedState::decode(state));
-        let (state, login) = (state.expect("a state"), (connection, Name::from("guest")));
+        let parameters = self.parameters();
+        let state = SuspendedState::decode(state);
+        let state = state.expect("a state");
+        let login = (connection, Name::from("guest"));
         self.outbound = Outbound::restore(&self.config, (&parameters, &state), 0);
         self.inbound = Inbound::restore(Arc::clone(&self.config), login, (&parameters, &state), 0);
         self.has_record = true;
