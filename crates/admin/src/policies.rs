@@ -17,7 +17,8 @@ use crate::definitions::{self, PolicyParts, json_of};
 pub(crate) fn set(
     node: &Node,
     shard: &ShardDriver,
-    (name, is_operator): (&str, bool),
+    name: &str,
+    is_operator: bool,
     parts: &PolicyParts,
 ) -> Result<Result<PolicyDefinition, Vec<PolicyError>>, NotLeader> {
     let policy = match definitions::policy_of(name, is_operator, parts) {
@@ -30,7 +31,7 @@ pub(crate) fn set(
     if let Err(refusal) = done {
         return Ok(Err(vec![mistake_of(&refusal, shard)]));
     }
-    finish(node, shard, "policy set", (name, is_operator))?;
+    finish(node, shard, "policy set", name, is_operator)?;
     Ok(Ok(policy))
 }
 
@@ -38,7 +39,8 @@ pub(crate) fn set(
 pub(crate) fn clear(
     node: &Node,
     shard: &ShardDriver,
-    (name, is_operator): (&str, bool),
+    name: &str,
+    is_operator: bool,
 ) -> Result<bool, NotLeader> {
     let mut touched = FlushList::new();
     let was_there = Name::new(name.as_bytes()).is_some_and(|name| {
@@ -48,7 +50,7 @@ pub(crate) fn clear(
     });
     node.flush(&mut touched);
     if was_there {
-        finish(node, shard, "policy cleared", (name, is_operator))?;
+        finish(node, shard, "policy cleared", name, is_operator)?;
     }
     Ok(was_there)
 }
@@ -109,7 +111,8 @@ fn finish(
     node: &Node,
     shard: &ShardDriver,
     what: &str,
-    (name, is_operator): (&str, bool),
+    name: &str,
+    is_operator: bool,
 ) -> Result<(), NotLeader> {
     definitions::finish(node, shard)?;
     log::info(

@@ -159,7 +159,7 @@ impl Outbound {
                     break;
                 };
                 let tag = (DeliveryTag(run.first_tag.0 + count as u64), false);
-                template.write_parts((run.to.channel, run.consumer_tag), tag, &content, out);
+                template.write_parts(run.to.channel, run.consumer_tag, tag, &content, out);
                 count += 1;
                 credit += credit_bytes(message);
             }

@@ -75,7 +75,7 @@ pub(crate) fn write_deaths<'a>(
         entries.clear();
         let last_ms = repeated_at_ms(fields, annotations);
         let pairs: u32 = fields
-            .map(|(name, field)| write_death_field((name, field), last_ms, &mut entries))
+            .map(|(name, field)| write_death_field(name, field, last_ms, &mut entries))
             .sum();
         out.put_u32(u32::try_from(entries.len() + 4).unwrap_or(u32::MAX));
         out.put_u32(2 * pairs);
@@ -98,7 +98,8 @@ fn repeated_at_ms(entry: Fields<'_>, annotations: Items<'_>) -> Option<i64> {
 
 /// Returns the number of entries that it has appended.
 fn write_death_field(
-    (name, field): (&[u8], Field<'_>),
+    name: &[u8],
+    field: Field<'_>,
     last_ms: Option<i64>,
     out: &mut Vec<u8>,
 ) -> u32 {

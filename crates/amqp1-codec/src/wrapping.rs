@@ -79,10 +79,15 @@ impl Wrapping {
         self.head.clear();
         self.footer.clear();
         let added = added_headers(&properties, original, annotations);
-        let history = (envelope.is_redelivered, failures);
-        write_header(&properties, &added, history, &mut self.head);
+        write_header(
+            &properties,
+            &added,
+            envelope.is_redelivered,
+            failures,
+            &mut self.head,
+        );
         let basic_type = properties.kind.filter(|_| original.is_none());
-        write_annotations(envelope, basic_type, (annotations, &added), &mut self.head);
+        write_annotations(envelope, basic_type, annotations, &added, &mut self.head);
         let Some(original) = original else {
             write_bare(&properties, envelope.exchange, &mut self.head);
             self.form = if properties.kind == Some(ENCODED_BODY_TYPE) {
@@ -278,7 +283,8 @@ fn annotation_name<'a>(header: &'a [u8], field: Field<'_>) -> &'a [u8] {
 fn write_header(
     properties: &Properties<'_>,
     added: &Headers<'_>,
-    (is_redelivered, failures): (Option<bool>, u32),
+    is_redelivered: Option<bool>,
+    failures: u32,
     out: &mut Vec<u8>,
 ) {
     let ttl = properties
@@ -298,7 +304,8 @@ fn write_header(
 fn write_annotations(
     envelope: &Envelope<'_>,
     basic_type: Option<&[u8]>,
-    (stored, added): (Items<'_>, &Headers<'_>),
+    stored: Items<'_>,
+    added: &Headers<'_>,
     out: &mut Vec<u8>,
 ) {
     write_descriptor(out, MESSAGE_ANNOTATIONS);

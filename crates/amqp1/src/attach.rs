@@ -358,12 +358,7 @@ impl Session {
         if let Some(name) = reply_name {
             link.address = Address::queue(name.as_bytes()).to_string();
         }
-        let own = terminus(
-            &attach,
-            &end,
-            (&link.address, &attaching.filters),
-            is_stream,
-        );
+        let own = terminus(&attach, &end, &link.address, &attaching.filters, is_stream);
         let capabilities = encoded(|out| write_array(out, true, STREAM_CAPABILITIES));
         let mut fields = reply(&attach, Value::encoded(&own));
         if let Slot::Outgoing(outgoing) = slot {
@@ -496,7 +491,8 @@ fn reply<'a>(attach: &Attach<'a>, own: Value<'a>) -> [Value<'a>; 14] {
 fn terminus(
     attach: &Attach<'_>,
     end: &End<'_>,
-    (address, filters): (&str, &[u8]),
+    address: &str,
+    filters: &[u8],
     is_stream: bool,
 ) -> Vec<u8> {
     if end.is_management() || !attach.is_receiver && !end.is_dynamic {

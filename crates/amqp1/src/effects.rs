@@ -45,7 +45,7 @@ impl Endpoint {
                 self.cx.wire.wait_for(after);
                 let place = self.cx.place_of(to.channel);
                 self.with_link(place, |session, cx, handle| {
-                    session.take(cx, (handle, to.channel), &output)
+                    session.take(cx, handle, to.channel, &output)
                 });
             }
         }
@@ -92,7 +92,7 @@ impl Endpoint {
     pub fn confirm(&mut self, link: ChannelId, after: u64, sequence: u64, accepted: bool) {
         self.with_link(self.cx.place_of(link), |session, cx, handle| {
             if let Some(Slot::Incoming(incoming)) = session.slots.get_mut(handle as usize) {
-                incoming.confirm(cx, (session.window.channel, after), sequence, accepted);
+                incoming.confirm(cx, session.window.channel, after, sequence, accepted);
             }
             Ok(())
         });
@@ -133,7 +133,8 @@ impl Session {
     fn take(
         &mut self,
         cx: &mut Context,
-        (handle, link): (u32, ChannelId),
+        handle: u32,
+        link: ChannelId,
         output: &Output,
     ) -> Result<(), Fault> {
         let place = (self.window.channel, handle);
@@ -191,7 +192,7 @@ impl Session {
                 },
                 Some(Slot::Outgoing(outgoing)),
             ) => {
-                outgoing.report(cx, &mut self.window, (*available, *is_active), *is_drained);
+                outgoing.report(cx, &mut self.window, *available, *is_active, *is_drained);
             }
             (
                 LinkOutput::Rejected {

@@ -69,8 +69,10 @@ impl Envelope {
     #[inline(never)]
     pub(crate) fn fill<'a>(
         &mut self,
-        (serial, target): (u64, &Target),
-        (message, sections): (&'a [u8], &Sections<'a>),
+        serial: u64,
+        target: &Target,
+        message: &'a [u8],
+        sections: &Sections<'a>,
         joined: &'a mut Vec<u8>,
     ) -> Result<&'a [u8], Fault> {
         self.head.clear();

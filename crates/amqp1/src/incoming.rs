@@ -199,15 +199,18 @@ impl Incoming {
         cx: &mut Context,
         channel: u16,
         message: &'a [u8],
-        (envelope, joined): (&mut Envelope, &'a mut Vec<u8>),
+        envelope: &mut Envelope,
+        joined: &'a mut Vec<u8>,
     ) -> Result<Option<&'a [u8]>, Fault> {
         envelope.address(cx.key(self.link.id), (!self.is_settled).then_some(self.id));
         if let Some(body) = envelope.repeat(self.serial, message) {
             return Ok(Some(body));
         }
         match envelope.fill(
-            (self.serial, &self.target),
-            (message, &read_message(message)?),
+            self.serial,
+            &self.target,
+            message,
+            &read_message(message)?,
             joined,
         ) {
             Ok(body) => Ok(Some(body)),
@@ -286,7 +289,8 @@ impl Incoming {
     pub(crate) fn confirm(
         &mut self,
         cx: &mut Context,
-        (channel, after): (u16, u64),
+        channel: u16,
+        after: u64,
         sequence: u64,
         accepted: bool,
     ) {

@@ -132,7 +132,7 @@ impl Session {
             after: 0,
             credit: 0,
         };
-        let queued = partner.queue(cx, &mut self.window, (head, None), message);
+        let queued = partner.queue(cx, &mut self.window, head, None, message);
         self.send_blocked(cx);
         self.contain(cx, pending.partner, queued)
     }
@@ -178,7 +178,7 @@ fn write_body(cx: &Context, subject: &Subject, answer: &Answer<'_>, out: &mut Ve
         ) => {
             let list = Compound::list(out);
             all.iter()
-                .for_each(|arguments| write_binding((source, destination, key), arguments, out));
+                .for_each(|arguments| write_binding(source, destination, key, arguments, out));
             list.end(out, all.len());
             200
         }
@@ -249,7 +249,9 @@ fn wide_boolean(flag: bool) -> Value<'static> {
 
 /// The location holds the encoded arguments, so that it names the binding without a search.
 fn write_binding(
-    (source, destination, key): (&Name, &Object, &Name),
+    source: &Name,
+    destination: &Object,
+    key: &Name,
     arguments: &Table,
     out: &mut Vec<u8>,
 ) {

@@ -174,7 +174,7 @@ impl Outgoing {
         let message = encoded(|out| write_message(wrapping, body, out));
         let id = delivery.consumer_tag;
         let tag = (self.has_ids && MessageId::of_tag(id.as_bytes()).is_some()).then(|| id.clone());
-        self.queue(cx, window, (head, tag), message).map(|()| true)
+        self.queue(cx, window, head, tag, message).map(|()| true)
     }
 
     /// Queues a message for [`Window::send_next`].
@@ -182,7 +182,8 @@ impl Outgoing {
         &mut self,
         cx: &mut Context,
         window: &mut Window,
-        (head, tag): (Head, Option<Name>),
+        head: Head,
+        tag: Option<Name>,
         message: Vec<u8>,
     ) -> Result<(), Fault> {
         if message.len() as u64 > self.message_bytes_max {
@@ -196,7 +197,7 @@ impl Outgoing {
         }
         self.link.count_delivery();
         self.blocked += 1;
-        window.block(cx, (head, tag), message);
+        window.block(cx, head, tag, message);
         Ok(())
     }
 
@@ -211,7 +212,8 @@ impl Outgoing {
         &mut self,
         cx: &mut Context,
         window: &mut Window,
-        (available, is_active): (u64, Option<bool>),
+        available: u64,
+        is_active: Option<bool>,
         is_drained: bool,
     ) {
         if is_drained {

@@ -224,7 +224,7 @@ impl Session {
             incoming.settle_current(cx, channel, None);
             return self.manage(cx, part.handle, &sections).map(|()| None);
         }
-        incoming.convert(cx, channel, message, (envelope, joined))
+        incoming.convert(cx, channel, message, envelope, joined)
     }
 }
 

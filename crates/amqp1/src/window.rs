@@ -147,14 +147,15 @@ impl Window {
         message: impl FnOnce(&mut Vec<u8>),
     ) {
         let id = self.unsettled.add(head.unsettled);
-        self.send_part(cx, (head, false), &transfer(head, id, false), message);
+        self.send_part(cx, head, false, &transfer(head, id, false), message);
     }
 
     #[inline]
     fn send_part(
         &mut self,
         cx: &mut Context,
-        (head, has_more): (Head, bool),
+        head: Head,
+        has_more: bool,
         transfer: &[u8],
         payload: impl FnOnce(&mut Vec<u8>),
     ) {
@@ -173,7 +174,8 @@ impl Window {
     pub(crate) fn block(
         &mut self,
         cx: &mut Context,
-        (mut head, tag): (Head, Option<Name>),
+        mut head: Head,
+        tag: Option<Name>,
         message: Vec<u8>,
     ) {
         cx.blocked_bytes += message.len() + size_of::<Blocked>();
@@ -205,9 +207,9 @@ impl Window {
             let has_more = end < first.message.len();
             let transfer: &[u8] = match &first.tag {
                 None => &transfer(first.head, id, has_more),
-                Some(tag) => &tagged_transfer(first.head, (id, tag), has_more),
+                Some(tag) => &tagged_transfer(first.head, id, tag, has_more),
             };
-            self.send_part(cx, (first.head, has_more), transfer, |out| out.put(part));
+            self.send_part(cx, first.head, has_more, transfer, |out| out.put(part));
             if !has_more {
                 cx.blocked_bytes -= first.message.len() + size_of::<Blocked>();
                 return Some(first.head.handle);
@@ -244,7 +246,7 @@ fn transfer(head: Head, id: u32, has_more: bool) -> [u8; HEAD_BYTES - 8] {
     ];
 }
 
-fn tagged_transfer(head: Head, (id, tag): (u32, &Name), has_more: bool) -> Vec<u8> {
+fn tagged_transfer(head: Head, id: u32, tag: &Name, has_more: bool) -> Vec<u8> {
     let fields = [
         Value::U32(head.handle),
         Value::U32(id),

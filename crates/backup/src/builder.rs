@@ -41,7 +41,8 @@ pub(crate) struct Builder<'a> {
 impl<'a> Builder<'a> {
     pub(crate) fn new(
         archive: &'a Archive,
-        (id, number): (&'a str, u64),
+        id: &'a str,
+        number: u64,
         report: &'a dyn Fn(u64) -> Result<(), Error>,
     ) -> Self {
         Self {

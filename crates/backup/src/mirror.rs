@@ -112,7 +112,8 @@ impl Download<'_> {
     /// Downloads a base into a new directory. It links the files that `previous` has of it.
     pub(crate) fn base(
         &self,
-        (id, name): (&str, &BaseName),
+        id: &str,
+        name: &BaseName,
         manifest: &Manifest,
         previous: Option<&Mirror>,
     ) -> Result<Mirror, Error> {

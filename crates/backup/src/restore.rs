@@ -285,7 +285,7 @@ impl Restore<'_> {
             download.expect(logs.iter().map(|(_, bytes)| *bytes));
             let manifest = self.archive.manifest(&writer.id, base);
             let mut mirror =
-                match manifest.and_then(|one| download.base((&writer.id, base), &one, None)) {
+                match manifest.and_then(|one| download.base(&writer.id, base, &one, None)) {
                     Err(Error::Damaged { key, what }) => {
                         // Every base since the block was uploaded has it.
                         let block = key.strip_prefix(&block_key(&writer.id, ""));

@@ -19,7 +19,8 @@ use crate::names::{BaseName, new_id, new_run};
 pub fn upload_stream(
     archive: &Archive,
     stream: &mut impl Read,
-    (node, is_member): (&str, bool),
+    node: &str,
+    is_member: bool,
     progress: &Progress,
 ) -> Result<(String, Vec<String>), Error> {
     let id = new_id();
@@ -28,7 +29,7 @@ pub fn upload_stream(
         progress.done.fetch_add(bytes, Ordering::Relaxed);
         Ok(())
     };
-    let mut builder = Builder::new(archive, (&id, 1), &report);
+    let mut builder = Builder::new(archive, &id, 1, &report);
     let mut add = |frame: &[u8]| builder.add_frame(frame).map_err(io::Error::other);
     let mut journal = parts::read_frames(stream, &mut add).map_err(|error| ended(error.into()))?;
     let mut mark = Mark::default();

@@ -312,7 +312,7 @@ impl Standby {
         if is_last && has_all && followed.is_ok() {
             return self.check_generation(&mirror);
         }
-        self.begin(stored, (&mirror.id, &base), Some(&mirror))
+        self.begin(stored, &mirror.id, &base, Some(&mirror))
     }
 
     /// Fails if the log has a break, and no base after it.
@@ -336,11 +336,12 @@ impl Standby {
     fn begin(
         &self,
         stored: &mut Stored,
-        (id, base): (&str, &BaseName),
+        id: &str,
+        base: &BaseName,
         previous: Option<&Mirror>,
     ) -> Result<(), Error> {
         let manifest = self.archive.manifest(id, base)?;
-        let mut mirror = self.download().base((id, base), &manifest, previous)?;
+        let mut mirror = self.download().base(id, base, &manifest, previous)?;
         let followed = self.follow_log(&mut mirror);
         if previous.is_none_or(|previous| previous.state.mark.batch <= mirror.state.mark.batch) {
             self.store(stored, mirror)?;
@@ -410,7 +411,7 @@ impl Standby {
             if let Some(base) = writer.bases.last()
                 && member.is_none_or(|(state, members)| members.contains(&state.member))
             {
-                outcomes.push(self.begin(stored, (&writer.id, base), None));
+                outcomes.push(self.begin(stored, &writer.id, base, None));
             }
         }
         self.shared

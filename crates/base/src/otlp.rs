@@ -28,7 +28,7 @@ enum Item {
 }
 
 pub fn start(settings: &Settings) -> Result<(), String> {
-    let send = connect(settings, ("log_otlp_url", &settings.log_otlp_url), "LOGS")?;
+    let send = connect(settings, "log_otlp_url", &settings.log_otlp_url, "LOGS")?;
     let (sender, items) = sync_channel(WAITING_MAX);
     spawn(move || export(&items, send))?;
     MAILBOX.get_or_init(|| sender);
@@ -39,7 +39,8 @@ pub fn start(settings: &Settings) -> Result<(), String> {
 pub fn start_spans(settings: &Settings) -> Result<(), String> {
     let send = connect(
         settings,
-        ("trace_otlp_url", &settings.trace_otlp_url),
+        "trace_otlp_url",
+        &settings.trace_otlp_url,
         "TRACES",
     )?;
     let (sender, batches) = sync_channel(1);
@@ -51,7 +52,8 @@ pub fn start_spans(settings: &Settings) -> Result<(), String> {
 /// Returns a function that posts to a collector. `signal` is as in OpenTelemetry's variables.
 fn connect(
     settings: &Settings,
-    (setting, url): (&'static str, &str),
+    setting: &'static str,
+    url: &str,
     signal: &str,
 ) -> Result<impl Fn(String) -> Result<(), Failure> + use<>, String> {
     let url = http_client::url(setting, url)?;

@@ -113,7 +113,7 @@ impl Options {
     }
 
     fn open(&self) -> Result<Client, BenchError> {
-        Client::open(&self.connect, (&self.user, &self.password), &self.vhost)
+        Client::open(&self.connect, &self.user, &self.password, &self.vhost)
     }
 
     fn row(&self, phase: &str, meter: Meter, counts: Counts) -> Result<Row, BenchError> {

@@ -79,7 +79,7 @@ impl Offline {
             }
         };
         let settings = ShardSettings::default();
-        let mut outgoing = Outgoing::of_checkpoint(&payload, (stored.shard, 0), &settings)?;
+        let mut outgoing = Outgoing::of_checkpoint(&payload, stored.shard, 0, &settings)?;
         self.last_shard += 1;
         let mut incoming = Incoming::new(ShardId(self.last_shard), settings);
         while let Some(piece) = outgoing.next_piece(other_journal, &mut |_| RecordCopy::Unknown)? {

@@ -81,12 +81,13 @@ impl Outgoing {
         let stored = journal
             .read_checkpoint(shard)
             .map_err(|error| error.to_string())?;
-        Self::of_checkpoint(&stored.unwrap_or_default().1, (shard, term), settings)
+        Self::of_checkpoint(&stored.unwrap_or_default().1, shard, term, settings)
     }
 
     pub(crate) fn of_checkpoint(
         payload: &[u8],
-        (shard, term): (ShardId, u64),
+        shard: ShardId,
+        term: u64,
         settings: &ShardSettings,
     ) -> Result<Self, String> {
         let (Some(Record::Start(start)), facts) = split(payload)? else {

@@ -147,7 +147,7 @@ impl<'a> Series<'a> {
                     break;
                 }
                 let (rows, last) =
-                    tables.documents((fold.state.counted_id, until), rows_max, None)?;
+                    tables.documents(fold.state.counted_id, until, rows_max, None)?;
                 for row in &rows {
                     bytes += row.doc.len();
                     fold.add(row);

@@ -51,9 +51,11 @@ impl Batch {
     /// The entries behind `after`, for a sink that is at `cursor`; `None` if there are none.
     pub(crate) fn read(
         ingest: &Ingest,
-        (shard, backlog): (&ShardDriver, QueueId),
+        shard: &ShardDriver,
+        backlog: QueueId,
         rules: &Rules,
-        (after, cursor): (Sequence, Cursor),
+        after: Sequence,
+        cursor: Cursor,
     ) -> Result<Option<Self>, Error> {
         let mut batch = Self {
             rows: Vec::new(),

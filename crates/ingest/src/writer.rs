@@ -196,9 +196,11 @@ impl Target<'_> {
         }
         Batch::read(
             self.ingest,
-            (self.shard, self.backlog.id),
+            self.shard,
+            self.backlog.id,
             self.rules,
-            (after, cursor),
+            after,
+            cursor,
         )
     }
 

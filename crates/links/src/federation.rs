@@ -61,7 +61,8 @@ pub(crate) fn binding(queue: &Name, exchange: &Name, key: &Name) -> QueueBind {
 impl Bound {
     /// The queue must exist.
     pub(crate) async fn set_up(
-        (end, opener): (&mut End, &Opener),
+        end: &mut End,
+        opener: &Opener,
         (upstream, peer): (&Upstream, &Peer),
         queue: &Name,
         bindings: &Bindings,
@@ -76,7 +77,7 @@ impl Bound {
             (suffix, old) = (old, suffix);
         }
         let internal = internal_name(queue, suffix);
-        create_internal((end, opener), (upstream, peer), &internal).await?;
+        create_internal(end, opener, upstream, peer, &internal).await?;
         end.call(Request::QueueBind(binding(
             queue,
             &internal,
@@ -182,8 +183,10 @@ impl Bound {
 /// Declares the internal exchange, in place of one with other arguments. RabbitMQ without its
 /// federation plugin gets a fanout exchange, and only the link then applies the hop limit.
 async fn create_internal(
-    (end, opener): (&mut End, &Opener),
-    (upstream, peer): (&Upstream, &Peer),
+    end: &mut End,
+    opener: &Opener,
+    upstream: &Upstream,
+    peer: &Peer,
     exchange: &Name,
 ) -> Result<(), Fault> {
     let mut declare = declare_internal(upstream, exchange.clone(), false);

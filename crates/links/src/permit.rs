@@ -85,7 +85,8 @@ pub(crate) fn admit(
 /// As [`admit`], for the creator of a set that replaces keys of the link's upstream.
 pub(crate) fn admit_member(
     owner: &Owner,
-    (vhost, overrides): (&Name, &Map<String, Value>),
+    vhost: &Name,
+    overrides: &Map<String, Value>,
     spec: &mut Spec,
     settings: &Settings,
 ) -> Result<(), Denial> {

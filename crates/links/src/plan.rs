@@ -383,9 +383,14 @@ impl Planner<'_> {
         let mut spec = upstream.and_then(|upstream| spec(&upstream, &site));
         let of_set = selected.set.as_ref().and_then(|(set, creator)| {
             let owner = Owner::stored(&self.node.users, Some(creator));
-            let member = (&self.shard.name, &selected.overrides);
-            let why =
-                admit_member(&owner, member, spec.as_mut().ok()?, &self.node.settings).err()?;
+            let why = admit_member(
+                &owner,
+                &self.shard.name,
+                &selected.overrides,
+                spec.as_mut().ok()?,
+                &self.node.settings,
+            )
+            .err()?;
             Some(format!(
                 "{SUSPENDED}: set '{set}' replaces keys of the upstream, and {why}"
             ))

@@ -146,7 +146,8 @@ async fn open_first_destination(cx: &Arc<Context>) -> Result<End, Fault> {
 async fn bind(
     cx: &Context,
     source: &mut End,
-    (upstream, peer): (&Upstream, &mut Peer),
+    upstream: &Upstream,
+    peer: &mut Peer,
     queue: &Name,
 ) -> Result<Bound, Fault> {
     peer.is_namesake = namesake::is_ambiguous(upstream, peer);
@@ -154,7 +155,7 @@ async fn bind(
     let look = || Box::pin(namesake::local_exchanges(&cx.opener, link, queue));
     let before = if peer.is_namesake { look().await } else { None };
     let bindings = Arc::clone(&cx.bindings.borrow());
-    let bound = Bound::set_up((source, &cx.opener), link, queue, &bindings).await?;
+    let bound = Bound::set_up(source, &cx.opener, link, queue, &bindings).await?;
     if let Some(before) = before {
         let after = look().await;
         peer.is_namesake = after.is_none_or(|after| after == before);
@@ -219,7 +220,7 @@ impl Pump {
                     .await?;
             }
             Source::Upstream(upstream) => {
-                bound = Some(bind(cx, &mut source, (upstream, &mut peer), &queue.name).await?);
+                bound = Some(bind(cx, &mut source, upstream, &mut peer, &queue.name).await?);
             }
         }
         let wanted_of = |length: u32| match spec.lifetime.messages {

@@ -300,10 +300,7 @@ impl Relay for MqttRelay {
         else {
             return;
         };
-        if !self
-            .input
-            .on_progress(progress, (self.version, &self.config))
-        {
+        if !self.input.on_progress(progress, self.version, &self.config) {
             self.give_up("the leader has counted more publishes than the client has sent");
         } else if self.input.unanswered_count() > UNANSWERED_MAX {
             self.give_up("the client has too many publishes in flight");

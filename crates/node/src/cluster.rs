@@ -75,7 +75,8 @@ pub struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(
-        (peers, runtime): (Arc<Peers>, Handle),
+        peers: Arc<Peers>,
+        runtime: Handle,
         engine: Engine<OsDisk>,
         inbox: Arc<Inbox>,
         catalog: Arc<Store>,

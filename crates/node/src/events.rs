@@ -110,7 +110,8 @@ impl Events {
         &self,
         vhost: &Name,
         notice: Notice,
-        (marks, after): (&CommitMarks, u64),
+        marks: &CommitMarks,
+        after: u64,
     ) {
         let notice = notice.text("vhost", vhost.as_bytes());
         match notice.kind {

@@ -86,7 +86,8 @@ pub async fn login_proved(
     record(
         node,
         &Name::cut(user),
-        (from, protocol),
+        from,
+        protocol,
         verdict.as_ref().err().copied(),
     );
     verdict
@@ -130,12 +131,7 @@ pub async fn login_certified(
         verdict = allowed.map(|()| certificate_only(&node.users, first));
     }
     let user = verdict.as_ref().map_or(first, |identity| &identity.name);
-    record(
-        node,
-        user,
-        (from, protocol),
-        verdict.as_ref().err().copied(),
-    );
+    record(node, user, from, protocol, verdict.as_ref().err().copied());
     verdict
 }
 
@@ -187,7 +183,7 @@ impl<'a> PendingLogin<'a> {
             self.node.logins.forget_guess(who, self.password);
         }
         let refused = verdict.as_ref().err().copied();
-        record(self.node, &self.user, (self.from, self.protocol), refused);
+        record(self.node, &self.user, self.from, self.protocol, refused);
         verdict
     }
 }
@@ -196,7 +192,8 @@ impl<'a> PendingLogin<'a> {
 fn record(
     node: &Node,
     user: &Name,
-    (from, protocol): (IpAddr, Protocol),
+    from: IpAddr,
+    protocol: Protocol,
     refused: Option<LoginRefused>,
 ) {
     if !matches!(

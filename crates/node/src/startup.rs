@@ -106,7 +106,7 @@ impl Startup {
                 shard_settings.clone(),
             );
             let (journal, cluster) =
-                member::open((&settings, &clock), member, shard_settings, &users.catalog)?;
+                member::open(&settings, &clock, member, shard_settings, &users.catalog)?;
             (journal, shards, Some(cluster))
         } else {
             let mut recovery = Recovery::new(shard_settings);
@@ -124,7 +124,7 @@ impl Startup {
                 has_topic_rules: users.topics.has_rules(),
             };
             let shards =
-                shards::start_shards(&rule_checker, &clock, (&journal, &log), recovery, check)?;
+                shards::start_shards(&rule_checker, &clock, &journal, &log, recovery, check)?;
             (journal, shards, None)
         };
         let log = CommitLog::new(&journal);

@@ -160,9 +160,9 @@ impl Users {
     /// Checks a password against the files of the listener named `scope`; see [`UserTable`].
     pub async fn verify_in(&self, attempt: Attempt<'_>, scope: &[u8]) -> Result<(), LoginRefused> {
         let Attempt { user, from, .. } = attempt;
-        let proof = self.proof((user, scope), &attempt.password);
+        let proof = self.proof(user, scope, &attempt.password);
         let known = if self.look(|all| matches!(all.account(user), Some(Account::Guest))) {
-            self.proof((user, scope), &Secret::new("guest")) == proof
+            self.proof(user, scope, &Secret::new("guest")) == proof
         } else {
             let cached = self.verified.lock().contains(&proof);
             cached || self.check(proof, attempt, scope).await?
@@ -175,7 +175,7 @@ impl Users {
 
     /// A fingerprint of the user's stored password, or `None` for an unknown user.
     pub fn stamp(&self, user: &[u8]) -> Option<PasswordFingerprint> {
-        let proof = self.proof((user, &[]), &Secret::new(""));
+        let proof = self.proof(user, &[], &Secret::new(""));
         self.look(|all| all.account(user).map(drop))?;
         proof.first_chunk().copied().map(PasswordFingerprint)
     }
@@ -258,7 +258,7 @@ impl Users {
 
     /// The cache key of a login. It needs this process's secret key, so the timing of a cache
     /// lookup reveals nothing about the password.
-    fn proof(&self, (user, scope): (&[u8], &[u8]), password: &Secret) -> Proof {
+    fn proof(&self, user: &[u8], scope: &[u8], password: &Secret) -> Proof {
         let table = &*self.table();
         let catalog = &*self.catalog.read();
         let account = Directory { table, catalog }.account(user);

@@ -59,7 +59,8 @@ const CONSUMER_ARGUMENTS: &[(&str, Type)] = &[
 /// The declaration of the queue for a destination. `existing` are its arguments, if it exists.
 pub(crate) fn declaration(
     frame: &Frame<'_>,
-    (kind, queue): (Kind, Name),
+    kind: Kind,
+    queue: Name,
     existing: Option<&Table>,
 ) -> Result<QueueDeclare, Fault> {
     let mut table = add(TableBuilder::new(), frame, QUEUE_ARGUMENTS)?;
@@ -97,7 +98,7 @@ pub(crate) fn redeclaration(
     frame: &Frame<'_>,
     first: &QueueDeclare,
 ) -> Result<QueueDeclare, Fault> {
-    let own = declaration(frame, (Kind::Queue, first.queue.clone()), None)?;
+    let own = declaration(frame, Kind::Queue, first.queue.clone(), None)?;
     let changes_flag =
         |name, asked: bool, before: bool| frame.flag(name).is_some() && asked != before;
     if let Some(asked) = own.arguments.find(b"x-queue-type") {

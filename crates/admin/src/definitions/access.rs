@@ -92,7 +92,9 @@ impl Entered {
     fn one(
         &mut self,
         draft: &mut CatalogDraft<'_>,
-        (list, number, name): (&'static str, usize, &str),
+        list: &'static str,
+        number: usize,
+        name: &str,
         enter: impl FnOnce(&mut CatalogDraft<'_>) -> Result<(), ChangeError>,
     ) -> Result<(), ImportError> {
         let before = draft.change_count();
@@ -185,9 +187,7 @@ impl Access {
     pub(super) fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<Entered, ImportError> {
         let mut entered = Entered::default();
         for (number, one) in self.vhosts.iter().enumerate() {
-            entered.one(draft, ("vhosts", number, &one.name), |draft| {
-                one.enter(draft)
-            })?;
+            entered.one(draft, "vhosts", number, &one.name, |draft| one.enter(draft))?;
         }
         // Where the settings say that there is no such user, what it is granted has nobody to go to.
         let is_ruled_out = |draft: &CatalogDraft<'_>, user: &str| {
@@ -199,21 +199,19 @@ impl Access {
                 add(&mut entered.passed_over, Ignored::user());
             }
             if !is_ruled_out(draft, &one.name) {
-                entered.one(draft, ("users", number, &one.name), |draft| {
-                    one.enter(draft)
-                })?;
+                entered.one(draft, "users", number, &one.name, |draft| one.enter(draft))?;
             }
         }
         for (number, Granted { user, vhost, what }) in self.permissions.iter().enumerate() {
             if !is_ruled_out(draft, user) {
-                entered.one(draft, ("permissions", number, user), |draft| {
+                entered.one(draft, "permissions", number, user, |draft| {
                     draft.set_permission(user, vhost, what.clone()).map(drop)
                 })?;
             }
         }
         for (number, Granted { user, vhost, what }) in self.topic_permissions.iter().enumerate() {
             if !is_ruled_out(draft, user) {
-                entered.one(draft, ("topic_permissions", number, user), |draft| {
+                entered.one(draft, "topic_permissions", number, user, |draft| {
                     draft
                         .set_topic_permission(
                             [user, vhost, &what.exchange],
@@ -238,7 +236,7 @@ impl Access {
             } else if one.component != VHOST_LIMITS {
                 add(&mut entered.passed_over, Ignored::parameter(&one.component));
             }
-            entered.one(draft, ("parameters", *number, &one.name), |draft| {
+            entered.one(draft, "parameters", *number, &one.name, |draft| {
                 if !is_link {
                     return draft.set_parameter(key, &one.value);
                 }
@@ -251,14 +249,14 @@ impl Access {
             })?;
         }
         for (number, one) in self.global_parameters.iter().enumerate() {
-            entered.one(draft, ("global_parameters", number, &one.name), |draft| {
+            entered.one(draft, "global_parameters", number, &one.name, |draft| {
                 draft
                     .set_global_parameter(&one.name, one.value.clone())
                     .map(drop)
             })?;
         }
         for (number, Rule { rule, created_by }) in self.ingest_rules.iter().enumerate() {
-            entered.one(draft, ("ingest_rules", number, rule.name()), |draft| {
+            entered.one(draft, "ingest_rules", number, rule.name(), |draft| {
                 let key = [
                     rule.vhost.as_deref().unwrap_or_default(),
                     link::INGEST_RULE,

@@ -60,7 +60,7 @@ impl Unroutable {
             let others = lost.len().saturating_sub(KEYS_MAX) as u64;
             for (index, (name, key)) in lost.into_iter().take(KEYS_MAX).enumerate() {
                 let others = if index + 1 == KEYS_MAX { others } else { 0 };
-                let describe = || describe(host, &exchange.exchange, (name, key), others);
+                let describe = || describe(host, &exchange.exchange, name, key, others);
                 report.add_with(Kind::SilentLoss, host.audience(), describe);
             }
             self.0.insert(exchange.exchange, keys);
@@ -110,7 +110,8 @@ fn is_reply_address(exchange: &Name, key: &Name) -> bool {
 fn describe(
     host: &Host<'_>,
     exchange: &Name,
-    (name, key): (&Name, &mut Key),
+    name: &Name,
+    key: &mut Key,
     others: u64,
 ) -> Option<Finding> {
     let (kind, bindings, alternate) = host.shard.inspect(|shard| {
@@ -157,7 +158,7 @@ fn describe(
             Kind::SilentLoss,
             exchange,
             text,
-            fix(host, (exchange, kind), name, meant.as_ref()),
+            fix(host, exchange, kind, name, meant.as_ref()),
         )
     };
     // A broadcast may have no subscribers for a while.
@@ -176,7 +177,8 @@ fn nearest_key(host: &Host<'_>, exchange: &Name, key: &Name) -> Option<Nearest> 
 
 fn fix(
     host: &Host<'_>,
-    (exchange, kind): (&Name, ExchangeKind),
+    exchange: &Name,
+    kind: ExchangeKind,
     key: &Name,
     meant: Option<&Name>,
 ) -> String {

@@ -48,7 +48,8 @@ pub(super) fn write(
     page.group(&["connection_churn_metrics"])
         .singles(CHURN, node);
     page.group(&["connection_coarse_metrics"]).counters(
-        ("rabbitmq_connection_", BYTES),
+        "rabbitmq_connection_",
+        BYTES,
         &clients,
         Client::bytes,
         &node.socket_bytes(),
@@ -58,13 +59,15 @@ pub(super) fn write(
     page.group(&["channel_metrics"]).table(STATES, &channels);
     page.table(UNCONFIRMED, &unconfirmed);
     page.group(&["channel_exchange_metrics"]).counters(
-        (CHANNEL, PUBLISHES),
+        CHANNEL,
+        PUBLISHES,
         &channels,
         |channel| channel.publishes,
         &total.channel_publishes,
     );
     page.group(&["channel_queue_metrics"]).counters(
-        (CHANNEL, DELIVERIES),
+        CHANNEL,
+        DELIVERIES,
         &channels,
         |channel| channel.consumed,
         &total.channel_deliveries,

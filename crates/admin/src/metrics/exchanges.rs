@@ -36,7 +36,8 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], total: &Tr
         }));
     }
     page.group(&["exchange_metrics"]).counters(
-        ("rabbitmq_exchange_", PUBLISHES),
+        "rabbitmq_exchange_",
+        PUBLISHES,
         &exchanges,
         |exchange| exchange.publishes,
         &total.exchange_publishes,

@@ -204,7 +204,8 @@ impl<'a> Page<'a> {
     /// objects. Each name is `prefix` followed by the name in `families`.
     pub(super) fn counters<T, C>(
         &mut self,
-        (prefix, families): (&str, &[Family<C>]),
+        prefix: &str,
+        families: &[Family<C>],
         objects: &[(Labels, T)],
         counters_of: fn(&T) -> C,
         total: &C,

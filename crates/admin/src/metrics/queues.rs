@@ -42,13 +42,15 @@ pub(super) fn write(
         .table(CONSUMERS, &queues);
     page.group(&["queue_metrics"]).table(BYTES, &queues);
     page.group(&["queue_delivery_metrics"]).counters(
-        (PREFIX, DELIVERIES),
+        PREFIX,
+        DELIVERIES,
         &queues,
         |queue| queue.consumed,
         &total.queue_deliveries,
     );
     page.group(&["channel_queue_exchange_metrics"]).counters(
-        (PREFIX, ENQUEUED),
+        PREFIX,
+        ENQUEUED,
         &queues,
         |queue| queue.counters.entered,
         &total.enqueued,

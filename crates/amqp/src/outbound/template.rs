@@ -134,7 +134,7 @@ impl Template {
         let channel = delivery.to.channel;
         let number = content.envelope_number;
         let tag = (delivery.delivery_tag, delivery.redelivered);
-        self.write_parts((channel, delivery.consumer_tag), tag, &content, out);
+        self.write_parts(channel, delivery.consumer_tag, tag, &content, out);
         if number != 0
             && std::mem::replace(&mut self.last_number, number) == number
             && content.properties.len() <= CACHED_PROPERTIES_BYTES_MAX
@@ -152,7 +152,8 @@ impl Template {
     #[inline(always)]
     pub(super) fn write_parts(
         &mut self,
-        (channel, consumer_tag): (ChannelId, &Name),
+        channel: ChannelId,
+        consumer_tag: &Name,
         (tag, redelivered): (DeliveryTag, bool),
         content: &Content<'_>,
         out: &mut Vec<u8>,

@@ -154,7 +154,8 @@ impl Channel {
     #[inline]
     pub(super) fn on_input(
         &mut self,
-        (frame, bytes): (Frame<'_>, &[u8]),
+        frame: Frame<'_>,
+        bytes: &[u8],
         order: u64,
         to_client: &mut Vec<u8>,
     ) -> bool {
@@ -165,7 +166,7 @@ impl Channel {
             || frame.payload.starts_with(&PUBLISH)
             || self.publishes.expected != Expected::Method;
         if !is_content {
-            return self.on_method((method_of(frame), bytes), order);
+            return self.on_method(method_of(frame), bytes, order);
         }
         if self.obstacle.is_none() && !self.publishes.add_frame(frame, bytes, order) {
             self.give_up(INVALID_INPUT);
@@ -182,7 +183,7 @@ impl Channel {
         }
         let before = *order;
         let length = self.publishes.log.append_run(bytes, |rest| {
-            let length = usual_message_length(rest, (self.number, PUBLISH), frame_max)?;
+            let length = usual_message_length(rest, self.number, PUBLISH, frame_max)?;
             *order += 1;
             Some((length, *order))
         });
@@ -205,7 +206,7 @@ impl Channel {
         write_method(self.number, &Method::ChannelCloseOk(ChannelCloseOk {}), out);
     }
 
-    fn on_method(&mut self, (method, bytes): (Option<Method<'_>>, &[u8]), order: u64) -> bool {
+    fn on_method(&mut self, method: Option<Method<'_>>, bytes: &[u8], order: u64) -> bool {
         match method {
             Some(Method::BasicAck(m)) => return self.settle(m.delivery_tag, m.multiple, order),
             Some(Method::BasicNack(m)) => {

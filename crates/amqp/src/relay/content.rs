@@ -55,7 +55,8 @@ pub(super) fn channel_of(bytes: &[u8], id: [u8; 4]) -> Option<u16> {
 #[inline]
 pub(super) fn usual_message_length(
     bytes: &[u8],
-    (channel, id): (u16, [u8; 4]),
+    channel: u16,
+    id: [u8; 4],
     frame_bytes_max: u32,
 ) -> Option<usize> {
     let [high, low] = channel.to_be_bytes();

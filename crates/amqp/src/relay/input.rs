@@ -182,7 +182,7 @@ impl AmqpRelay {
                     if is_full {
                         channel.publishes.discard_incomplete();
                     }
-                    channel.on_input((frame, bytes), order, to_client)
+                    channel.on_input(frame, bytes, order, to_client)
                 };
                 // The leader ignores or refuses a frame on a channel that is not open.
                 return self.channels.update_newest(number, follow).unwrap_or(true);

@@ -159,8 +159,7 @@ impl AmqpRelay {
         let mut count = 0;
         let mut last = None;
         while let Some(rest) = bytes.get(end..)
-            && let Some(length) =
-                usual_message_length(rest, (number, DELIVER), self.frame_bytes_max)
+            && let Some(length) = usual_message_length(rest, number, DELIVER, self.frame_bytes_max)
             && let Some((consumer, tag)) = delivery_tags(rest)
             && last.is_none_or(|(earlier, _)| earlier == consumer)
         {

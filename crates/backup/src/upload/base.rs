@@ -43,7 +43,7 @@ impl BaseUpload<'_> {
             (!is_cancelled).then_some(()).ok_or(Error::Overtaken)
         };
         base.tail.limit(uploader.room());
-        let mut builder = Builder::new(archive, (&self.id, self.name.number), &report);
+        let mut builder = Builder::new(archive, &self.id, self.name.number, &report);
         builder.reuse(&self.previous_blocks()?, self.checks)?;
         while let Some(checkpoint) = base.next_checkpoint()? {
             builder.add_file(checkpoint)?;

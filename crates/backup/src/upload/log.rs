@@ -59,7 +59,8 @@ pub(super) struct Log<'a> {
 impl<'a> Log<'a> {
     pub(super) fn new(
         uploader: &'a Uploader<'a>,
-        (id, run): (String, u64),
+        id: String,
+        run: u64,
         place: (u64, u64),
         last: Option<LogName>,
         state: State,

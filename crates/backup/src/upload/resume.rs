@@ -98,7 +98,7 @@ pub(super) fn connect<'a>(
     uploader.monitor.update(|status| status.id.clone_from(&id));
     reporter.recover();
     let last_log = last_log.filter(|_| continues);
-    Ok((Log::new(uploader, (id, run), place, last_log, state), jobs))
+    Ok((Log::new(uploader, id, run, place, last_log, state), jobs))
 }
 
 /// A server that was started before its restore would silently become the newest backup.

@@ -27,7 +27,7 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
     let entries = |setting: &str| {
         let both = placed.get_ref().get(setting).zip(file.get(setting));
         both.map_or_else(Vec::new, |(written, read)| {
-            entries(setting, (written.get_ref(), read), text)
+            entries(setting, written.get_ref(), read, text)
         })
     };
     for entry in entries("users") {
@@ -191,7 +191,8 @@ fn in_plain_words(key: &str, is_list: bool, message: &str) -> String {
 /// Those of one setting, a table or a list of them, from the top down.
 fn entries<'a>(
     setting: &str,
-    (written, read): (&DeValue<'_>, &'a Value),
+    written: &DeValue<'_>,
+    read: &'a Value,
     text: &str,
 ) -> Vec<Entry<'a>> {
     let entry = |name, line, written: &DeValue<'_>, read: Option<&'a Value>| Entry {

@@ -54,7 +54,8 @@ pub(super) struct Client(Socket);
 impl Client {
     pub(super) fn open(
         address: &str,
-        (user, password): (&str, &str),
+        user: &str,
+        password: &str,
         virtual_host: &str,
     ) -> Result<Self, BenchError> {
         let mut client = Self(Socket::connect(address, 5552)?);

@@ -44,7 +44,7 @@ impl MessageIdGenerator {
         } else {
             (self.transient_seed, 0)
         };
-        self.compute_message_id((item.sequence.0, stored), seed, message)
+        self.compute_message_id(item.sequence.0, stored, seed, message)
             .to_consumer_tag(item.durable)
     }
 
@@ -56,7 +56,7 @@ impl MessageIdGenerator {
         index: u64,
         message: &Message,
     ) -> Name {
-        self.compute_message_id((offset, 0), self.hash_seed_at_journal_index(index), message)
+        self.compute_message_id(offset, 0, self.hash_seed_at_journal_index(index), message)
             .to_consumer_tag(true)
     }
 
@@ -70,7 +70,8 @@ impl MessageIdGenerator {
 
     fn compute_message_id(
         &self,
-        (sequence, stored): (u64, u64),
+        sequence: u64,
+        stored: u64,
         seed: u64,
         message: &Message,
     ) -> MessageId {

@@ -78,7 +78,7 @@ impl Queue {
         let (mut done, durable) = match self.groups {
             None => self
                 .index
-                .settle_run((first, count), settled.releases, settled.pool),
+                .settle_run(first, count, settled.releases, settled.pool),
             Some(_) => (0, false),
         };
         self.counters.acknowledged += done;

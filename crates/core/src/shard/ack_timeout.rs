@@ -186,7 +186,8 @@ impl Clients {
         queues: &Queues,
         now: u64,
         key: ChannelKey,
-        (queue, tag): (QueueId, DeliveryTag),
+        queue: QueueId,
+        tag: DeliveryTag,
         usual: Option<u64>,
     ) {
         let limit = queues.by_id.get(&queue);

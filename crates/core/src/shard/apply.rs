@@ -480,7 +480,7 @@ impl Queues {
         why: Why,
     ) {
         if let Some(recorder) = &mut watch.recorder {
-            recorder.record_removal(self, (queue, ranges), why);
+            recorder.record_removal(self, queue, ranges, why);
         }
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
@@ -536,7 +536,7 @@ impl Queues {
         for (sequence, shared) in lent.unwrap_or_default() {
             if let Some(recorder) = &mut watch.recorder {
                 let range = single_range(shared.group_sequence);
-                recorder.record_removal(self, (shared.group, &[range]), why);
+                recorder.record_removal(self, shared.group, &[range], why);
             }
             self.settle_shared_entry(id, sequence, why);
         }

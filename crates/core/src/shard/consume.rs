@@ -133,7 +133,7 @@ impl Shard {
         let reader = reading.as_ref().and_then(|one| one.name.as_ref());
         let ids = link
             .is_some()
-            .then(|| Box::new(self.create_message_id_generator(cx, (id, reader), consume.entropy)));
+            .then(|| Box::new(self.create_message_id_generator(cx, id, reader, consume.entropy)));
         let consumer = Consumer {
             channel: key,
             channel_slot,

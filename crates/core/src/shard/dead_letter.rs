@@ -90,7 +90,7 @@ impl Shard {
                         pending_letters.record_disk_read_started(attempt, cx.now + RETRY_DELAY_MS);
                     if matches!(remains, DeadLetterLoadState::OnDisk) {
                         self.queues
-                            .fetch_pending_dead_letters(cx, (id, slot), attempt);
+                            .fetch_pending_dead_letters(cx, id, slot, attempt);
                     }
                     if !continues {
                         return moved;
@@ -98,13 +98,12 @@ impl Shard {
                 }
                 DeadLetterLoadState::InMemory(message) => {
                     self.dead_letter_state.charge_work_budget(&message);
-                    match self.dead_letter_entry(cx, (id, slot), attempt, &message) {
+                    match self.dead_letter_entry(cx, id, slot, attempt, &message) {
                         DeadLetterResult::Done => {
-                            self.queues.remove_pending_dead_letter((id, slot), attempt);
+                            self.queues.remove_pending_dead_letter(id, slot, attempt);
                         }
                         DeadLetterResult::Refused(by) => {
-                            self.queues
-                                .postpone_dead_letter(cx, (id, slot), attempt, &by);
+                            self.queues.postpone_dead_letter(cx, id, slot, attempt, &by);
                             for by in by {
                                 let weight = self
                                     .queues
@@ -128,7 +127,8 @@ impl Shard {
     fn dead_letter_entry(
         &mut self,
         cx: &mut Context<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         attempt: DeadLetterAttempt,
         message: &Message,
     ) -> DeadLetterResult {
@@ -388,7 +388,8 @@ impl Router<'_> {
         let delay = message_delay_ms(&properties).unwrap_or_default();
         let mut held = self.route_republished_message(
             definition.id,
-            (&dead_letter, &properties),
+            &dead_letter,
+            &properties,
             delay,
             targets,
         );

@@ -82,7 +82,8 @@ impl Queues {
     pub(super) fn find_original_of_duplicate(
         &self,
         now: u64,
-        (id, key): (QueueId, MessageKey),
+        id: QueueId,
+        key: MessageKey,
         durable: bool,
         pending: &PendingDeduplicationKeys,
     ) -> Option<u64> {

@@ -144,7 +144,8 @@ impl Shard {
                         &self.queues,
                         &mut planned,
                         number,
-                        (declare, before),
+                        declare,
+                        before,
                     )
                 }
                 Definition::ExchangeBinding(bind) => {
@@ -364,7 +365,8 @@ fn check_imported_queue(
     queues: &Queues,
     planned: &mut Topology,
     number: usize,
-    (declare, before): (&QueueDeclare, Option<&QueueDeclare>),
+    declare: &QueueDeclare,
+    before: Option<&QueueDeclare>,
 ) -> Result<(), Refusal> {
     let id = topology.queue(declare.queue.as_bytes());
     if let Some(queue) = id.and_then(|id| queues.by_id.get(&id)) {

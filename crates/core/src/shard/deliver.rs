@@ -147,11 +147,12 @@ impl<'a> DeliveryTarget<'a> {
     fn deliver(
         &mut self,
         cx: &mut Context<'_>,
-        (queue, slot): (&mut Queue, SlotIndex),
+        queue: &mut Queue,
+        slot: SlotIndex,
         outcome: &mut DeliveryContext<'_>,
     ) {
         if let Some(taken) = queue.index.take_head() {
-            self.send_delivery(cx, (queue, slot), outcome, taken);
+            self.send_delivery(cx, queue, slot, outcome, taken);
         }
     }
 
@@ -160,7 +161,8 @@ impl<'a> DeliveryTarget<'a> {
     fn send_delivery(
         &mut self,
         cx: &mut Context<'_>,
-        (queue, slot): (&mut Queue, SlotIndex),
+        queue: &mut Queue,
+        slot: SlotIndex,
         outcome: &mut DeliveryContext<'_>,
         (item, content): (QueueItem, Option<Arc<Message>>),
     ) {
@@ -171,8 +173,13 @@ impl<'a> DeliveryTarget<'a> {
         if let Some(message) = content.as_ref().or_else(held) {
             self.connection.spend_flow_credit(credit_bytes(message));
             if outcome.watch.observes_deliveries {
-                let to = (&*self.consumer, &self.connection.user);
-                outcome.watch.observe_delivery(to, (queue, &item), message);
+                outcome.watch.observe_delivery(
+                    &*self.consumer,
+                    &self.connection.user,
+                    queue,
+                    &item,
+                    message,
+                );
             }
             let properties = properties_for_delivery(queue, &item, message);
             let id;
@@ -275,7 +282,8 @@ impl Shard {
     pub(super) fn take_for_delivery(
         &mut self,
         cx: &mut Context<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         which: Option<(Sequence, MessageGroupKey)>,
     ) -> Option<(QueueItem, u64, Option<Arc<Message>>)> {
         let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
@@ -400,8 +408,8 @@ impl Dispatcher<'_> {
                 },
             };
             loop {
-                if !is_alone || !receiver.deliver_run(cx, (queue, slot), &mut outcome) {
-                    receiver.deliver(cx, (queue, slot), &mut outcome);
+                if !is_alone || !receiver.deliver_run(cx, queue, slot, &mut outcome) {
+                    receiver.deliver(cx, queue, slot, &mut outcome);
                 }
                 if !is_alone || !receiver.can_accept_delivery() {
                     break;
@@ -419,7 +427,8 @@ impl Dispatcher<'_> {
         &mut self,
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
-        (sequence, group): (Sequence, MessageGroupKey),
+        sequence: Sequence,
+        group: MessageGroupKey,
         recipient: ConsumerRef,
     ) -> bool {
         let Some(mut receiver) = DeliveryTarget::find(
@@ -450,7 +459,7 @@ impl Dispatcher<'_> {
                 settle_batch: &mut self.queues.settle_batch,
             },
         };
-        receiver.send_delivery(cx, (queue, slot), &mut outcome, taken);
+        receiver.send_delivery(cx, queue, slot, &mut outcome, taken);
         true
     }
 }

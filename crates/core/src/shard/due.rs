@@ -354,7 +354,7 @@ impl Shard {
                 self.journal_and_apply(cx, Fact::Numbering { exchange, queue }, true);
             }
             let rest = route.held.message.as_ref().clone().with_notes(&notes);
-            let (rest, durable) = self.queues.build_retry_record(cx, (id, item), rest);
+            let (rest, durable) = self.queues.build_retry_record(cx, id, item, rest);
             (vec![gone, rest], item.durable || durable)
         };
         self.enqueue_message(cx, route.held.message, admission, &pending, also);
@@ -560,7 +560,8 @@ impl Queues {
     fn build_retry_record(
         &self,
         cx: &mut Context<'_>,
-        (id, item): (QueueId, QueueItem),
+        id: QueueId,
+        item: QueueItem,
         message: Message,
     ) -> (Fact, bool) {
         let queue = self.by_id.get(&id);

@@ -267,7 +267,7 @@ impl Shard {
             ensure_disk_space(cx, durable, &binding.arguments)?;
             self.watch.routing_changes.0 += 1;
             if let Some(from) = from {
-                self.start_replay(cx, (binding, durable), from, requester);
+                self.start_replay(cx, binding, durable, from, requester);
                 return Ok(());
             }
             if !durable {

@@ -78,7 +78,8 @@ impl Shard {
     pub(super) fn try_publish_via_cached_route(
         &mut self,
         cx: &mut Context<'_>,
-        (key, slot): (ChannelKey, SlotIndex),
+        key: ChannelKey,
+        slot: SlotIndex,
         publish: &PublishRef<'_>,
     ) -> bool {
         let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) else {

@@ -224,7 +224,8 @@ impl Shard {
     pub(super) fn create_message_id_generator(
         &mut self,
         cx: &mut Context<'_>,
-        (queue, reader): (QueueId, Option<&Name>),
+        queue: QueueId,
+        reader: Option<&Name>,
         entropy: u128,
     ) -> MessageIdGenerator {
         let random = hash_with_seed(cx.now, &entropy.to_be_bytes());

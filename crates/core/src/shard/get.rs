@@ -133,7 +133,7 @@ impl Shard {
                 .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
             return;
         };
-        let Some((item, after, content)) = self.take_for_delivery(cx, (id, slot), which) else {
+        let Some((item, after, content)) = self.take_for_delivery(cx, id, slot, which) else {
             return;
         };
         let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
@@ -172,7 +172,8 @@ impl Shard {
                 &self.queues,
                 cx.now,
                 key,
-                (id, delivery_tag),
+                id,
+                delivery_tag,
                 self.settings.rules.consumer_timeout_ms,
             );
         }

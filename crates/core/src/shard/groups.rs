@@ -52,7 +52,7 @@ impl Shard {
                         .choose_consumer_for_entry(&self.clients, id, slot, holder);
                 recipient.is_some_and(|recipient| {
                     self.dispatcher()
-                        .deliver_message_of_group(cx, at, (sequence, group), recipient)
+                        .deliver_message_of_group(cx, at, sequence, group, recipient)
                 })
             } else {
                 self.queues
@@ -193,7 +193,7 @@ impl Queues {
                     range,
                     group,
                     holder,
-                }) => self.find_next_entry_of_group(cx, clients, at, range, (group, holder)),
+                }) => self.find_next_entry_of_group(cx, clients, at, range, group, holder),
             };
             if let Some(found) = end {
                 return (found, None);
@@ -319,7 +319,8 @@ impl Queues {
         clients: &mut Clients,
         at: (QueueId, SlotIndex),
         range: Range,
-        (group, holder): (MessageGroupKey, Option<ConsumerId>),
+        group: MessageGroupKey,
+        holder: Option<ConsumerId>,
     ) -> Option<MessageGroupSearchResult> {
         let reach = self.content.queue_memory_limit(true);
         let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {

@@ -386,7 +386,8 @@ impl AdmissionChecker<'_> {
     pub(super) fn check_ingest_queue_accepts(
         &mut self,
         cx: &Context<'_>,
-        (id, held): (QueueId, &RoutedPublish),
+        id: QueueId,
+        held: &RoutedPublish,
         (pending, bytes): (&PendingEntries, u64),
         admission: &mut AdmissionResult,
     ) {

@@ -106,7 +106,7 @@ impl Shard {
                 drains,
                 echoes,
             } => {
-                self.set_link_credit(cx, key, credit, (drains, echoes));
+                self.set_link_credit(cx, key, credit, drains, echoes);
                 return Ok(());
             }
             LinkRequest::Annotate {
@@ -289,7 +289,8 @@ impl Shard {
         cx: &mut Context<'_>,
         key: ChannelKey,
         credit: u32,
-        (drains, echoes): (bool, bool),
+        drains: bool,
+        echoes: bool,
     ) {
         let Some(Channel {
             link: Some(link),

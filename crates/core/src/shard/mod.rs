@@ -339,9 +339,9 @@ impl Shard {
         if let Some(slot) = self.clients.channel_slot(channel)
             && (self.watch.must_observe_publishes()
                 || self.settings.rules.stamps.is_some()
-                || !self.try_publish_via_cached_route(&mut cx, (channel, slot), publish))
+                || !self.try_publish_via_cached_route(&mut cx, channel, slot, publish))
         {
-            self.publish_on_slow_path(&mut cx, (channel, slot), publish);
+            self.publish_on_slow_path(&mut cx, channel, slot, publish);
         }
         self.process_pending_work(&mut cx);
     }
@@ -351,7 +351,8 @@ impl Shard {
     fn publish_on_slow_path(
         &mut self,
         cx: &mut Context<'_>,
-        (key, slot): (ChannelKey, SlotIndex),
+        key: ChannelKey,
+        slot: SlotIndex,
         publish: &PublishRef<'_>,
     ) {
         match self.clients.channels.get_by_slot(slot, key) {

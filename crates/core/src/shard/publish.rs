@@ -204,7 +204,7 @@ impl Shard {
                 .clients
                 .buffer_publish_until_commit(&self.settings, key, held);
         }
-        self.enqueue_and_confirm(cx, (key, confirm), held, route.atomic, id);
+        self.enqueue_and_confirm(cx, key, confirm, held, route.atomic, id);
         Ok(())
     }
 
@@ -213,7 +213,8 @@ impl Shard {
     fn enqueue_and_confirm(
         &mut self,
         cx: &mut Context<'_>,
-        (key, confirm): (ChannelKey, Option<u64>),
+        key: ChannelKey,
+        confirm: Option<u64>,
         held: RoutedPublish,
         is_atomic: bool,
         id: Option<ForwardedMessageId>,

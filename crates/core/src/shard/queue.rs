@@ -88,7 +88,7 @@ impl Shard {
         });
         self.queues.schedule_queue(id);
         self.clients
-            .send_queue_declare_ok(cx, self.topology_index, key, nowait, (name, counts));
+            .send_queue_declare_ok(cx, self.topology_index, key, nowait, name, counts);
         Ok(())
     }
 
@@ -402,7 +402,8 @@ impl Clients {
         topology_index: u64,
         key: ChannelKey,
         nowait: bool,
-        (queue, counts): (Name, Option<(u32, u32)>),
+        queue: Name,
+        counts: Option<(u32, u32)>,
     ) {
         if let Some(channel) = self.channels.get_mut(&key) {
             channel.last_queue = Some(queue.clone());
@@ -430,7 +431,7 @@ impl Clients {
         if name.as_bytes() != DIRECT_REPLY_TO && !self.has_reply_consumer(&name) {
             return Err(Refusal::NotFound(Object::Queue(name)));
         }
-        self.send_queue_declare_ok(cx, topology_index, key, nowait, (name, Some((0, 1))));
+        self.send_queue_declare_ok(cx, topology_index, key, nowait, name, Some((0, 1)));
         Ok(())
     }
 }

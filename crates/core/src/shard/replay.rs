@@ -80,7 +80,8 @@ impl Shard {
     pub(super) fn start_replay(
         &mut self,
         cx: &mut Context<'_>,
-        (binding, durable): (Binding, bool),
+        binding: Binding,
+        durable: bool,
         from: ReplayStart,
         requester: ReplayRequester,
     ) {

@@ -141,7 +141,7 @@ impl Queues {
             return;
         }
         if self.over_limit.try_spend_requeue_budget() {
-            self.requeue_entry(watch, now, (id, slot), one);
+            self.requeue_entry(watch, now, id, slot, one);
         } else {
             queue.defer_requeue(one, now);
             self.over_limit.suspend_deliveries(id);
@@ -165,7 +165,7 @@ impl Queues {
                 return false;
             }
             if let Some((one, at)) = queue.take_next_deferred_requeue() {
-                self.requeue_entry(watch, at, (id, slot), one);
+                self.requeue_entry(watch, at, id, slot, one);
             }
         }
         true
@@ -180,7 +180,7 @@ impl Queues {
             && let Some((one, at)) = queue.take_next_deferred_requeue()
         {
             queue.index.compact_requeued_entries();
-            self.requeue_entry(watch, at, (id, slot), one);
+            self.requeue_entry(watch, at, id, slot, one);
         }
     }
 
@@ -188,14 +188,15 @@ impl Queues {
         &mut self,
         watch: &mut MonitoringState,
         now: u64,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         one: DeferredRequeue,
     ) {
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         let is_back = if queue.settings.counts_requeues {
-            self.requeue_with_delivery_count(watch, now, (id, slot), one.sequence, one.has_failed)
+            self.requeue_with_delivery_count(watch, now, id, slot, one.sequence, one.has_failed)
         } else {
             queue.requeue(one.sequence)
         };
@@ -214,7 +215,8 @@ impl Queues {
         &mut self,
         watch: &mut MonitoringState,
         now: u64,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         sequence: Sequence,
         has_failed: bool,
     ) -> bool {

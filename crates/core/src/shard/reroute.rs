@@ -133,7 +133,7 @@ impl Shard {
         let moved = self.reroute_delivery(&mut cx, &delivery, replayed);
         if moved.is_ok() {
             self.clients
-                .release_prefetch(&mut self.queues, (key, slot), &delivery);
+                .release_prefetch(&mut self.queues, key, slot, &delivery);
             self.queues.schedule_queue(delivery.queue);
         } else if let Some(open) = self.clients.channel(key) {
             open.deliveries.insert(delivery);
@@ -307,7 +307,7 @@ impl Router<'_> {
         let exchange = exchange.ok_or(ReplayError::Unroutable)?.id;
         let properties = republished_properties(message.properties(), item.durable);
         // `x-delay` is ignored, because the targets can be checked only in their present state.
-        Ok(self.route_republished_message(exchange, (message, &properties), 0, targets))
+        Ok(self.route_republished_message(exchange, message, &properties, 0, targets))
     }
 
     /// Routes a message that the broker itself republishes, such as a dead letter. The internal
@@ -315,7 +315,8 @@ impl Router<'_> {
     pub(super) fn route_republished_message(
         &self,
         exchange: ExchangeId,
-        (message, properties): (&Arc<Message>, &Properties<'_>),
+        message: &Arc<Message>,
+        properties: &Properties<'_>,
         delay: u64,
         targets: &mut Targets,
     ) -> RoutedPublish {

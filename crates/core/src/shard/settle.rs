@@ -171,7 +171,7 @@ impl DeliverySettler<'_> {
         let unknown = Refusal::UnknownDeliveryTag(tag);
         if !multiple {
             let delivery = channel.deliveries.take(tag).ok_or(unknown)?;
-            self.settle_or_defer_to_commit(cx, (key, slot), &delivery, verdict);
+            self.settle_or_defer_to_commit(cx, key, slot, &delivery, verdict);
             return Ok(());
         }
         let deliveries = if tag.0 == 0 {
@@ -182,7 +182,7 @@ impl DeliverySettler<'_> {
             return Err(unknown);
         };
         for delivery in &deliveries {
-            self.settle_or_defer_to_commit(cx, (key, slot), delivery, verdict);
+            self.settle_or_defer_to_commit(cx, key, slot, delivery, verdict);
         }
         Ok(())
     }
@@ -191,7 +191,8 @@ impl DeliverySettler<'_> {
     fn settle_or_defer_to_commit(
         &mut self,
         cx: &mut Context<'_>,
-        (key, slot): (ChannelKey, SlotIndex),
+        key: ChannelKey,
+        slot: SlotIndex,
         delivery: &Delivery,
         verdict: Settlement,
     ) {
@@ -207,7 +208,7 @@ impl DeliverySettler<'_> {
             return;
         }
         self.clients
-            .release_prefetch(self.queues, (key, slot), delivery);
+            .release_prefetch(self.queues, key, slot, delivery);
         self.apply_settlement(cx, delivery, verdict);
     }
 
@@ -220,7 +221,7 @@ impl DeliverySettler<'_> {
         verdict: Settlement,
     ) {
         if let Some(recorder) = &mut self.watch.recorder {
-            recorder.record_settlement((self.queues, self.clients), delivery, verdict);
+            recorder.record_settlement(self.queues, self.clients, delivery, verdict);
         }
         if self
             .streams
@@ -265,7 +266,7 @@ impl DeliverySettler<'_> {
         };
         for delivery in channel.deliveries.take_all() {
             self.clients
-                .release_prefetch(self.queues, (key, slot), &delivery);
+                .release_prefetch(self.queues, key, slot, &delivery);
             self.apply_settlement(cx, &delivery, Settlement::Requeue);
         }
         cx.send_reply(key, !reply, 0, Reply::RecoverOk);
@@ -279,7 +280,8 @@ impl Clients {
     pub(super) fn release_prefetch(
         &mut self,
         queues: &mut Queues,
-        (key, slot): (ChannelKey, SlotIndex),
+        key: ChannelKey,
+        slot: SlotIndex,
         delivery: &Delivery,
     ) {
         let Some(channel) = self.channels.get_by_slot_mut(slot, key) else {

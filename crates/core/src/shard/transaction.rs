@@ -99,7 +99,7 @@ impl Shard {
         for held in &transaction.settles {
             if let Some(slot) = self.clients.channel_slot(key) {
                 self.clients
-                    .release_prefetch(&mut self.queues, (key, slot), &held.delivery);
+                    .release_prefetch(&mut self.queues, key, slot, &held.delivery);
             }
             self.queues.schedule_queue(held.delivery.queue);
             if !self.queues.is_journaled_with_transaction(held) {

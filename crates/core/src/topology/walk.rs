@@ -246,11 +246,7 @@ impl Topology {
                 Some(store) => reached.delays.push(store),
                 None => {
                     self.route_through_exchange(
-                        exchange,
-                        (keys, properties),
-                        is_local,
-                        reached,
-                        scratch,
+                        exchange, keys, properties, is_local, reached, scratch,
                     );
                 }
             }
@@ -267,7 +263,8 @@ impl Topology {
     fn route_through_exchange(
         &self,
         exchange: &Exchange,
-        (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
         is_local: Option<HasLocalConsumer<'_>>,
         reached: &mut ReachedDestinations,
         scratch: &mut BindingMatchBuffers,

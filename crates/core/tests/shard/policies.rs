@@ -13,7 +13,8 @@ pub(crate) fn text(text: &str) -> Value<'_> {
 }
 
 fn policy(
-    (policy, is_operator): (&str, bool),
+    policy: &str,
+    is_operator: bool,
     pattern: &str,
     definition: &[(&str, Value<'_>)],
 ) -> PolicyDefinition {
@@ -44,7 +45,7 @@ impl World {
     }
 
     pub(crate) fn set(&mut self, of: &str, pattern: &str, definition: &[(&str, Value<'_>)]) {
-        self.begin_policy(policy((of, false), pattern, definition))
+        self.begin_policy(policy(of, false, pattern, definition))
             .unwrap();
         self.tick(0);
         assert!(!self.shard.is_applying_policies());
@@ -56,7 +57,7 @@ impl World {
         pattern: &str,
         definition: &[(&str, Value<'_>)],
     ) {
-        self.begin_policy(policy((of, true), pattern, definition))
+        self.begin_policy(policy(of, true, pattern, definition))
             .unwrap();
         self.tick(0);
     }
@@ -240,7 +241,7 @@ fn a_policy_is_applied_to_many_objects_in_steps() {
         world.declare(&queue);
         world.publish_many(&queue, 2);
     }
-    let short = policy(("short", false), "^q", &[("max-length", Value::I64(1))]);
+    let short = policy("short", false, "^q", &[("max-length", Value::I64(1))]);
     world.begin_policy(short).unwrap();
     assert!(world.shard.is_applying_policies());
     let ready = |world: &World| {
@@ -271,7 +272,7 @@ fn a_long_queue_is_trimmed_in_slices_also_after_a_crash() {
     let mut world = World::new();
     world.declare("q");
     world.publish_many("q", 25_000);
-    let short = policy(("short", false), "q", &[("max-length", Value::I64(5))]);
+    let short = policy("short", false, "q", &[("max-length", Value::I64(5))]);
     world.begin_policy(short).unwrap();
     let mut effects = Vec::new();
     world.shard.expire(world.now, &mut world.log, &mut effects);
@@ -292,7 +293,7 @@ fn a_long_queue_is_trimmed_in_slices_also_after_a_crash() {
 fn a_refused_policy_changes_nothing() {
     let mut world = World::new();
     world.declare("q");
-    let one = || policy(("p", false), "q", &[("max-length", Value::I64(5))]);
+    let one = || policy("p", false, "q", &[("max-length", Value::I64(5))]);
     world.log.full = true;
     assert_eq!(world.begin_policy(one()), Err(Refusal::NoRoom));
     assert_eq!(world.shard.policies().count(), 0);
@@ -308,10 +309,10 @@ fn a_refused_policy_changes_nothing() {
     for number in 1..1000 {
         let of = format!("p{number}");
         world
-            .begin_policy(policy((&of, false), "z", &[("max-length", Value::I64(5))]))
+            .begin_policy(policy(&of, false, "z", &[("max-length", Value::I64(5))]))
             .unwrap();
     }
-    let more = policy(("more", false), "z", &[("max-length", Value::I64(5))]);
+    let more = policy("more", false, "z", &[("max-length", Value::I64(5))]);
     let limit = Refusal::LimitReached {
         what: "policies",
         limit: 1000,
@@ -339,7 +340,8 @@ fn the_origin_of_each_setting_is_reported() {
     ]);
     world.declare_with("q", true, own);
     let mut low = policy(
-        ("low", false),
+        "low",
+        false,
         "q",
         &[("expires", Value::I64(9)), ("max-length", Value::I64(1))],
     );
@@ -448,7 +450,7 @@ proptest! {
                     definition.extend(length.map(|length| ("max-length", Value::I64(length.into()))));
                     definition.extend(expires.map(|expires| ("expires", Value::I64(expires.into()))));
                     let (of_name, pattern) = (format!("p{of}"), format!("^q{of}$"));
-                    world.begin_policy(policy((&of_name, false), &pattern, &definition)).unwrap();
+                    world.begin_policy(policy(&of_name, false, &pattern, &definition)).unwrap();
                     lengths[usize::from(of)] = length;
                 }
                 Step::Clear(of) => {

@@ -50,7 +50,7 @@ fn declare_transient_exchange(world: &mut World, exchange: &str, kind: &str, arg
     world.request(key(1, 1), Request::ExchangeDeclare(declare));
 }
 
-fn bind_exchange(world: &mut World, (destination, source): (&str, &str), arguments: Table) {
+fn bind_exchange(world: &mut World, destination: &str, source: &str, arguments: Table) {
     let bind = ExchangeBind {
         destination: name(destination),
         source: name(source),
@@ -113,7 +113,7 @@ fn a_transient_entry_in_a_durable_queue_stays_out_of_checkpoints() {
         let mut world = tight();
         let delays = arguments(&[("x-delayed-type", Value::LongString(b"fanout"))]);
         world.declare_exchange("later", "x-delayed-message", delays);
-        bind_exchange(&mut world, ("later", "amq.fanout"), Table::empty());
+        bind_exchange(&mut world, "later", "amq.fanout", Table::empty());
         world.declare("q");
         world.bind("q", "amq.fanout", "");
         let headers = arguments(&[("x-delay", Value::I32(1000))]);
@@ -276,7 +276,7 @@ fn a_replay_into_the_store_of_a_policy_reaches_a_follower() {
     world.tick(0);
     world.publish("kept", "", "old");
     let from = arguments(&[("x-replay-from", Value::LongString(b"first"))]);
-    bind_exchange(&mut world, ("copy", "kept"), from);
+    bind_exchange(&mut world, "copy", "kept", from);
     assert!(world.log.references.contains(&2), "both stores have it");
     let references = follow_all(&mut Shard::new(world.settings.clone()), &world.log);
     assert_eq!(references, world.log.references);

@@ -558,8 +558,7 @@ impl World {
         mandatory: bool,
         properties: &Properties<'_>,
     ) -> Vec<Seen> {
-        let ends = (exchange, routing_key);
-        let publish = self.publish_request(ends, body, mandatory, properties);
+        let publish = self.publish_request(exchange, routing_key, body, mandatory, properties);
         self.request(key(1, 1), publish)
     }
 
@@ -569,12 +568,13 @@ impl World {
             delivery_mode: Some(2),
             ..Properties::default()
         };
-        self.publish_request(("", queue), body, false, &durable)
+        self.publish_request("", queue, body, false, &durable)
     }
 
     fn publish_request(
         &self,
-        (exchange, routing_key): (&str, &str),
+        exchange: &str,
+        routing_key: &str,
         body: &str,
         mandatory: bool,
         properties: &Properties<'_>,
@@ -603,7 +603,7 @@ impl World {
             ..Properties::default()
         };
         for body in bodies {
-            let request = self.publish_request((exchange, routing_key), body, false, &durable);
+            let request = self.publish_request(exchange, routing_key, body, false, &durable);
             let command = Command::Request {
                 channel: key(1, 1),
                 request,

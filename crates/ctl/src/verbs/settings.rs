@@ -155,14 +155,14 @@ impl Verb {
             Self::ClearPolicy { name } => clear_policy(context, &name, false),
             Self::ClearOperatorPolicy { name } => clear_policy(context, &name, true),
             Self::SetVhostLimits { definition } => {
-                change_limits(context, ("vhost", vhost), &definition, "all")
+                change_limits(context, "vhost", vhost, &definition, "all")
             }
-            Self::ClearVhostLimits => change_limits(context, ("vhost", vhost), &Map::new(), "all"),
+            Self::ClearVhostLimits => change_limits(context, "vhost", vhost, &Map::new(), "all"),
             Self::SetUserLimits { user, definition } => {
-                change_limits(context, ("user", &user), &definition, "none")
+                change_limits(context, "user", &user, &definition, "none")
             }
             Self::ClearUserLimits { user, limit } => {
-                change_limits(context, ("user", &user), &Map::new(), &limit)
+                change_limits(context, "user", &user, &Map::new(), &limit)
             }
             Self::SetParameter {
                 component,
@@ -253,7 +253,8 @@ fn update(context: &Context, vhost: &str, changes: &Value) -> Result<(), Error> 
 /// Sets the `new` ones; of the others the one named by `cleared` goes, or `all`.
 fn change_limits(
     context: &Context,
-    (owner, name): (&str, &str),
+    owner: &str,
+    name: &str,
     new: &Map<String, Value>,
     cleared: &str,
 ) -> Result<(), Error> {

@@ -420,7 +420,7 @@ impl Reader<'_> {
             self.check()?;
             let rows;
             (rows, after) = self.series.read(self.deadline, |tables| {
-                tables.documents((after, last), 5000, topics.as_deref())
+                tables.documents(after, last, 5000, topics.as_deref())
             })?;
             for (row, group) in rows
                 .iter()

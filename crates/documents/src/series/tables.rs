@@ -358,7 +358,8 @@ impl<'a> Tables<'a> {
     /// reaches. `topics` leaves out others, but not necessarily all.
     pub(super) fn documents(
         &mut self,
-        (after, last): (u64, u64),
+        after: u64,
+        last: u64,
         rows_max: u64,
         topics: Option<&[&str]>,
     ) -> Result<(Vec<Row>, u64), Error> {

@@ -131,7 +131,7 @@ fn restore_all(
             format!("collection {name} of virtual host {vhost:?}: {text}")
         };
         let sink = Store::sqlite(directory).sink(vhost);
-        match restore_one(sink.as_ref(), (*id, backlog), saved, &staging) {
+        match restore_one(sink.as_ref(), *id, backlog, saved, &staging) {
             Ok(lacks) => warnings.extend(lacks.map(|text| about(&text))),
             // The server cannot store such a collection either, and keeps its backlog.
             Err(Error::Invalid(why)) => warnings.push(about(&why)),
@@ -144,7 +144,8 @@ fn restore_all(
 /// Returns which documents the collection may lack.
 fn restore_one(
     sink: &dyn Sink,
-    (id, backlog): ((ShardId, QueueId), &Backlog),
+    id: (ShardId, QueueId),
+    backlog: &Backlog,
     saved: &Saved,
     staging: &Staging,
 ) -> Result<Option<&'static str>, Error> {

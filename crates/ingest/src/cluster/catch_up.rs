@@ -59,7 +59,7 @@ impl Leader {
         if let Some((from, best)) = best {
             own = self.pull(copies, own, *from, best)?;
         }
-        self.pull_series(copies, (&own.name, generation), Instant::now() + TURN)?;
+        self.pull_series(copies, &own.name, generation, Instant::now() + TURN)?;
         copies.truncate(&own)?;
         let all = others.iter().map(|(_, copy)| copy).chain([&own]);
         let latest = all.max_by_key(|copy| copy.index_version).unwrap_or(&own);

@@ -194,7 +194,8 @@ impl Leader {
     pub(super) fn pull_series(
         &self,
         copies: &Copies,
-        (name, generation): (&CollectionName, Generation),
+        name: &CollectionName,
+        generation: Generation,
         deadline: Instant,
     ) -> Result<(), Error> {
         let database = copies.database(name, generation);

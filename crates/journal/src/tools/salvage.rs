@@ -67,7 +67,7 @@ pub(crate) fn accept_loss_of_missing_files<D: Disk>(
     let actions = &mut report.actions;
     if let Some(salvage) = salvage {
         for (shard, index) in &lost {
-            let replaced = replace_lost_shard_state(disk, &found, (*shard, *index), salvage);
+            let replaced = replace_lost_shard_state(disk, &found, *shard, *index, salvage);
             actions.extend(replaced.map_err(OpenError::io(format!("salvaging shard {shard}")))?);
         }
     } else if !lost.is_empty() {
@@ -163,7 +163,8 @@ fn find_unrecoverable_shards<F>(
 fn replace_lost_shard_state<D: Disk>(
     disk: &D,
     listing: &DirectoryListing<D::File>,
-    (shard, index): (ShardId, u64),
+    shard: ShardId,
+    index: u64,
     salvage: &mut Salvage<'_>,
 ) -> io::Result<Vec<String>> {
     let mut locations = BTreeMap::new();

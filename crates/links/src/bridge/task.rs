@@ -35,7 +35,7 @@ pub(crate) async fn run(
         if is_paused {
             let _ = order.clone().wait_for(|order| *order != Order::Run).await;
         } else {
-            keep_connected(link, bridge, (node, shard), order).await;
+            keep_connected(link, bridge, node, shard, order).await;
         }
     };
     tokio::select! {
@@ -58,7 +58,8 @@ async fn measure_lag(link: &Link, bridge: &Bridge, shard: &ShardDriver) {
 async fn keep_connected(
     link: &Link,
     bridge: &Bridge,
-    (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
+    node: &Arc<Node>,
+    shard: &Arc<ShardDriver>,
     order: &watch::Receiver<Order>,
 ) {
     let mut local = Local::new(bridge, node, shard);

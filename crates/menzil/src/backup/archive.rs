@@ -94,7 +94,7 @@ pub(super) fn backup(
     let is_member = cluster.get("enabled") == Some(&Value::Bool(true));
     let uploaded = with_bar("{bytes} uploaded", |progress, _| {
         let (id, damage) =
-            menzil_backup::upload_stream(archive, stream, (node, is_member), progress)?;
+            menzil_backup::upload_stream(archive, stream, node, is_member, progress)?;
         Ok((id, damage, progress.done.load(Ordering::Relaxed)))
     });
     let (id, damage, bytes) = uploaded.map_err(Failure::new)?;

@@ -50,7 +50,8 @@ pub(super) struct Totals {
 pub(super) async fn publish(
     run: &Run,
     input: Input,
-    (path, discards_failed): (&Path, bool),
+    path: &Path,
+    discards_failed: bool,
     mut signals: Signals,
 ) -> Result<(), Failure> {
     let events = run.publisher.events();

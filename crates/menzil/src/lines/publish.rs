@@ -150,7 +150,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
         tokio::spawn(notices::report(run.publisher.events(), bar));
         match &arguments.outbox {
             Some(path) => {
-                outbox::publish(&run, input, (path, arguments.discard_failed), signals).await
+                outbox::publish(&run, input, path, arguments.discard_failed, signals).await
             }
             None => publish(&run, input, importer, signals).await,
         }

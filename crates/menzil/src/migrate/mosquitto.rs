@@ -104,7 +104,8 @@ pub(super) fn run(all: &super::Arguments, path: &Path) -> Result<(), Failure> {
         import(
             &target,
             &all.mosquitto,
-            (&database, digest(&file)),
+            &database,
+            digest(&file),
             &mut report,
         )?;
     }
@@ -142,7 +143,8 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
 fn import(
     target: &Client,
     arguments: &Arguments,
-    (database, digest): (&Database<'_>, u128),
+    database: &Database<'_>,
+    digest: u128,
     report: &mut Report,
 ) -> Result<(), Failure> {
     let failed = |error: menzil_ctl::Error| {
@@ -151,7 +153,7 @@ fn import(
         ))
     };
     let vhost = arguments.vhost.as_deref().unwrap_or("/");
-    let mut progress = Progress::load(target, vhost, (database, digest)).map_err(Failure::new)?;
+    let mut progress = Progress::load(target, vhost, database, digest).map_err(Failure::new)?;
     report.imported_before = progress.has_finished_a_run();
     if progress.is_complete() && !arguments.again {
         return Ok(());

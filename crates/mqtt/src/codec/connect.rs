@@ -104,7 +104,7 @@ pub fn decode_connect<'a>(
     let mut reader = Reader::new(body);
     let (version, is_bridge) =
         read_version(&mut reader).map_err(|rule| violation(rule, first, None))?;
-    let connect = read_connect(&mut reader, (version, is_bridge), &header, rules)
+    let connect = read_connect(&mut reader, version, is_bridge, &header, rules)
         .map_err(|rule| violation(rule, first, Some(version)))?;
     Ok(Decoded::Packet(connect, header.packet_bytes()))
 }
@@ -127,7 +127,8 @@ fn read_version(reader: &mut Reader<'_>) -> Result<(Version, bool), Rule> {
 
 fn read_connect<'a>(
     reader: &mut Reader<'a>,
-    (version, is_bridge): (Version, bool),
+    version: Version,
+    is_bridge: bool,
     header: &FixedHeader,
     rules: &Rules,
 ) -> Result<Connect<'a>, Rule> {

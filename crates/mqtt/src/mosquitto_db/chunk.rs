@@ -171,7 +171,7 @@ fn old_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     let packet_id = reader.u16()?;
     let [qos, retain, direction, state] = reader.u32()?.to_be_bytes();
     let flags = (retain & 15) << 4 | reader.u8()? & 15;
-    entry_of(client_id, (id, packet_id), [qos, state, flags, direction])
+    entry_of(client_id, id, packet_id, [qos, state, flags, direction])
 }
 
 fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
@@ -182,13 +182,14 @@ fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
     let client_id = reader.bytes(id_bytes.into())?;
     // These are subscription identifiers, which Menzil takes from the subscriptions.
     properties(reader)?;
-    entry_of(client_id, (id, packet_id), fields)
+    entry_of(client_id, id, packet_id, fields)
 }
 
 /// `flags` has the retain flag in its upper half and the duplicate flag in its lower half.
 fn entry_of(
     client_id: &[u8],
-    (id, packet_id): (MessageId, u16),
+    id: MessageId,
+    packet_id: u16,
     [level, state, flags, direction]: [u8; 4],
 ) -> Result<Chunk<'_>, Invalid> {
     const RESEND_PUBREL: u8 = 6;

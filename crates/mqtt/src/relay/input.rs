@@ -158,7 +158,8 @@ impl KeptInput {
     pub(super) fn on_progress(
         &mut self,
         progress: &ChannelProgress,
-        (version, config): (Version, &MqttConfig),
+        version: Version,
+        config: &MqttConfig,
     ) -> bool {
         self.requests_executed = self.requests_executed.max(progress.requests);
         while self.executed < progress.publishes {

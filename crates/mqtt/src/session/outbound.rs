@@ -511,7 +511,8 @@ impl Outbound {
         let payload_bytes = payload.bytes();
         let template = self.template.get_or_insert_default();
         template.prepare(
-            (copy, hidden_bytes),
+            copy,
+            hidden_bytes,
             self.version,
             self.aliases.as_deref_mut(),
         );

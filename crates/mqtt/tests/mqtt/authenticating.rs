@@ -109,7 +109,7 @@ fn publishing_continues_during_reauthentication() {
         let received = clients.auth(peer, REAUTHENTICATE, "TWICE", "again");
         let expected = "AUTH 18, Authentication Method TWICE, Authentication Data why again";
         assert_eq!(received, [expected]);
-        assert_eq!(clients.publish(peer, (1, 1), "t", ""), ["PUBACK 1 10"]);
+        assert_eq!(clients.publish(peer, 1, 1, "t", ""), ["PUBACK 1 10"]);
         let received = clients.auth(peer, CONTINUE, "TWICE", "yes");
         let done = "AUTH 00, Authentication Method TWICE, Authentication Data bye";
         assert_eq!(received, [done]);

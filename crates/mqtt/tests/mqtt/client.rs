@@ -171,17 +171,19 @@ impl Clients {
     pub(crate) fn publish(
         &mut self,
         peer: u64,
-        (qos, packet_id): (u8, u16),
+        qos: u8,
+        packet_id: u16,
         topic: &str,
         payload: &str,
     ) -> Vec<String> {
-        self.publish_with(peer, (qos, packet_id), topic, payload, &[])
+        self.publish_with(peer, qos, packet_id, topic, payload, &[])
     }
 
     pub(crate) fn publish_with(
         &mut self,
         peer: u64,
-        (qos, packet_id): (u8, u16),
+        qos: u8,
+        packet_id: u16,
         topic: &str,
         payload: &str,
         properties: &[Property<'_>],

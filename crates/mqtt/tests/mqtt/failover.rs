@@ -86,7 +86,7 @@ impl Scene {
     }
 
     /// Moves input from the client to its relay, and from that to the leader.
-    fn send(&mut self, at: usize, (to_relay, to_leader): (usize, usize)) {
+    fn send(&mut self, at: usize, to_relay: usize, to_leader: usize) {
         let tunnel = &mut self.tunnels[at];
         let bytes = take_prefix(&mut tunnel.client.written, to_relay);
         tunnel.with_relay(|relay, out| relay.on_client_input(0, &bytes, out));
@@ -160,7 +160,7 @@ impl Scene {
                 if !self.client(at).written.is_empty() {
                     quiet_rounds = 0;
                 }
-                self.send(at, (usize::MAX, usize::MAX));
+                self.send(at, usize::MAX, usize::MAX);
                 self.leader.commit(usize::MAX);
                 self.receive(at, usize::MAX);
                 self.report_progress(at);
@@ -183,7 +183,7 @@ fn step(scene: &mut Scene, number: usize, [kind, who, a, b]: [u8; 4], stored: &m
             scene.client(PUBLISHER).publish(qos << 1, topic, &payload);
             stored.extend((topic == "t/both" && qos > 0).then_some(payload));
         }
-        6..13 => scene.send(at, (size(a), size(b))),
+        6..13 => scene.send(at, size(a), size(b)),
         13..18 => scene.receive(at, size(a)),
         18..21 => scene.leader.commit(usize::from(a % 8)),
         21..25 => drop(scene.client(at).acknowledge()),
@@ -244,7 +244,7 @@ fn a_held_packet_identifier_neither_delays_nor_settles_another_message() {
     scene.exchange(false);
     // The new leader queues this one as a possible duplicate, before its subscriber resumes.
     scene.client(PUBLISHER).publish(QOS_1, "t/clean", "new");
-    scene.send(PUBLISHER, (usize::MAX, 0));
+    scene.send(PUBLISHER, usize::MAX, 0);
     scene.crash(usize::MAX);
     scene.resume(PUBLISHER);
     scene.exchange(false);
@@ -282,7 +282,7 @@ fn a_subscription_without_its_answer_gets_retained_messages_once() {
             .publish(QOS_2 | RETAIN, "t/state", "on");
         scene.exchange(true);
         scene.client(at).subscribe("t/state");
-        scene.send(at, (usize::MAX, usize::MAX));
+        scene.send(at, usize::MAX, usize::MAX);
         scene.crash(batches);
         scene.resume(at);
         scene.exchange(true);
@@ -300,7 +300,7 @@ fn a_qos_0_publish_is_sent_again_only_if_it_is_stored() {
     scene
         .client(PUBLISHER)
         .publish(RETAIN, "t/clean", "retained");
-    scene.send(PUBLISHER, (usize::MAX, usize::MAX));
+    scene.send(PUBLISHER, usize::MAX, usize::MAX);
     scene.receive(CLEAN, usize::MAX);
     scene.crash(0);
     (0..3).for_each(|at| scene.resume(at));
@@ -314,7 +314,7 @@ fn a_transient_message_that_is_sent_again_is_a_duplicate_only_with_qos_1() {
     for (qos, expected) in [(QOS_1, &[false, true][..]), (QOS_2, &[false])] {
         let mut scene = Scene::new();
         scene.client(PUBLISHER).publish(qos, "t/clean", "body");
-        scene.send(PUBLISHER, (usize::MAX, usize::MAX));
+        scene.send(PUBLISHER, usize::MAX, usize::MAX);
         scene.receive(CLEAN, usize::MAX);
         scene.crash(0);
         (0..3).for_each(|at| scene.resume(at));

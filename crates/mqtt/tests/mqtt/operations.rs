@@ -31,7 +31,7 @@ pub(crate) fn play(input: &[u8]) -> usize {
     let mut count = 0;
     for [client, kind, choice, flags] in input.as_chunks().0 {
         let peer = &mut peers[usize::from(client % 3)];
-        count += operate(&mut clients, peer, *kind, (*choice, *flags)).len();
+        count += operate(&mut clients, peer, *kind, *choice, *flags).len();
         for peer in peers {
             if clients.broker.peers.contains_key(&peer) {
                 count += clients.take_packets(peer).len();
@@ -41,12 +41,7 @@ pub(crate) fn play(input: &[u8]) -> usize {
     count
 }
 
-fn operate(
-    clients: &mut Clients,
-    peer: &mut u64,
-    kind: u8,
-    (choice, flags): (u8, u8),
-) -> Vec<String> {
+fn operate(clients: &mut Clients, peer: &mut u64, kind: u8, choice: u8, flags: u8) -> Vec<String> {
     let packet_id = u16::from(choice % 8) + 1;
     let filter = [pick(&FILTERS, choice)];
     let is_gone = clients
@@ -81,7 +76,7 @@ fn operate(
         12 => return clients.ack(*peer, Packet::PubRel, packet_id),
         13 => return clients.ack(*peer, Packet::PubComp, packet_id),
         14 => return clients.send(*peer, &[choice, flags % 4]),
-        _ => return publish(clients, *peer, packet_id, (choice, flags)),
+        _ => return publish(clients, *peer, packet_id, choice, flags),
     }
     Vec::new()
 }
@@ -114,12 +109,7 @@ fn connect_options(choice: u8, flags: u8) -> ConnectOptions {
     options
 }
 
-fn publish(
-    clients: &mut Clients,
-    peer: u64,
-    packet_id: u16,
-    (choice, flags): (u8, u8),
-) -> Vec<String> {
+fn publish(clients: &mut Clients, peer: u64, packet_id: u16, choice: u8, flags: u8) -> Vec<String> {
     let expiry = [Property::Long(PropertyId::MessageExpiryInterval, 2)];
     let properties = list(&expiry[..usize::from(flags & 1)]);
     let qos = Qos::new(flags % 3).unwrap();

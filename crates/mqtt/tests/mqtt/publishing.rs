@@ -29,7 +29,8 @@ fn message_is_delivered_with_the_lower_qos_and_its_properties() {
     let user = |value: &'static [u8]| Property::User { name: b"n", value };
     let received = clients.publish_with(
         from,
-        (2, 5),
+        2,
+        5,
         "t/1",
         "body",
         &[
@@ -57,7 +58,7 @@ fn message_is_delivered_with_the_lower_qos_and_its_properties() {
     let older = clients.connect(&v4("older"));
     clients.subscribe(older, &["t/+"], 2);
     let format = Property::Flag(PropertyId::PayloadFormatIndicator, true);
-    clients.publish_with(from, (0, 0), "t/2", "b", &[format]);
+    clients.publish_with(from, 0, 0, "t/2", "b", &[format]);
     assert_eq!(clients.take_packets(older), ["PUBLISH q0 #0 [t/2] b"]);
 }
 
@@ -66,13 +67,13 @@ fn mqtt_5_reports_no_subscribers_and_unknown_packet_identifiers() {
     let mut clients = Clients::with(no_reason_strings());
     let new = clients.connect(&v5("new"));
     let old = clients.connect(&v4("old"));
-    assert_eq!(clients.publish(new, (1, 1), "t", ""), ["PUBACK 1 10"]);
-    assert_eq!(clients.publish(new, (2, 2), "t", ""), ["PUBREC 2 10"]);
+    assert_eq!(clients.publish(new, 1, 1, "t", ""), ["PUBACK 1 10"]);
+    assert_eq!(clients.publish(new, 2, 2, "t", ""), ["PUBREC 2 10"]);
     assert_eq!(clients.ack(new, Packet::PubRel, 2), ["PUBCOMP 2"]);
     assert_eq!(clients.ack(new, Packet::PubRel, 2), ["PUBCOMP 2 92"]);
     assert_eq!(clients.ack(new, Packet::PubRec, 3), ["PUBREL 3 92"]);
-    assert_eq!(clients.publish(old, (1, 1), "t", ""), ["PUBACK 1"]);
-    assert_eq!(clients.publish(old, (2, 2), "t", ""), ["PUBREC 2"]);
+    assert_eq!(clients.publish(old, 1, 1, "t", ""), ["PUBACK 1"]);
+    assert_eq!(clients.publish(old, 2, 2, "t", ""), ["PUBREC 2"]);
     assert_eq!(clients.ack(old, Packet::PubRel, 7), ["PUBCOMP 7"]);
     assert_eq!(clients.ack(old, Packet::PubRec, 3), ["PUBREL 3"]);
     for peer in [new, old] {
@@ -91,18 +92,14 @@ fn qos_2_message_is_delivered_once() {
     let from = clients.connect(&v5("from"));
     let to = clients.connect(&v5("to"));
     clients.subscribe(to, &["t"], 2);
-    assert_eq!(clients.publish(from, (2, 1), "t", "a"), ["PUBREC 1"]);
-    assert_eq!(
-        clients.publish(from, (2, 1), "t", "a"),
-        ["PUBREC 1"],
-        "again"
-    );
+    assert_eq!(clients.publish(from, 2, 1, "t", "a"), ["PUBREC 1"]);
+    assert_eq!(clients.publish(from, 2, 1, "t", "a"), ["PUBREC 1"], "again");
     assert_eq!(clients.take_packets(to), ["PUBLISH q2 #1 [t] a"]);
     assert_eq!(clients.ack(to, Packet::PubRec, 1), ["PUBREL 1"]);
     assert!(clients.ack(to, Packet::PubComp, 1).is_empty());
     assert_eq!(clients.ack(from, Packet::PubRel, 1), ["PUBCOMP 1"]);
     // A failing PUBREC from the subscriber ends the exchange.
-    clients.publish(from, (2, 1), "t", "b");
+    clients.publish(from, 2, 1, "t", "b");
     assert_eq!(clients.take_packets(to), ["PUBLISH q2 #2 [t] b"]);
     let refusal = Ack {
         reason: ReasonCode::NotAuthorized,
@@ -123,7 +120,7 @@ fn wrong_acknowledgement_type_closes_the_connection() {
         let from = clients.connect(&v5("from"));
         let to = clients.connect(&v5("to"));
         clients.subscribe(to, &["t"], 2);
-        clients.publish(from, (qos, 1), "t", "a");
+        clients.publish(from, qos, 1, "t", "a");
         clients.take_packets(to);
         assert_eq!(clients.ack(to, packet, 1), ["DISCONNECT 82", "closed"]);
     }
@@ -136,7 +133,7 @@ fn client_topic_aliases_last_for_one_connection() {
     clients.subscribe(to, &["#"], 0);
     let alias = |number| Property::Short(PropertyId::TopicAlias, number);
     let publish = |clients: &mut Clients, peer, topic, number| {
-        clients.publish_with(peer, (0, 0), topic, "b", &[alias(number)])
+        clients.publish_with(peer, 0, 0, topic, "b", &[alias(number)])
     };
     let from = clients.connect(&v5("from"));
     for (topic, number) in [("a", 1), ("", 1), ("b", 10), ("c", 1), ("", 1), ("", 10)] {
@@ -169,9 +166,9 @@ fn server_uses_topic_aliases_if_the_client_allows_them() {
     for topic in [
         "topic/a", "topic/a", "topic/b", "topic/a", "topic/c", "topic/b", "ab",
     ] {
-        clients.publish(from, (0, 0), topic, "x");
+        clients.publish(from, 0, 0, topic, "x");
     }
-    clients.publish(from, (1, 1), "topic/b", "x");
+    clients.publish(from, 1, 1, "topic/b", "x");
     assert_eq!(
         clients.take_packets(to),
         [
@@ -199,12 +196,12 @@ fn message_over_the_maximum_packet_size_of_the_client_is_skipped() {
     clients.subscribe(to, &["topic/#"], 2);
     let long = "x".repeat(40);
     for qos in 0..3 {
-        clients.publish(from, (qos, 1), "topic/a", &long);
+        clients.publish(from, qos, 1, "topic/a", &long);
         clients.ack(from, Packet::PubRel, 1);
     }
     assert!(clients.take_packets(to).is_empty());
     for qos in [1, 2] {
-        clients.publish(from, (qos, 1), "topic/a", "y");
+        clients.publish(from, qos, 1, "topic/a", "y");
         clients.ack(from, Packet::PubRel, 1);
     }
     assert_eq!(
@@ -223,7 +220,7 @@ fn deliveries_respect_the_receive_maximum_of_the_client() {
     let to = clients.connect(&v5("to").with(Property::Short(PropertyId::ReceiveMaximum, 2)));
     clients.subscribe(to, &["t"], 2);
     for (qos, body) in [(1, "a"), (2, "b"), (1, "c"), (0, "d")] {
-        clients.publish(from, (qos, 1), "t", body);
+        clients.publish(from, qos, 1, "t", body);
         clients.ack(from, Packet::PubRel, 1);
     }
     // QoS 0 is not counted (MQTT 5.0 §4.9).
@@ -246,23 +243,23 @@ fn client_exceeding_the_receive_maximum_is_disconnected() {
     let peer = clients.connect(&v5("c"));
     for round in 0..5 {
         let packet_id = round + 1;
-        clients.publish(peer, (2, packet_id), "t", "");
-        clients.publish(peer, (1, 100), "t", "");
+        clients.publish(peer, 2, packet_id, "t", "");
+        clients.publish(peer, 1, 100, "t", "");
         let received = clients.ack(peer, Packet::PubRel, packet_id);
         assert_eq!(received, [format!("PUBCOMP {packet_id}")]);
     }
-    clients.publish(peer, (2, 1), "t", "");
-    clients.publish(peer, (2, 2), "t", "");
-    let received = clients.publish(peer, (2, 3), "t", "");
+    clients.publish(peer, 2, 1, "t", "");
+    clients.publish(peer, 2, 2, "t", "");
+    let received = clients.publish(peer, 2, 3, "t", "");
     assert_eq!(received, ["DISCONNECT 93", "closed"]);
     // The limit also applies to QoS 1 messages that wait for a commit.
     let to = clients.connect(&v5("to").persistent());
     clients.subscribe(to, &["t"], 1);
     let peer = clients.connect(&v5("c"));
     clients.broker.commits = false;
-    assert!(clients.publish(peer, (1, 1), "t", "").is_empty());
-    assert!(clients.publish(peer, (1, 2), "t", "").is_empty());
-    assert_eq!(clients.publish(peer, (1, 3), "t", ""), ["closed"]);
+    assert!(clients.publish(peer, 1, 1, "t", "").is_empty());
+    assert!(clients.publish(peer, 1, 2, "t", "").is_empty());
+    assert_eq!(clients.publish(peer, 1, 3, "t", ""), ["closed"]);
     clients.broker.commit();
     let received = clients.take_packets(peer);
     assert_eq!(
@@ -280,17 +277,17 @@ fn unauthorized_publish_is_never_acknowledged_as_successful() {
     let why = "Reason String the client may not publish to this topic";
     let acked = |name: &str| format!("{name} 1 87, {why}");
     for topic in ["forbidden/t", "$SYS/t"] {
-        assert!(clients.publish(from, (0, 0), topic, "").is_empty());
-        assert_eq!(clients.publish(from, (1, 1), topic, ""), [acked("PUBACK")]);
-        assert_eq!(clients.publish(from, (2, 1), topic, ""), [acked("PUBREC")]);
+        assert!(clients.publish(from, 0, 0, topic, "").is_empty());
+        assert_eq!(clients.publish(from, 1, 1, topic, ""), [acked("PUBACK")]);
+        assert_eq!(clients.publish(from, 2, 1, topic, ""), [acked("PUBREC")]);
     }
     assert_eq!(clients.broker.peers[&from].denied, 6);
     let plain = v5("plain").with(Property::Flag(PropertyId::RequestProblemInformation, false));
     let from = clients.connect(&plain);
-    let received = clients.publish(from, (1, 1), "forbidden", "");
+    let received = clients.publish(from, 1, 1, "forbidden", "");
     assert_eq!(received, ["PUBACK 1 87"]);
     let from = clients.connect(&v4("older"));
-    let received = clients.publish(from, (1, 1), "forbidden", "");
+    let received = clients.publish(from, 1, 1, "forbidden", "");
     assert_eq!(received, ["closed"]);
     assert_eq!(
         clients.broker.peers[&from].closed,
@@ -300,8 +297,8 @@ fn unauthorized_publish_is_never_acknowledged_as_successful() {
 
     let mut clients = clients_with(|config| config.denied_before_5 = Denied::Silent);
     let from = clients.connect(&v4("older"));
-    assert!(clients.publish(from, (1, 1), "forbidden", "").is_empty());
-    assert_eq!(clients.publish(from, (1, 1), "t", ""), ["PUBACK 1"]);
+    assert!(clients.publish(from, 1, 1, "forbidden", "").is_empty());
+    assert_eq!(clients.publish(from, 1, 1, "t", ""), ["PUBACK 1"]);
 }
 
 #[test]
@@ -312,18 +309,18 @@ fn publish_to_a_full_disk_is_never_acknowledged_as_successful() {
     let new = clients.connect(&v5("new"));
     let old = clients.connect(&v4("old"));
     clients.broker.fill_disk(true);
-    assert_eq!(clients.publish(new, (1, 1), "t", ""), ["PUBACK 1 97"]);
-    assert_eq!(clients.publish(new, (2, 1), "t", ""), ["PUBREC 1 97"]);
-    assert!(clients.publish(old, (1, 1), "t", "").is_empty());
+    assert_eq!(clients.publish(new, 1, 1, "t", ""), ["PUBACK 1 97"]);
+    assert_eq!(clients.publish(new, 2, 1, "t", ""), ["PUBREC 1 97"]);
+    assert!(clients.publish(old, 1, 1, "t", "").is_empty());
     clients.broker.fill_disk(false);
-    assert_eq!(clients.publish(old, (1, 1), "t", ""), ["PUBACK 1"]);
+    assert_eq!(clients.publish(old, 1, 1, "t", ""), ["PUBACK 1"]);
 
     let mut clients = Clients::with(no_reason_strings());
     let to = clients.connect(&v5("to").persistent());
     clients.subscribe(to, &["t"], 1);
     let old = clients.connect(&v4("old"));
     clients.broker.fill_disk(true);
-    assert_eq!(clients.publish(old, (1, 1), "t", ""), ["closed"]);
+    assert_eq!(clients.publish(old, 1, 1, "t", ""), ["closed"]);
 }
 
 #[test]
@@ -338,16 +335,16 @@ fn disabled_features_and_oversized_messages_are_refused() {
         config.packet_bytes_max = 100;
     });
     let peer = clients.connect(&v5("c"));
-    let received = clients.publish(peer, (2, 1), "t", "");
+    let received = clients.publish(peer, 2, 1, "t", "");
     assert_eq!(received, ["DISCONNECT 9B", "closed"]);
     let peer = clients.connect(&v5("c"));
     let received = clients.send(peer, b"\x31\x04\x00\x01t\x00");
     assert_eq!(received, ["DISCONNECT 9A", "closed"]);
     let peer = clients.connect(&v5("c"));
-    let received = clients.publish(peer, (0, 0), "t", "eleven bytes");
+    let received = clients.publish(peer, 0, 0, "t", "eleven bytes");
     assert_eq!(received, ["DISCONNECT 95", "closed"]);
     let peer = clients.connect(&v5("c"));
-    let received = clients.publish(peer, (0, 0), "t", &"x".repeat(100));
+    let received = clients.publish(peer, 0, 0, "t", &"x".repeat(100));
     assert_eq!(received, ["DISCONNECT 95", "closed"]);
     let peer = clients.connect(&v5("c"));
     let filters = ["$share/g/t", "+", "forbidden", "t"];
@@ -359,7 +356,7 @@ fn disabled_features_and_oversized_messages_are_refused() {
     let older = clients.connect(&v4("d"));
     let received = clients.subscribe(older, &filters, 2);
     assert_eq!(received, ["SUBACK [80, 80, 80, 01]"]);
-    let received = clients.publish(older, (2, 1), "t", "");
+    let received = clients.publish(older, 2, 1, "t", "");
     assert_eq!(received, ["closed"]);
 }
 
@@ -368,12 +365,12 @@ fn subscription_identifier_in_a_client_publish_is_rejected_by_default() {
     let id = [Property::Variable(PropertyId::SubscriptionIdentifier, 1)];
     let mut clients = Clients::with(no_reason_strings());
     let peer = clients.connect(&v5("c"));
-    let received = clients.publish_with(peer, (0, 0), "t", "", &id);
+    let received = clients.publish_with(peer, 0, 0, "t", "", &id);
     assert_eq!(received, ["DISCONNECT 82", "closed"]);
     let mut clients = clients_with(|config| config.lets_subscription_ids_pass = true);
     let peer = clients.connect(&v5("c"));
     clients.subscribe(peer, &["t"], 0);
-    let received = clients.publish_with(peer, (0, 0), "t", "", &id);
+    let received = clients.publish_with(peer, 0, 0, "t", "", &id);
     assert_eq!(received, ["PUBLISH q0 #0 [t] "]);
 }
 
@@ -383,7 +380,7 @@ fn invalid_utf8_payload_is_refused_if_validation_is_enabled() {
     let mut clients = clients_with(|config| config.checks_payload_format = true);
     let peer = clients.connect(&v5("c"));
     clients.subscribe(peer, &["t"], 0);
-    let received = clients.publish_with(peer, (0, 0), "t", "ü", &utf8_indicator);
+    let received = clients.publish_with(peer, 0, 0, "t", "ü", &utf8_indicator);
     assert_eq!(
         received,
         ["PUBLISH q0 #0 [t] ü, Payload Format Indicator 1"]
@@ -402,7 +399,7 @@ fn responses_wait_for_their_commit_and_keep_their_order() {
     assert!(received.is_empty(), "CONNACK waits for the session");
     assert!(clients.packet(peer, &Packet::PingReq).is_empty());
     assert!(clients.subscribe(peer, &["t"], 2).is_empty());
-    assert!(clients.publish(peer, (0, 0), "t", "0").is_empty());
+    assert!(clients.publish(peer, 0, 0, "t", "0").is_empty());
     clients.broker.commit();
     let mut received = clients.take_packets(peer);
     assert!(received[0].starts_with("CONNACK"), "{received:?}");
@@ -415,13 +412,13 @@ fn responses_wait_for_their_commit_and_keep_their_order() {
     );
 
     // A QoS 1 delivery may precede the commit; the journal record notes that it was sent.
-    let received = clients.publish(peer, (1, 1), "t", "1");
+    let received = clients.publish(peer, 1, 1, "t", "1");
     assert_eq!(received, ["PUBLISH q1 #1 [t] 1"]);
     // A QoS 2 delivery waits, or a crash could give its packet identifier to another message.
-    let received = clients.publish(peer, (2, 2), "t", "2");
+    let received = clients.publish(peer, 2, 2, "t", "2");
     assert!(received.is_empty(), "{received:?}");
     // This message has no subscribers, but its PUBACK still waits for the earlier ones.
-    assert!(clients.publish(peer, (1, 3), "other", "3").is_empty());
+    assert!(clients.publish(peer, 1, 3, "other", "3").is_empty());
     assert_eq!(clients.packet(peer, &Packet::PingReq), ["PINGRESP"]);
     clients.broker.commit();
     let mut received = clients.take_packets(peer);
@@ -444,7 +441,7 @@ fn disconnect_follows_the_pending_acknowledgements() {
     let peer = clients.connect(&v5("c").persistent());
     clients.subscribe(peer, &["t"], 1);
     clients.broker.commits = false;
-    let received = clients.publish(peer, (1, 1), "t", "1");
+    let received = clients.publish(peer, 1, 1, "t", "1");
     assert_eq!(received, ["PUBLISH q1 #1 [t] 1"]);
     let received = clients.send(peer, &[0xD0, 0]);
     assert_eq!(received, ["closed"]);

@@ -64,7 +64,7 @@ impl<'a> CatalogLock<'a> {
         let node = self.node.this.upgrade();
         let commit = async move {
             let node = node?;
-            let committed = grant.commit((&node, node.cluster.as_ref()?), &record).await;
+            let committed = grant.commit(&node, node.cluster.as_ref()?, &record).await;
             Some(committed.map(|()| grant))
         };
         *place.borrow_mut() = cluster

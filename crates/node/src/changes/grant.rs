@@ -118,7 +118,8 @@ impl Grant {
     /// respond.
     pub(super) async fn commit(
         &mut self,
-        (node, cluster): (&Node, &Cluster),
+        node: &Node,
+        cluster: &Cluster,
         record: &[u8],
     ) -> Result<(), ChangeError> {
         let proposed = timeout(COMMIT_PATIENCE, self.propose(node, cluster, record)).await;

@@ -29,7 +29,7 @@ pub(super) fn record_changes(
     let records_max = node.settings.audit_records_max;
     // One change leaves half of a share to the earlier ones.
     let limit = RECORDS_MAX.min(records_max.div_ceil(2));
-    let (mut records, count) = list_records(by, (before, changed), limit);
+    let (mut records, count) = list_records(by, before, changed, limit);
     let bytes = (records.len() + 8) * RECORD_BYTES;
     let is_full = count > 0 && !node.journal.make_room(bytes as u64);
     if is_full {
@@ -59,11 +59,7 @@ pub(super) fn record_changes(
 }
 
 /// The records of the first `limit` changes, and the number of all changes.
-fn list_records(
-    by: &Actor,
-    (before, changed): (&Catalog, &Catalog),
-    limit: u64,
-) -> (Vec<Record>, u64) {
+fn list_records(by: &Actor, before: &Catalog, changed: &Catalog, limit: u64) -> (Vec<Record>, u64) {
     let mut records = Vec::new();
     let mut count = 0;
     let mut add = |action: &'static str, fields: &[Field<'_>]| {

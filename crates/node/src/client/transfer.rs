@@ -145,7 +145,7 @@ impl Client {
                 return Ok(());
             }
             let slice = self.if_all_permitted(work.requests(), |_, batch, touched| {
-                work.apply((batch, touched), rest, done)
+                work.apply(batch, touched, rest, done)
             });
             let (count, stop) = slice.await.map_err(TransferStop::Failed)?;
             let (handled, later) = rest.split_at(count);
@@ -298,7 +298,8 @@ impl Transfer {
     /// Acts on the first of the messages, for one hold of the shard. Returns how many it handled.
     fn apply(
         &self,
-        (batch, touched): (&mut Batch<'_>, &mut FlushList),
+        batch: &mut Batch<'_>,
+        touched: &mut FlushList,
         messages: &[Selected],
         done: &mut Transferred,
     ) -> (usize, Option<TransferStop>) {

@@ -154,7 +154,7 @@ impl Node {
         };
         let shard = &connection.shard;
         self.events
-            .queue_from_shard(&shard.name, notice, (&shard.marks, 0));
+            .queue_from_shard(&shard.name, notice, &shard.marks, 0);
     }
 }
 

@@ -224,7 +224,7 @@ impl Move {
             self.report_failure(cluster, refusal, retries)
         });
         if self.settle(cluster, transfers) && sent.is_ok() {
-            self.report_success(cluster, (count, asked_count), size, began);
+            self.report_success(cluster, count, asked_count, size, began);
         }
         spawn_blocking(move || old_shard.discard());
         Some(own_copy)
@@ -295,7 +295,8 @@ impl Move {
     fn report_success(
         &self,
         cluster: &Cluster,
-        (moved, asked): (usize, usize),
+        moved: usize,
+        asked: usize,
         bytes: usize,
         began: Instant,
     ) {

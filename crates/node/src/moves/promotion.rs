@@ -75,7 +75,8 @@ impl Drop for Kept<'_> {
 /// Starts the shard of a new leader. Returns the moved clients if it has imported a handoff.
 pub(crate) fn start_shard(
     node: &Node,
-    (name, leadership): (&Name, &Leadership),
+    name: &Name,
+    leadership: &Leadership,
     shard: &mut Shard,
     now_ms: u64,
     log: &mut dyn Log,

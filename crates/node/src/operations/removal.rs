@@ -30,7 +30,8 @@ pub enum Progress {
 
 /// Marks the member of that name as leaving. Blocks the thread.
 pub fn begin(
-    (node, cluster): (&Node, &Cluster),
+    node: &Node,
+    cluster: &Cluster,
     by: &Name,
     name: &str,
     is_forced: bool,

@@ -72,7 +72,7 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>
             let catalog = node.catalog.read();
             for ([name], group) in catalog.groups.iter() {
                 if let Some((leadership, shard)) = unnamed.remove(&GroupId(group.id)) {
-                    promote(node, cluster, (name, &catalog), leadership, *shard);
+                    promote(node, cluster, name, &catalog, leadership, *shard);
                 }
             }
         }
@@ -85,7 +85,8 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>
 fn promote(
     node: &Arc<Node>,
     cluster: &Cluster,
-    (name, catalog): (&Name, &Catalog),
+    name: &Name,
+    catalog: &Catalog,
     leadership: Arc<Leadership>,
     mut shard: Shard,
 ) {
@@ -109,7 +110,7 @@ fn promote(
     shard.set_clock_lead(leadership.clock_lead_ms);
     let mut log = node.log.of(leadership.shard, &marks);
     rules.apply(now_ms, &mut shard, &mut log);
-    let moved = moves::start_shard(node, (name, &leadership), &mut shard, now_ms, &mut log);
+    let moved = moves::start_shard(node, name, &leadership, &mut shard, now_ms, &mut log);
     drop(log);
     // Where connections are not kept, every client learns of the change by its disconnection.
     // A client that a move has left out may have lost the deliveries that were on their way to it.

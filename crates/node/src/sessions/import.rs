@@ -221,7 +221,7 @@ impl Import<'_> {
             let rules = node.topic_rules.lock().clone();
             let client = batch.shard().session_client(id);
             if let Some(client) = client.filter(|client| client.connection.is_none()) {
-                review_session(node, (vhost, &client), rules.as_deref(), batch, touched);
+                review_session(node, vhost, &client, rules.as_deref(), batch, touched);
             }
         });
     }

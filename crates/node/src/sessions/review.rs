@@ -80,7 +80,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
                     batch.end_session_hold(connection, touched);
                 }
                 let rights = rights_of_session(rules.as_deref(), node, client);
-                apply_permissions(node, (&vhost, client), rights.as_ref(), batch, touched);
+                apply_permissions(node, &vhost, client, rights.as_ref(), batch, touched);
             }
         });
         let used = shard.inspect(|shard| shard.queue_users(|name| users.contains(name)));
@@ -195,13 +195,7 @@ pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
         node,
         |_| true,
         |client, batch, touched| {
-            review_session(
-                node,
-                (&shard.name, client),
-                rules.as_deref(),
-                batch,
-                touched,
-            );
+            review_session(node, &shard.name, client, rules.as_deref(), batch, touched);
         },
     );
     review_queue_users(node, shard);
@@ -232,7 +226,7 @@ fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) 
         |_| true,
         |client, batch, touched| {
             if client.connection.is_none() {
-                review_session(node, (&shard.name, client), rules, batch, touched);
+                review_session(node, &shard.name, client, rules, batch, touched);
             }
         },
     );
@@ -241,7 +235,8 @@ fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) 
 /// Applies the rules and permissions to a session that no connection's task reviews.
 pub(super) fn review_session(
     node: &Node,
-    (vhost, client): (&Name, &SessionClient),
+    vhost: &Name,
+    client: &SessionClient,
     rules: Option<&TopicRules>,
     batch: &mut Batch<'_>,
     touched: &mut FlushList,
@@ -252,7 +247,7 @@ pub(super) fn review_session(
     let rights = rights_of_session(rules, node, client).map(Arc::new);
     batch.review_rules(client.session, rights.clone(), touched);
     if has_internal_rights(node, client) {
-        apply_permissions(node, (vhost, client), rights.as_deref(), batch, touched);
+        apply_permissions(node, vhost, client, rights.as_deref(), batch, touched);
         return;
     }
     if batch.shard().has_external_owner(client.session) {
@@ -370,7 +365,8 @@ fn may_resume(node: &Node, vhost: &Name, client: &SessionClient, shard: &Shard) 
 
 fn apply_permissions(
     node: &Node,
-    (vhost, client): (&Name, &SessionClient),
+    vhost: &Name,
+    client: &SessionClient,
     rights: Option<&TopicRights>,
     batch: &mut Batch<'_>,
     touched: &mut FlushList,

@@ -24,7 +24,8 @@ const ENTRY_BYTES: usize = 1 << 20;
 
 /// Recovers the replicas. None of them is served before it has a leader.
 pub(super) fn open(
-    (settings, clock): (&Settings, &Clock),
+    settings: &Settings,
+    clock: &Clock,
     (peers, runtime): (Arc<Peers>, Handle),
     shard: ShardSettings,
     store: &Arc<Store>,
@@ -81,7 +82,7 @@ pub(super) fn open(
     }
     Ok((
         journal,
-        Cluster::new((peers, runtime), engine, inbox, Arc::clone(store)),
+        Cluster::new(peers, runtime, engine, inbox, Arc::clone(store)),
     ))
 }
 

@@ -22,7 +22,8 @@ use crate::{events, ingest_rules};
 pub(super) fn start_shards(
     rule_checker: &ingest_rules::Checker<'_>,
     clock: &Clock,
-    (journal, commit_log): (&Journal<OsDisk>, &CommitLog),
+    journal: &Journal<OsDisk>,
+    commit_log: &CommitLog,
     mut recovery: Recovery,
     check: impl FnOnce(&[Recovered]) -> Result<(), String>,
 ) -> Result<Shards, String> {

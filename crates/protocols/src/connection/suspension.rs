@@ -79,7 +79,7 @@ async fn try_move(
         exported = quiesce => exported?,
         never = pause_deliveries_at_change(handler, link) => match never {},
     };
-    suspend(handler, link, exported, (client, ticket)).await
+    suspend(handler, link, exported, client, ticket).await
 }
 
 /// A quiesced connection reviews nothing. If its permissions change or its credentials expire, its
@@ -140,7 +140,8 @@ async fn suspend(
     handler: &mut impl Handler,
     link: &Arc<ConnectionHandle>,
     exported: Exported,
-    (client, ticket): (ClientId, Vec<u8>),
+    client: ClientId,
+    ticket: Vec<u8>,
 ) -> Option<()> {
     if link.substream().is_none() && exported.channels.is_none() && exported.session.is_none() {
         // The client has no record, so no relay can start.

@@ -54,7 +54,7 @@ pub(crate) async fn check(
     let node = Arc::clone(&state.node);
     let link = Arc::clone(&state.link);
     let from = (from, link.certificate());
-    let admitted = pin!(admit(&node, service, (login, challenge), from, session));
+    let admitted = pin!(admit(&node, service, login, challenge, from, session));
     let progress = await_login(handler, login.is_renewal, admitted).await?;
     Some(progress.and_then(|mut progress| {
         if let Progress::Proved(identity, _) = &mut progress {
@@ -70,7 +70,8 @@ pub(super) fn check_resumed(
     node: &Node,
     service: &Service,
     (client_id, identity): (&[u8], &Identity),
-    (from, vhost): (IpAddr, &Name),
+    from: IpAddr,
+    vhost: &Name,
 ) -> Result<(), Refused> {
     if identity.is_anonymous {
         check_anonymous(service, from)?;
@@ -117,7 +118,8 @@ fn check_scope(
 async fn admit(
     node: &Node,
     service: &Service,
-    (login, challenge): (&Login, Option<Box<Challenge>>),
+    login: &Login,
+    challenge: Option<Box<Challenge>>,
     (from, certificate): (IpAddr, Option<&Certificate>),
     session: Option<Session<'_>>,
 ) -> Result<Progress, Refused> {

@@ -174,7 +174,8 @@ impl Service {
         &self,
         identity: Arc<Identity>,
         client_id: &Bytes,
-        (node, link): (&Node, &ConnectionHandle),
+        node: &Node,
+        link: &ConnectionHandle,
     ) -> Authorization {
         let reloadable = self.reloadable();
         let shard = link.shard();

@@ -183,7 +183,7 @@ impl Connection {
         let revocation = client.access.revocation(node, link, link.peer.ip());
         client
             .access
-            .replace(client.service.authorize(identity, &client.id, (node, link)));
+            .replace(client.service.authorize(identity, &client.id, node, link));
         if let Some(outbound) = link.outbound().resp() {
             outbound.rights.clone_from(&client.access.topics);
         }

@@ -76,7 +76,7 @@ const RESUMPTION_WEIGHTS: [(Fault, u64); 14] = [
 
 impl Fault {
     /// A run with a planted bug has only the faults that expose it, so that it can be short.
-    fn any(bug: Option<Bug>, (resumes, has_relay_bug): (bool, bool), prng: &mut Prng) -> Self {
+    fn any(bug: Option<Bug>, resumes: bool, has_relay_bug: bool, prng: &mut Prng) -> Self {
         match bug {
             None if has_relay_bug => Self::Kill,
             None if resumes => {
@@ -117,7 +117,7 @@ impl World {
         let until = step + if resumes { steps / 2 } else { steps };
         let host = self.hosts.get_mut(&id).expect("it runs");
         let machine = self.machines.get_mut(&id).expect("it exists");
-        let kind = match Fault::any(self.env.bug, (resumes, self.env.relay_bug.is_some()), prng) {
+        let kind = match Fault::any(self.env.bug, resumes, self.env.relay_bug.is_some(), prng) {
             Fault::Partition => self.partition(id, other, until),
             Fault::Isolation => self.isolate(id, until),
             Fault::UnreliableNetwork => {

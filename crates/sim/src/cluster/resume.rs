@@ -66,7 +66,8 @@ impl Kind {
     /// Creates both ends of the connection of the client with that number.
     fn start(
         self,
-        (group, number): (GroupId, u64),
+        group: GroupId,
+        number: u64,
         connection: ConnectionId,
         env: &mut Env,
     ) -> (Box<dyn Application>, Box<dyn Session>) {

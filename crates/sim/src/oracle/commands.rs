@@ -184,7 +184,7 @@ impl Oracle {
             let model = &mut self.queues[queue];
             model.count += 1;
             model.bytes += message.length as u64;
-            self.enqueue(&message, (queue, number), now, false);
+            self.enqueue(&message, queue, number, now, false);
         }
     }
 
@@ -193,7 +193,8 @@ impl Oracle {
     pub(super) fn enqueue(
         &mut self,
         message: &MessageModel,
-        (queue, number): (QueueNumber, MessageNumber),
+        queue: QueueNumber,
+        number: MessageNumber,
         now: u64,
         is_potential: bool,
     ) {
@@ -234,7 +235,7 @@ impl Oracle {
         };
         model.entries.insert(number, entry);
         for target in spec.dead_letter_queues {
-            self.enqueue(message, (*target, number), now, true);
+            self.enqueue(message, *target, number, now, true);
         }
     }
 

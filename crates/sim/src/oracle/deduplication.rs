@@ -47,7 +47,7 @@ impl Oracle {
         // The queue lost the original, so it now accepts or refuses the resend as a new message.
         self.queues[queue].removed.remove(&number);
         if let Some(message) = self.message(number).cloned() {
-            self.enqueue(&message, (queue, number), self.now, false);
+            self.enqueue(&message, queue, number, self.now, false);
         }
         if let Some(entry) = self.queues[queue].entries.get_mut(&number) {
             entry.presence = Presence::Uncertain;

@@ -151,7 +151,7 @@ impl Oracle {
         let violation = self.dead_letter_violation(queue, number);
         let violation =
             violation.or_else(|| self.delivery_violation(queue, number, &entry, redelivered));
-        let violation = violation.or_else(|| self.group_violation((queue, number), key, consumer));
+        let violation = violation.or_else(|| self.group_violation(queue, number, key, consumer));
         if let Some(why) = violation {
             return self.fail(format!(
                 "message {number} of queue {name}: {why} ({entry:?})"
@@ -334,7 +334,8 @@ impl Oracle {
     /// Reports a violation if another consumer has an unacknowledged message of the same group.
     fn group_violation(
         &self,
-        (queue, number): (QueueNumber, body::MessageNumber),
+        queue: QueueNumber,
+        number: body::MessageNumber,
         key: ChannelKey,
         consumer: &[u8],
     ) -> Option<String> {

@@ -109,7 +109,7 @@ impl Session {
             Some(first) => redeclaration(frame, first)?,
             None => {
                 let existing = broker.queue_arguments(queue);
-                declaration(frame, (Kind::Queue, Name::cut(queue)), existing.as_ref())?
+                declaration(frame, Kind::Queue, Name::cut(queue), existing.as_ref())?
             }
         };
         let request = Request::QueueDeclare(declare.clone());

@@ -52,7 +52,7 @@ impl Session {
                 nowait: false,
                 arguments: Table::empty(),
             };
-            declare_and_bind(frame, (destination.kind, &binding), &request, broker)?;
+            declare_and_bind(frame, destination.kind, &binding, &request, broker)?;
             subscription.binding = Some(Box::new(binding));
             subscription.is_topic = destination.kind == Kind::Topic;
         } else {
@@ -88,12 +88,13 @@ impl Session {
 /// Checks the permissions and the exchange first, so that a refusal leaves no queue behind.
 fn declare_and_bind(
     frame: &Frame<'_>,
-    (kind, binding): (Kind, &QueueBind),
+    kind: Kind,
+    binding: &QueueBind,
     consume: &Request,
     broker: &mut impl Broker,
 ) -> Result<(), Stop> {
     let existing = broker.queue_arguments(binding.queue.as_bytes());
-    let declare = declaration(frame, (kind, binding.queue.clone()), existing.as_ref())?;
+    let declare = declaration(frame, kind, binding.queue.clone(), existing.as_ref())?;
     let declare = Request::QueueDeclare(declare);
     let bind = Request::QueueBind(binding.clone());
     for request in [&declare, consume, &bind] {

@@ -21,7 +21,8 @@ impl Sessions {
     /// A new token. Of a user who has many the oldest ends; `None` where all together have too many.
     pub(crate) fn open(
         &self,
-        (identity, issuer): (Identity, Option<NodeId>),
+        identity: Identity,
+        issuer: Option<NodeId>,
         now_ms: u64,
         lasts_ms: u64,
     ) -> Option<String> {

@@ -38,7 +38,7 @@ pub(crate) async fn begin_removal(
         let cluster = cluster_of(&node)?;
         let by = &caller.identity.name;
         let is_forced = asked.force.unwrap_or_default();
-        let begun = removal::begin((&node, cluster), by, &asked.node, is_forced)?;
+        let begun = removal::begin(&node, cluster, by, &asked.node, is_forced)?;
         ok(&json!({
             "id": begun.id,
             "is_this_node": begun.id == cluster.me(),

@@ -122,7 +122,7 @@ fn answer(
         "set-policy" => {
             let of = changeable_policy(node, caller, body)?;
             let shard = existing_shard(node, &of.vhost)?;
-            let set = policies::set(node, &shard, (&of.name, of.operator), &of.parts)?;
+            let set = policies::set(node, &shard, &of.name, of.operator, &of.parts)?;
             let set = crate::http::objects::policies::described(&shard, set)?;
             Ok(json!({ "set": set }))
         }
@@ -131,7 +131,8 @@ fn answer(
             if policies::clear(
                 node,
                 &*existing_shard(node, &of.vhost)?,
-                (&of.name, of.operator),
+                &of.name,
+                of.operator,
             )? {
                 return Ok(json!({ "cleared": of.name }));
             }

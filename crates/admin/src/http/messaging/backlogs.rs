@@ -194,7 +194,7 @@ fn page(
         let progress = scan::walk(&mut cursor, at_once as u64, |entry, message| {
             match may_read(message) {
                 Ok(true) if filter.matches(message, None, entry.body_bytes()) => {
-                    let one = shown(start, (entry, state), message, format);
+                    let one = shown(start, entry, state, message, format);
                     found += 1;
                     bytes += one.message.payload.bytes() + message.properties().len();
                     page.messages.push(one);
@@ -221,7 +221,8 @@ fn page(
 
 fn shown(
     cursor: &Cursor,
-    (entry, state): (&PeekedEntry, EntryState),
+    entry: &PeekedEntry,
+    state: EntryState,
     message: &Message,
     format: Format,
 ) -> BacklogMessage {

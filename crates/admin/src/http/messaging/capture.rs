@@ -108,7 +108,7 @@ pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>
         }
         let capture = state();
         if !capture.active {
-            policies::clear(&node, &shard, (&capture.queue, false))?;
+            policies::clear(&node, &shard, &capture.queue, false)?;
             return Err(ApiError::bad_request(format_args!(
                 "another policy of exchange '{exchange}' has the highest possible priority; lower it"
             )));
@@ -134,7 +134,7 @@ pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>)
     let asked = exchange.clone();
     blocking(move || {
         check_capture(&owner, &driver.name, &asked)?;
-        Ok(policies::clear(&node, &driver, (&policy, false))?)
+        Ok(policies::clear(&node, &driver, &policy, false)?)
     })
     .await?;
     set_creator(&change, &exchange, None).await?;
@@ -253,6 +253,6 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
         priority: Some(json!(above.max(PRIORITY_MIN))),
         definition: Some(json!({"alternate-exchange": name, "layered": true})),
     };
-    let set = policies::set(node, shard, (&name, false), &parts)?;
+    let set = policies::set(node, shard, &name, false, &parts)?;
     crate::http::objects::policies::described(shard, set).map(drop)
 }

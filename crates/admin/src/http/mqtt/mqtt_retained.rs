@@ -136,7 +136,7 @@ fn page(request: &ReadRequest, after: &[u8]) -> Reply {
     }
     .into_iter();
     let shard = request.shard()?;
-    let show = |one| shown((&request.node, shard), one, payloads.next().flatten());
+    let show = |one| shown(&request.node, shard, one, payloads.next().flatten());
     let items = items.iter().map(show).collect();
     ok(&RetainedPage { items, next })
 }
@@ -191,7 +191,8 @@ struct RetainedCount {
 }
 
 pub(super) fn shown(
-    (node, shard): (&Node, &ShardDriver),
+    node: &Node,
+    shard: &ShardDriver,
     retained: &RetainedView,
     content: Option<RetainedContent>,
 ) -> RetainedMessage {

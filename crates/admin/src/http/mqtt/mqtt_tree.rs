@@ -60,7 +60,7 @@ fn page(request: &ReadRequest) -> Reply {
         name: text_of(&level.name),
         retained: level
             .retained
-            .map(|one| shown((&request.node, shard), &one, payloads.next().flatten())),
+            .map(|one| shown(&request.node, shard, &one, payloads.next().flatten())),
         topics_below: level.topics_below,
         more: level.has_more,
     });

@@ -196,7 +196,7 @@ fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewP
         check_backlogs(change, name, Some(policy))?;
     }
     let is_new = find(&change.shard, name, is_operator).is_err();
-    let set = policies::set(&change.node, &change.shard, (name, is_operator), &parts)?;
+    let set = policies::set(&change.node, &change.shard, name, is_operator, &parts)?;
     if query.flag("describe") {
         return ok(&described(&change.shard, set)?);
     }
@@ -308,7 +308,7 @@ fn invalid(mistakes: Vec<PolicyError>) -> ApiError {
 
 fn clear(change: &Change, name: &str, is_operator: bool) -> Reply {
     check_backlogs(change, name, None)?;
-    if policies::clear(&change.node, &change.shard, (name, is_operator))? {
+    if policies::clear(&change.node, &change.shard, name, is_operator)? {
         no_content()
     } else {
         Err(ApiError::not_found())

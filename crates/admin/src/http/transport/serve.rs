@@ -92,7 +92,7 @@ impl Service {
         let is_query = AtomicBool::new(false);
         let lent = ClientIo::new(stream, 3 * patience(node), &is_query);
         let upgrade = self
-            .converse(node, lent, (peer, Arc::clone(slot)), has_mqtt, &is_query)
+            .converse(node, lent, peer, Arc::clone(slot), has_mqtt, &is_query)
             .await;
         if upgrade.is_none() {
             // Closing with a refused body unread would take the refusal back.
@@ -105,7 +105,8 @@ impl Service {
         &self,
         node: &Node,
         stream: ClientIo<'_>,
-        (peer, slot): (Peer, Arc<Slot>),
+        peer: Peer,
+        slot: Arc<Slot>,
         has_mqtt: bool,
         is_query: &AtomicBool,
     ) -> Option<Vec<u8>> {
@@ -133,7 +134,7 @@ impl Service {
                 if is_upgrade {
                     std::future::pending::<()>().await;
                 }
-                let answered = answer(router, (&site, visit), peer, place, request).await;
+                let answered = answer(router, &site, visit, peer, place, request).await;
                 answered.inspect(|response| entry.iter().for_each(|one| one.finish(response)))
             }
         });
@@ -168,7 +169,8 @@ impl Service {
 
 async fn answer(
     mut router: Router,
-    (site, visit): (&Site, Visit),
+    site: &Site,
+    visit: Visit,
     peer: Peer,
     place: Place,
     mut request: Request<Incoming>,

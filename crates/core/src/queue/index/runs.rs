@@ -65,7 +65,8 @@ impl QueueIndex {
     /// durable.
     pub(crate) fn settle_run(
         &mut self,
-        (first, count): (Sequence, u64),
+        first: Sequence,
+        count: u64,
         releases: &mut JournalReferencesToRelease,
         pool: &mut MessagePool,
     ) -> (u64, bool) {

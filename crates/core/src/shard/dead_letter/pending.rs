@@ -150,7 +150,8 @@ impl Queues {
 
     pub(super) fn remove_pending_dead_letter(
         &mut self,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         attempt: DeadLetterAttempt,
     ) {
         if let Some(pending_letters) = self.pending_dead_letters_mut(id, slot) {
@@ -173,7 +174,8 @@ impl Queues {
     pub(super) fn postpone_dead_letter(
         &mut self,
         cx: &Context<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         attempt: DeadLetterAttempt,
         by: &[QueueId],
     ) {
@@ -201,7 +203,8 @@ impl Queues {
     pub(super) fn fetch_pending_dead_letters(
         &mut self,
         cx: &mut Context<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         attempt: DeadLetterAttempt,
     ) {
         let max = DiskReadLimits {

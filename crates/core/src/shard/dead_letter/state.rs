@@ -278,8 +278,14 @@ impl DeadLetterState {
         held: &RoutedPublish,
         nack_id: Option<u64>,
     ) {
-        let message = (&held.message, held.persistent);
-        self.schedule_dead_letter_copies(queues, watch, &admission.dead_letters, message, nack_id);
+        self.schedule_dead_letter_copies(
+            queues,
+            watch,
+            &admission.dead_letters,
+            &held.message,
+            held.persistent,
+            nack_id,
+        );
     }
 
     /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The deferred
@@ -289,7 +295,8 @@ impl DeadLetterState {
         queues: &mut Queues,
         watch: &mut MonitoringState,
         by: &[QueueId],
-        (message, was_durable): (&Arc<Message>, bool),
+        message: &Arc<Message>,
+        was_durable: bool,
         nack_id: Option<u64>,
     ) {
         for by in by {
@@ -324,7 +331,7 @@ impl DeadLetterState {
         (by, message): (&[QueueId], &Arc<Message>),
     ) {
         let Some(sequence) = sequence else {
-            self.schedule_dead_letter_copies(queues, watch, by, (message, false), None);
+            self.schedule_dead_letter_copies(queues, watch, by, message, false, None);
             return;
         };
         let id = self.next_nack_id;
@@ -336,7 +343,7 @@ impl DeadLetterState {
             copies_left: 1,
         };
         self.held_nacks.insert(id, held);
-        self.schedule_dead_letter_copies(queues, watch, by, (message, false), Some(id));
+        self.schedule_dead_letter_copies(queues, watch, by, message, false, Some(id));
         self.complete_dead_letter_copy(cx, queues, Some(id), 0);
     }
 

@@ -31,7 +31,8 @@ impl DeliveryTarget<'_> {
     pub(super) fn deliver_run(
         &mut self,
         cx: &mut Context<'_>,
-        (queue, slot): (&mut Queue, SlotIndex),
+        queue: &mut Queue,
+        slot: SlotIndex,
         outcome: &mut DeliveryContext<'_>,
     ) -> bool {
         let room = queue
@@ -60,7 +61,7 @@ impl DeliveryTarget<'_> {
             sequence,
             consumer: Some(self.recipient),
         };
-        self.record_run(cx.now, queue, outcome, (first, count));
+        self.record_run(cx.now, queue, outcome, first, count);
         true
     }
 
@@ -117,7 +118,8 @@ impl DeliveryTarget<'_> {
         now: u64,
         queue: &mut Queue,
         outcome: &mut DeliveryContext<'_>,
-        (first, length): (Delivery, usize),
+        first: Delivery,
+        length: usize,
     ) {
         let count = length as u64;
         queue.index.take_run(length, outcome.settled.pool);

@@ -69,12 +69,12 @@ impl Shard {
             if let Some(message) = messages.get(moved.message) {
                 let queues = &mut self.queues;
                 let watch = &mut self.watch;
-                let message = (message, moved.was_durable);
                 self.dead_letter_state.schedule_dead_letter_copies(
                     queues,
                     watch,
                     &[moved.by],
                     message,
+                    moved.was_durable,
                     None,
                 );
             }

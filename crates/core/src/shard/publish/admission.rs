@@ -207,7 +207,7 @@ impl AdmissionChecker<'_> {
         let persistent = self.queues.is_persistent(held);
         for id in &held.targets {
             if id.is_backlog() {
-                self.check_ingest_queue_accepts(cx, (*id, held), (pending, bytes), &mut admission);
+                self.check_ingest_queue_accepts(cx, *id, held, (pending, bytes), &mut admission);
                 continue;
             }
             let Some(queue) = self.queues.by_id.get(id) else {
@@ -224,7 +224,7 @@ impl AdmissionChecker<'_> {
             let key = self.queues.deduplication_key(*id, held);
             let original = key.and_then(|key| {
                 self.queues
-                    .find_original_of_duplicate(cx.now, (*id, key), durable, &pending.keys)
+                    .find_original_of_duplicate(cx.now, *id, key, durable, &pending.keys)
             });
             if let Some(after) = original {
                 // Checked before the limits: a duplicate was already accepted and must not be

@@ -47,10 +47,14 @@ impl Shard {
         // Enqueue in delivery order: each queue's highest priority first.
         for ((queue, class), found) in found.into_iter().rev() {
             ahead = ahead.reset_if_other_queue(queue);
-            let facts = (&mut written, &mut volatile);
-            bytes += self
-                .queues
-                .build_replay_records(cx.now, (&mut ahead, class), found, facts);
+            bytes += self.queues.build_replay_records(
+                cx.now,
+                &mut ahead,
+                class,
+                found,
+                &mut written,
+                &mut volatile,
+            );
         }
         if !rules::fits_on_disk(cx.log, !written.is_empty() || bytes > 0, bytes) {
             return Err(Refusal::NoRoom);
@@ -99,9 +103,11 @@ impl Queues {
     fn build_replay_records(
         &mut self,
         now: u64,
-        (ahead, class): (&mut ReplayedMessageTotals, u8),
+        ahead: &mut ReplayedMessageTotals,
+        class: u8,
         mut found: ReplayMatches,
-        (written, volatile): (&mut Vec<Fact>, &mut Vec<Fact>),
+        written: &mut Vec<Fact>,
+        volatile: &mut Vec<Fact>,
     ) -> u64 {
         let id = ahead.queue;
         let Some(queue) = self.by_id.get_mut(&id) else {

@@ -57,7 +57,7 @@ impl Shard {
         }
         self.adopt_record(cx, connection, client, state);
         for (key, channel) in channels_of(connection, state) {
-            self.resume_channel(cx, (key, channel), &record, cancel_notify);
+            self.resume_channel(cx, key, channel, &record, cancel_notify);
         }
         self.delete_unclaimed_queues(cx);
         self.process_pending_work(cx);
@@ -148,7 +148,8 @@ impl Shard {
     fn resume_channel(
         &mut self,
         cx: &mut Context<'_>,
-        (key, state): (ChannelKey, &ChannelState),
+        key: ChannelKey,
+        state: &ChannelState,
         record: &Record,
         cancel_notify: bool,
     ) {

@@ -67,7 +67,7 @@ impl Shard {
             return;
         };
         while !self.queues.over_limit.is_suspended(id)
-            && self.assign_batch_to_members(cx, (id, place), &filter)
+            && self.assign_batch_to_members(cx, id, place, &filter)
         {}
     }
 
@@ -76,7 +76,8 @@ impl Shard {
     fn assign_batch_to_members(
         &mut self,
         cx: &mut Context<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         filter: &Bytes,
     ) -> bool {
         let mut assignments = AssignmentsByMember::new();
@@ -114,7 +115,8 @@ impl Shard {
             self.assign_next_message_to_member(
                 cx,
                 (id, slot),
-                (session, member),
+                session,
+                member,
                 Some(&mut assignments),
             );
             count += 1;
@@ -130,7 +132,8 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         (id, place): (QueueId, SlotIndex),
-        (session, member): (QueueId, GroupMember),
+        session: QueueId,
+        member: GroupMember,
         loans: Option<&mut AssignmentsByMember>,
     ) -> Option<Sequence> {
         let queue = self.queues.by_id.get_by_slot_mut(place, id)?;
@@ -167,7 +170,7 @@ impl Shard {
         if let Some(loans) = loans.filter(|_| item.durable && member.durable && grant.qos > 0) {
             loans.entry(session).or_default().push(loan);
         } else {
-            self.assign_without_journaling(cx, (id, item.durable), (session, member.slot), loan);
+            self.assign_without_journaling(cx, id, item.durable, session, member.slot, loan);
         }
         Some(here)
     }
@@ -177,8 +180,10 @@ impl Shard {
     fn assign_without_journaling(
         &mut self,
         cx: &mut Context<'_>,
-        (group, is_durable): (QueueId, bool),
-        (session, place): (QueueId, SlotIndex),
+        group: QueueId,
+        is_durable: bool,
+        session: QueueId,
+        place: SlotIndex,
         loan: MemberAssignment,
     ) {
         let there = loan.group_sequence;
@@ -326,7 +331,7 @@ impl Sessions {
         let group = self.groups.get(filter)?;
         let pending = |id: &QueueId| assignments.get(id).map_or(&[][..], Vec::as_slice);
         let has_room = |(_, (id, member)): &(usize, (QueueId, GroupMember))| {
-            queues.member_can_accept_message(clients, (*id, member.slot), head, pending(id))
+            queues.member_can_accept_message(clients, *id, member.slot, head, pending(id))
         };
         let mut rotation = group.connected_members().enumerate();
         let found = match settings.shared_strategy {
@@ -382,7 +387,8 @@ impl Queues {
     fn member_can_accept_message(
         &self,
         clients: &Clients,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         head: &QueueItem,
         pending: &[MemberAssignment],
     ) -> bool {
@@ -444,7 +450,8 @@ impl AdmissionChecker<'_> {
         now: u64,
         publish: &RoutedPublish,
         pending: &PendingEntries,
-        ((id, slot), is_stored): ((QueueId, SlotIndex), bool),
+        (id, slot): (QueueId, SlotIndex),
+        is_stored: bool,
     ) -> Option<Entry> {
         let queue = self.queues.by_id.get_by_slot(slot, id)?;
         let group = queue.role.shared_subscription_filter();

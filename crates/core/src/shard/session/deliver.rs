@@ -146,7 +146,7 @@ impl Shard {
             return;
         };
         if self.watch.recorder.is_some() {
-            self.record_session_delivery(client.connection, (at.0, sequence));
+            self.record_session_delivery(client.connection, at.0, sequence);
         }
         let shared =
             Some(sequence).filter(|sequence| DeliveryFlags::from_sequence(*sequence).shared);

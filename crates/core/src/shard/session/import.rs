@@ -144,7 +144,7 @@ impl Shard {
             (Vec::new(), false),
         );
         if stage != Stage::Queued && publish.qos > 0 {
-            self.mark_as_sent(cx, (id, slot), sequence, publish.packet_id);
+            self.mark_as_sent(cx, id, slot, sequence, publish.packet_id);
         }
         if stage == Stage::Released && publish.qos == 2 {
             self.record_changes(cx, id, [SessionChange::DeliveryReceived { sequence }]);
@@ -157,7 +157,8 @@ impl Shard {
     fn mark_as_sent(
         &mut self,
         cx: &mut Context<'_>,
-        (id, slot): (QueueId, SlotIndex),
+        id: QueueId,
+        slot: SlotIndex,
         sequence: Sequence,
         packet_id: u16,
     ) {

@@ -155,7 +155,7 @@ impl Shard {
         {
             let output = SessionOutput::Ended(EndReason::Administrative);
             cx.send_to_mqtt_client(client.connection, 0, output);
-            self.disconnect_session(&mut cx, client.connection, (true, Some(0)));
+            self.disconnect_session(&mut cx, client.connection, true, Some(0));
         } else {
             self.end_session(&mut cx, id, true);
         }

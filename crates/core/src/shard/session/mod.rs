@@ -175,7 +175,7 @@ impl Shard {
             }
             SessionRequest::Leave { with_will, expiry } => {
                 self.compact_previous_session(at.1);
-                self.disconnect_session(cx, connection, (with_will, expiry));
+                self.disconnect_session(cx, connection, with_will, expiry);
             }
             SessionRequest::Subscribe {
                 packet_id,
@@ -183,27 +183,25 @@ impl Shard {
                 filters,
             } => {
                 self.compact_previous_session(at.1);
-                self.subscribe(cx, (connection, at), (packet_id, id), filters);
+                self.subscribe(cx, connection, at, packet_id, id, filters);
             }
             SessionRequest::Unsubscribe { packet_id, filters } => {
-                self.unsubscribe(cx, (connection, at), packet_id, filters);
+                self.unsubscribe(cx, connection, at, packet_id, filters);
             }
             SessionRequest::Acknowledge { packet_id } => {
                 let is_qos1 =
                     |one: &InFlightMessage| DeliveryFlags::from_sequence(one.sequence).qos == 1;
-                self.settle_in_flight_packet(cx, (connection, at), packet_id, is_qos1);
+                self.settle_in_flight_packet(cx, connection, at, packet_id, is_qos1);
             }
             SessionRequest::Received {
                 packet_id,
                 is_refused,
-            } => self.handle_pubrec(cx, (connection, at), packet_id, is_refused),
+            } => self.handle_pubrec(cx, connection, at, packet_id, is_refused),
             SessionRequest::Release { packet_id } => {
-                self.handle_pubrel(cx, (connection, at), packet_id);
+                self.handle_pubrel(cx, connection, at, packet_id);
             }
             SessionRequest::Complete { packet_id } => {
-                self.settle_in_flight_packet(cx, (connection, at), packet_id, |one| {
-                    one.is_released
-                });
+                self.settle_in_flight_packet(cx, connection, at, packet_id, |one| one.is_released);
             }
         }
     }

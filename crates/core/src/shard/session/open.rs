@@ -125,7 +125,7 @@ impl Shard {
         if let Some(link) = link {
             let output = SessionOutput::Ended(EndReason::TakenOver);
             cx.send_to_mqtt_client(link.connection, 0, output);
-            self.disconnect_session(cx, link.connection, (true, None));
+            self.disconnect_session(cx, link.connection, true, None);
         }
         if ends && self.queues.by_id.contains_key(&id) {
             self.end_session(cx, id, true);
@@ -203,7 +203,8 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
-        (with_will, expiry): (bool, Option<u32>),
+        with_will: bool,
+        expiry: Option<u32>,
     ) {
         let Some(at) = self.clients.session_of(connection) else {
             return;

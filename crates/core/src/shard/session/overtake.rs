@@ -67,7 +67,7 @@ impl Shard {
         });
         let later = groups.filter(|((id, _), _)| *id > session.last_group);
         if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
-            while self.send_shared_message_early(cx, client, group, (at.0, member)) {}
+            while self.send_shared_message_early(cx, client, group, at.0, member) {}
             self.queues.schedule_queue_at_slot(group.0, group.1);
         } else if let Some(session) = self.queues.session_mut(at) {
             session.last_group = QueueId(0);
@@ -81,7 +81,8 @@ impl Shard {
         cx: &mut Context<'_>,
         client: &SessionConnection,
         group: (QueueId, SlotIndex),
-        (id, member): (QueueId, GroupMember),
+        id: QueueId,
+        member: GroupMember,
     ) -> bool {
         let has_room = self
             .queues
@@ -103,7 +104,7 @@ impl Shard {
         {
             return false;
         }
-        let assigned = self.assign_next_message_to_member(cx, group, (id, member), None);
+        let assigned = self.assign_next_message_to_member(cx, group, id, member, None);
         if assigned.is_some() {
             self.deliver_entry(cx, client, (id, member.slot), assigned);
         }

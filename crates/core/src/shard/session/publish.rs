@@ -43,7 +43,7 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         if let Some(at) = self.clients.session_of(connection) {
-            self.handle_client_publish(&mut cx, (connection, at), publish);
+            self.handle_client_publish(&mut cx, connection, at, publish);
         }
         self.process_pending_work(&mut cx);
     }
@@ -51,7 +51,8 @@ impl Shard {
     fn handle_client_publish(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
+        connection: ConnectionId,
+        at: (QueueId, SlotIndex),
         publish: &TopicPublish<'_>,
     ) {
         if publish.qos == 2 {
@@ -76,7 +77,7 @@ impl Shard {
             {
                 let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
                 cx.send_to_mqtt_client(connection, 0, output);
-                self.disconnect_session(cx, connection, (true, None));
+                self.disconnect_session(cx, connection, true, None);
                 return;
             }
         }
@@ -98,7 +99,7 @@ impl Shard {
                 publish,
                 &route,
             );
-            self.begin_mqtt_story((Some(connection), at.0), publish, &route)
+            self.begin_mqtt_story(Some(connection), at.0, publish, &route)
         };
         let publisher = Publisher {
             session: at.0,
@@ -167,7 +168,7 @@ impl Shard {
             log: &mut *cx.log,
             effects: &mut HeldEffects::new(&mut *cx.effects, after),
         };
-        let is_traced = self.begin_mqtt_story((None, session), publish, &route);
+        let is_traced = self.begin_mqtt_story(None, session, publish, &route);
         self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
         if is_traced {
             self.end_mqtt_story(&route, None);
@@ -317,7 +318,7 @@ impl Shard {
         let committed = rules::delivery_waits_for(after, 0, self.queues.is_replicated);
         for (target, client) in &overtaken {
             if self.watch.recorder.is_some() {
-                self.record_immediate_delivery((client.connection, target.session), route);
+                self.record_immediate_delivery(client.connection, target.session, route);
             }
             self.queues.deliver_publish_directly(
                 &mut self.clients,
@@ -341,7 +342,7 @@ impl Shard {
             if self.clients.session_of(connection).is_some() {
                 let output = SessionOutput::Ended(EndReason::LimitReached);
                 cx.send_to_mqtt_client(connection, 0, output);
-                self.disconnect_session(cx, connection, (true, None));
+                self.disconnect_session(cx, connection, true, None);
             }
         }
     }
@@ -379,7 +380,7 @@ impl AdmissionChecker<'_> {
                 admission.refused_by.push(target.session);
                 continue;
             }
-            if let Some(entry) = self.admit_to_session(cx, outgoing, pending, (target, is_stored)) {
+            if let Some(entry) = self.admit_to_session(cx, outgoing, pending, target, is_stored) {
                 admission.entries.push(entry);
             }
         }
@@ -393,7 +394,7 @@ impl AdmissionChecker<'_> {
                 admission.is_disk_full = true;
                 admission.refused_by.push(group.0);
             } else if let Some(entry) =
-                self.admit_to_shared_subscription(cx.now, outgoing, pending, (*group, is_stored))
+                self.admit_to_shared_subscription(cx.now, outgoing, pending, *group, is_stored)
             {
                 admission.entries.push(entry);
             }
@@ -407,7 +408,8 @@ impl AdmissionChecker<'_> {
         cx: &Context<'_>,
         outgoing: &RoutedPublish,
         pending: &PendingEntries,
-        (target, is_stored): (&SessionTarget, bool),
+        target: &SessionTarget,
+        is_stored: bool,
     ) -> Option<Entry> {
         let queue = self.queues.by_id.get_by_slot(target.slot, target.session)?;
         let session = queue.role.session()?;

@@ -145,7 +145,7 @@ impl Shard {
         let subscriptions: Vec<_> = subscriptions.into_iter().flatten().cloned().collect();
         for (filter, subscribed) in subscriptions {
             if let Some(is_permitted) = may(Right::Read, &filter) {
-                self.apply_subscription_permission(&mut cx, at, (filter, subscribed), is_permitted);
+                self.apply_subscription_permission(&mut cx, at, filter, subscribed, is_permitted);
             }
         }
         self.remove_will_unless_permitted(&mut cx, at, |topic| {
@@ -283,7 +283,7 @@ impl Shard {
         if let Some(client) = session.connection {
             let output = SessionOutput::Ended(EndReason::UserDeleted);
             cx.send_to_mqtt_client(client.connection, 0, output);
-            self.disconnect_session(&mut cx, client.connection, (false, None));
+            self.disconnect_session(&mut cx, client.connection, false, None);
         }
         self.end_session(&mut cx, id, false);
         self.process_pending_work(&mut cx);
@@ -333,7 +333,8 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
-        (filter, SubscriptionSettings { options, id }): (Bytes, SubscriptionSettings),
+        filter: Bytes,
+        SubscriptionSettings { options, id }: SubscriptionSettings,
         is_permitted: bool,
     ) {
         let change = if options.is_ended() {

@@ -16,7 +16,8 @@ impl Shard {
     pub(super) fn settle_in_flight_packet(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
+        connection: ConnectionId,
+        at: (QueueId, SlotIndex),
         packet_id: u16,
         is_meant: impl FnOnce(&InFlightMessage) -> bool,
     ) {
@@ -42,7 +43,7 @@ impl Shard {
     fn disconnect_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let output = SessionOutput::Ended(EndReason::WrongAck);
         cx.send_to_mqtt_client(connection, 0, output);
-        self.disconnect_session(cx, connection, (true, None));
+        self.disconnect_session(cx, connection, true, None);
     }
 
     /// Handles PUBREC, which accepts or refuses a QoS 2 message. PUBREL is sent once the receipt is
@@ -50,7 +51,8 @@ impl Shard {
     pub(super) fn handle_pubrec(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
+        connection: ConnectionId,
+        at: (QueueId, SlotIndex),
         packet_id: u16,
         is_refused: bool,
     ) {
@@ -106,7 +108,8 @@ impl Shard {
     pub(super) fn handle_pubrel(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
+        connection: ConnectionId,
+        at: (QueueId, SlotIndex),
         packet_id: u16,
     ) {
         let Some(session) = self.queues.session_mut(at) else {

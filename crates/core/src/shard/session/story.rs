@@ -15,7 +15,8 @@ impl Shard {
     #[inline(never)]
     pub(super) fn begin_mqtt_story(
         &mut self,
-        (connection, publisher): (Option<ConnectionId>, QueueId),
+        connection: Option<ConnectionId>,
+        publisher: QueueId,
         publish: &TopicPublish<'_>,
         route: &TopicRoute,
     ) -> bool {
@@ -51,7 +52,7 @@ impl Shard {
         };
         recorder.begin_publish(message, client, detail);
         let is_routed = publish.retain || !route.has_no_recipients();
-        recorder.record_route(&self.topology, message, (route.number, is_routed), reaches);
+        recorder.record_route(&self.topology, message, route.number, is_routed, reaches);
         true
     }
 
@@ -72,7 +73,8 @@ impl Shard {
     #[inline(never)]
     pub(super) fn record_immediate_delivery(
         &mut self,
-        (connection, id): (ConnectionId, QueueId),
+        connection: ConnectionId,
+        id: QueueId,
         route: &TopicRoute,
     ) {
         if let Some(recorder) = self.watch.recorder.as_deref_mut()
@@ -81,7 +83,7 @@ impl Shard {
         {
             let owner = SessionOwner::decode(&session.user);
             let to = recipient(connection, &owner, 0);
-            recorder.record_direct_delivery(&self.queues, (id, &route.notes), &to);
+            recorder.record_direct_delivery(&self.queues, id, &route.notes, &to);
         }
     }
 
@@ -90,7 +92,8 @@ impl Shard {
     pub(super) fn record_session_delivery(
         &mut self,
         connection: ConnectionId,
-        (id, sequence): (QueueId, Sequence),
+        id: QueueId,
+        sequence: Sequence,
     ) {
         let mut key = self.queues.followed_key(id, sequence);
         let Some(recorder) = self

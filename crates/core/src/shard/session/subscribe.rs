@@ -49,8 +49,10 @@ impl Shard {
     pub(super) fn subscribe(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
-        (packet_id, id): (u16, u32),
+        connection: ConnectionId,
+        at: (QueueId, SlotIndex),
+        packet_id: u16,
+        id: u32,
         filters: Vec<Filter>,
     ) {
         let is_repeated = self.count_subscription_request(connection);
@@ -148,7 +150,8 @@ impl Shard {
     pub(super) fn unsubscribe(
         &mut self,
         cx: &mut Context<'_>,
-        (connection, at): (ConnectionId, (QueueId, SlotIndex)),
+        connection: ConnectionId,
+        at: (QueueId, SlotIndex),
         packet_id: u16,
         filters: Vec<Bytes>,
     ) {

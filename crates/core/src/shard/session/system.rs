@@ -72,7 +72,7 @@ impl Shard {
             &mut route.queues,
         );
         let mut cx = Context { now, log, effects };
-        self.publish_system_topic(&mut cx, (topic, value), route);
+        self.publish_system_topic(&mut cx, topic, value, route);
         self.show_topic_publish(now, &system_publish(topic, value));
         self.process_pending_work(&mut cx);
     }
@@ -96,7 +96,7 @@ impl Shard {
                 slot: place,
                 options,
             });
-            self.publish_system_topic(cx, (topic, value), route);
+            self.publish_system_topic(cx, topic, value, route);
         }
         self.sessions.system = system;
     }
@@ -104,7 +104,8 @@ impl Shard {
     fn publish_system_topic(
         &mut self,
         cx: &mut Context<'_>,
-        (topic, value): (&str, &str),
+        topic: &str,
+        value: &str,
         mut route: TopicRoute,
     ) {
         route.sessions.retain(|target| {
@@ -134,7 +135,8 @@ impl Shard {
             let room = (&pending, outgoing.message.total_bytes());
             self.admission_checker().check_ingest_queue_accepts(
                 cx,
-                (*backlog, &outgoing),
+                *backlog,
+                &outgoing,
                 room,
                 &mut admission,
             );

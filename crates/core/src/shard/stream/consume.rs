@@ -37,7 +37,7 @@ impl Shard {
             self.store_offset(id, progress.name.clone(), Some(offset), log);
         }
         if let Some(taker) = *taker {
-            self.set_forwarder_offset_owner(log, (id, &progress.name), taker);
+            self.set_forwarder_offset_owner(log, id, &progress.name, taker);
         }
         taker.is_none() && progress.unacked.is_empty()
     }

@@ -51,7 +51,8 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         name: &[u8],
-        (partitions, binding_keys): (&[&[u8]], &[&[u8]]),
+        partitions: &[&[u8]],
+        binding_keys: &[&[u8]],
         arguments: &Pairs<'_>,
     ) -> Result<(), StreamError> {
         let partitions_max = self.settings.rules.partitions_max.unwrap_or(PARTITIONS_MAX);

@@ -237,7 +237,8 @@ impl StreamDispatcher<'_> {
             self.queues,
             self.settings,
             cx,
-            (source.id, self.has_other_readers),
+            source.id,
+            self.has_other_readers,
             &mut reader.cursor,
         );
         self.budget.spend(shared_count * SHARED_ENTRY_STEPS);
@@ -346,7 +347,7 @@ impl StreamDispatcher<'_> {
                 since_resume: is_resumed.then_some(*delivered),
             };
             *delivered += 1;
-            self.deliver_from_stream(cx, (source.id, consumer_ref), position, &message);
+            self.deliver_from_stream(cx, source.id, consumer_ref, position, &message);
         };
         if let Some(messages) = messages {
             messages.release_decompressed_batch();
@@ -357,7 +358,8 @@ impl StreamDispatcher<'_> {
     fn deliver_from_stream(
         &mut self,
         cx: &mut Context<'_>,
-        (id, consumer_ref): (QueueId, ConsumerRef),
+        id: QueueId,
+        consumer_ref: ConsumerRef,
         position: DeliveryPosition,
         message: &Arc<Message>,
     ) -> Option<()> {

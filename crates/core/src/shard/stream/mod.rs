@@ -191,7 +191,7 @@ impl Streams {
         self.tails
             .add(id, start, item, message.filter(|_| is_only_target));
         if let Some(message) = message {
-            self.offer_appended_entry(queues, settings, (id, start), &item, message);
+            self.offer_appended_entry(queues, settings, id, start, &item, message);
         }
     }
 }

@@ -69,7 +69,8 @@ impl Shard {
     pub(super) fn set_forwarder_offset_owner(
         &mut self,
         log: &mut dyn Log,
-        (id, link): (QueueId, &Name),
+        id: QueueId,
+        link: &Name,
         consumer_ref: ConsumerRef,
     ) -> Option<()> {
         is_link_name(link.as_bytes()).then_some(())?;

@@ -58,7 +58,7 @@ impl Shard {
             let (answered, rest) = publishes.split_at(count);
             publishes = rest;
             if let Some((stream, end)) = traced {
-                self.record_stream_publishes((connection, stream), answered, (end, result.is_ok()));
+                self.record_stream_publishes(connection, stream, answered, end, result.is_ok());
             }
             self.queues
                 .count_stream_publishes(publisher.as_mut(), answered, result.is_ok());
@@ -221,7 +221,8 @@ impl Streams {
         &mut self,
         queues: &Queues,
         connection: ConnectionId,
-        (number, name): (u8, Name),
+        number: u8,
+        name: Name,
         stream: QueueId,
     ) -> Result<(), StreamError> {
         let client = self.register_client_on_stream(queues, connection, stream)?;

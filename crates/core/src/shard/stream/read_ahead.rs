@@ -44,7 +44,8 @@ impl Streams {
         queues: &mut Queues,
         settings: &ShardSettings,
         cx: &mut Context<'_>,
-        (id, has_other_readers): (QueueId, bool),
+        id: QueueId,
+        has_other_readers: bool,
         cursor: &mut Cursor,
     ) -> u64 {
         let Some(queue) = queues.by_id.get(&id) else {
@@ -99,7 +100,8 @@ impl Streams {
         &mut self,
         queues: &Queues,
         settings: &ShardSettings,
-        (id, start): (QueueId, u64),
+        id: QueueId,
+        start: u64,
         item: &QueueItem,
         message: &Arc<Message>,
     ) {

@@ -125,7 +125,8 @@ impl Shard {
                 self.streams.declare_publisher(
                     &self.queues,
                     connection,
-                    (publisher, parse_client_reference(name)?),
+                    publisher,
+                    parse_client_reference(name)?,
                     find(stream)?,
                 )?;
             }
@@ -184,7 +185,8 @@ impl Shard {
                     &mut self.queues,
                     &self.settings,
                     cx,
-                    (connection, correlation),
+                    connection,
+                    correlation,
                     start,
                 );
             }
@@ -266,7 +268,7 @@ impl Shard {
                 ref binding_keys,
                 ref arguments,
             } => {
-                self.create_super_stream(cx, name, (partitions, binding_keys), arguments)?;
+                self.create_super_stream(cx, name, partitions, binding_keys, arguments)?;
             }
             StreamAction::DeleteSuper { name } => self.delete_super_stream(cx, connection, name)?,
         }

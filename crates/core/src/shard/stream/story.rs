@@ -16,9 +16,11 @@ impl Shard {
     #[inline(never)]
     pub(super) fn record_stream_publishes(
         &mut self,
-        (connection, stream): (ConnectionId, QueueId),
+        connection: ConnectionId,
+        stream: QueueId,
         publishes: &[StreamPublish<'_>],
-        (end_before, is_stored): (u64, bool),
+        end_before: u64,
+        is_stored: bool,
     ) {
         let recorder = self.watch.recorder.as_deref_mut();
         let Some((recorder, queue)) = recorder.zip(self.queues.by_id.get(&stream)) else {

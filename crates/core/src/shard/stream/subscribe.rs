@@ -262,7 +262,8 @@ impl Streams {
         queues: &mut Queues,
         settings: &ShardSettings,
         cx: &mut Context<'_>,
-        (connection, correlation): (ConnectionId, u32),
+        connection: ConnectionId,
+        correlation: u32,
         start: Option<StartOffset>,
     ) -> Option<()> {
         let awaited = [

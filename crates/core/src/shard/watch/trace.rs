@@ -41,8 +41,10 @@ impl MonitoringState {
     #[inline(never)]
     pub(in super::super) fn observe_delivery(
         &mut self,
-        (consumer, user): (&Consumer, &Name),
-        (queue, item): (&Queue, &QueueItem),
+        consumer: &Consumer,
+        user: &Name,
+        queue: &Queue,
+        item: &QueueItem,
         message: &Message,
     ) {
         if self.is_tracing {

@@ -17,7 +17,8 @@ impl Topology {
     pub(crate) fn bindings_of_story(
         &self,
         exchange: &Name,
-        (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
         is_reached: impl Fn(QueueId) -> bool,
     ) -> Bindings {
         let mut found = Bindings::default();

@@ -121,7 +121,7 @@ impl Topology {
         while let Some((number, from, has_waited)) = walk.to_visit.get(next).cloned() {
             next += 1;
             if let Some(exchange) = self.nodes.get(number).and_then(TopologyNode::exchange) {
-                walk.visit_exchange(number, exchange, (from, has_waited));
+                walk.visit_exchange(number, exchange, from, has_waited);
             }
         }
         Ok(walk.trace)
@@ -155,7 +155,8 @@ impl Traversal<'_, '_, '_> {
         &mut self,
         number: usize,
         exchange: &Exchange,
-        (from, has_waited): (Arrival, bool),
+        from: Arrival,
+        has_waited: bool,
     ) {
         let topology = self.topology;
         let definition = &exchange.definition;

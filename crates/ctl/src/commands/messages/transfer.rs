@@ -111,11 +111,11 @@ impl<'a> Job<'a> {
         if allows_transient {
             self.fields.insert("allow_transient".into(), true.into());
         }
-        self.send_to(to, ("move", "moved"))
+        self.send_to(to, "move", "moved")
     }
 
     pub(super) fn copy_to(self, to: &Destination) -> Result<(), Error> {
-        self.send_to(to, ("copy", "copied"))
+        self.send_to(to, "copy", "copied")
     }
 
     /// Deletes only the messages that its question has counted.
@@ -148,7 +148,8 @@ impl<'a> Job<'a> {
     fn send_to(
         mut self,
         destination: &Destination,
-        (route, done): (&'static str, &str),
+        route: &'static str,
+        done: &str,
     ) -> Result<(), Error> {
         self.route = route;
         self.fields.insert("to".into(), json!(destination.to));

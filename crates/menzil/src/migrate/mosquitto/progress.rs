@@ -53,7 +53,8 @@ impl<'a> Progress<'a> {
     pub(super) fn load(
         target: &'a Api,
         vhost: &'a str,
-        (database, digest): (&'a Database<'a>, u128),
+        database: &'a Database<'a>,
+        digest: u128,
     ) -> Result<Self, Error> {
         let parameter = format!("mosquitto-db-{digest:032x}");
         let stored = match target.get(&["global-parameters", &parameter]) {
@@ -137,7 +138,7 @@ impl<'a> Progress<'a> {
             let (position, (reason, messages)) = match (kind.as_str(), session, topic) {
                 ("retained", _, Some(at)) => (*at, self.explain_retained(reason, *at)),
                 ("session", Some(&(at, queued)), _) => {
-                    (at, self.explain_session(reason, name, (at, queued)))
+                    (at, self.explain_session(reason, name, at, queued))
                 }
                 _ if whole.contains(name) => continue,
                 ("message", Some((at, _)), _) => (*at, (reason.as_str(), *count)),
@@ -175,7 +176,8 @@ impl<'a> Progress<'a> {
         &self,
         reason: &'r str,
         name: &str,
-        (position, queued): (usize, u64),
+        position: usize,
+        queued: u64,
     ) -> (&'r str, u64) {
         let is_new = self
             .record

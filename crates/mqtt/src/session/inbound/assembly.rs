@@ -21,7 +21,8 @@ pub(super) struct Assembly {
 impl Assembly {
     /// Starts a message with a payload of `payload_bytes` bytes.
     pub(super) fn new(
-        (publish, head): (OwnedPublish, &[u8]),
+        publish: OwnedPublish,
+        head: &[u8],
         payload_bytes: usize,
         chunk_bytes: usize,
     ) -> Self {

@@ -76,7 +76,7 @@ impl Inbound {
         for subscription in subscribe.subscriptions.iter() {
             let mounted = mount::filter(&self.config, &subscription.filter);
             let refused = match &mounted {
-                Some(mounted) => self.refusal((&subscription, mounted), id.is_some(), out),
+                Some(mounted) => self.refusal(&subscription, mounted, id.is_some(), out),
                 None => Some(ReasonCode::TopicFilterInvalid),
             };
             let qos = subscription.options.qos.min(self.config.qos_max);
@@ -103,7 +103,8 @@ impl Inbound {
     /// Returns the reason code if the subscription must be refused.
     fn refusal(
         &self,
-        (subscription, mounted): (&Subscription<'_>, &[u8]),
+        subscription: &Subscription<'_>,
+        mounted: &[u8],
         has_id: bool,
         out: &mut dyn Sink,
     ) -> Option<ReasonCode> {

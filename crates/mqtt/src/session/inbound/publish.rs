@@ -144,7 +144,7 @@ impl Inbound {
         };
         let chunk_bytes = self.config.chunk_bytes;
         let head = input.get(..head_bytes).unwrap_or_default();
-        let assembly = Assembly::new((message, head), start.payload_bytes, chunk_bytes);
+        let assembly = Assembly::new(message, head, start.payload_bytes, chunk_bytes);
         self.assembly = Some(Box::new(assembly));
         Ok(head_bytes)
     }

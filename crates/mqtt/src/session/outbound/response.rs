@@ -84,21 +84,11 @@ impl Response {
             } => (PacketType::PubComp, *packet_id, found(*is_known)),
             Self::Subscribed { packet_id, codes } => {
                 let packet = PacketType::SubAck;
-                return sub_ack(
-                    packet,
-                    (*packet_id, codes),
-                    (version, packet_bytes_max),
-                    out,
-                );
+                return sub_ack(packet, *packet_id, codes, version, packet_bytes_max, out);
             }
             Self::Unsubscribed { packet_id, codes } => {
                 let packet = PacketType::UnsubAck;
-                return sub_ack(
-                    packet,
-                    (*packet_id, codes),
-                    (version, packet_bytes_max),
-                    out,
-                );
+                return sub_ack(packet, *packet_id, codes, version, packet_bytes_max, out);
             }
             Self::Packet(packet) => {
                 out.put(packet);
@@ -118,8 +108,10 @@ impl Response {
         ack_with_reason(
             kind,
             packet_id,
-            (reason, text),
-            (version, packet_bytes_max),
+            reason,
+            text,
+            version,
+            packet_bytes_max,
             out,
         )
     }
@@ -131,8 +123,10 @@ const ACK_BYTES: u32 = 4;
 fn ack_with_reason(
     kind: PacketType,
     packet_id: PacketId,
-    (reason, text): (ReasonCode, Option<&str>),
-    (version, packet_bytes_max): (Version, u32),
+    reason: ReasonCode,
+    text: Option<&str>,
+    version: Version,
+    packet_bytes_max: u32,
     out: &mut Vec<u8>,
 ) -> bool {
     let mut properties = PropertyList::default();
@@ -158,8 +152,10 @@ fn ack_with_reason(
 
 fn sub_ack(
     packet: PacketType,
-    (packet_id, codes): (u16, &[u8]),
-    (version, packet_bytes_max): (Version, u32),
+    packet_id: u16,
+    codes: &[u8],
+    version: Version,
+    packet_bytes_max: u32,
     out: &mut Vec<u8>,
 ) -> bool {
     let Some(packet_id) = PacketId::new(packet_id) else {

@@ -36,7 +36,8 @@ impl Template {
     #[inline]
     pub(super) fn prepare(
         &mut self,
-        (copy, hidden_bytes): (&Copy<'_>, usize),
+        copy: &Copy<'_>,
+        hidden_bytes: usize,
         version: Version,
         aliases: Option<&mut Aliases>,
     ) {

@@ -101,7 +101,7 @@ pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> Reco
     let view = cluster.view();
     let voters = status.members.voters.into_iter();
     let answers = voters.filter(|id| *id != cluster.me()).map(|other| {
-        let asked = request_record(Arc::clone(&cluster.peers), other, (group, fact));
+        let asked = request_record(Arc::clone(&cluster.peers), other, group, fact);
         let asked = async { tokio::time::timeout(REPLY_TIMEOUT, asked).await.ok()? };
         let answer = view
             .alive
@@ -124,7 +124,8 @@ pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> Reco
 async fn request_record(
     peers: Arc<Peers>,
     other: NodeId,
-    (group, fact): (GroupId, u64),
+    group: GroupId,
+    fact: u64,
 ) -> Option<RecordCopy> {
     let mut stream = peers.open(other, SERVICE).await.ok()?;
     let question = [group.0.to_be_bytes(), fact.to_be_bytes()].concat();

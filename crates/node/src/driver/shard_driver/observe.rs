@@ -209,7 +209,7 @@ impl Batch<'_> {
             let ShardDriver { name, marks, .. } = self.driver;
             self.node
                 .events
-                .queue_from_shard(name, notice, (marks, after));
+                .queue_from_shard(name, notice, marks, after);
         }
     }
 }

@@ -40,7 +40,7 @@ impl Memory {
         let bytes = bytes as u64 / STEP_BYTES * STEP_BYTES;
         let total = registration.set_bytes(bytes);
         let limit = node.settings.assembling_bytes_per_node.0;
-        if self.fits(bytes, (total, limit), node.alarms.is_raised(Alarm::Memory)) {
+        if self.fits(bytes, total, limit, node.alarms.is_raised(Alarm::Memory)) {
             return Ok(());
         }
         if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
@@ -53,7 +53,7 @@ impl Memory {
         Err(End::Forced("not enough memory for its message".to_owned()))
     }
 
-    fn fits(&mut self, bytes: u64, (total, limit): (u64, u64), has_alarm: bool) -> bool {
+    fn fits(&mut self, bytes: u64, total: u64, limit: u64, has_alarm: bool) -> bool {
         let has_grown = bytes > std::mem::replace(&mut self.bytes, bytes);
         self.is_throttled = bytes > SMALL_BYTES && (has_alarm || total > limit / 2);
         !(has_grown && bytes > LARGE_BYTES && total > limit)
@@ -90,12 +90,12 @@ mod tests {
     #[test]
     fn large_holders_are_throttled_and_then_closed() {
         let mut memory = Memory::default();
-        assert!(memory.fits(SMALL_BYTES, (2 * LIMIT, LIMIT), true));
+        assert!(memory.fits(SMALL_BYTES, 2 * LIMIT, LIMIT, true));
         assert!(memory.allows_read(0, true));
-        assert!(memory.fits(8 << 20, (LIMIT / 2, LIMIT), false));
+        assert!(memory.fits(8 << 20, LIMIT / 2, LIMIT, false));
         assert!(memory.allows_read(0, true));
 
-        assert!(memory.fits(9 << 20, (LIMIT, LIMIT), false));
+        assert!(memory.fits(9 << 20, LIMIT, LIMIT, false));
         assert!(!memory.allows_read(1000, true));
         assert!(memory.allows_read(1000, false));
         memory.count_read(64 << 10);
@@ -103,7 +103,7 @@ mod tests {
         assert_eq!(memory.due_ms(1099), Some(1100));
         assert!(memory.allows_read(1100, false));
 
-        assert!(memory.fits(9 << 20, (LIMIT + 1, LIMIT), false));
-        assert!(!memory.fits(10 << 20, (LIMIT + 1, LIMIT), false));
+        assert!(memory.fits(9 << 20, LIMIT + 1, LIMIT, false));
+        assert!(!memory.fits(10 << 20, LIMIT + 1, LIMIT, false));
     }
 }

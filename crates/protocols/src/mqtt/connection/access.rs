@@ -172,7 +172,7 @@ impl Connection {
         let is_at_hand = identity.authority.is_at_hand();
         let client_id = self.inbound.client_id();
         self.access
-            .replace(self.service.authorize(identity, client_id, (node, link)));
+            .replace(self.service.authorize(identity, client_id, node, link));
         if self.access.permissions.is_some() && !is_at_hand {
             self.inbound.expand().enable_permission_precheck();
         }

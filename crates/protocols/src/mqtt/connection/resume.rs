@@ -30,7 +30,7 @@ impl Connection {
         let identity = &arrival.identity;
         let address = arrival.address;
         let client = (&*parameters.client_id, identity);
-        login::check_resumed(node, &service, client, (address, arrival.vhost()))
+        login::check_resumed(node, &service, client, address, arrival.vhost())
             .map_err(|refused| refused.advice)?;
         let owner = service.share_owner(anonymous::stored_owner(node, identity).ok_or(UNREADABLE)?);
         let identity = service.share_identity(identity.clone(), arrival.vhost());

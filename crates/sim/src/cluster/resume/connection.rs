@@ -58,7 +58,7 @@ impl Connection {
             "client {number} connects to {group:?} in term {term}; directly: {is_direct}"
         ));
         let connection = driver.add_relayed(env);
-        let (application, session) = kind.start((group, number), connection, env);
+        let (application, session) = kind.start(group, number, connection, env);
         Some(Self {
             id: ClientId { node, number },
             group,
@@ -67,7 +67,7 @@ impl Connection {
             unread: VecDeque::new(),
             relay: (!is_direct).then(|| session.new_relay()),
             has_ticket: false,
-            served: Served::new((node, term), connection, session),
+            served: Served::new(node, term, connection, session),
             is_moved: false,
             paused_until: 0,
             output_held_until: 0,
@@ -140,7 +140,7 @@ impl Connection {
         };
         if is_serving && !self.is_moved {
             let client = self.relay.as_ref().map(|_| self.id);
-            self.served.run((driver, now_ms), client, env)?;
+            self.served.run(driver, now_ms, client, env)?;
         }
         Ok((true, !is_serving || driver.leadership.is_over()))
     }
@@ -235,7 +235,7 @@ impl Connection {
         }
         let mut pending = driver.shard.pending_clients().into_iter();
         if let Some((_, progress)) = pending.find(|(id, _)| *id == self.id) {
-            return self.resume_after_crash((node, driver), progress, env);
+            return self.resume_after_crash(node, driver, progress, env);
         }
         let is_expected = self.application.has_sent_close()
             || env.ledger.has_had_full_disk
@@ -262,7 +262,8 @@ impl Connection {
 
     fn resume_after_crash(
         &mut self,
-        (node, driver): (NodeId, &mut Driver),
+        node: NodeId,
+        driver: &mut Driver,
         mut progress: Progress,
         env: &mut Env,
     ) -> CheckResult<bool> {

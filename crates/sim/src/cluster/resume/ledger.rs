@@ -149,7 +149,8 @@ impl Ledger {
 
     pub(super) fn delivered(
         &mut self,
-        (number, queue): (MessageNumber, Queue),
+        number: MessageNumber,
+        queue: Queue,
         holder: (u64, u64),
         is_redelivered: bool,
     ) -> CheckResult {

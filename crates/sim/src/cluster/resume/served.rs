@@ -29,7 +29,8 @@ pub(super) struct Served {
 
 impl Served {
     pub(super) fn new(
-        (node, term): (NodeId, u64),
+        node: NodeId,
+        term: u64,
         connection: ConnectionId,
         session: Box<dyn Session>,
     ) -> Self {
@@ -62,7 +63,8 @@ impl Served {
     /// `client` is `None` on the leader's own node.
     pub(super) fn run(
         &mut self,
-        (driver, now_ms): (&mut Driver, u64),
+        driver: &mut Driver,
+        now_ms: u64,
         client: Option<ClientId>,
         env: &mut Env,
     ) -> CheckResult {

@@ -47,7 +47,7 @@ pub(super) async fn answer(front: &Front, merge: Merge, mut parts: Parts) -> Rep
         let left = deadline.saturating_duration_since(Instant::now());
         let elected = || check_elected(&front.admin.node, cluster, &vhosts);
         let _ = cluster.wait_for(left, elected).await;
-        let gathered = ask_all(front, cluster, (merge, vhosts), &parts).await;
+        let gathered = ask_all(front, cluster, merge, vhosts, &parts).await;
         if gathered.missing_nodes.is_empty() || !merge.is_by_vhost() || Instant::now() >= deadline {
             break gathered;
         }
@@ -93,7 +93,8 @@ fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), 
 async fn ask_all(
     front: &Front,
     cluster: &Cluster,
-    (merge, vhosts): (Merge, Vec<Name>),
+    merge: Merge,
+    vhosts: Vec<Name>,
     parts: &Parts,
 ) -> Gathered {
     let mut gathered = Gathered::default();

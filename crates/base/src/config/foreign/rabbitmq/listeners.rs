@@ -69,7 +69,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
     for (prefix, setting, port) in WEB {
-        let Some(entry) = single(prefix, (setting, port), entries, out)? else {
+        let Some(entry) = single(prefix, setting, port, entries, out)? else {
             continue;
         };
         if let Some(plugin) = prefix.strip_suffix(".ssl") {
@@ -232,7 +232,8 @@ fn parse_address(entry: &Entry) -> Result<String, ConfigError> {
 /// Translates `PREFIX.ip`, `PREFIX.port` and `PREFIX.listener`. Returns an entry if it listens.
 fn single(
     prefix: &str,
-    (setting, default_port): (&str, u16),
+    setting: &str,
+    default_port: u16,
     entries: &mut Entries,
     out: &mut Translation,
 ) -> Result<Option<Entry>, ConfigError> {

@@ -128,7 +128,8 @@ impl Recorder {
     pub(in crate::shard) fn record_direct_delivery(
         &mut self,
         queues: &Queues,
-        (session, notes): (QueueId, &[u8]),
+        session: QueueId,
+        notes: &[u8],
         to: &Recipient<'_>,
     ) {
         let Some(story) = self.current.as_ref().map(|one| one.story) else {
@@ -197,7 +198,8 @@ impl Recorder {
     #[inline(never)]
     pub(in crate::shard) fn record_settlement(
         &mut self,
-        (queues, clients): (&Queues, &Clients),
+        queues: &Queues,
+        clients: &Clients,
         delivery: &Delivery,
         verdict: Settlement,
     ) {
@@ -262,7 +264,8 @@ impl Recorder {
     pub(in crate::shard) fn record_removal(
         &mut self,
         queues: &Queues,
-        (queue, ranges): (QueueId, &[Range]),
+        queue: QueueId,
+        ranges: &[Range],
         why: Why,
     ) {
         let within = |range: &Range| self.followed_in(queue, range.first.0..=range.last.0);

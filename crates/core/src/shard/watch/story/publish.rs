@@ -83,7 +83,7 @@ impl Shard {
         let publisher = connection.map(|open| (key.connection, &open.user));
         let story = recorder.begin_publish(message, publisher, Detail::None);
         let is_routed = !route.is_unroutable() || !route.replies.is_empty() || route.retains;
-        recorder.record_route(&self.topology, message, (route.number, is_routed), reaches);
+        recorder.record_route(&self.topology, message, route.number, is_routed, reaches);
         let before = BeforePublish {
             counters: self.queues.counters,
             uncommitted: self.clients.uncommitted_publishes(key),
@@ -230,7 +230,8 @@ impl Recorder {
         &mut self,
         topology: &Topology,
         message: Candidate<'_>,
-        (route_number, is_routed): (u64, bool),
+        route_number: u64,
+        is_routed: bool,
         reaches: impl Fn(QueueId) -> bool,
     ) {
         let Some(story) = self.current.as_ref().map(|one| one.story) else {
@@ -244,7 +245,7 @@ impl Recorder {
                 let keys = RoutingKeys::one(message.routing_key);
                 let keys = RoutingKeys::new(message.routing_key, &properties).unwrap_or(keys);
                 let exchange = Name::cut(message.exchange);
-                Arc::new(topology.bindings_of_story(&exchange, (&keys, &properties), reaches))
+                Arc::new(topology.bindings_of_story(&exchange, &keys, &properties, reaches))
             },
             |(_, bindings)| bindings,
         );

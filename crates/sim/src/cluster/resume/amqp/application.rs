@@ -126,7 +126,7 @@ impl AmqpApplication {
         let is_reopened = slot.openings.len() > 1;
         let channel = slot.openings.front_mut();
         let channel = channel.ok_or_else(|| format!("{id} on a closed channel"))?;
-        channel.receive((method, content), is_reopened, env)?;
+        channel.receive(method, content, is_reopened, env)?;
         slot.frames.append(&mut channel.frames);
         slot.openings.pop_front_if(|channel| channel.is_over);
         Ok(())

@@ -111,21 +111,22 @@ impl Channel {
     /// `is_reopened` says that the client has already sent the next `channel.open` of this number.
     pub(super) fn receive(
         &mut self,
-        (method, content): (Method<'_>, Option<Content>),
+        method: Method<'_>,
+        content: Option<Content>,
         is_reopened: bool,
         env: &mut Env,
     ) -> CheckResult {
         match (method, content) {
             (Method::BasicDeliver(m), Some(content)) => {
-                self.on_delivery((m.delivery_tag, m.redelivered), content, env)
+                self.on_delivery(m.delivery_tag, m.redelivered, content, env)
             }
             (Method::BasicGetOk(m), Some(content)) => {
-                self.on_delivery((m.delivery_tag, m.redelivered), content, env)?;
+                self.on_delivery(m.delivery_tag, m.redelivered, content, env)?;
                 self.on_reply(&method, env)
             }
             (Method::BasicReturn(_), Some(content)) => self.on_return(content.number, env),
-            (Method::BasicAck(m), _) => self.on_confirm((m.delivery_tag, m.multiple), true, env),
-            (Method::BasicNack(m), _) => self.on_confirm((m.delivery_tag, m.multiple), false, env),
+            (Method::BasicAck(m), _) => self.on_confirm(m.delivery_tag, m.multiple, true, env),
+            (Method::BasicNack(m), _) => self.on_confirm(m.delivery_tag, m.multiple, false, env),
             // An executed close may have deleted the queue of a consumer that is then rebuilt.
             (Method::BasicCancel(_), _) => {
                 ensure(self.has_sent_close, || "a consumer is cancelled".into())
@@ -194,7 +195,8 @@ impl Channel {
 
     fn on_delivery(
         &mut self,
-        (tag, is_redelivered): (u64, bool),
+        tag: u64,
+        is_redelivered: bool,
         content: Content,
         env: &mut Env,
     ) -> CheckResult {
@@ -205,7 +207,7 @@ impl Channel {
         let number = content.number;
         let queue = self.role.queue();
         env.ledger
-            .delivered((number, queue), (self.id, self.crashes), is_redelivered)?;
+            .delivered(number, queue, (self.id, self.crashes), is_redelivered)?;
         env.report.note("redeliveries", is_redelivered.into());
         self.awaited.remove(&number);
         if queue != Queue::Own || content.reply_to.is_some() {
@@ -234,7 +236,8 @@ impl Channel {
 
     fn on_confirm(
         &mut self,
-        (sequence, multiple): (u64, bool),
+        sequence: u64,
+        multiple: bool,
         is_ack: bool,
         env: &mut Env,
     ) -> CheckResult {

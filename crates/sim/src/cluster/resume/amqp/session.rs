@@ -125,7 +125,7 @@ impl Session for LeaderSession {
         }
         let record = driver.batch_with(now_ms, |shard, now, log, effects| {
             let each = commands.into_iter();
-            each.filter_map(|one| execute(shard, now, (one, client), log, effects))
+            each.filter_map(|one| execute(shard, now, one, client, log, effects))
                 .max()
         });
         Ok(record.flatten())
@@ -228,7 +228,8 @@ impl Session for LeaderSession {
 fn execute(
     shard: &mut Shard,
     now: u64,
-    (command, client): (Command, Option<ClientId>),
+    command: Command,
+    client: Option<ClientId>,
     log: &mut dyn Log,
     effects: &mut dyn Effects,
 ) -> Option<u64> {
