@@ -58,8 +58,10 @@ fn checked_out_commit() -> Option<String> {
 /// Abbreviates a hash, and leaves any other text as it is.
 fn shorten(commit: &str) -> &str {
     let is_hash = commit.chars().all(|c| c.is_ascii_hexdigit());
-    let start = commit.get(..HASH_DIGITS).filter(|_| is_hash);
-    start.unwrap_or(commit)
+    commit
+        .get(..HASH_DIGITS)
+        .filter(|_| is_hash)
+        .unwrap_or(commit)
 }
 
 /// The command's output, or `None` if it fails or Git is not installed.

@@ -53,14 +53,15 @@ impl OldestEntry {
     pub(crate) fn of(queue: &QueueView) -> Option<Self> {
         let oldest = queue.oldest().resolve();
         let both = [(oldest.ready, true), (oldest.unacknowledged, false)];
-        let entries = both.into_iter().filter_map(|(arrival, is_ready)| {
-            Some(Self {
-                arrival: arrival?,
-                is_ready,
-                queue: queue.definition.id,
+        both.into_iter()
+            .filter_map(|(arrival, is_ready)| {
+                Some(Self {
+                    arrival: arrival?,
+                    is_ready,
+                    queue: queue.definition.id,
+                })
             })
-        });
-        entries.min()
+            .min()
     }
 
     /// Returns `None` if the queue was deleted meanwhile.

@@ -171,8 +171,9 @@ fn send(
     // A publisher without confirms, or a request over HTTP, may be ahead of its commit.
     commit_all(node);
     let mut sender = node.journal.backup()?;
-    let collections = ingest.map(|ingest| menzil_ingest::backup::Sender::start(ingest, &post));
-    let mut collections = collections.transpose()?;
+    let mut collections = ingest
+        .map(|ingest| menzil_ingest::backup::Sender::start(ingest, &post))
+        .transpose()?;
     let mut round = || -> Result<(), BackupError> {
         if let Some(collections) = &mut collections {
             collections.round(&post)?;

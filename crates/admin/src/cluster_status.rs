@@ -91,8 +91,11 @@ impl ClusterStatus {
     /// Takes time in proportion to the number of virtual hosts.
     pub(crate) fn of(node: &Node, cluster: &Cluster, reports: &Reports) -> Self {
         let groups = Groups::new(node, cluster, reports);
-        let vhosts = groups.catalog.groups.iter();
-        let vhosts = vhosts.map(|([name], one)| groups.vhost(text_of(name.as_bytes()), one));
+        let vhosts = groups
+            .catalog
+            .groups
+            .iter()
+            .map(|([name], one)| groups.vhost(text_of(name.as_bytes()), one));
         let mut status = Self {
             enabled: true,
             cluster_id: cluster.peers.credentials().cluster_id().to_owned(),
@@ -175,8 +178,11 @@ fn pinged_alarms(cluster: &Cluster, id: NodeId) -> Vec<String> {
         ("memory", engine.has_memory_alarm(id)),
         ("disk", !engine.has_room(id)),
     ];
-    let raised = alarms.into_iter().filter(|(_, is_raised)| *is_raised);
-    raised.map(|(resource, _)| resource.to_owned()).collect()
+    alarms
+        .into_iter()
+        .filter(|(_, is_raised)| *is_raised)
+        .map(|(resource, _)| resource.to_owned())
+        .collect()
 }
 
 /// Whether a node was draining, and its clock offset.

@@ -45,8 +45,8 @@ pub struct Answer {
 
 /// Answers from a file of definitions. The error says what is wrong with the file.
 pub fn of_definitions(file: &[u8], question: &Question) -> Result<Answer, String> {
-    let parsed = definitions::parse(file, Some(&question.vhost));
-    let parsed = parsed.map_err(|error| error.located(file).to_string())?;
+    let parsed = definitions::parse(file, Some(&question.vhost))
+        .map_err(|error| error.located(file).to_string())?;
     let rules = parsed.collection_rules(&question.vhost);
     let mut plans = parsed.plans;
     let plan = plans.remove(&question.vhost);
@@ -97,8 +97,9 @@ pub(crate) fn of_server(
                 .streams
                 .extend(shard.inspect(|shard| streams(shard, some)));
         }
-        let keys = std::iter::once(key).chain(question.cc.iter().map(String::as_str));
-        let keys: Vec<_> = keys.collect();
+        let keys: Vec<_> = std::iter::once(key)
+            .chain(question.cc.iter().map(String::as_str))
+            .collect();
         route.forwardings = around.forwardings(&shard.name, &route.explanation, &keys);
         route.hide_collections(around.may_read);
         Ok::<_, String>(route)

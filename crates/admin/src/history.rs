@@ -59,8 +59,9 @@ impl History {
             return 0.0;
         }
         let at = |second| kept.sum(keys, figure, second).map(|sum| (second, sum));
-        let both = at(kept.previous).zip(at(kept.latest));
-        both.map_or(0.0, |(earlier, later)| slope(earlier, later))
+        at(kept.previous)
+            .zip(at(kept.latest))
+            .map_or(0.0, |(earlier, later)| slope(earlier, later))
     }
 
     /// The second and the length of a queue at both ends of the period in which growth is measured.
@@ -75,9 +76,10 @@ impl History {
                 figure(Reading::MESSAGES_IN)?,
             ))
         };
-        let steps = (1..=GROWTH_SECONDS / STEP_SECONDS).rev();
-        let mut starts = steps.filter_map(|back| kept.latest.checked_sub(back * STEP_SECONDS));
-        let (start, before, entered_before) = starts.find_map(at)?;
+        let (start, before, entered_before) = (1..=GROWTH_SECONDS / STEP_SECONDS)
+            .rev()
+            .filter_map(|back| kept.latest.checked_sub(back * STEP_SECONDS))
+            .find_map(at)?;
         let (end, after, entered) = at(kept.latest)?;
         let after = after.min(before + entered.saturating_sub(entered_before));
         Some(((start, before), (end, after)))
@@ -128,8 +130,10 @@ impl Kept {
         if second < self.first.max(1) {
             return None;
         }
-        let known = keys.iter().filter_map(|key| self.series.get(key));
-        known.map(|series| series.at(second, figure)).sum()
+        keys.iter()
+            .filter_map(|key| self.series.get(key))
+            .map(|series| series.at(second, figure))
+            .sum()
     }
 
     fn bytes(&self) -> u64 {
@@ -137,8 +141,13 @@ impl Kept {
     }
 
     fn fit_into(&mut self, bytes_max: u64) {
-        let cuttable = self.series.iter().filter(|(key, _)| !key.is_total());
-        let mut samples = cuttable.map(|(_, series)| series.len()).max().unwrap_or(0);
+        let mut samples = self
+            .series
+            .iter()
+            .filter(|(key, _)| !key.is_total())
+            .map(|(_, series)| series.len())
+            .max()
+            .unwrap_or(0);
         while samples > 2 && self.bytes() > bytes_max {
             samples = samples * 3 / 4;
             for (_, series) in self.series.iter_mut().filter(|(key, _)| !key.is_total()) {

@@ -96,8 +96,9 @@ pub fn read(line: &[u8]) -> Result<ParsedLine, String> {
 }
 
 fn read_payload(value: &RawValue) -> Result<Bytes, String> {
-    let text = read::string(value).map(Bytes::from);
-    text.map_err(|reason| format!(r#"{reason}; write a JSON body as in "{{\"a\":1}}""#))
+    read::string(value)
+        .map(Bytes::from)
+        .map_err(|reason| format!(r#"{reason}; write a JSON body as in "{{\"a\":1}}""#))
 }
 
 /// `null` removes the property.

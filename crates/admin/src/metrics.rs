@@ -40,11 +40,11 @@ pub(crate) async fn scrape(
 ) -> Result<String, tokio::task::JoinError> {
     let guard = lock.lock_owned().await;
     let write = move || {
-        let shards = node
+        let shards: Vec<_> = node
             .shards
             .all()
-            .filter(|shard| scope.has_host(&shard.name));
-        let shards: Vec<_> = shards.collect();
+            .filter(|shard| scope.has_host(&shard.name))
+            .collect();
         let totals = node.shards.totals();
         let mut page = Page::new(&scope);
         process::write(&mut page, &node);

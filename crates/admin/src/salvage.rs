@@ -181,8 +181,9 @@ impl Remains {
 
     /// The queues that may still have had the message.
     fn queues_of(&self, origin: Origin, published: &Published) -> Vec<QueueId> {
-        let entries = published.entries.iter();
-        entries
+        published
+            .entries
+            .iter()
             .filter(|entry| self.unsettled.get(&(entry.queue, entry.sequence)) == Some(&origin))
             .map(|entry| entry.queue)
             .collect()

@@ -72,10 +72,11 @@ pub(crate) fn all(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {
 
 /// Counts by the bound up to which they go.
 fn histogram(bounds: &[u64], counts: &[u64]) -> Value {
-    let bounds = bounds.iter().map(|bound| json!(bound));
-    let bounds = bounds.chain([Value::Null]);
-    let places = bounds.zip(counts);
-    places
+    bounds
+        .iter()
+        .map(|bound| json!(bound))
+        .chain([Value::Null])
+        .zip(counts)
         .map(|(bound, count)| json!({"up_to": bound, "count": count}))
         .collect()
 }

@@ -38,10 +38,11 @@ fn the_table_has_every_method_once() {
     ];
     assert_eq!(content, expected);
     // Who gets an answer that may be an error is the client.
-    let asked = METHODS
+    let names: Vec<&str> = METHODS
         .iter()
-        .filter(|method| method.synchronous && method.sender == Sender::Server);
-    let names: Vec<&str> = asked.map(|method| method.name).collect();
+        .filter(|method| method.synchronous && method.sender == Sender::Server)
+        .map(|method| method.name)
+        .collect();
     assert_eq!(
         names,
         ["connection.start", "connection.secure", "connection.tune"]

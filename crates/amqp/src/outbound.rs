@@ -310,11 +310,9 @@ impl Outbound {
             CloseState::AwaitingCommit(after, _) => (after > self.committed).then_some(after),
             CloseState::Open | CloseState::Exception(_) | CloseState::Sent => None,
         };
-        let buffers = self
-            .pending_channels
+        self.pending_channels
             .iter()
-            .filter_map(|one| self.buffers.get(*one));
-        buffers
+            .filter_map(|one| self.buffers.get(*one))
             .filter_map(|buffer| buffer.waits_for(self.committed))
             .chain(close_state)
             .min()
@@ -578,8 +576,10 @@ impl Outbound {
         // Omit the headers that the broker added if they would not fit in the frame.
         let fits = |properties: &&[u8]| encode::header_frame_bytes(properties) <= max;
         let list = |stored| menzil_model::Properties::split(stored).1;
-        let properties = properties.map(list).filter(fits);
-        let properties = properties.unwrap_or_else(|| list(message.properties()));
+        let properties = properties
+            .map(list)
+            .filter(fits)
+            .unwrap_or_else(|| list(message.properties()));
         let header = encode::header_frame_bytes(properties);
         if header > max {
             let text = format!(

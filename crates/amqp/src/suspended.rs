@@ -126,8 +126,10 @@ impl SuspendedSession {
 
     /// The channels that are open in the shard.
     pub fn open_channels(&self) -> impl Iterator<Item = ChannelId> {
-        let open = self.channels.iter().filter(|one| !one.is_closing);
-        open.map(|one| one.id)
+        self.channels
+            .iter()
+            .filter(|one| !one.is_closing)
+            .map(|one| one.id)
     }
 
     pub(crate) fn capabilities(&self) -> Capabilities {

@@ -67,8 +67,11 @@ pub fn write_list(out: &mut Vec<u8>, code: u16, fields: &[Value<'_>]) {
 /// Appends a map.
 pub fn write_map<'a>(out: &mut Vec<u8>, pairs: impl IntoIterator<Item = (Value<'a>, Value<'a>)>) {
     let map = Compound::map(out);
-    let values = pairs.into_iter().flat_map(<[Value<'_>; 2]>::from);
-    let count = values.map(|value| write_value(out, value)).count();
+    let count = pairs
+        .into_iter()
+        .flat_map(<[Value<'_>; 2]>::from)
+        .map(|value| write_value(out, value))
+        .count();
     map.end(out, count);
 }
 

@@ -52,10 +52,13 @@ pub(crate) fn write_bare(properties: &Properties<'_>, exchange: &[u8], out: &mut
     if fields.iter().any(Option::is_some) {
         write_list(out, PROPERTIES, &fields.map(Option::unwrap_or_default));
     }
-    let simple = properties.header_fields().filter(|(name, value)| {
-        !name.starts_with(b"x-") && !matches!(value, Field::Array(_) | Field::Table(_))
-    });
-    let mut pairs = simple.map(|(name, value)| (text(name), value)).peekable();
+    let mut pairs = properties
+        .header_fields()
+        .filter(|(name, value)| {
+            !name.starts_with(b"x-") && !matches!(value, Field::Array(_) | Field::Table(_))
+        })
+        .map(|(name, value)| (text(name), value))
+        .peekable();
     if pairs.peek().is_some() {
         write_descriptor(out, APPLICATION_PROPERTIES);
         write_pairs(out, pairs);

@@ -290,8 +290,9 @@ fn read_items<'a>(code: u8, reader: &mut Reader<'a>) -> Result<Items<'a>, Malfor
     if code & !WIDE == 0xC1 && count % 2 == 1 {
         return Err(Malformed);
     }
-    let code = (code >= 0xE0).then(|| read_constructor(&mut content));
-    let code = code.transpose()?;
+    let code = (code >= 0xE0)
+        .then(|| read_constructor(&mut content))
+        .transpose()?;
     let bytes = content.rest();
     if code.is_some_and(|code| code < 0x50) && count > EMPTY_ELEMENTS_MAX {
         return Err(Malformed);

@@ -265,8 +265,8 @@ fn added_headers<'a>(
         .encoded()
         .filter(|(name, _)| name.starts_with(b"x-") || *name == RECEIVED_TIME_HEADER)
         .collect();
-    let added = candidates.filter(|(_, encoded)| !published.contains(encoded));
-    added
+    candidates
+        .filter(|(_, encoded)| !published.contains(encoded))
         .map(|((name, field), _)| (annotation_name(name, field), field))
         .collect()
 }

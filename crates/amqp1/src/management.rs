@@ -70,14 +70,19 @@ impl Session {
         };
         let is_partner =
             |one: &&Outgoing| one.link.address == ADDRESS && one.link.name == incoming.link.name;
-        let mut outgoing = self.slots.iter().filter_map(|slot| {
-            if let Slot::Outgoing(one) = slot {
-                Some(&**one)
-            } else {
-                None
-            }
-        });
-        let Some(partner) = outgoing.find(is_partner).filter(|one| one.link.credit > 0) else {
+        let Some(partner) = self
+            .slots
+            .iter()
+            .filter_map(|slot| {
+                if let Slot::Outgoing(one) = slot {
+                    Some(&**one)
+                } else {
+                    None
+                }
+            })
+            .find(is_partner)
+            .filter(|one| one.link.credit > 0)
+        else {
             let why =
                 "a management request needs a receiver with the same link name, and credit on it";
             return Err(Fault::session(condition::PRECONDITION_FAILED, why));

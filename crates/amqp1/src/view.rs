@@ -46,8 +46,10 @@ pub struct LinkView {
 impl LinkView {
     /// The queue that its address names; empty if that is something else.
     pub fn queue(&self) -> String {
-        let address = Address::parse(self.address.as_bytes()).filter(|one| one.exchange.is_empty());
-        address.map(|one| text_of(&one.key)).unwrap_or_default()
+        Address::parse(self.address.as_bytes())
+            .filter(|one| one.exchange.is_empty())
+            .map(|one| text_of(&one.key))
+            .unwrap_or_default()
     }
 }
 

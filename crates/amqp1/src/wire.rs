@@ -184,8 +184,11 @@ impl Wire {
 
     /// The deliveries from that link whose outcomes wait.
     pub(crate) fn unconfirmed(&self, link: ChannelId) -> u64 {
-        let own = self.outcomes.iter().filter(|one| one.link == link);
-        own.map(|one| u64::from(one.last - one.first) + 1).sum()
+        self.outcomes
+            .iter()
+            .filter(|one| one.link == link)
+            .map(|one| u64::from(one.last - one.first) + 1)
+            .sum()
     }
 
     /// Drops all that waits, because nothing more will be committed.

@@ -50,8 +50,11 @@ pub fn is_archive(location: &Path) -> bool {
     if text.contains("://") || text.starts_with("s3:") && !location.exists() {
         return true;
     }
-    let entries = std::fs::read_dir(location).into_iter().flatten().flatten();
-    let mut names = entries.map(|entry| entry.file_name());
+    let mut names = std::fs::read_dir(location)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.file_name());
     !location.join(MANIFEST).exists()
         && !location.join("format").exists()
         && names.any(|name| name.to_str().is_some_and(names::is_id))

@@ -94,10 +94,9 @@ impl<'a> Assembly<'a> {
             none => none.insert(open(&self.directory)?),
         };
         for group in groups {
-            let vhost =
-                replicas.import(journal, (&other_replicas, &other_journal), GroupId(*group));
-            let vhost =
-                vhost.map_err(|why| Error::Other(format!("backup {}: {why}", mirror.id)))?;
+            let vhost = replicas
+                .import(journal, (&other_replicas, &other_journal), GroupId(*group))
+                .map_err(|why| Error::Other(format!("backup {}: {why}", mirror.id)))?;
             if let Some(vhost) = vhost {
                 collections::move_file(&other.directory, &self.directory, &vhost)
                     .map_err(Error::at(&self.directory))?;

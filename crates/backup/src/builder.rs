@@ -67,10 +67,13 @@ impl<'a> Builder<'a> {
     /// still in the store.
     pub(crate) fn reuse(&mut self, previous: &[Block], checks: bool) -> Result<(), Error> {
         let first = if checks { 0 } else { self.number };
-        let listed = self.archive.blocks(self.id, first..=self.number)?;
-        let listed: BTreeSet<String> = listed.into_iter().collect();
-        let previous = previous.iter();
+        let listed: BTreeSet<String> = self
+            .archive
+            .blocks(self.id, first..=self.number)?
+            .into_iter()
+            .collect();
         let previous: Vec<_> = previous
+            .iter()
             .filter(|one| !checks || listed.contains(&one.name))
             .collect();
         let is_own =

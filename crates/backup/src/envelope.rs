@@ -138,12 +138,18 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 }
 
 fn parse_key(text: &str) -> Option<[u8; 32]> {
-    let digits = text
+    let digits: [u8; 64] = text
         .chars()
-        .map(|digit| u8::try_from(digit.to_digit(16)?).ok());
-    let digits: [u8; 64] = digits.collect::<Option<Vec<_>>>()?.try_into().ok()?;
-    let pairs = digits.as_chunks().0.iter();
-    let bytes: Vec<u8> = pairs.map(|[high, low]| high << 4 | low).collect();
+        .map(|digit| u8::try_from(digit.to_digit(16)?).ok())
+        .collect::<Option<Vec<_>>>()?
+        .try_into()
+        .ok()?;
+    let bytes: Vec<u8> = digits
+        .as_chunks()
+        .0
+        .iter()
+        .map(|[high, low]| high << 4 | low)
+        .collect();
     bytes.try_into().ok()
 }
 

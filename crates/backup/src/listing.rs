@@ -80,8 +80,8 @@ fn ranges(
         let name = newest
             .vhosts
             .get(&shard)
-            .map(|name| format!(" (virtual host {name:?})"));
-        let name = name.unwrap_or_default();
+            .map(|name| format!(" (virtual host {name:?})"))
+            .unwrap_or_default();
         if first <= last {
             lines.push(format!(
                 "  {option} {shard}:{first} to {shard}:{last}{name}"

@@ -259,9 +259,11 @@ impl Download<'_> {
     ) -> Result<(), Error> {
         for piece in pieces {
             let is_known = piece.file == DOCUMENTS || backup::is_file_name(&piece.file);
-            let size = usize::try_from(piece.bytes).ok().filter(|_| is_known);
-            let data = size.and_then(|size| bytes.split_off(..size));
-            let data = data.ok_or_else(|| unreadable(key))?;
+            let data = usize::try_from(piece.bytes)
+                .ok()
+                .filter(|_| is_known)
+                .and_then(|size| bytes.split_off(..size))
+                .ok_or_else(|| unreadable(key))?;
             if let Some(path) = directory.map(|directory| directory.join(&piece.file)) {
                 self.progress
                     .change(|| write_piece(&path, piece, data).map_err(Error::at(&path)))?;

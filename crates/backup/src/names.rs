@@ -117,8 +117,12 @@ fn is_hex(text: &str, digits: usize) -> bool {
 }
 
 fn numbers<const N: usize>(id: &str, key: &str) -> Option<[u64; N]> {
-    let parts = key.strip_prefix(id)?.split(['/', '-']).skip(2);
-    let numbers: Option<Vec<u64>> = parts.map(|part| part.parse().ok()).collect();
+    let numbers: Option<Vec<u64>> = key
+        .strip_prefix(id)?
+        .split(['/', '-'])
+        .skip(2)
+        .map(|part| part.parse().ok())
+        .collect();
     numbers?.try_into().ok()
 }
 

@@ -43,8 +43,12 @@ pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
     let best = |group| (0..states.len()).filter_map(|at| rank(at, group)).max();
     let groups = catalog.groups.keys().copied().chain([CATALOG]);
     let mut left: BTreeSet<u64> = groups.filter(|group| best(*group).is_some()).collect();
-    let lost = catalog.groups.iter().filter(|one| !left.contains(one.0));
-    let lost = lost.map(|(_, name)| name.clone()).collect();
+    let lost = catalog
+        .groups
+        .iter()
+        .filter(|one| !left.contains(one.0))
+        .map(|(_, name)| name.clone())
+        .collect();
     let mut primary = forced;
     let mut imports = BTreeMap::new();
     while !left.is_empty() {

@@ -162,8 +162,10 @@ impl Restore<'_> {
         &self,
         selection: &'s Selection,
     ) -> Result<(&'s Writer, Option<Imports<'s>>), Error> {
-        let writer = selection.writers.get(selection.forced.unwrap_or(0));
-        let writer = writer.ok_or(Error::Outside)?;
+        let writer = selection
+            .writers
+            .get(selection.forced.unwrap_or(0))
+            .ok_or(Error::Outside)?;
         let is_by_record = matches!(self.until, Until::Position(_) | Until::Before(_));
         if selection.is_member() && matches!(self.until, Until::Position(_)) {
             let why = "a cluster's backup cannot end at every record: use --before or --to-time";
@@ -336,9 +338,12 @@ impl Restore<'_> {
                 return Ok(bases);
             }
         }
-        let next = writer.bases.get(bases.len());
-        let next = next.filter(|next| next.time_ms <= time_ms + REACH_BACK_MS);
-        next.map(std::slice::from_ref).ok_or(Error::Outside)
+        writer
+            .bases
+            .get(bases.len())
+            .filter(|next| next.time_ms <= time_ms + REACH_BACK_MS)
+            .map(std::slice::from_ref)
+            .ok_or(Error::Outside)
     }
 
     /// Reports damage, and fails unless it `is_harmless` or the user has accepted it.

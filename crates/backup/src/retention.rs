@@ -15,8 +15,11 @@ const PAGE: usize = 10_000;
 
 /// `bases` are the writer's, oldest first. Returns how many of them have expired.
 pub(crate) fn expired(bases: &[BaseName], cutoff_ms: u64) -> usize {
-    let old = bases.iter().take_while(|base| base.time_ms <= cutoff_ms);
-    old.count().saturating_sub(1)
+    bases
+        .iter()
+        .take_while(|base| base.time_ms <= cutoff_ms)
+        .count()
+        .saturating_sub(1)
 }
 
 /// Deletes everything that is older than `kept` and not part of it.

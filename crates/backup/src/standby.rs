@@ -346,11 +346,11 @@ impl Standby {
         if previous.is_none_or(|previous| previous.state.mark.batch <= mirror.state.mark.batch) {
             self.store(stored, mirror)?;
         }
-        let kept = stored
+        let kept: Vec<_> = stored
             .mirrors
             .values()
-            .map(|one| one.directory(&self.target.work));
-        let kept: Vec<_> = kept.collect();
+            .map(|one| one.directory(&self.target.work))
+            .collect();
         self.progress.change(|| self.target.clear_work(&kept))?;
         followed
     }
@@ -375,11 +375,10 @@ impl Standby {
         let (own, others): (Vec<_>, Vec<_>) = writers
             .iter()
             .partition(|writer| writer.source() == stored.source);
-        let mirrored = stored
+        let states: Vec<_> = stored
             .mirrors
             .values()
-            .filter_map(|one| one.state.cluster.as_ref());
-        let states: Vec<_> = mirrored
+            .filter_map(|one| one.state.cluster.as_ref())
             .chain(own.iter().filter_map(|one| one.cluster()))
             .collect();
         let members = newest_catalog(&states).map(|state| state.members.clone());

@@ -219,10 +219,16 @@ fn last_state(
     bases: &[BaseName],
     logs: &Logs,
 ) -> Result<State, Error> {
-    let of_logs = logs.iter().rev().take(DAMAGED_OBJECTS_MAX);
-    let of_logs = of_logs.map(|(log, _)| Ok(archive.log(id, log, &mut Vec::new())?.state));
-    let of_bases = bases.iter().rev().take(DAMAGED_OBJECTS_MAX);
-    let of_bases = of_bases.map(|base| Ok(archive.manifest(id, base)?.state));
+    let of_logs = logs
+        .iter()
+        .rev()
+        .take(DAMAGED_OBJECTS_MAX)
+        .map(|(log, _)| Ok(archive.log(id, log, &mut Vec::new())?.state));
+    let of_bases = bases
+        .iter()
+        .rev()
+        .take(DAMAGED_OBJECTS_MAX)
+        .map(|base| Ok(archive.manifest(id, base)?.state));
     let mut first = None;
     for state in of_logs.chain(of_bases) {
         match state {

@@ -145,12 +145,12 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
 }
 
 pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
-    let written = write_file(
+    write_file(
         &path.with_extension("tmp"),
         path,
         &serde_json::to_vec(value)?,
-    );
-    written.map_err(Error::at(path))
+    )
+    .map_err(Error::at(path))
 }
 
 fn write_file(temporary: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {

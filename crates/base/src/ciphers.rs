@@ -6,8 +6,10 @@ use rustls::crypto::CryptoProvider;
 
 /// Whether `name` is the IANA or OpenSSL name of a supported cipher suite.
 pub(crate) fn is_cipher(name: &str) -> bool {
-    let mut suites = provider().cipher_suites.into_iter();
-    suites.any(|suite| is_named(suite, name))
+    provider()
+        .cipher_suites
+        .into_iter()
+        .any(|suite| is_named(suite, name))
 }
 
 /// A provider with the suites that `setting` lists in `wanted`, or all if that is empty.

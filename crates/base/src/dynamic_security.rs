@@ -143,8 +143,9 @@ impl DynamicSecurity {
 
     /// An error names the entry.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let text = Text::decode(bytes).strict();
-        let text = text.map_err(|error| format!("line {}: {error}", error.line))?;
+        let text = Text::decode(bytes)
+            .strict()
+            .map_err(|error| format!("line {}: {error}", error.line))?;
         let json = serde_json::from_str(&text).map_err(|error| format!("invalid JSON: {error}"))?;
         let json = with_lowercase_keys(json);
         let sections = ["clients", "groups", "roles", "defaultaclaccess"];
@@ -186,9 +187,11 @@ impl DynamicSecurity {
         };
         let inherited = groups.iter().filter_map(|at| self.groups.get(*at));
         let mut seen = BTreeSet::new();
-        let roles = own.iter().chain(inherited.flatten());
-        let roles = roles.filter(move |at| seen.insert(**at));
-        roles.filter_map(|at| self.roles.get(*at)).flatten()
+        own.iter()
+            .chain(inherited.flatten())
+            .filter(move |at| seen.insert(**at))
+            .filter_map(|at| self.roles.get(*at))
+            .flatten()
     }
 
     fn add_groups(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), String> {
@@ -234,8 +237,11 @@ impl ClientEntry {
         if self.username.is_empty() {
             return Err("the user name is empty".to_owned());
         }
-        let parts = self.iterations.zip(self.salt).zip(self.password);
-        let joined = parts.map(|((rounds, salt), hash)| format!("$7${rounds}${salt}${hash}"));
+        let joined = self
+            .iterations
+            .zip(self.salt)
+            .zip(self.password)
+            .map(|((rounds, salt), hash)| format!("$7${rounds}${salt}${hash}"));
         let password = self.encoded_password.or(joined).map(|text| {
             MosquittoHash::read(&text).ok_or(
                 "the password is not a hash within the cost limits: set it again with \

@@ -261,10 +261,11 @@ pub fn download_definitions(settings: &Settings, bytes_max: usize) -> Result<Byt
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let done = runtime.block_on(async {
-        timeout(Duration::from_secs(DOWNLOAD_SECONDS), remote.document(&url)).await
-    });
-    done.map_err(|_| format!("the download took more than {DOWNLOAD_SECONDS} seconds"))?
+    runtime
+        .block_on(async {
+            timeout(Duration::from_secs(DOWNLOAD_SECONDS), remote.document(&url)).await
+        })
+        .map_err(|_| format!("the download took more than {DOWNLOAD_SECONDS} seconds"))?
 }
 
 /// The connection's task ends when the sender and its response are dropped.

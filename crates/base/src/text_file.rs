@@ -77,12 +77,13 @@ impl<'a> Text<'a> {
 
     /// The trimmed lines that are neither empty nor `#` comments, each with its number.
     pub fn entries(&self) -> impl Iterator<Item = Result<(usize, &str), NotText>> {
-        let lines = (1..).zip(self.text.lines().map(str::trim_ascii));
-        lines
+        (1..)
+            .zip(self.text.lines().map(str::trim_ascii))
             .filter(|(_, text)| !text.is_empty() && (!text.starts_with('#') || text.contains('\0')))
             .map(|(line, text)| {
-                let intact = self.is_intact(text).then_some((line, text));
-                intact.ok_or(NotText { line })
+                self.is_intact(text)
+                    .then_some((line, text))
+                    .ok_or(NotText { line })
             })
     }
 }

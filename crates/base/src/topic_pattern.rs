@@ -75,10 +75,10 @@ impl Pattern {
         let mut blanks = Vec::new();
         let mut rest = text;
         loop {
-            let found = words
+            let Some(((before, behind), blank)) = words
                 .iter()
-                .filter_map(|(word, blank)| Some((rest.split_once(word)?, *blank)));
-            let Some(((before, behind), blank)) = found.min_by_key(|((before, _), _)| before.len())
+                .filter_map(|(word, blank)| Some((rest.split_once(word)?, *blank)))
+                .min_by_key(|((before, _), _)| before.len())
             else {
                 let tail = Bytes::copy_from_slice(rest.as_bytes());
                 return Ok(Self { blanks, tail });

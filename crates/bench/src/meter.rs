@@ -176,8 +176,10 @@ impl FolderWatch {
 
 /// Bytes of all files below a folder. Files come and go meanwhile; what is gone counts nothing.
 fn folder_bytes(dir: &Path) -> u64 {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries
+    std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
         .map(|entry| match entry.metadata() {
             Ok(meta) if meta.is_dir() => folder_bytes(&entry.path()),
             Ok(meta) => meta.len(),

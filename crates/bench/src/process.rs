@@ -56,8 +56,8 @@ impl Usage {
 }
 
 fn scheduled_nanos(pid: u32) -> u64 {
-    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter();
-    threads
+    fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
         .flatten()
         .filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("schedstat")).ok())
         .filter_map(|text| labelled(&text, ""))

@@ -185,8 +185,9 @@ fn consume(
         }
         if acknowledges {
             let mut lines = message.split(|byte| *byte == b'\n');
-            let id = lines.find_map(|line| line.strip_prefix(b"ack:"));
-            let id = id.ok_or(BenchError::Malformed("a MESSAGE without an ack header"))?;
+            let id = lines
+                .find_map(|line| line.strip_prefix(b"ack:"))
+                .ok_or(BenchError::Malformed("a MESSAGE without an ack header"))?;
             ack.clear();
             for part in [&b"ACK\nid:"[..], id, b"\n\n\0"] {
                 ack.extend_from_slice(part);

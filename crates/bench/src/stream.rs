@@ -85,8 +85,10 @@ impl Stream {
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         socket.set_write_timeout(Some(REPLY_TIMEOUT))?;
-        let session = tls.map(|tls| tls.handshake(&mut socket)).transpose();
-        let session = session.map_err(|error| BenchError::Tls { address, error })?;
+        let session = tls
+            .map(|tls| tls.handshake(&mut socket))
+            .transpose()
+            .map_err(|error| BenchError::Tls { address, error })?;
         Ok(Self { socket, session })
     }
 
@@ -120,8 +122,9 @@ impl Read for Stream {
             while session.read_tls(&mut rest)? > 0 {
                 let state = session.process_new_packets().map_err(io::Error::other)?;
                 let end = filled + state.plaintext_bytes_to_read();
-                let room = plaintext.get_mut(filled..end);
-                let room = room.ok_or(ErrorKind::OutOfMemory)?;
+                let room = plaintext
+                    .get_mut(filled..end)
+                    .ok_or(ErrorKind::OutOfMemory)?;
                 session.reader().read_exact(room)?;
                 filled = end;
                 if state.peer_has_closed() {

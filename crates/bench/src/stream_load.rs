@@ -206,8 +206,9 @@ fn confirms(client: &mut Client) -> Result<u64, BenchError> {
 /// The row counts the deliveries to all readers.
 fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
     let first = options.open()?;
-    let others = (1..options.readers).map(|_| options.open());
-    let others: Vec<Client> = others.collect::<Result<_, _>>()?;
+    let others: Vec<Client> = (1..options.readers)
+        .map(|_| options.open())
+        .collect::<Result<_, _>>()?;
     let meter = Meter::of(options.pid, None)?;
     let received = std::thread::scope(|scope| {
         let mut threads = Vec::new();

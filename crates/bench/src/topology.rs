@@ -46,8 +46,10 @@ pub(crate) struct Topology {
 impl Topology {
     pub(crate) fn of(options: &Options) -> Self {
         let suffix = RandomState::new().hash_one(std::process::id());
-        let name = options.name.clone();
-        let name = name.unwrap_or_else(|| format!("bench.{suffix:016x}"));
+        let name = options
+            .name
+            .clone()
+            .unwrap_or_else(|| format!("bench.{suffix:016x}"));
         Self {
             dead_letter_exchange: options.real_queues.then(|| format!("{name}.dlx")),
             name,

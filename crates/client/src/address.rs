@@ -111,9 +111,9 @@ impl Address {
             "verify" if value == "verify_peer" => {}
             "verify" => return Err("the broker is always verified: set cacertfile instead".into()),
             "auth_mechanism" => {
-                let mut all =
-                    [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External].into_iter();
-                let found = all.find(|one| one.name().eq_ignore_ascii_case(&value));
+                let found = [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External]
+                    .into_iter()
+                    .find(|one| one.name().eq_ignore_ascii_case(&value));
                 self.mechanisms
                     .push(found.ok_or("auth_mechanism must be plain, amqplain or external")?);
             }

@@ -70,9 +70,13 @@ impl ConnectOptions {
 
     /// The files that the URLs name.
     pub fn files(&self) -> Vec<String> {
-        let all = self.addresses.iter().filter_map(|one| one.tls.as_ref());
-        let all = all.flat_map(|files| [&files.roots, &files.certificate, &files.key]);
-        all.flatten().cloned().collect()
+        self.addresses
+            .iter()
+            .filter_map(|one| one.tls.as_ref())
+            .flat_map(|files| [&files.roots, &files.certificate, &files.key])
+            .flatten()
+            .cloned()
+            .collect()
     }
 
     /// The user of the first URL, and whether only a certificate can log in instead.

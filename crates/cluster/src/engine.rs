@@ -247,15 +247,15 @@ impl<D: Disk> Engine<D> {
 
     /// Whether a member that the claim lists as behind has caught up since.
     fn has_recovered(&self, claim: &crate::Claim) -> bool {
-        let mut alive = claim
+        claim
             .behind
             .iter()
-            .filter(|id| self.shared.nodes.is_alive(**id));
-        alive.any(|id| {
-            self.replicas
-                .get(&claim.group)
-                .is_some_and(|one| one.has_caught_up(*id, &self.shared))
-        })
+            .filter(|id| self.shared.nodes.is_alive(**id))
+            .any(|id| {
+                self.replicas
+                    .get(&claim.group)
+                    .is_some_and(|one| one.has_caught_up(*id, &self.shared))
+            })
     }
 
     /// Does what can be done now. Call it after messages, ticks, commits of the journal, and
@@ -367,8 +367,12 @@ impl<D: Disk> Engine<D> {
     }
 
     fn send_claims(&mut self) {
-        let leading = self.replicas.values().filter(|one| one.lead.is_some());
-        let claims: Vec<_> = leading.filter_map(|one| one.claim(&self.shared)).collect();
+        let claims: Vec<_> = self
+            .replicas
+            .values()
+            .filter(|one| one.lead.is_some())
+            .filter_map(|one| one.claim(&self.shared))
+            .collect();
         if !self.own_claims.iter().eq(claims.iter().map(|one| &one.0)) {
             self.own_claims = claims.iter().map(|one| one.0.clone()).collect();
             self.has_view_changed = true;

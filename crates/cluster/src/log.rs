@@ -265,11 +265,13 @@ impl<D: Disk> Log<D> {
     pub(crate) fn some(&self, first: u64, last: u64, bytes_max: u64) -> Vec<&Slot> {
         let mut bytes = 0;
         let slots = (first..=last).zip(self.slots.from(first)).take(ENTRIES_MAX);
-        let fitting = slots.take_while(|(index, slot)| {
-            bytes += slot.bytes;
-            *index == first || bytes <= bytes_max
-        });
-        fitting.map(|(_, slot)| slot).collect()
+        slots
+            .take_while(|(index, slot)| {
+                bytes += slot.bytes;
+                *index == first || bytes <= bytes_max
+            })
+            .map(|(_, slot)| slot)
+            .collect()
     }
 }
 
@@ -332,14 +334,15 @@ impl<D: Disk> raft::Storage for Log<D> {
         }
         if !context.can_async() {
             // They are not for a follower, and Raft looks only at their types.
-            let slots = (low..high).zip(self.slots.from(low));
-            let entries = slots.map(|(index, slot)| Entry {
-                index,
-                term: slot.term,
-                entry_type: entry_type(&slot.summary),
-                ..Entry::default()
-            });
-            let mut entries = entries.collect();
+            let mut entries = (low..high)
+                .zip(self.slots.from(low))
+                .map(|(index, slot)| Entry {
+                    index,
+                    term: slot.term,
+                    entry_type: entry_type(&slot.summary),
+                    ..Entry::default()
+                })
+                .collect();
             raft::util::limit_size(&mut entries, max_size.into());
             return Ok(entries);
         }
@@ -348,12 +351,14 @@ impl<D: Disk> raft::Storage for Log<D> {
         if data.is_empty() {
             return Err(StorageError::LogTemporarilyUnavailable.into());
         }
-        let entries = (low..).zip(slots).zip(data);
-        let entries = entries.map(|((index, slot), data)| Entry {
-            index,
-            term: slot.term,
-            ..raft_entry(&slot.summary, data)
-        });
+        let entries = (low..)
+            .zip(slots)
+            .zip(data)
+            .map(|((index, slot), data)| Entry {
+                index,
+                term: slot.term,
+                ..raft_entry(&slot.summary, data)
+            });
         Ok(entries.collect())
     }
 

@@ -116,12 +116,14 @@ impl Nodes {
 
     /// Counts a tick, and returns the nodes that have been silent for more than so many.
     pub(crate) fn tick(&mut self, silence_max: usize) -> Vec<NodeId> {
-        let silent = self.others.iter_mut().filter_map(|(id, other)| {
-            let silence = other.silence.as_mut()?;
-            *silence += 1;
-            (*silence > silence_max).then_some(*id)
-        });
-        silent.collect()
+        self.others
+            .iter_mut()
+            .filter_map(|(id, other)| {
+                let silence = other.silence.as_mut()?;
+                *silence += 1;
+                (*silence > silence_max).then_some(*id)
+            })
+            .collect()
     }
 
     /// A node's clock minus this one's.
@@ -135,8 +137,11 @@ impl Nodes {
 
     /// The latest time that the clocks of a majority have reached, if enough of them are known.
     pub(crate) fn majority_time_ms(&self, members: &Members, now_ms: u64) -> Option<u64> {
-        let voters = members.voters.iter();
-        let mut offsets: Vec<i64> = voters.filter_map(|id| self.clock_offset_ms(*id)).collect();
+        let mut offsets: Vec<i64> = members
+            .voters
+            .iter()
+            .filter_map(|id| self.clock_offset_ms(*id))
+            .collect();
         offsets.sort_unstable();
         let offset = offsets.iter().rev().nth(members.quorum() - 1)?;
         Some(now_ms.saturating_add_signed(*offset))
@@ -154,16 +159,18 @@ impl Nodes {
     }
 
     pub(crate) fn claims(&self) -> impl Iterator<Item = &Claim> {
-        let all = self.others.values().flat_map(|other| other.claims.values());
-        all.map(|(claim, _)| claim)
+        self.others
+            .values()
+            .flat_map(|other| other.claims.values())
+            .map(|(claim, _)| claim)
     }
 
     /// The highest Raft index that a live leader of the group has reported.
     pub(crate) fn claimed_index(&self, group: GroupId) -> Option<u64> {
-        let claims = self
-            .others
+        self.others
             .values()
-            .filter_map(|one| one.claims.get(&group));
-        claims.map(|(_, index)| *index).max()
+            .filter_map(|one| one.claims.get(&group))
+            .map(|(_, index)| *index)
+            .max()
     }
 }

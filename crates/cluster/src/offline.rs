@@ -28,9 +28,12 @@ pub struct Offline {
 impl Offline {
     pub fn new(recovered: Recovered) -> Result<Self, String> {
         let mut all: Vec<Stored> = recovered.replicas.into_iter().map(|one| one.0).collect();
-        let shards = all.iter().map(|one| one.shard);
-        let shards = shards.chain(recovered.singles.iter().map(|(shard, _)| *shard));
-        let last_shard = shards.chain(recovered.vacant.into_keys()).max();
+        let last_shard = all
+            .iter()
+            .map(|one| one.shard)
+            .chain(recovered.singles.iter().map(|(shard, _)| *shard))
+            .chain(recovered.vacant.into_keys())
+            .max();
         all.sort_by_key(|one| (one.group, std::cmp::Reverse(one.applied.point.index)));
         let mut replicas = Vec::<Stored>::new();
         let mut replaced = Vec::new();
@@ -109,12 +112,13 @@ impl Offline {
 
     /// The virtual hosts. Their states name records by fact index.
     pub fn into_shards(self) -> Vec<(ShardId, Shard, Offsets)> {
-        let replicas = self.replicas.into_iter();
-        let shards = replicas.filter_map(|one| match one.state {
-            State::Shard(shard) => Some((one.shard, *shard, one.slots.offsets)),
-            State::Catalog(_) => None,
-        });
-        shards.collect()
+        self.replicas
+            .into_iter()
+            .filter_map(|one| match one.state {
+                State::Shard(shard) => Some((one.shard, *shard, one.slots.offsets)),
+                State::Catalog(_) => None,
+            })
+            .collect()
     }
 
     /// Makes `node` the only voter of every group, commits `change` to the catalog, and closes the

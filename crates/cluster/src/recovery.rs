@@ -244,11 +244,12 @@ impl Recovered {
     /// The catalog's entries, as far as they are known to be committed.
     pub fn catalog(&self) -> Vec<Fact> {
         let replicas = self.replicas.iter().map(|(stored, _)| &stored.state);
-        let states = replicas.chain(self.singles.iter().map(|(_, state)| state));
-        let mut tables = states.filter_map(|state| match state {
-            State::Catalog(table) => Some(table.facts()),
-            State::Shard(_) => None,
-        });
+        let mut tables = replicas
+            .chain(self.singles.iter().map(|(_, state)| state))
+            .filter_map(|state| match state {
+                State::Catalog(table) => Some(table.facts()),
+                State::Shard(_) => None,
+            });
         tables.next_back().unwrap_or_default()
     }
 }

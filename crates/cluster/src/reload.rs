@@ -48,12 +48,12 @@ impl Reload {
         let mut slots = slots.peekable();
         while slots.peek().is_some() {
             let mut bytes = 0;
-            let some = std::iter::from_fn(|| {
+            let some: Vec<&Slot> = std::iter::from_fn(|| {
                 let slot = slots.next_if(|_| bytes < READ_BYTES)?;
                 bytes += slot.bytes;
                 Some(slot)
-            });
-            let some: Vec<&Slot> = some.collect();
+            })
+            .collect();
             for (slot, data) in some.iter().zip(read(journal, shard, &some)?) {
                 state.set_time(slot.summary.time_ms);
                 let mut facts = (slot.summary.first_fact..).zip(facts(&data));

@@ -96,12 +96,14 @@ impl Table {
     }
 
     pub(crate) fn facts(&self) -> Vec<Fact> {
-        let entries = self.0.iter();
-        let facts = entries.map(|((section, key), value)| Fact::Catalogued {
-            section: section.clone(),
-            key: key.clone(),
-            value: Some(value.clone()),
-        });
+        let facts = self
+            .0
+            .iter()
+            .map(|((section, key), value)| Fact::Catalogued {
+                section: section.clone(),
+                key: key.clone(),
+                value: Some(value.clone()),
+            });
         facts.collect()
     }
 }

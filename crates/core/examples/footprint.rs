@@ -226,8 +226,10 @@ fn idle_queues(count: u64) {
 }
 
 fn main() {
-    let messages = std::env::args().nth(1).and_then(|text| text.parse().ok());
-    let messages = messages.unwrap_or(1_000_000);
+    let messages = std::env::args()
+        .nth(1)
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(1_000_000);
     backlog("100 bytes each", messages, |_| 100);
     backlog("mixed sizes", messages, |number| {
         usize::try_from(number.wrapping_mul(7919) % 5000).unwrap_or(0)

@@ -244,10 +244,12 @@ impl Context {
 
     /// Such as ` on node menzil@host1` in a cluster, and empty otherwise.
     fn on_member(&self) -> String {
-        let cluster = cluster_status::cluster(self).ok().flatten();
-        cluster.map_or_else(String::new, |one| {
-            format!(" on node {}", text(field(&one, "node")))
-        })
+        cluster_status::cluster(self)
+            .ok()
+            .flatten()
+            .map_or_else(String::new, |one| {
+                format!(" on node {}", text(field(&one, "node")))
+            })
     }
 
     /// With the node and its listeners, which the server leaves out for who may not see them.

@@ -37,9 +37,10 @@ fn main() -> Outcome<()> {
 }
 
 fn batches(count: i64) -> impl Iterator<Item = Range<i64>> {
-    let starts = (0..).map(|number| number * BATCH);
-    let starts = starts.take_while(move |start| *start < count);
-    starts.map(move |start| start..count.min(start + BATCH))
+    (0..)
+        .map(|number| number * BATCH)
+        .take_while(move |start| *start < count)
+        .map(move |start| start..count.min(start + BATCH))
 }
 
 /// The `id`, `received_at` and `doc` of a row.

@@ -151,8 +151,11 @@ impl Leader {
 
     /// Of the collections that exist now.
     fn generations(&self) -> Vec<(CollectionName, Generation)> {
-        let backlogs = self.shard.inspect(Shard::backlogs).into_iter();
-        let all = backlogs.map(|one| (one.collection, self.generation(one.id)));
+        let all = self
+            .shard
+            .inspect(Shard::backlogs)
+            .into_iter()
+            .map(|one| (one.collection, self.generation(one.id)));
         all.collect()
     }
 
@@ -197,8 +200,10 @@ fn cluster_id(cluster: &Cluster) -> String {
 }
 
 fn node_name(cluster: &Cluster, id: NodeId) -> String {
-    let mut members = cluster.peers.members().into_iter();
-    members
+    cluster
+        .peers
+        .members()
+        .into_iter()
         .find(|peer| peer.id == id)
         .map_or_else(|| id.to_string(), |peer| peer.name)
 }

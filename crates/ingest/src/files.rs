@@ -138,8 +138,10 @@ impl Files {
     }
 
     fn wanted(&self) -> Result<Vec<(String, CollectionFile)>, Error> {
-        let names = self.store.files()?.into_iter();
-        let files = names
+        let files = self
+            .store
+            .files()?
+            .into_iter()
             .filter(|name| self.is_wanted(name))
             .filter_map(|name| {
                 let file = self.store.closed_file(&name)?;

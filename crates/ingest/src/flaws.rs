@@ -84,8 +84,9 @@ impl Flaws {
 impl Tally {
     /// How often it occurred recently.
     pub fn recent(&self) -> u64 {
-        let recent = self.recent.filter(|(_, at)| at.elapsed() < RECENT);
-        recent.map_or(0, |(count, _)| count)
+        self.recent
+            .filter(|(_, at)| at.elapsed() < RECENT)
+            .map_or(0, |(count, _)| count)
     }
 
     fn add<'a>(&mut self, count: u64, topics: impl IntoIterator<Item = &'a str>) {

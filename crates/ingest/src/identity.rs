@@ -63,12 +63,12 @@ fn read(path: &Path) -> io::Result<Identity> {
     let text = String::from_utf8_lossy(&bytes);
     let number: String = text.chars().take_while(char::is_ascii_hexdigit).collect();
     // Not every file system records the time.
-    let created = metadata
+    let stamp = metadata
         .created()
         .ok()
         .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
-        .filter(|time| !time.is_zero());
-    let stamp = created.map_or_else(|| metadata.ino().into(), |time| time.as_nanos());
+        .filter(|time| !time.is_zero())
+        .map_or_else(|| metadata.ino().into(), |time| time.as_nanos());
     Ok(Identity {
         id: format!("{number}-{stamp}"),
         is_restored: text.contains(RESTORED),

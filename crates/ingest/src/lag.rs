@@ -59,10 +59,10 @@ impl Ingest {
             }
         };
         let patience = Duration::from_secs(self.node.settings.ingest_wait_seconds);
-        let wait = self
+        let outcome = self
             .node
-            .until_stopped(tokio::time::timeout(patience, wait));
-        let outcome = wait.await;
+            .until_stopped(tokio::time::timeout(patience, wait))
+            .await;
         if !is_confirmed || shard.marks.is_over() {
             let error = Some(not_leader().to_string());
             return Err(Lag { messages: 0, error });

@@ -274,8 +274,10 @@ impl Ingest {
     pub fn drop_collection(&self, shard: &ShardDriver, name: &CollectionName) -> Result<(), Error> {
         let feeder = self.feeder(shard);
         let mut writers = feeder.as_ref().map(|feeder| feeder.writers.lock());
-        let mut backlogs = shard.inspect(Shard::backlogs).into_iter();
-        let backlog = backlogs.find(|one| one.collection == *name);
+        let backlog = shard
+            .inspect(Shard::backlogs)
+            .into_iter()
+            .find(|one| one.collection == *name);
         if backlog
             .as_ref()
             .is_some_and(|one| one.messages_max.is_some())

@@ -117,8 +117,10 @@ impl Ingest {
     /// This node's SQLite files, with their virtual hosts.
     #[doc(hidden)]
     pub fn files(&self) -> Vec<(Name, CollectionFile)> {
-        let vhosts = self.node.vhost_names().into_iter();
-        let files = vhosts.filter_map(|vhost| self.file(&vhost).map(|file| (vhost, file)));
-        files.collect()
+        self.node
+            .vhost_names()
+            .into_iter()
+            .filter_map(|vhost| self.file(&vhost).map(|file| (vhost, file)))
+            .collect()
     }
 }

@@ -27,17 +27,19 @@ pub(crate) struct Entry<'a> {
 impl Rules {
     /// Picks them from the rules of a virtual host.
     pub fn new(all: &[IngestRule], collection: &str) -> Self {
-        let own = all.iter().filter(|rule| rule.collection == collection);
-        let described = own.map(|rule| {
-            let description = Description {
-                time_field: rule.time_field.clone(),
-                levels: rule
-                    .topic_levels
-                    .as_ref()
-                    .and_then(|text| text.parse().ok()),
-            };
-            (rule.clone(), description)
-        });
+        let described = all
+            .iter()
+            .filter(|rule| rule.collection == collection)
+            .map(|rule| {
+                let description = Description {
+                    time_field: rule.time_field.clone(),
+                    levels: rule
+                        .topic_levels
+                        .as_ref()
+                        .and_then(|text| text.parse().ok()),
+                };
+                (rule.clone(), description)
+            });
         let mut rules: Vec<_> = described.collect();
         // If several match, one that shapes documents applies.
         rules.sort_by_key(|(rule, _)| {
@@ -214,11 +216,11 @@ fn headers(stored: &[u8]) -> String {
         ("priority", all.priority.map(Json::from)),
         ("timestamp", all.timestamp.map(Json::from)),
     ];
-    let present = texts
+    let properties: Map<_, _> = texts
         .into_iter()
         .chain(numbers)
-        .filter_map(|(name, value)| Some((name.to_owned(), value?)));
-    let properties: Map<_, _> = present.collect();
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+        .collect();
     json!({"_headers": json_of_value(Value::Table(all.header_fields())), "_properties": properties})
         .to_string()
 }

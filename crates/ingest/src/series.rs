@@ -134,8 +134,7 @@ impl SeriesWriter {
         ]
         .into_iter();
         Resolution::ALL.map(|resolution| {
-            let age = ages.next().flatten();
-            age.map_or(0, |seconds| {
+            ages.next().flatten().map_or(0, |seconds| {
                 resolution.start(target.time_before(seconds).cast_signed())
             })
         })

@@ -295,11 +295,14 @@ impl<F> LocationIndex<F> {
             };
             for (index, rank) in run.record_indexes_and_ordinals(0, u64::MAX) {
                 let is_newer = |other: u64| other > file && self.is_compacted_file(other);
-                let others = shard_files.files_that_may_hold_record(index);
-                let others = others.filter(|other| *other != file && !is_newer(*other));
+                let others = shard_files
+                    .files_that_may_hold_record(index)
+                    .filter(|other| *other != file && !is_newer(*other));
                 for other in others {
-                    let run = self.files.get(&other);
-                    let run = run.and_then(|entry| entry.contents.runs.get(shard));
+                    let run = self
+                        .files
+                        .get(&other)
+                        .and_then(|entry| entry.contents.runs.get(shard));
                     let found = run.and_then(|run| Some((run, run.ordinal_in_file(index)?)));
                     if let Some((run, old)) =
                         found.filter(|(run, old)| run.references.count_of(*old) > 0)
@@ -361,8 +364,11 @@ impl<F> LocationIndex<F> {
             entry.is_immutable()
                 && run.is_some_and(|run| !run.free && self.are_records_unneeded(shard, run, index))
         };
-        let files = self.files.values().filter(unneeded);
-        files.map(|entry| entry.segment.id).collect()
+        self.files
+            .values()
+            .filter(unneeded)
+            .map(|entry| entry.segment.id)
+            .collect()
     }
 
     fn are_records_unneeded(&self, shard: ShardId, run: &ShardRecords, index: u64) -> bool {
@@ -393,8 +399,11 @@ impl<F> LocationIndex<F> {
             };
             entry.is_immutable() && entry.contents.runs.iter().all(gone)
         };
-        let unneeded = self.files.values().filter(is_unneeded);
-        unneeded.map(|entry| entry.segment.length).sum()
+        self.files
+            .values()
+            .filter(is_unneeded)
+            .map(|entry| entry.segment.length)
+            .sum()
     }
 
     /// Aborts the backups that prevent an otherwise unneeded file from being freed.
@@ -410,13 +419,17 @@ impl<F> LocationIndex<F> {
 
     /// Removes and returns the files that no shard's checkpoint and no running backup needs.
     pub(crate) fn take_unneeded_files(&mut self) -> Vec<FileEntry<F>> {
-        let files = self.files.values();
-        let unneeded: Vec<_> = files
+        let unneeded: Vec<_> = self
+            .files
+            .values()
             .filter(|one| one.is_unneeded_by_all_shards())
             .collect();
         self.pins.revoke_pins_above_limit(&unneeded);
-        let dead = unneeded.iter().filter(|entry| !self.pins.is_pinned(entry));
-        let dead: Vec<u64> = dead.map(|entry| entry.segment.id).collect();
+        let dead: Vec<u64> = unneeded
+            .iter()
+            .filter(|entry| !self.pins.is_pinned(entry))
+            .map(|entry| entry.segment.id)
+            .collect();
         dead.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 
@@ -426,15 +439,14 @@ impl<F> LocationIndex<F> {
 
     /// Returns the memory use of the index in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let runs = self
-            .files
+        self.files
             .values()
-            .flat_map(|entry| entry.contents.runs.values());
-        runs.map(|run| {
-            let points = run.points.capacity() * size_of::<contents::SparseIndexEntry>();
-            (points + run.deltas.capacity()) as u64 + run.references.memory_bytes()
-        })
-        .sum()
+            .flat_map(|entry| entry.contents.runs.values())
+            .map(|run| {
+                let points = run.points.capacity() * size_of::<contents::SparseIndexEntry>();
+                (points + run.deltas.capacity()) as u64 + run.references.memory_bytes()
+            })
+            .sum()
     }
 
     fn remove(&mut self, file: u64) -> Option<FileEntry<F>> {
@@ -554,8 +566,10 @@ impl<F> LocationIndex<F> {
             if let Some(run) = entry.contents.runs.get_mut(&shard) {
                 let is_newer = |index: u64| {
                     cold.iter().take(n).any(|newer| {
-                        let run = self.files.get(newer);
-                        let run = run.and_then(|entry| entry.contents.runs.get(&shard));
+                        let run = self
+                            .files
+                            .get(newer)
+                            .and_then(|entry| entry.contents.runs.get(&shard));
                         run.is_some_and(|run| run.ordinal_in_file(index).is_some())
                     })
                 };
@@ -579,8 +593,7 @@ impl ShardFiles {
 
     /// Returns the files that may contain the record.
     fn files_that_may_hold_record(&self, index: u64) -> impl Iterator<Item = u64> + '_ {
-        let in_log = self.log.range(..=index).next_back();
-        let in_log = in_log.map(|(_, file)| *file);
+        let in_log = self.log.range(..=index).next_back().map(|(_, file)| *file);
         in_log.into_iter().chain(self.cold.iter().copied())
     }
 

@@ -81,8 +81,10 @@ impl Bridge {
         }
         let tls = tls(keys)?;
         let addresses = keys.take("address", |value| {
-            let all = texts(value)?.into_iter();
-            all.map(|one| Address::read(one, tls.is_some())).collect()
+            texts(value)?
+                .into_iter()
+                .map(|one| Address::read(one, tls.is_some()))
+                .collect()
         })?;
         let lines: Option<Vec<_>> = keys.take("topic", |value| {
             texts(value)?.into_iter().map(Route::read).collect()
@@ -208,16 +210,19 @@ fn pauses(value: &Value) -> Result<[u64; 2], String> {
         Some([min, max]) => seconds(min).zip(seconds(max)),
         _ => seconds(value).map(|max| (0, max)),
     };
-    let pair = pair.filter(|(min, max)| min <= max && *max > 0);
-    pair.map(<[u64; 2]>::from).ok_or_else(|| {
-        "write the longest pause in seconds, or the shortest and the longest".to_owned()
-    })
+    pair.filter(|(min, max)| min <= max && *max > 0)
+        .map(<[u64; 2]>::from)
+        .ok_or_else(|| {
+            "write the longest pause in seconds, or the shortest and the longest".to_owned()
+        })
 }
 
 fn text(keys: &mut Keys, key: &str) -> Result<Option<String>, String> {
     keys.take(key, |value| {
-        let text = value.as_str().map(str::to_owned);
-        text.ok_or_else(|| "it must be a string".to_owned())
+        value
+            .as_str()
+            .map(str::to_owned)
+            .ok_or_else(|| "it must be a string".to_owned())
     })
 }
 

@@ -125,10 +125,10 @@ impl Bound {
 
     /// The requests that make the upstream have these bindings. Additions come first.
     pub(crate) fn update(&mut self, link: (&Upstream, &Peer), bindings: &Bindings) -> Vec<Request> {
-        let wanted = bindings
+        let wanted: BTreeSet<_> = bindings
             .iter()
-            .filter_map(|(key, arguments)| Some((key.clone(), self.forwarded(link, arguments)?)));
-        let wanted: BTreeSet<_> = wanted.collect();
+            .filter_map(|(key, arguments)| Some((key.clone(), self.forwarded(link, arguments)?)))
+            .collect();
         let bind = |one| self.bind(link.0, one);
         let added = wanted
             .difference(&self.bindings)

@@ -57,8 +57,9 @@ impl Headers {
 
     fn remove(&mut self, name: &str) {
         if self.get(name).is_some() {
-            let others = Fields::of(&self.0).encoded();
-            let others = others.filter(|(own, _)| *own != name.as_bytes());
+            let others = Fields::of(&self.0)
+                .encoded()
+                .filter(|(own, _)| *own != name.as_bytes());
             self.0 = others.flat_map(|(_, field)| field).copied().collect();
         }
     }

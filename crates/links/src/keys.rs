@@ -37,14 +37,19 @@ impl Keys {
         read: impl FnOnce(&Value) -> Result<T, String>,
     ) -> Result<Option<T>, String> {
         let value = self.0.remove(key).filter(|value| !value.is_null());
-        let read = value.as_ref().map(read).transpose();
-        read.map_err(|why| format!("{key}: {why}"))
+        value
+            .as_ref()
+            .map(read)
+            .transpose()
+            .map_err(|why| format!("{key}: {why}"))
     }
 
     pub(crate) fn name(&mut self, key: &str) -> Result<Option<Name>, String> {
         self.take(key, |value| {
-            let name = value.as_str().and_then(|text| Name::new(text.as_bytes()));
-            name.ok_or_else(|| "it must be a string of at most 255 bytes".to_owned())
+            value
+                .as_str()
+                .and_then(|text| Name::new(text.as_bytes()))
+                .ok_or_else(|| "it must be a string of at most 255 bytes".to_owned())
         })
     }
 

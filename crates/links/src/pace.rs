@@ -29,8 +29,8 @@ impl Pace {
     pub(crate) fn batch_max(&self) -> usize {
         let burst = self
             .rate
-            .map(|rate| u128::from(rate) * BURST.as_millis() / 1000);
-        let burst = burst.and_then(|burst| usize::try_from(burst).ok());
+            .map(|rate| u128::from(rate) * BURST.as_millis() / 1000)
+            .and_then(|burst| usize::try_from(burst).ok());
         burst.unwrap_or(usize::MAX).max(1)
     }
 

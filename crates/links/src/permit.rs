@@ -166,6 +166,7 @@ fn check_uris(owner: &Owner, uris: &[Uri], settings: &Settings) -> Result<(), De
 }
 
 fn local_vhosts(uris: &[Uri]) -> impl Iterator<Item = &[u8]> {
-    let local = uris.iter().filter(|uri| uri.protocol == Protocol::Local);
-    local.map(|uri| uri.vhost.as_bytes())
+    uris.iter()
+        .filter(|uri| uri.protocol == Protocol::Local)
+        .map(|uri| uri.vhost.as_bytes())
 }

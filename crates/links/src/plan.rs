@@ -200,12 +200,18 @@ impl Planner<'_> {
         if spec.is_some_and(Spec::imports_from_remote_source) {
             return json!(tags).to_string();
         }
-        let permissions = self.catalog.permissions.under(user);
-        let permissions: Vec<_> = permissions
+        let permissions: Vec<_> = self
+            .catalog
+            .permissions
+            .under(user)
             .map(|([_, vhost], one)| (vhost.to_string(), one))
             .collect();
-        let topics = self.catalog.topic_permissions.under(user);
-        let topics: Vec<_> = topics.map(|(key, one)| (format!("{key:?}"), one)).collect();
+        let topics: Vec<_> = self
+            .catalog
+            .topic_permissions
+            .under(user)
+            .map(|(key, one)| (format!("{key:?}"), one))
+            .collect();
         let rules = format!("{:?}", self.node.users.topics.rights_of(user));
         json!([tags, permissions, topics, rules]).to_string()
     }
@@ -296,8 +302,8 @@ impl Planner<'_> {
 
     fn bindings(&self, exchange: &Name) -> Bindings {
         let which = menzil_core::Bindings::From(exchange.clone());
-        let all = views::bindings_at_least_once(self.shard, &which);
-        let all = all.map(|one| (one.key, one.arguments.as_bytes().to_vec()));
+        let all = views::bindings_at_least_once(self.shard, &which)
+            .map(|one| (one.key, one.arguments.as_bytes().to_vec()));
         Arc::new(all.collect::<BTreeSet<_>>())
     }
 
@@ -307,10 +313,8 @@ impl Planner<'_> {
             _ => None,
         };
         let named = |wanted: &dyn Fn(&[u8]) -> bool| -> Vec<_> {
-            let names = self
-                .parameters(UPSTREAM)
-                .filter(|(name, _)| wanted(name.as_bytes()));
-            names
+            self.parameters(UPSTREAM)
+                .filter(|(name, _)| wanted(name.as_bytes()))
                 .map(|(name, _)| Selected {
                     name,
                     overrides: Map::new(),
@@ -335,8 +339,10 @@ impl Planner<'_> {
                 let is_paused = self
                     .state(UPSTREAM_SET, &set)
                     .is_some_and(|state| state.is_paused);
-                let members = self.catalog.parameters.get(self.key(UPSTREAM_SET, &set));
-                let members = members
+                let members = self
+                    .catalog
+                    .parameters
+                    .get(self.key(UPSTREAM_SET, &set))
                     .and_then(|value| read_set(value).ok())
                     .unwrap_or_default();
                 let creator = self.catalog.creator(self.key(UPSTREAM_SET, &set));

@@ -49,11 +49,13 @@ impl menzil_client::raw::Restrictions for Restrictions {
             return read_regular(Path::new(file)).map_err(|error| error.to_string());
         };
         let is_inside = |path: &PathBuf| {
-            let mut real = directories.iter().filter_map(|one| one.canonicalize().ok());
-            real.any(|one| path.starts_with(one))
+            directories
+                .iter()
+                .filter_map(|one| one.canonicalize().ok())
+                .any(|one| path.starts_with(one))
         };
-        let path = Some(file).filter(|file| self.permits_name(file));
-        let path = path
+        let path = Some(file)
+            .filter(|file| self.permits_name(file))
             .and_then(|file| fs::canonicalize(file).ok())
             .filter(is_inside);
         path.and_then(|path| read_regular(&path).ok()).ok_or_else(|| {

@@ -181,8 +181,9 @@ impl Mark {
                     has(hop, "uri", peer.uri.shown.as_bytes()) && has(hop, "queue", name.as_bytes())
                 };
                 let before = headers.items(RECEIVED_FROM).into_iter().find(is_same);
-                let visits = before.and_then(|hop| field(&hop, "visit-count")?.as_integer());
-                let visits = visits.and_then(|count| i64::try_from(count + 1).ok());
+                let visits = before
+                    .and_then(|hop| field(&hop, "visit-count")?.as_integer())
+                    .and_then(|count| i64::try_from(count + 1).ok());
                 let entry =
                     entry("queue", name).field("visit-count", Value::I64(visits.unwrap_or(1)));
                 headers.prepend(RECEIVED_FROM, &entry.build(), |hop| !is_same(hop));

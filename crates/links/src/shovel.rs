@@ -220,8 +220,9 @@ fn read_queue(
     let is_predeclared = keys.flag_or(&format!("{side}-predeclared"), origin.is_predeclared)?;
     let (name, arguments) = if protocol == Protocol::Amqp10 {
         let key = format!("{side}-address");
-        let address = keys.filled_name(&key)?;
-        let address = address.ok_or_else(|| keys.missing(&key, "an AMQP 1.0 end needs one"))?;
+        let address = keys
+            .filled_name(&key)?
+            .ok_or_else(|| keys.missing(&key, "an AMQP 1.0 end needs one"))?;
         (Some(address), Table::empty())
     } else {
         let arguments = keys.table(&format!("{side}-queue-args"))?;

@@ -210,8 +210,11 @@ impl Links {
     /// The links on this node, ordered by their keys.
     pub fn list(&self) -> Vec<Arc<Link>> {
         let running = self.running.lock();
-        let current = running.values().filter(|one| one.plan.is_some());
-        current.map(|one| Arc::clone(&one.link)).collect()
+        running
+            .values()
+            .filter(|one| one.plan.is_some())
+            .map(|one| Arc::clone(&one.link))
+            .collect()
     }
 
     /// Lets the links settle what they have sent, for a bounded time. Call it while the node still
@@ -460,8 +463,7 @@ impl Inputs {
         keys.extend(catalog.links.changed_since(&old.catalog.links, vhost));
         let is = |component: &Name, wanted: &str| component.as_bytes() == wanted.as_bytes();
         keys.retain(|[_, component, _]| !is(component, INGEST_RULE) && !is(component, CAPTURE));
-        let names = keys.into_iter();
-        names
+        keys.into_iter()
             .map(|[_, component, name]| is(component, SHOVEL).then(|| name.clone()))
             .collect()
     }

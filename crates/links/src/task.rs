@@ -169,9 +169,8 @@ pub(crate) async fn run(
             let register = move |[vhost, name]: [&str; 2]| {
                 let key = [vhost, STATIC_SHOVEL, name];
                 let by = Name::from(SHOVEL);
-                let stored =
-                    changes::change(&opener.node, &by, |draft| draft.set_static_link(key, None));
-                stored.map_err(|why| why.to_string())
+                changes::change(&opener.node, &by, |draft| draft.set_static_link(key, None))
+                    .map_err(|why| why.to_string())
             };
             return persist(&link, &order, "its state cannot be stored", register).await;
         }

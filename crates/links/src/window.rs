@@ -216,8 +216,7 @@ impl Window {
     /// That is unknown while an earlier return is in doubt.
     pub(crate) fn returned(&mut self, returned: &Publish, drops: bool) {
         let body = returned.body.concat();
-        let positions = self.sent.iter().flatten();
-        let entries = positions.filter_map(|position| {
+        let entries = self.sent.iter().flatten().filter_map(|position| {
             let entry = self
                 .entries
                 .get(usize::try_from(position - self.start).ok()?)?;

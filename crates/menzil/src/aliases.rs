@@ -96,8 +96,8 @@ fn rabbitmq_server(name: &str, words: Vec<OsString>) -> Result<(), Failure> {
     let words = [name.into()].into_iter().chain(words.into_iter().map(long));
     let arguments = RabbitmqServer::parse_from(words);
     if arguments.detached && !arguments.server.print_config && !daemon::is_child() {
-        let log_directory = std::env::var_os("RABBITMQ_LOG_BASE");
-        let log_directory = log_directory.unwrap_or_else(|| "/var/log/rabbitmq".into());
+        let log_directory =
+            std::env::var_os("RABBITMQ_LOG_BASE").unwrap_or_else(|| "/var/log/rabbitmq".into());
         return daemon::start(Path::new(&log_directory));
     }
     server::run(&arguments.server, &Launcher::rabbitmq_server())

@@ -143,8 +143,7 @@ pub(crate) fn backup(arguments: &BackupArguments) -> Result<(), Failure> {
             .stream("whoami")
             .is_err_and(|error| error.is_unanswered)
     };
-    let first = round(&mut stream, &mut documents, &mut receiver);
-    let bytes = first.map_err(|error| {
+    let bytes = round(&mut stream, &mut documents, &mut receiver).map_err(|error| {
         ended(
             folder,
             &error,
@@ -191,11 +190,12 @@ fn vhosts_elsewhere(cluster: &Value) -> Vec<Name> {
                 .is_some_and(|node| !members.contains(node))
     };
     let vhosts = list(cluster, "vhosts").unwrap_or_default();
-    let names = vhosts
+    vhosts
         .iter()
         .filter(is_elsewhere)
-        .filter_map(|one| one.get("name")?.as_str());
-    names.map(|name| Name::cut(name.as_bytes())).collect()
+        .filter_map(|one| one.get("name")?.as_str())
+        .map(|name| Name::cut(name.as_bytes()))
+        .collect()
 }
 
 /// Stores one round, and returns the size of its journal data.
@@ -339,13 +339,14 @@ pub(crate) fn parse_time(text: &str) -> Result<u32, &'static str> {
 }
 
 fn parse_position(text: &str) -> Result<Position, &'static str> {
-    let position = text.split_once(':').and_then(|(shard, index)| {
-        Some(Position {
-            shard: ShardId(shard.parse().ok()?),
-            index: index.parse().ok()?,
+    text.split_once(':')
+        .and_then(|(shard, index)| {
+            Some(Position {
+                shard: ShardId(shard.parse().ok()?),
+                index: index.parse().ok()?,
+            })
         })
-    });
-    position.ok_or("expected SHARD:INDEX, such as 1:1042")
+        .ok_or("expected SHARD:INDEX, such as 1:1042")
 }
 
 fn ended(folder: &Path, error: &BackupError, is_gone: impl Fn() -> bool, outcome: &str) -> Failure {

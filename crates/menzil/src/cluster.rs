@@ -52,8 +52,9 @@ pub(crate) fn run(command: &ClusterCommand) -> Result<(), Failure> {
             let client = server
                 .client(Duration::from_mins(1))
                 .map_err(Failure::new)?;
-            let answer = client.post(&["cluster", "tokens"], &serde_json::json!({}));
-            let answer = answer.map_err(Failure::new)?;
+            let answer = client
+                .post(&["cluster", "tokens"], &serde_json::json!({}))
+                .map_err(Failure::new)?;
             let token = answer.get("token").and_then(|token| token.as_str());
             let token = token.ok_or_else(|| Failure::new("the server's answer has no token"))?;
             print(&format!("{token}\n"));

@@ -47,8 +47,10 @@ pub(crate) fn parse() -> Cli {
 pub(crate) fn translate_help(words: &mut Vec<OsString>, start: usize) {
     const FLAG: &str = "--list-commands";
     let has_flag = words.iter().any(|word| word == FLAG);
-    let mut own = words.iter_mut().skip(start);
-    let command = own.find(|word| !word.as_encoded_bytes().starts_with(b"-"));
+    let command = words
+        .iter_mut()
+        .skip(start)
+        .find(|word| !word.as_encoded_bytes().starts_with(b"-"));
     if let Some(command) = command.filter(|word| has_flag && **word == "help") {
         *command = "list_commands".into();
         words.retain(|word| word != FLAG);

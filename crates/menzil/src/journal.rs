@@ -240,8 +240,9 @@ fn line(dumped: &Dumped<'_>, names: &mut Names, logs: &Logs) -> String {
             ..
         } => match dropped {
             0 if logs.is_replicated() && !is_replica_record(payload) => {
-                let place = logs.fact_of(*position);
-                let place = place.map_or_else(|| "void".to_owned(), |fact| format!("fact {fact}"));
+                let place = logs
+                    .fact_of(*position)
+                    .map_or_else(|| "void".to_owned(), |fact| format!("fact {fact}"));
                 format!(
                     "{position} {}{deleted} [{place}]\n",
                     fact_line(None, payload)

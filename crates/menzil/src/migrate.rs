@@ -93,8 +93,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     }
     let target = arguments
         .apply
-        .then(|| target_client(&arguments.target, "--apply"));
-    let target = target.transpose()?;
+        .then(|| target_client(&arguments.target, "--apply"))
+        .transpose()?;
     let mut source = Source::read(&from).map_err(Failure::new)?;
     let screened = screen(&mut source.definitions).map_err(Failure::new)?;
     let mut report = Report::new(&source);
@@ -102,8 +102,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     clients::check(&source, &mut report);
 
     let is_blocked = !report.blockers.is_empty() && !arguments.skip_blockers;
-    let target = target.filter(|_| !is_blocked);
-    let done = target.map(|target| import(&target, source)).transpose();
+    let done = target
+        .filter(|_| !is_blocked)
+        .map(|target| import(&target, source))
+        .transpose();
     if let Ok(Some(result)) = &done {
         report.import = Some(Imported::new(result, &screened));
     }
@@ -124,21 +126,22 @@ fn source_client(arguments: &Arguments) -> Result<(Client, String), Failure> {
     let url = arguments
         .from
         .clone()
-        .or_else(|| std::env::var(URL_VARIABLE).ok());
-    let url = url.ok_or_else(|| {
-        Failure::usage(format!(
-            "pass the URL of RabbitMQ's management API with --from or in {URL_VARIABLE}, or \
+        .or_else(|| std::env::var(URL_VARIABLE).ok())
+        .ok_or_else(|| {
+            Failure::usage(format!(
+                "pass the URL of RabbitMQ's management API with --from or in {URL_VARIABLE}, or \
              mosquitto's file with --mosquitto-db"
-        ))
-    })?;
+            ))
+        })?;
     // An address copied from the management UI ends with a fragment.
     let url = match url.rsplit_once("/#/") {
         Some((start, fragment)) if !fragment.contains('@') => start,
         Some(_) | None => &url,
     };
     let source = Target::at(url.trim().to_owned(), arguments.from_ca_file.clone());
-    let client = source.client(TIMEOUT);
-    let client = client.map_err(|error| Failure::usage(format!("--from: {error}")))?;
+    let client = source
+        .client(TIMEOUT)
+        .map_err(|error| Failure::usage(format!("--from: {error}")))?;
     Ok((client, url.trim().to_owned()))
 }
 

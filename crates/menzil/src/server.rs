@@ -138,9 +138,10 @@ pub(crate) fn configured_data_dir() -> Result<std::path::PathBuf, String> {
 }
 
 fn environment() -> Vec<(String, String)> {
-    let variables = std::env::vars_os().filter_map(|(key, text)| {
-        // A name that is not UTF-8 is not a setting. Such a value fails when it is parsed.
-        Some((key.into_string().ok()?, text.to_string_lossy().into_owned()))
-    });
-    variables.collect()
+    std::env::vars_os()
+        .filter_map(|(key, text)| {
+            // A name that is not UTF-8 is not a setting. Such a value fails when it is parsed.
+            Some((key.into_string().ok()?, text.to_string_lossy().into_owned()))
+        })
+        .collect()
 }

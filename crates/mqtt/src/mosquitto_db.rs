@@ -169,12 +169,12 @@ impl<'a> Database<'a> {
         let mut count = 0;
         for session in self.sessions.values_mut() {
             let is_own = session.client.id == message.publisher.id;
-            let matching = session
+            let best = session
                 .subscriptions
                 .iter()
                 .filter(|one| !(is_own && one.options.no_local()))
-                .filter(|one| matches(one.filter, message.topic));
-            let best = matching.max_by_key(|one| one.options.qos());
+                .filter(|one| matches(one.filter, message.topic))
+                .max_by_key(|one| one.options.qos());
             if let Some(Subscription { options, .. }) = best.filter(|one| one.options.qos() > 0) {
                 count += 1;
                 session.queue.push(Entry {
@@ -256,8 +256,11 @@ impl<'a> Builder<'a> {
                 let Some(message) = self.refer_to(id)? else {
                     return Ok(());
                 };
-                let session = self.all.sessions.get_mut(client_id);
-                let session = session.ok_or(chunk::Invalid("refers to a missing client"))?;
+                let session = self
+                    .all
+                    .sessions
+                    .get_mut(client_id)
+                    .ok_or(chunk::Invalid("refers to a missing client"))?;
                 if is_incoming {
                     session.received.push(entry.packet_id);
                     self.incoming.push((message, entry.retain));

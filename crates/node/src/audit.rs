@@ -163,8 +163,10 @@ async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
 
 /// Commits the records to the catalog, without using a full disk's reserve. Blocks the thread.
 fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result<(), ChangeError> {
-    let counts = outboxes.iter().map(|(_, records)| records.len());
-    let counts = counts.chain(deferred.0.values().map(|waiting| waiting.records.len()));
+    let counts = outboxes
+        .iter()
+        .map(|(_, records)| records.len())
+        .chain(deferred.0.values().map(|waiting| waiting.records.len()));
     let bytes = (counts.sum::<usize>() + 8) * RECORD_BYTES;
     if !node.journal.make_room(bytes as u64) {
         return Err(ChangeError::NoRoom);

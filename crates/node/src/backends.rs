@@ -122,8 +122,11 @@ impl Backends {
     }
 
     pub(crate) fn add_signing_key(&self, id: &str, text: &str) -> Result<(), &'static str> {
-        let steps = self.steps.iter().chain(&self.http_steps);
-        let outcomes = steps.filter_map(|step| step.authentication.add_signing_key(id, text));
+        let outcomes = self
+            .steps
+            .iter()
+            .chain(&self.http_steps)
+            .filter_map(|step| step.authentication.add_signing_key(id, text));
         outcomes
             .reduce(Result::and)
             .unwrap_or(Err("auth_backends does not list oauth2"))

@@ -126,13 +126,14 @@ impl Catalog {
             .into_iter()
             .filter_map(keyed)
             .collect();
-        let new = entries.into_iter().filter_map(keyed);
-        let mut changes: Vec<_> = new
+        let mut changes: Vec<_> = entries
+            .into_iter()
+            .filter_map(keyed)
             .filter(|(key, value)| old.remove(key).as_ref() != Some(value))
             .collect();
         changes.extend(old.into_keys().map(|key| (key, None)));
-        let facts = changes.into_iter();
-        facts
+        changes
+            .into_iter()
             .map(|((section, key), value)| Fact::Catalogued {
                 section,
                 key,
@@ -152,8 +153,9 @@ impl Catalog {
             else {
                 return Err("the journal record is not a catalog record".to_owned());
             };
-            let mut all = self.sections().into_iter();
-            let (_, stored) = all
+            let (_, stored) = self
+                .sections()
+                .into_iter()
                 .find(|(name, _)| name.as_bytes() == section.as_bytes())
                 .ok_or_else(|| {
                     format!(
@@ -168,8 +170,9 @@ impl Catalog {
 
     /// Takes the entries set or removed since the last call, as facts.
     pub(crate) fn take_changes(&mut self) -> Vec<Fact> {
-        let all = self.sections().into_iter();
-        all.flat_map(|(name, stored)| stored.take_changes(&Name::from(name)))
+        self.sections()
+            .into_iter()
+            .flat_map(|(name, stored)| stored.take_changes(&Name::from(name)))
             .collect()
     }
 

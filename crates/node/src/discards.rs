@@ -79,8 +79,10 @@ impl Discards {
         let mut tallies = self.tallies.lock();
         tallies.retain(|_, tally| tally.count > 0 || tally.due_at_ms > now_ms);
         let is_tracking = !tallies.is_empty();
-        let all = tallies.iter_mut();
-        let mut due: Vec<_> = all.filter(|(_, one)| one.due_at_ms <= now_ms).collect();
+        let mut due: Vec<_> = tallies
+            .iter_mut()
+            .filter(|(_, one)| one.due_at_ms <= now_ms)
+            .collect();
         due.sort_unstable_by_key(|(_, tally)| tally.due_at_ms);
         let mut lines = Vec::new();
         for (key, tally) in due.into_iter().take(lines_max) {

@@ -151,8 +151,10 @@ impl Node {
     /// Whether this is the leader's end of a tunnel from this same node. Its client already counts
     /// against the limits of the node and the listener, with its socket.
     pub fn is_own_tunnel(&self, link: &ConnectionHandle) -> bool {
-        let both = link.tunnel_origin.as_ref().zip(self.cluster.as_ref());
-        both.is_some_and(|(entry, cluster)| entry.node == cluster.me())
+        link.tunnel_origin
+            .as_ref()
+            .zip(self.cluster.as_ref())
+            .is_some_and(|(entry, cluster)| entry.node == cluster.me())
     }
 
     /// The number of connections that count against `connections_max`.
@@ -246,9 +248,10 @@ impl Node {
 
     fn credit_return_threshold(&self, link: &ConnectionHandle) -> u64 {
         let usual = self.settings.delivery_credit_bytes.0 / 2;
-        let reduced = self.subscriber_memory.credit_step();
-        let reduced = reduced.filter(|_| link.protocol.is_mqtt());
-        reduced.map_or(usual, |step| step.min(usual))
+        self.subscriber_memory
+            .credit_step()
+            .filter(|_| link.protocol.is_mqtt())
+            .map_or(usual, |step| step.min(usual))
     }
 
     /// Returns a connection's delivery credit to its shard once half of it is used.

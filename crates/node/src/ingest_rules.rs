@@ -118,8 +118,10 @@ impl Checker<'_> {
                     (!is_unlimited).then_some(owner)
                 });
                 let owner = owner.as_ref()?;
-                let rule = catalog.ingest_rules.get([vhost, name]);
-                let rule = rule.filter(|rule| !configured.contains(rule))?;
+                let rule = catalog
+                    .ingest_rules
+                    .get([vhost, name])
+                    .filter(|rule| !configured.contains(rule))?;
                 Some((name.clone(), self.check(owner, vhost, rule).err()?))
             });
         suspended.collect()

@@ -110,8 +110,10 @@ pub(crate) fn place_key(shard: &ShardDriver, queue: QueueId, is_durable: bool) -
 
 /// 0 if the time is unknown.
 fn arrival_ms(entry: &PeekedEntry) -> u64 {
-    let exact = entry.arrival_time().filter(|arrival| arrival.is_exact);
-    exact.map_or(0, |arrival| arrival.at)
+    entry
+        .arrival_time()
+        .filter(|arrival| arrival.is_exact)
+        .map_or(0, |arrival| arrival.at)
 }
 
 /// A cluster never uses a group again. A single node uses a shard again, but not its fact indexes.

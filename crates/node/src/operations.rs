@@ -78,8 +78,10 @@ pub(crate) fn name_groups(
     catalog: &Catalog,
     is_selected: impl Fn(GroupId) -> bool,
 ) -> Option<String> {
-    let vhosts = catalog.groups.iter();
-    let vhosts = vhosts.filter(|(_, group)| is_selected(GroupId(group.id)));
+    let vhosts = catalog
+        .groups
+        .iter()
+        .filter(|(_, group)| is_selected(GroupId(group.id)));
     let own = is_selected(GroupId::CATALOG).then(|| "the catalog".to_owned());
     let mut names = own
         .into_iter()

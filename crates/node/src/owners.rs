@@ -57,7 +57,7 @@ pub fn check_capture(owner: &Owner, vhost: &Name, exchange: &Name) -> Result<(),
 /// The exchanges whose captures have a creator who could not start them now.
 pub fn denied_captures(node: &Node, vhost: &Name) -> Vec<(Name, Denial)> {
     let catalog = node.catalog.read();
-    let denied = catalog
+    catalog
         .creators(vhost, CAPTURE)
         .filter_map(|(exchange, creator)| {
             let owner = Owner::stored(&node.users, Some(creator));
@@ -65,16 +65,20 @@ pub fn denied_captures(node: &Node, vhost: &Name) -> Vec<(Name, Denial)> {
                 exchange.clone(),
                 check_capture(&owner, vhost, exchange).err()?,
             ))
-        });
-    denied.collect()
+        })
+        .collect()
 }
 
 /// Applies a change of the catalog to the virtual hosts that it concerns.
 pub(crate) fn after_change(node: &Node, changed: &Catalog) {
     let users = changed.users_with_changed_rights();
-    let states = changed.links.changes().map(|(key, _)| key);
-    let states = states.filter(|[_, component, _]| component.as_bytes() == INGEST_RULE.as_bytes());
-    let mut vhosts: BTreeSet<&Name> = states.map(|[vhost, ..]| vhost).collect();
+    let mut vhosts: BTreeSet<&Name> = changed
+        .links
+        .changes()
+        .map(|(key, _)| key)
+        .filter(|[_, component, _]| component.as_bytes() == INGEST_RULE.as_bytes())
+        .map(|[vhost, ..]| vhost)
+        .collect();
     vhosts.extend(changed.ingest_rules.changes().map(|([vhost, _], _)| vhost));
     for shard in vhosts
         .iter()
@@ -104,13 +108,17 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
     for shard in node.shards.all() {
         traces::stop_recording(node, &shard);
     }
-    let owned = changed.links.iter().filter(|(_, state)| {
-        state
-            .creator
-            .as_ref()
-            .is_some_and(|user| users.contains(&Name::cut(user.as_bytes())))
-    });
-    let vhosts: BTreeSet<&Name> = owned.map(|([vhost, ..], _)| vhost).collect();
+    let vhosts: BTreeSet<&Name> = changed
+        .links
+        .iter()
+        .filter(|(_, state)| {
+            state
+                .creator
+                .as_ref()
+                .is_some_and(|user| users.contains(&Name::cut(user.as_bytes())))
+        })
+        .map(|([vhost, ..], _)| vhost)
+        .collect();
     for shard in vhosts
         .iter()
         .filter_map(|name| node.shards.get(name.as_bytes()))

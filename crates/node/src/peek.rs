@@ -129,11 +129,14 @@ impl Cursor {
 
 fn truncate_to_run(entries: &mut Vec<PeekedEntry>) {
     let mut bytes = 0;
-    let fitting = entries.iter().take(RUN_MESSAGES_MAX).take_while(|entry| {
-        bytes += entry.total_bytes();
-        bytes <= RUN_BYTES_MAX
-    });
-    let fitting = fitting.count();
+    let fitting = entries
+        .iter()
+        .take(RUN_MESSAGES_MAX)
+        .take_while(|entry| {
+            bytes += entry.total_bytes();
+            bytes <= RUN_BYTES_MAX
+        })
+        .count();
     entries.truncate(fitting.max(1));
 }
 
@@ -310,8 +313,10 @@ fn read_start(
     body_bytes: u64,
 ) -> Option<Arc<Message>> {
     let origin = wanted.origin.fact();
-    let facts = node.log.facts_through(shard.id, &shard.marks, Some(origin));
-    let facts = facts.ok()?;
+    let facts = node
+        .log
+        .facts_through(shard.id, &shard.marks, Some(origin))
+        .ok()?;
     let record = |fact| facts.read(fact).ok();
     let head = read_without_chunks(&record(origin)?, wanted.origin.part).ok()?;
     let mut chunks = Vec::new();

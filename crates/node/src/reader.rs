@@ -154,8 +154,11 @@ pub fn spawn_blocking<T: Send + 'static>(
 ) -> JoinHandle<T> {
     let current = Handle::current();
     let reader = reader.filter(|reader| LEDGER.lock().has_turn(reader.number));
-    let threads = reader.as_ref().and_then(|_| THREADS.as_ref());
-    let threads = threads.map_or(&current, Runtime::handle).clone();
+    let threads = reader
+        .as_ref()
+        .and_then(|_| THREADS.as_ref())
+        .map_or(&current, Runtime::handle)
+        .clone();
     threads.spawn_blocking(move || {
         // The turn lasts as long as the work, even if the request is cancelled.
         let _reader = reader;

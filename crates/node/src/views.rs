@@ -63,8 +63,9 @@ pub fn bindings_at_least_once(
     which: &Bindings,
 ) -> impl Iterator<Item = BindingView> {
     let end = shard.read(|topology| topology.binding_positions(which));
-    let places = (0..end).step_by(VIEW_PAGE_SLOTS).rev();
-    places
+    (0..end)
+        .step_by(VIEW_PAGE_SLOTS)
+        .rev()
         .filter_map(move |from| shard.read(|topology| topology.view_bindings(which, from)))
         .flatten()
 }

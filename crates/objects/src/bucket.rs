@@ -180,10 +180,11 @@ impl Bucket {
         let answer = self
             .client
             .read(self.client.send(&Method::GET, &url, None, timeout)?)?;
-        let page = self.parse(&answer.text).filter(|page| {
-            answer.status() == 200 && (page.next.is_none() || page.next.as_deref() != token)
-        });
-        page.ok_or_else(|| self.refusal(&answer, &found, "s3:ListBucket"))
+        self.parse(&answer.text)
+            .filter(|page| {
+                answer.status() == 200 && (page.next.is_none() || page.next.as_deref() != token)
+            })
+            .ok_or_else(|| self.refusal(&answer, &found, "s3:ListBucket"))
     }
 
     fn parse(&self, document: &str) -> Option<Page> {

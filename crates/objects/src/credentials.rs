@@ -52,8 +52,9 @@ impl Provider {
     ) -> Result<Self, Error> {
         let mut web_identity = None;
         if let Some(token_file) = environment.get("AWS_WEB_IDENTITY_TOKEN_FILE") {
-            let endpoint = environment.endpoint("AWS_ENDPOINT_URL_STS", config)?;
-            let endpoint = endpoint.map_or_else(|| regional_endpoint("sts", region), Ok)?;
+            let endpoint = environment
+                .endpoint("AWS_ENDPOINT_URL_STS", config)?
+                .map_or_else(|| regional_endpoint("sts", region), Ok)?;
             web_identity = Some(WebIdentity {
                 token_file: token_file.into(),
                 client: Client::new(&endpoint, "AWS_ENDPOINT_URL_STS", &environment)?,

@@ -177,10 +177,8 @@ fn section(text: &str, name: &str) -> Profile {
 
 /// A comment starts with `#` or `;` at the start of a line or after white space.
 fn without_comment(line: &str) -> &str {
-    let mut before = line
-        .match_indices(['#', ';'])
-        .filter_map(|(at, _)| line.get(..at));
-    before
+    line.match_indices(['#', ';'])
+        .filter_map(|(at, _)| line.get(..at))
         .find(|text| text.is_empty() || text.ends_with(char::is_whitespace))
         .unwrap_or(line)
 }

@@ -278,8 +278,11 @@ fn proxy(host: &str, environment: &Environment) -> Result<Option<Proxy>, Error> 
     match environment.first(&["https_proxy", "HTTPS_PROXY"]) {
         Some((name, url)) if !exceptions.split(',').map(str::trim).any(is_match) => {
             let text = format!("{name} is malformed; set it to http://[USER:PASSWORD@]HOST:PORT");
-            let proxy = Proxy::new(url).ok().filter(|_| !url.starts_with("socks"));
-            proxy.map(Some).ok_or_else(|| Error::refused(text))
+            Proxy::new(url)
+                .ok()
+                .filter(|_| !url.starts_with("socks"))
+                .map(Some)
+                .ok_or_else(|| Error::refused(text))
         }
         _ => Ok(None),
     }

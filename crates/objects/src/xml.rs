@@ -5,8 +5,9 @@
 pub(crate) fn elements<'a>(document: &'a str, name: &str) -> Vec<&'a str> {
     let open = format!("<{name}>");
     let close = format!("</{name}>");
-    let parts = document.split(&open).skip(1);
-    parts
+    document
+        .split(&open)
+        .skip(1)
         .filter_map(|part| Some(part.split_once(&close)?.0))
         .collect()
 }

@@ -40,8 +40,9 @@ impl Version {
 }
 
 fn range_for_tests() -> Option<(u32, u32)> {
-    let range = std::env::var("MENZIL_TEST_CLUSTER_PROTOCOL").ok();
-    let range = range.filter(|_| cfg!(debug_assertions))?;
+    let range = std::env::var("MENZIL_TEST_CLUSTER_PROTOCOL")
+        .ok()
+        .filter(|_| cfg!(debug_assertions))?;
     let (min, max) = range.split_once('-')?;
     Some((min.parse().ok()?, max.parse().ok()?))
 }

@@ -151,7 +151,6 @@ impl Peers {
 
 async fn answer_call(answerer: &Answerer, from: u64, stream: &mut PeerStream) -> io::Result<()> {
     let question = within(CALL_TIMEOUT, read_frame(stream, FRAME_BYTES_MAX)).await?;
-    let answer = answerer(from, &question)?;
-    let answer = answer.await?;
+    let answer = answerer(from, &question)?.await?;
     within(CALL_TIMEOUT, write_frame(stream, &answer)).await
 }

@@ -318,8 +318,10 @@ pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
 }
 
 fn deadline(handler: &mut impl Handler) -> Instant {
-    let own_ms = handler.deadline_ms().unwrap_or(u64::MAX);
-    let own_ms = own_ms.min(handler.expires_at_ms().unwrap_or(u64::MAX));
+    let own_ms = handler
+        .deadline_ms()
+        .unwrap_or(u64::MAX)
+        .min(handler.expires_at_ms().unwrap_or(u64::MAX));
     let state = handler.state();
     let at_ms = own_ms.min(state.deadline_ms().unwrap_or(u64::MAX));
     state.node.clock.instant(at_ms).into()

@@ -120,8 +120,9 @@ impl Response {
 
 /// The mechanisms in `amqp_mechanisms` that the client can use.
 pub(crate) fn offered(settings: &Settings, has_certificate: bool) -> Vec<Mechanism> {
-    let names = settings.amqp_mechanisms.iter();
-    names
+    settings
+        .amqp_mechanisms
+        .iter()
         .filter_map(|name| Mechanism::ALL.into_iter().find(|one| one.name() == name))
         .filter(|one| has_certificate || *one != Mechanism::External)
         .collect()

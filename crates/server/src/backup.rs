@@ -98,8 +98,9 @@ pub(crate) fn restore_if_empty(
     if selection.is_member() {
         return Err(failed(&"the newest backup is of a cluster"));
     }
-    let restored = restore.into_directory(&selection, data_dir, &|_| Ok(()));
-    let restored = restored.map_err(|error| failed(&error))?;
+    let restored = restore
+        .into_directory(&selection, data_dir, &|_| Ok(()))
+        .map_err(|error| failed(&error))?;
     for warning in &restored.warnings {
         log::warn("restore_if_empty", &[("warning", warning)]);
     }

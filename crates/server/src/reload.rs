@@ -39,8 +39,10 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     menzil_base::tls::allow_expired_ca(settings.tls_allow_expired_ca);
     node.maintenance.set_redirect(settings.mqtt_redirect);
     for (name, service) in services {
-        let own = listeners.iter().find(|one| one.name == *name);
-        let own = own.map_or(&settings, |one| &one.settings);
+        let own = listeners
+            .iter()
+            .find(|one| one.name == *name)
+            .map_or(&settings, |one| &one.settings);
         service.reload(own, rules.clone());
     }
     node.topic_rules.lock().clone_from(&rules);

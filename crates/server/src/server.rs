@@ -161,11 +161,12 @@ impl Server {
         if let Some(time) = time {
             startup.clock = Clock::manual(time);
         }
-        let opened = startup.open(|settings, users, recovered| match &mut definitions {
-            Some(parsed) => at_start::check(settings, users, parsed, recovered),
-            None => Ok(()),
-        });
-        let (node, threads) = opened.map_err(StartError)?;
+        let (node, threads) = startup
+            .open(|settings, users, recovered| match &mut definitions {
+                Some(parsed) => at_start::check(settings, users, parsed, recovered),
+                None => Ok(()),
+            })
+            .map_err(StartError)?;
         let complete = || {
             let store = menzil_ingest::files::open_store(&node)?;
             if node.cluster.is_none() {

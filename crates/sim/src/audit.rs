@@ -110,8 +110,10 @@ impl Auditor {
         }
         for (queue, messages) in &self.found.queues {
             let early = before.get(queue).map_or(0, Vec::len);
-            let late = messages.iter().skip(early);
-            let late = late.map(|(number, _)| (*queue, *number));
+            let late = messages
+                .iter()
+                .skip(early)
+                .map(|(number, _)| (*queue, *number));
             self.found.still_delayed.extend(late);
         }
     }

@@ -59,8 +59,10 @@ pub fn run_resuming(settings: &Settings, bug: Option<RelayBug>) -> Result<Report
 fn run_world(settings: &Settings, mut world: world::World) -> Result<Report, Failure> {
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.run()));
     let outcome = outcome.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+        let text = panic
+            .downcast_ref::<String>()
+            .map(String::as_str)
+            .or_else(|| panic.downcast_ref::<&str>().copied());
         Err(format!("panic: {}", text.unwrap_or_default()))
     });
     outcome.map_err(|what| Failure {

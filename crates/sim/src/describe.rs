@@ -27,11 +27,13 @@ pub(crate) fn of_command(command: &Command) -> String {
             of_request(request)
         ),
         Command::Fetched { queue, messages } => {
-            let read = messages.iter().map(|(sequence, message)| {
-                let message = message.as_deref().map(of_message);
-                format!("{sequence} {message:?}")
-            });
-            let read: Vec<String> = read.collect();
+            let read: Vec<String> = messages
+                .iter()
+                .map(|(sequence, message)| {
+                    let message = message.as_deref().map(of_message);
+                    format!("{sequence} {message:?}")
+                })
+                .collect();
             format!("fetched for {queue}: {}", read.join(", "))
         }
         other => format!("{other:?}"),

@@ -203,8 +203,11 @@ impl Node {
     ) -> Result<Arc<Message>, String> {
         let mut origin = wanted.origin;
         if self.settings.sabotage == Some(Sabotage::FetchSwapped) && number.is_multiple_of(5) {
-            let others = self.fetches.iter().chain([fetch]);
-            let others = others.flat_map(|fetch| &fetch.wanted);
+            let others = self
+                .fetches
+                .iter()
+                .chain([fetch])
+                .flat_map(|fetch| &fetch.wanted);
             if let Some(other) = others.map(|other| other.origin).find(|one| *one != origin) {
                 origin = other;
             }

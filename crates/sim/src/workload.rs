@@ -142,8 +142,11 @@ impl Workload<'_> {
         }
         let persistent = !self.prng.one_in(self.scenario.transient_one_in) || deduplicates;
         let length = self.length();
-        let ttl_ms = self.prng.one_in(15).then_some(EXPIRATION_MS);
-        let ttl_ms = ttl_ms.filter(|_| !deduplicates);
+        let ttl_ms = self
+            .prng
+            .one_in(15)
+            .then_some(EXPIRATION_MS)
+            .filter(|_| !deduplicates);
         let priority = if self.scenario.node.level > 0 {
             self.prng.pick(&[0, 0, 1, 2, 5])
         } else {
@@ -567,8 +570,7 @@ fn properties(number: MessageNumber, sent: &SentMessage) -> Bytes {
     let resend = sent.resends.map(|_| number.to_string());
     let deduplicates = sent.targets.iter().any(|queue| QUEUES[*queue].deduplicates);
     let own = deduplicates.then_some(number);
-    let id = sent.resends.or(own);
-    let id = id.map(|id| id.to_string());
+    let id = sent.resends.or(own).map(|id| id.to_string());
     let expiration = sent.ttl_ms.map(|ttl| ttl.to_string());
     let properties = Properties {
         delivery_mode: Some(if sent.persistent { 2 } else { 1 }),

@@ -323,8 +323,9 @@ impl Outbound {
 
     /// The bindings of the subscriptions, by consumer tag.
     pub(crate) fn bindings(&self) -> Vec<(Name, QueueBind)> {
-        let active = self.subscriptions.iter().filter(|one| !one.1.is_cancelled);
-        active
+        self.subscriptions
+            .iter()
+            .filter(|one| !one.1.is_cancelled)
             .filter_map(|(tag, one)| Some((tag.clone(), one.binding.as_deref()?.clone())))
             .collect()
     }

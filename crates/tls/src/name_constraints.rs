@@ -145,8 +145,13 @@ fn relative_names(der: &[u8]) -> Option<Vec<Vec<Attribute<'_>>>> {
 
 fn normalized(value: Element<'_>) -> String {
     let text = if value.tag == BMP_STRING_TAG {
-        let pairs = value.content.as_chunks::<2>().0.iter();
-        let units: Vec<_> = pairs.map(|pair| u16::from_be_bytes(*pair)).collect();
+        let units: Vec<_> = value
+            .content
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .map(|pair| u16::from_be_bytes(*pair))
+            .collect();
         String::from_utf16_lossy(&units)
     } else {
         // A `TeletexString` is read as Latin-1.

@@ -94,6 +94,8 @@ fn is_usable_ca(one: &TbsCertificate, depth: usize, now: UnixTime) -> bool {
 }
 
 fn has_unknown_critical_extension(one: &TbsCertificate) -> bool {
-    let mut extensions = one.extensions().into_iter().flatten();
-    extensions.any(|one| one.critical && !KNOWN_EXTENSIONS.contains(&one.extn_id))
+    one.extensions()
+        .into_iter()
+        .flatten()
+        .any(|one| one.critical && !KNOWN_EXTENSIONS.contains(&one.extn_id))
 }

@@ -148,8 +148,10 @@ impl Peer<'_> {
         )?;
         require(
             ca.extension(id::ID_CE_EXT_KEY_USAGE).is_none_or(|der| {
-                let mut usages = sequence(der).into_iter().flatten();
-                usages.any(|one| contains(self.purpose.extended_usages, one.content))
+                sequence(der)
+                    .into_iter()
+                    .flatten()
+                    .any(|one| contains(self.purpose.extended_usages, one.content))
             }),
             "the extendedKeyUsage of a CA in its chain is for another purpose: issue that CA \
              again with clientAuth for clients, or serverAuth for servers",

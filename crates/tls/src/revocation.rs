@@ -76,7 +76,10 @@ impl RevocationLists {
 
 /// In DER, which has the length first and so sorts as the numbers do.
 fn number(list: &TbsCertList) -> Option<Vec<u8>> {
-    let mut extensions = list.crl_extensions.iter().flatten();
-    let number = extensions.find(|one| one.extn_id == ID_CE_CRL_NUMBER)?;
+    let number = list
+        .crl_extensions
+        .iter()
+        .flatten()
+        .find(|one| one.extn_id == ID_CE_CRL_NUMBER)?;
     Some(number.extn_value.as_bytes().to_vec())
 }

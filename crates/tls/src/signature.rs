@@ -88,8 +88,12 @@ pub(crate) fn check_tls13_signature(
     let Some(whole) = version_1(der) else {
         return rustls::crypto::verify_tls13_signature(message, der, signed, &ALGORITHMS);
     };
-    let key = whole.tbs_certificate().subject_public_key_info().to_der();
-    let key = key.map_err(|_| CertificateError::BadEncoding)?.into();
+    let key = whole
+        .tbs_certificate()
+        .subject_public_key_info()
+        .to_der()
+        .map_err(|_| CertificateError::BadEncoding)?
+        .into();
     rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &ALGORITHMS)
 }
 

@@ -127,8 +127,10 @@ impl<'a> Groups<'a> {
             None => self.view.alive.contains(node),
         });
         let report = claim.and_then(|claim| self.reports.get(&claim.leader));
-        let lags = report.and_then(|report| report.lags.get(&id.0));
-        let lags = lags.into_iter().flatten();
+        let lags = report
+            .and_then(|report| report.lags.get(&id.0))
+            .into_iter()
+            .flatten();
         let receiving = lags.clone().filter(|lag| lag.is_receiving_snapshot);
         let mut status = GroupStatus {
             name: None,

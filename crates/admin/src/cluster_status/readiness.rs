@@ -28,9 +28,9 @@ pub(crate) fn check_served(
     };
     let served_by = |report: &Report| -> BTreeSet<u64> {
         let groups = catalog.groups.iter().map(|(_, group)| group.id);
-        let served =
-            groups.filter(|group| !report.unserved.contains(group) && !is_down_at_leader(group));
-        served.collect()
+        groups
+            .filter(|group| !report.unserved.contains(group) && !is_down_at_leader(group))
+            .collect()
     };
     let served = served_by(&own);
     if served.len() == catalog.groups.iter().len() {
@@ -39,8 +39,10 @@ pub(crate) fn check_served(
     if served.is_empty() {
         return Err("this node reaches no leader of a virtual host that can commit");
     }
-    let usable = others.values().filter(|one| one.is_available);
-    let mut theirs = usable.map(|report| served_by(report));
+    let mut theirs = others
+        .values()
+        .filter(|one| one.is_available)
+        .map(|report| served_by(report));
     if theirs.any(|theirs| theirs.len() > served.len() && theirs.is_superset(&served)) {
         return Err("this node does not reach the leader of a virtual host that other nodes serve");
     }

@@ -262,8 +262,10 @@ impl Access {
                     link::INGEST_RULE,
                     rule.name(),
                 ];
-                let creator = created_by.as_deref().or_else(|| draft.catalog.creator(key));
-                let creator = creator.map(str::to_owned);
+                let creator = created_by
+                    .as_deref()
+                    .or_else(|| draft.catalog.creator(key))
+                    .map(str::to_owned);
                 draft.set_ingest_rule(rule.clone(), creator).map(drop)
             })?;
         }

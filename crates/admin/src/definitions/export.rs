@@ -309,14 +309,16 @@ pub(crate) struct GlobalParameter {
 }
 
 pub(crate) fn global_parameters(catalog: &Catalog) -> Vec<Value> {
-    let all = catalog.global_parameters.iter();
-    all.map(|([name], value)| {
-        json!(GlobalParameter {
-            name: text(name),
-            value: value.clone()
+    catalog
+        .global_parameters
+        .iter()
+        .map(|([name], value)| {
+            json!(GlobalParameter {
+                name: text(name),
+                value: value.clone()
+            })
         })
-    })
-    .collect()
+        .collect()
 }
 
 fn policies(shard: &ShardDriver, of_operator: bool) -> impl Iterator<Item = PolicyDefinition> {

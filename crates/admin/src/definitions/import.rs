@@ -75,8 +75,11 @@ fn audit_record(by: &Actor, parsed: &Parsed, imported: &Imported) -> Option<Reco
     let vhosts: Vec<&str> = parsed.plans.keys().map(String::as_str).collect();
     let only = vhosts.first().filter(|_| vhosts.len() == 1);
     let mut record = by.record("definitions.imported", only.map(|one| one.as_bytes()), b"")?;
-    let plans = parsed.plans.values();
-    let objects: usize = plans.map(|plan| plan.definitions.iter().count()).sum();
+    let objects: usize = parsed
+        .plans
+        .values()
+        .map(|plan| plan.definitions.iter().count())
+        .sum();
     record.add_detail("objects", objects as u64 + imported.new + imported.kept);
     if vhosts.len() > 1 {
         record.add_detail("vhosts", vhosts.join(", "));

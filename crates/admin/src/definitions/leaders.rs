@@ -132,8 +132,8 @@ fn ask<T: DeserializeOwned>(
         prefers_quorum: plan.terms.prefers_quorum,
         prefers_stream: plan.terms.prefers_stream,
     };
-    let answer = find_answer(node, &question, &plan.file.clone().unwrap_or_default())?;
-    let answer = answer.map(|answer| serde_json::from_str(answer.get()));
+    let answer = find_answer(node, &question, &plan.file.clone().unwrap_or_default())?
+        .map(|answer| serde_json::from_str(answer.get()));
     answer.transpose().map_err(failed)
 }
 

@@ -9,8 +9,11 @@ use menzil_node::catalog::{CLUSTER_NAME, Catalog};
 
 /// Removes them, and so their bindings. Those of other brokers' links stay.
 pub(super) fn omit(outline: &mut Outline, catalog: &Catalog) {
-    let states = catalog.links.iter();
-    let ids: BTreeSet<_> = states.map(|(_, one)| format!("{:08x}", one.id)).collect();
+    let ids: BTreeSet<_> = catalog
+        .links
+        .iter()
+        .map(|(_, one)| format!("{:08x}", one.id))
+        .collect();
     let site = format!(" -> {}", catalog.cluster_name());
     let is_named = catalog.global_parameters.get([CLUSTER_NAME]).is_some();
     // What follows `shovel`, or the default cluster name.

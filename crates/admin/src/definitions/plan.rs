@@ -70,14 +70,18 @@ impl Plan {
     fn entry(&self, number: usize) -> Option<(Place, String)> {
         let name = |name: &Name| name.to_string();
         let definitions = &self.definitions;
-        let names = definitions.policies.iter().map(|one| name(&one.name));
-        let names = names.chain(definitions.exchanges.iter().map(|one| name(&one.exchange)));
-        let names = names.chain(definitions.queues.iter().map(|one| name(&one.queue)));
+        let names = definitions
+            .policies
+            .iter()
+            .map(|one| name(&one.name))
+            .chain(definitions.exchanges.iter().map(|one| name(&one.exchange)))
+            .chain(definitions.queues.iter().map(|one| name(&one.queue)));
         let between = definitions.exchange_bindings.iter();
         let names = names.chain(between.map(|one| pair(&one.source, &one.destination)));
         let bindings = definitions.queue_bindings.iter();
-        let names = names.chain(bindings.map(|one| pair(&one.exchange, &one.queue)));
-        let mut names = names.chain(self.rules.iter().map(|(_, rule)| rule.name().to_owned()));
+        let mut names = names
+            .chain(bindings.map(|one| pair(&one.exchange, &one.queue)))
+            .chain(self.rules.iter().map(|(_, rule)| rule.name().to_owned()));
         self.places().nth(number).zip(names.nth(number))
     }
 
@@ -90,8 +94,12 @@ impl Plan {
     }
 
     fn places(&self) -> impl Iterator<Item = Place> + '_ {
-        let places = self.policies.iter().chain(&self.exchanges);
-        let places = places.chain(&self.queues).chain(&self.exchange_bindings);
+        let places = self
+            .policies
+            .iter()
+            .chain(&self.exchanges)
+            .chain(&self.queues)
+            .chain(&self.exchange_bindings);
         let rules = self.rules.iter().map(|(place, _)| place);
         places.chain(&self.queue_bindings).chain(rules).copied()
     }
@@ -190,8 +198,8 @@ impl Plans {
 
     fn policy(&mut self, number: usize, one: Policy) -> Result<(), ImportError> {
         let place = Place("policies", number);
-        let policy = imported_policy(&one.name, false, &one.parts);
-        let policy = policy.map_err(|what| error(place, &one.name, what))?;
+        let policy = imported_policy(&one.name, false, &one.parts)
+            .map_err(|what| error(place, &one.name, what))?;
         let plan = self.of(one.vhost, place, &one.name)?;
         plan.definitions.policies.push(policy);
         plan.policies.push(place);
@@ -207,8 +215,8 @@ impl Plans {
         }
         let parts: Result<PolicyParts, _> = serde_json::from_value(one.value);
         let parts = parts.map_err(|what| error(place, &one.name, what.to_string()))?;
-        let policy = imported_policy(&one.name, true, &parts);
-        let policy = policy.map_err(|what| error(place, &one.name, what))?;
+        let policy = imported_policy(&one.name, true, &parts)
+            .map_err(|what| error(place, &one.name, what))?;
         let plan = self.of(one.vhost, place, &one.name)?;
         plan.definitions.policies.push(policy);
         plan.policies.push(place);
@@ -368,8 +376,11 @@ pub(crate) fn policy_of(
         vec![PolicyError { text: what, plain }]
     };
     let part = |key: &str, value: &Option<Json>| {
-        let field = value.as_ref().map(field_of).transpose();
-        field.map_err(|what| unreadable(format!("{key}: {what}")))
+        value
+            .as_ref()
+            .map(field_of)
+            .transpose()
+            .map_err(|what| unreadable(format!("{key}: {what}")))
     };
     let pattern = part("pattern", &parts.pattern)?;
     let apply_to = part("apply-to", &parts.apply_to)?;

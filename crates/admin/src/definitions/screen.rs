@@ -93,8 +93,8 @@ impl Trial<'_> {
     }
 
     fn enter(&mut self, section: &str, entry: &Value) -> Result<Vec<Ignored>, String> {
-        let file = serde_json::from_value(json!({ section: [entry] }));
-        let file = file.map_err(|error| menzil_base::masked(&error.to_string()))?;
+        let file = serde_json::from_value(json!({ section: [entry] }))
+            .map_err(|error| menzil_base::masked(&error.to_string()))?;
         let mut parsed = plan::plans(file).map_err(|error| error.what)?;
         if matches!(section, "vhosts" | "users") {
             // These are entered in several steps, and a refused one must leave nothing behind.
@@ -104,8 +104,10 @@ impl Trial<'_> {
                 .enter(&mut empty)
                 .map_err(|error| error.what)?;
         }
-        let entered = parsed.access.enter(&mut self.draft);
-        let entered = entered.map_err(|error| error.what)?;
+        let entered = parsed
+            .access
+            .enter(&mut self.draft)
+            .map_err(|error| error.what)?;
         for (vhost, plan) in &mut parsed.plans {
             self.declare(vhost, plan)?;
         }

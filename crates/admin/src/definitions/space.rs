@@ -42,8 +42,7 @@ impl<'a> ImportSpace<'a> {
         let has_reserves = journal.admit_checkpoint_bytes(checkpoint_bytes)
             || journal.free_bytes().is_none_or(|free| needed <= free)
                 && journal.grow_checkpoint_reserve(checkpoint_bytes);
-        let records = has_reserves.then(|| journal.reserve_room(record_bytes));
-        let records = records.flatten().ok_or_else(|| {
+        let records = has_reserves.then(|| journal.reserve_room(record_bytes)).flatten().ok_or_else(|| {
             let mib = needed.div_ceil(1 << 20);
             ImportError::not_now(format!(
                 "the disk is full: the import needs about {mib} MiB; free some space and try again"

@@ -11,9 +11,9 @@ use super::ImportError;
 use super::file::File;
 
 pub(super) fn read(bytes: &[u8]) -> Result<File, ImportError> {
-    let text = Text::decode(bytes).strict();
-    let text =
-        text.map_err(|bad| ImportError::new(format!("line {}", bad.line), bad.to_string()))?;
+    let text = Text::decode(bytes)
+        .strict()
+        .map_err(|bad| ImportError::new(format!("line {}", bad.line), bad.to_string()))?;
     if text.trim_ascii_start().starts_with('[') {
         let what = "expected a JSON object, as exported by RabbitMQ";
         return Err(ImportError::new("line 1, column 1", what));

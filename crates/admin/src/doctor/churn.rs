@@ -108,10 +108,10 @@ mod tests {
 
     fn reported(totals_at: impl Fn(u64) -> (u64, u64)) -> Vec<u64> {
         let mut churn = Churn::default();
-        let seconds = (5..300).step_by(5);
-        let seconds =
-            seconds.filter(|now| churn.observe(totals_at(*now), OBJECTS_PER_SAMPLE, *now));
-        seconds.collect()
+        (5..300)
+            .step_by(5)
+            .filter(|now| churn.observe(totals_at(*now), OBJECTS_PER_SAMPLE, *now))
+            .collect()
     }
 
     #[test]

@@ -101,8 +101,8 @@ fn no_leader(status: &ClusterStatus) -> Option<Finding> {
 
 fn stalled(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     let name = &node.name;
-    let groups = status.groups();
-    let groups: Vec<_> = groups
+    let groups: Vec<_> = status
+        .groups()
         .filter(|one| one.is_stalled && one.is_led_by(name))
         .collect();
     (!groups.is_empty()).then(|| {
@@ -179,8 +179,10 @@ fn under_replicated(status: &ClusterStatus) -> Option<Finding> {
 }
 
 fn lagging(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
-    let behind = status.groups().filter(|one| one.is_behind_on(&node.name));
-    let behind: Vec<_> = behind.collect();
+    let behind: Vec<_> = status
+        .groups()
+        .filter(|one| one.is_behind_on(&node.name))
+        .collect();
     (node.running && node.disk_bytes_needed == 0 && !behind.is_empty()).then(|| {
         let name = &node.name;
         let groups = group_names(&behind);
@@ -230,8 +232,12 @@ fn few_voters(status: &ClusterStatus) -> Option<Finding> {
 }
 
 fn mixed_versions(status: &ClusterStatus) -> Option<Finding> {
-    let running = status.nodes.iter().filter(|one| one.running);
-    let versions: BTreeSet<_> = running.filter_map(|one| one.version.as_deref()).collect();
+    let versions: BTreeSet<_> = status
+        .nodes
+        .iter()
+        .filter(|one| one.running)
+        .filter_map(|one| one.version.as_deref())
+        .collect();
     (versions.len() > 1).then(|| {
         let versions = Vec::from_iter(versions).join(", ");
         let text = format!("The nodes run different versions: {versions}.");
@@ -276,8 +282,8 @@ fn partial_link(link: &PartialLink) -> Finding {
 }
 
 fn names_in_state(status: &ClusterStatus, state: GroupState) -> Option<String> {
-    let groups = status.groups();
-    let groups: Vec<_> = groups
+    let groups: Vec<_> = status
+        .groups()
         .filter(|one| one.state == state && !one.is_stalled)
         .collect();
     (!groups.is_empty()).then(|| group_names(&groups))

@@ -50,11 +50,13 @@ pub(super) fn examine(
         }
     }
     let rank = |one: &Stuck| (Reverse(one.seconds), one.progress.id);
-    let queues = by_queue.into_values().filter_map(|all| {
-        let others = all.len() as u64 - 1;
-        Some((all.into_iter().min_by_key(rank)?, others))
-    });
-    let mut queues: Vec<_> = queues.collect();
+    let mut queues: Vec<_> = by_queue
+        .into_values()
+        .filter_map(|all| {
+            let others = all.len() as u64 - 1;
+            Some((all.into_iter().min_by_key(rank)?, others))
+        })
+        .collect();
     queues.sort_unstable_by_key(|(worst, _)| rank(worst));
     for (worst, others) in &queues {
         let describe = || describe(host, worst, *others);

@@ -220,10 +220,10 @@ fn captures(host: &Host<'_>, exchanges: &[ExchangeId], report: &mut Report) -> S
 
 fn captures_of(shard: &Shard, alternate: &Name) -> Vec<Capture> {
     let bound = paths::bound_queues(shard.topology(), alternate);
-    let queues = bound
+    let waiting = bound
         .iter()
-        .filter_map(|(name, _)| shard.view_queue(name.as_bytes()));
-    let waiting = queues.filter(|queue| queue.ready > 0 && queue.consumers == 0);
+        .filter_map(|(name, _)| shard.view_queue(name.as_bytes()))
+        .filter(|queue| queue.ready > 0 && queue.consumers == 0);
     let captures = waiting.map(|queue| Capture {
         is_limited: queue.has_message_ttl() || queue.length_limits() != (None, None),
         id: queue.definition.id,

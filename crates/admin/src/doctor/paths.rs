@@ -28,20 +28,24 @@ pub(super) fn bindings_to(topology: &Topology, queue: &Name) -> Vec<BindingView>
 /// The queues among the first 1000 bindings of an exchange, each with its binding key.
 pub(super) fn bound_queues(topology: &Topology, exchange: &Name) -> Vec<(Name, Name)> {
     let bindings = topology.view_bindings(&Bindings::From(exchange.clone()), 0);
-    let queues = bindings.into_iter().flatten();
-    let queues = queues.filter_map(|binding| match binding.destination {
-        Object::Queue(queue) => Some((queue, binding.key)),
-        Object::Exchange(_) => None,
-    });
-    queues.collect()
+    bindings
+        .into_iter()
+        .flatten()
+        .filter_map(|binding| match binding.destination {
+            Object::Queue(queue) => Some((queue, binding.key)),
+            Object::Exchange(_) => None,
+        })
+        .collect()
 }
 
 /// The queues that a message without headers would reach, by name.
 pub(super) fn reached_queues(shard: &Shard, exchange: &Name, key: &Name) -> Vec<Name> {
     let targets = targets(shard.topology(), exchange, key);
     let ids = targets.queues().iter().take(VIEW_PAGE_SLOTS);
-    let queues = ids.filter_map(|id| shard.view_queue_by_id(*id));
-    let mut names: Vec<_> = queues.map(|queue| queue.definition.name).collect();
+    let mut names: Vec<_> = ids
+        .filter_map(|id| shard.view_queue_by_id(*id))
+        .map(|queue| queue.definition.name)
+        .collect();
     names.sort_unstable();
     names
 }
@@ -65,8 +69,11 @@ pub(super) fn dead_letter_cycle(shard: &Shard, queue: &Name) -> Option<Name> {
     let own = topology.queue(queue.as_bytes())?;
     // Without a dead-letter routing key a message keeps its own, which probably matched a binding.
     let keys = bindings_to(topology, queue).into_iter().map(|one| one.key);
-    let keys = [queue.clone()].into_iter().chain(keys.take(4));
-    let mut ahead: Vec<_> = keys.map(|key| (own, key)).collect();
+    let mut ahead: Vec<_> = [queue.clone()]
+        .into_iter()
+        .chain(keys.take(4))
+        .map(|key| (own, key))
+        .collect();
     for next in 0..CYCLE_QUEUES_MAX {
         let (id, key) = ahead.get(next)?.clone();
         let from = shard.view_queue_by_id(id)?;

@@ -136,8 +136,7 @@ impl Queues {
             if symptoms.trend.is_some_and(|trend| trend.is_growing()) {
                 report.add_with(Kind::GrowingBacklog, host.audience(), || suspect.backlog());
             }
-            let limit = suspect.partial_routing();
-            let limit = limit.or_else(|| suspect.full());
+            let limit = suspect.partial_routing().or_else(|| suspect.full());
             for finding in [limit, suspect.retry_loop()].into_iter().flatten() {
                 report.add(host.audience(), finding);
             }

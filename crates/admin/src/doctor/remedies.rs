@@ -19,8 +19,11 @@ pub(super) const RESTART: &str =
 /// to a queue, so the new one is layered and has the highest priority.
 pub(super) fn policy(shard: &ShardDriver, queue: &Name, purpose: &str, keys: &str) -> String {
     let highest = shard.inspect(|shard| {
-        let policies = shard.policies().filter(|one| !one.is_operator);
-        policies.map(|one| one.priority).max()
+        shard
+            .policies()
+            .filter(|one| !one.is_operator)
+            .map(|one| one.priority)
+            .max()
     });
     format!(
         "`menzil ctl set_policy{} --apply-to queues --priority {} {} {} {}`",

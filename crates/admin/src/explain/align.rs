@@ -40,15 +40,18 @@ pub(super) fn align(pattern: &str, key: &str, is_topic: bool) -> Vec<AlignedWord
         for k in (0..=key.len()).rev() {
             let is_many = is_topic && pattern.get(p) == Some(&"#");
             let most = if is_many { key.len() } else { 1 };
-            let steps = (0..=most).rev().map(|keys| (1, keys)).chain([(0, 1)]);
-            let possible =
-                steps.filter(|(words, keys)| p + words <= pattern.len() && k + keys < width);
-            let costed = possible.filter_map(|(words, keys)| {
-                let (rest, ..) = best.get((p + words) * width + k + keys)?;
-                let (.., matches) = step(p, k, (words, keys));
-                Some((rest + usize::from(!matches), words, keys))
-            });
-            let cheapest = costed.min_by_key(|(cost, ..)| *cost);
+            let possible = (0..=most)
+                .rev()
+                .map(|keys| (1, keys))
+                .chain([(0, 1)])
+                .filter(|(words, keys)| p + words <= pattern.len() && k + keys < width);
+            let cheapest = possible
+                .filter_map(|(words, keys)| {
+                    let (rest, ..) = best.get((p + words) * width + k + keys)?;
+                    let (.., matches) = step(p, k, (words, keys));
+                    Some((rest + usize::from(!matches), words, keys))
+                })
+                .min_by_key(|(cost, ..)| *cost);
             if let Some(cell) = best.get_mut(p * width + k) {
                 *cell = cheapest.unwrap_or_default();
             }

@@ -64,10 +64,11 @@ impl Surroundings<'_> {
             return Vec::new();
         }
         let translation = self.settings.topic_translation();
-        let topics = keys
+        let mut topics: Vec<Vec<u8>> = keys
             .iter()
-            .filter_map(|key| translation.topic_of(key.as_bytes()));
-        let mut topics: Vec<Vec<u8>> = topics.map(std::borrow::Cow::into_owned).collect();
+            .filter_map(|key| translation.topic_of(key.as_bytes()))
+            .map(std::borrow::Cow::into_owned)
+            .collect();
         topics.retain(|topic| topic != b"$SYS" && !topic.starts_with(b"$SYS/"));
         topics
     }

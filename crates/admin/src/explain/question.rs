@@ -68,8 +68,8 @@ impl Question {
         if !self.cc.is_empty() {
             fields.push(("CC", &cc));
         }
-        let table = table_of_fields(fields.iter().copied());
-        let headers = table.map_err(|why| format!("--header: {why}"))?;
+        let headers =
+            table_of_fields(fields.iter().copied()).map_err(|why| format!("--header: {why}"))?;
         Ok(Message {
             headers: (!fields.is_empty()).then_some(headers),
             message_id: self.message_id.clone(),

@@ -47,8 +47,10 @@ impl Route {
 
 pub(super) fn streams(shard: &Shard, queues: &[Reach]) -> Vec<Name> {
     let names = queues.iter().map(|reach| &reach.queue);
-    let streams = names.filter(|name| shard.stream_id(name.as_bytes()).is_some());
-    streams.cloned().collect()
+    names
+        .filter(|name| shard.stream_id(name.as_bytes()).is_some())
+        .cloned()
+        .collect()
 }
 
 /// The routing key after the one change that makes it match a binding that it nearly matches.

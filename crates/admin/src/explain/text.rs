@@ -78,8 +78,8 @@ pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
             .visits
             .iter()
             .flat_map(|visit| &visit.near)
-            .next();
-        let near = near.map(|near| format!(", nearly {}", near_text(near)));
+            .next()
+            .map(|near| format!(", nearly {}", near_text(near)));
         return format!("LOST  {key}{}\n", near.unwrap_or_default());
     }
     let by_alternate = explanation
@@ -190,8 +190,12 @@ fn put_visit(out: &mut String, visit: &Visit) {
     let of_kind = |taken: &Taken| condition(visit.routes_as, taken);
     let rows = visit.matched.iter().map(of_kind);
     let near_rows = visit.near.iter().map(|near| of_kind(&near.binding));
-    let width = rows.chain(near_rows).map(|row| row.chars().count()).max();
-    let width = width.unwrap_or_default().min(WIDTH_MAX);
+    let width = rows
+        .chain(near_rows)
+        .map(|row| row.chars().count())
+        .max()
+        .unwrap_or_default()
+        .min(WIDTH_MAX);
     for taken in &visit.matched {
         let _ = writeln!(
             out,

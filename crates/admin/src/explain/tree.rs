@@ -159,12 +159,15 @@ impl ExplainedBinding {
 impl RouteExplanation {
     pub(super) fn new(route: &Route, key: &str) -> Self {
         let explanation = &route.explanation;
-        let queues = explanation.queues.iter().map(|reach| ReachedQueue {
-            name: name_text(&reach.queue),
-            by_chance: reach.by_chance,
-            stream: route.streams.binary_search(&reach.queue).is_ok(),
-        });
-        let queues: Vec<_> = queues.collect();
+        let queues: Vec<_> = explanation
+            .queues
+            .iter()
+            .map(|reach| ReachedQueue {
+                name: name_text(&reach.queue),
+                by_chance: reach.by_chance,
+                stream: route.streams.binary_search(&reach.queue).is_ok(),
+            })
+            .collect();
         let verdict = if explanation.refusal.is_some() {
             RouteVerdict::Refused
         } else if route.is_lost() {

@@ -160,12 +160,15 @@ impl Route {
     }
 
     fn options_in_uri(&self, parts: &Parts) -> Options {
-        let segments = self.path.split('/').zip(parts.uri.path().split('/'));
-        let path = segments.filter_map(|(part, segment)| {
-            let name = part.strip_prefix('{')?.strip_suffix('}')?;
-            let value = percent_decode_str(segment).decode_utf8_lossy();
-            Some((name, value.into_owned()))
-        });
+        let path = self
+            .path
+            .split('/')
+            .zip(parts.uri.path().split('/'))
+            .filter_map(|(part, segment)| {
+                let name = part.strip_prefix('{')?.strip_suffix('}')?;
+                let value = percent_decode_str(segment).decode_utf8_lossy();
+                Some((name, value.into_owned()))
+            });
         Options {
             path: path.collect(),
             query: Query::parse(parts.uri.query().unwrap_or_default().as_bytes()),

@@ -57,8 +57,9 @@ pub(super) fn text(value: &RawValue) -> Result<Bytes, String> {
 }
 
 pub(super) fn base64(text: &str) -> Result<Bytes, String> {
-    let bytes = Base64::decode_vec(text).map(Bytes::from);
-    bytes.map_err(|_| "expected standard base64, with padding and without spaces".into())
+    Base64::decode_vec(text)
+        .map(Bytes::from)
+        .map_err(|_| "expected standard base64, with padding and without spaces".into())
 }
 
 pub(super) fn number<T: DeserializeOwned>(value: &RawValue) -> Result<T, String> {
@@ -85,8 +86,9 @@ fn field(value: &RawValue, depth: usize) -> Result<FieldValue, String> {
         b"false" => FieldValue::Bool(false),
         [b'"', ..] => string(value)?.into(),
         [b'[', ..] => {
-            let items = parse::<Vec<&RawValue>>(value, "an array")?.into_iter();
-            let items = items.map(|item| field(item, depth + 1));
+            let items = parse::<Vec<&RawValue>>(value, "an array")?
+                .into_iter()
+                .map(|item| field(item, depth + 1));
             FieldValue::Array(items.collect::<Result<_, _>>()?)
         }
         [b'{', ..] => object_field(&object(value)?, depth)?,

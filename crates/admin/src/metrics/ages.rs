@@ -17,11 +17,10 @@ const AGES: [AgeFamily; 2] = [
 /// `times` has the current time of each queue's virtual host.
 pub(super) fn write(page: &mut Page<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
     page.group(&["menzil_queues"]);
-    let backlogs = queues
+    let backlogs: Vec<_> = queues
         .iter()
         .zip(times)
-        .filter(|((_, queue), _)| queue.stream.is_none());
-    let backlogs: Vec<_> = backlogs
+        .filter(|((_, queue), _)| queue.stream.is_none())
         .map(|((labels, queue), now_ms)| (labels, queue.oldest().resolve(), *now_ms))
         .collect();
     for (name, arrival, help) in AGES {

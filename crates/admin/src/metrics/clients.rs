@@ -26,8 +26,8 @@ pub(super) fn write(
     shards: &[Arc<ShardDriver>],
     total: &Traffic,
 ) {
-    let asked = views::connections(node).filter(|view| page.scope.has_host(&view.shard.name));
-    let mut clients: HashMap<_, _> = asked
+    let mut clients: HashMap<_, _> = views::connections(node)
+        .filter(|view| page.scope.has_host(&view.shard.name))
         .map(|view| (view.link.id, Client { view, channels: 0 }))
         .collect();
     let mut channels = Vec::new();

@@ -54,8 +54,10 @@ fn write_losses(page: &mut Page<'_>, node: &Node, total: u64) {
 }
 
 fn write_peers(page: &mut Page<'_>, status: &ClusterStatus) {
-    let peers = status.nodes.iter().filter(|one| one.name != status.node);
-    let peers: Vec<_> = peers
+    let peers: Vec<_> = status
+        .nodes
+        .iter()
+        .filter(|one| one.name != status.node)
         .map(|one| (Labels::of("peer", &one.name), one))
         .collect();
     page.family(

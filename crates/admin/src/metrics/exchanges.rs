@@ -59,10 +59,10 @@ pub(super) fn write(page: &mut Page<'_>, shards: &[Arc<ShardDriver>], total: &Tr
         for shard in shards {
             page.sample(&Labels::of("vhost", shard.name.as_bytes()), 1);
         }
-        let typed = exchanges
+        let typed: Vec<_> = exchanges
             .into_iter()
-            .map(|(labels, one)| (labels.and("type", one.definition.kind.name()), one));
-        let typed: Vec<_> = typed.collect();
+            .map(|(labels, one)| (labels.and("type", one.definition.kind.name()), one))
+            .collect();
         page.group(&["exchange_bindings"]).table(BINDINGS, &typed);
         page.group(&["exchange_names"]).table(NAMES, &typed);
     }

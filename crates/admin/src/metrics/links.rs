@@ -26,16 +26,18 @@ pub(super) fn write(page: &mut Page<'_>, links: &Links) {
             page.sample(&Labels::of("status", label), count);
         }
     }
-    let labelled = all.into_iter().map(|(key, status)| {
-        let labels = Labels::of("vhost", &key.vhost)
-            .and("type", key.kind.name())
-            .and("name", &key.name);
-        (
-            labels.and("upstream", &key.upstream).and("id", key.id()),
-            status,
-        )
-    });
-    let labelled: Vec<_> = labelled.collect();
+    let labelled: Vec<_> = all
+        .into_iter()
+        .map(|(key, status)| {
+            let labels = Labels::of("vhost", &key.vhost)
+                .and("type", key.kind.name())
+                .and("name", &key.name);
+            (
+                labels.and("upstream", &key.upstream).and("id", key.id()),
+                status,
+            )
+        })
+        .collect();
     page.table(EACH, &labelled);
     if page.scope.has_objects() {
         page.table(LAST_ERROR, &labelled);

@@ -129,8 +129,11 @@ impl Assembly {
             out.put_u64(self.received + self.missing);
             out.put(&self.properties);
         });
-        let parts = self.parts.iter().map(Bytes::as_ref);
-        let parts = parts.chain([self.part.as_slice()]);
+        let parts = self
+            .parts
+            .iter()
+            .map(Bytes::as_ref)
+            .chain([self.part.as_slice()]);
         for payload in parts.flat_map(|part| part.chunks(payload_max)) {
             write_frame(out, BODY, channel, |out| out.put(payload));
         }

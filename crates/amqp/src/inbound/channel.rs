@@ -155,8 +155,9 @@ impl Inbound {
     }
 
     fn check_channel_count(&self) -> Result<(), Violation> {
-        let states = self.channels.values();
-        let open = states
+        let open = self
+            .channels
+            .values()
             .filter(|state| !matches!(state, ChannelState::ClosedByClient))
             .count();
         let max = usize::from(self.channel_max);

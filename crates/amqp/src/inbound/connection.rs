@@ -94,8 +94,10 @@ impl Inbound {
     ) -> Result<(), Violation> {
         self.capabilities = Capabilities::of(start.client_properties);
         self.client_properties = Table::copy_from(start.client_properties).unwrap_or_default();
-        let offered = self.config.mechanisms.iter();
-        let Some(mechanism) = offered
+        let Some(mechanism) = self
+            .config
+            .mechanisms
+            .iter()
             .copied()
             .find(|known| known.name().as_bytes() == start.mechanism)
         else {

@@ -50,10 +50,12 @@ impl Requests {
 
     /// The number of requests up to the `basic.consume` with this tag, if none of them has a reply.
     pub(super) fn count_through_consume(&self, tag: &[u8]) -> usize {
-        let mut silent = self.iter().take_while(|(pending, _)| !pending.has_reply);
-        let position = silent.position(
-            |(_, request)| matches!(request, Method::BasicConsume(m) if m.consumer_tag == tag),
-        );
+        let position = self
+            .iter()
+            .take_while(|(pending, _)| !pending.has_reply)
+            .position(
+                |(_, request)| matches!(request, Method::BasicConsume(m) if m.consumer_tag == tag),
+            );
         position.map_or(0, |at| at + 1)
     }
 

@@ -76,8 +76,9 @@ impl AmqpRelay {
     }
 
     fn write_kept_input(&self, channels: &[Channel], out: &mut Vec<u8>) {
-        let secrets = self.secrets.iter();
-        let mut all: Vec<_> = secrets
+        let mut all: Vec<_> = self
+            .secrets
+            .iter()
             .map(|(order, frame)| (*order, Input::Frames(frame.as_bytes())))
             .chain(channels.iter().flat_map(Channel::kept_input))
             .collect();

@@ -164,8 +164,9 @@ impl<'a> Subject<'a> {
         let pairs = self.sections.application_properties.pairs();
         if self.work > UNINDEXED_WORK_MAX {
             let index = self.index.get_or_insert_with(|| {
-                let named = pairs.filter_map(|(key, value)| Some((key.text()?, value)));
-                let mut index: Vec<_> = named.collect();
+                let mut index: Vec<_> = pairs
+                    .filter_map(|(key, value)| Some((key.text()?, value)))
+                    .collect();
                 index.sort_by_key(|(key, _)| *key);
                 self.work += 8 * index.len() as u64;
                 index

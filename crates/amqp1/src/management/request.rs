@@ -246,22 +246,20 @@ impl Binding {
     /// From a query or a location.
     fn of_pairs(text: &str, separator: char) -> Result<Self, Invalid> {
         let find = |wanted: &str| {
-            let mut pairs = text
-                .split(separator)
-                .filter_map(|pair| pair.split_once('='));
-            pairs
+            text.split(separator)
+                .filter_map(|pair| pair.split_once('='))
                 .find(|(key, _)| *key == wanted)
                 .map(|(_, value)| percent_decode_str(value).collect::<Vec<u8>>())
         };
         let names = ["src", "dstq", "dste", "key"].map(find);
-        let arguments = Table::copy_from(&find("args").unwrap_or_default()).ok();
-        let arguments = arguments.filter(|_| {
-            names
-                .iter()
-                .flatten()
-                .all(|name| name.len() <= Name::BYTES_MAX)
-        });
-        let arguments = arguments
+        let arguments = Table::copy_from(&find("args").unwrap_or_default())
+            .ok()
+            .filter(|_| {
+                names
+                    .iter()
+                    .flatten()
+                    .all(|name| name.len() <= Name::BYTES_MAX)
+            })
             .ok_or_else(|| bad("no binding has that location: take it from GET /bindings"))?;
         Self::new(names.each_ref().map(Option::as_deref), arguments)
     }

@@ -155,13 +155,18 @@ impl Found {
     /// mean that two processes have continued the log.
     fn newest_runs(&self) -> impl Iterator<Item = u64> {
         let logs = self.logs.iter().map(|(log, _)| log);
-        let pairs = logs.clone().zip(logs.clone().skip(1));
-        let forks = pairs.filter(|(one, other)| one.place() == other.place());
+        let forks = logs
+            .clone()
+            .zip(logs.clone().skip(1))
+            .filter(|(one, other)| one.place() == other.place());
         let last = logs.clone().next_back();
         let is_later = move |base: &&BaseName| last.is_none_or(|log| log.time_ms <= base.time_ms);
         let base = self.bases.last().filter(is_later).map(|base| base.run);
-        let logs = forks.flat_map(<[&LogName; 2]>::from).chain(last);
-        logs.map(|log| log.run).chain(base)
+        forks
+            .flat_map(<[&LogName; 2]>::from)
+            .chain(last)
+            .map(|log| log.run)
+            .chain(base)
     }
 
     /// The state at the end of the log. `None` if the log is empty, damaged or has a gap.

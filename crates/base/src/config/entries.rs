@@ -25,10 +25,13 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
         return Ok(());
     };
     let entries = |setting: &str| {
-        let both = placed.get_ref().get(setting).zip(file.get(setting));
-        both.map_or_else(Vec::new, |(written, read)| {
-            entries(setting, written.get_ref(), read, text)
-        })
+        placed
+            .get_ref()
+            .get(setting)
+            .zip(file.get(setting))
+            .map_or_else(Vec::new, |(written, read)| {
+                entries(setting, written.get_ref(), read, text)
+            })
     };
     for entry in entries("users") {
         if entry.own_name().contains(char::is_control) {

@@ -35,8 +35,10 @@ pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, 
     layer.table = toml::from_str(text).unwrap_or_default();
     entries::read_booleans(&mut layer.table);
     if text.contains('\0') || !decoded.is_intact(&layer.table.to_string()) {
-        let error = decoded.entries().find_map(Result::err);
-        let error = error.unwrap_or(NotText { line: 1 });
+        let error = decoded
+            .entries()
+            .find_map(Result::err)
+            .unwrap_or(NotText { line: 1 });
         let place = at(error.line);
         let what = error.to_string();
         return Err(ConfigError { place, what });
@@ -87,8 +89,10 @@ fn line_of_path(text: &str, path: &[&str]) -> Option<usize> {
     let table = tables.iter().try_fold(file.get_ref(), |outer, name| {
         outer.get(*name)?.get_ref().as_table()
     })?;
-    let mut keys = keys_of(table, text).into_iter();
-    keys.find(|key| key.name == *name).map(|key| key.line)
+    keys_of(table, text)
+        .into_iter()
+        .find(|key| key.name == *name)
+        .map(|key| key.line)
 }
 
 /// The keys of the file, in its order.

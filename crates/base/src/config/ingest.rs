@@ -253,8 +253,10 @@ impl IngestRule {
                  delete the other rule and set it again with the same value"
             ));
         }
-        let mut pairs = self.limits().zip(other.limits());
-        let limit = pairs.find(|((_, own), (_, other))| differ(*own, *other));
+        let limit = self
+            .limits()
+            .zip(other.limits())
+            .find(|((_, own), (_, other))| differ(*own, *other));
         let overflow = differ(self.overflow, other.overflow).then_some("overflow");
         let series = differ(self.series, other.series).then_some("series");
         let key = limit.map(|((key, _), _)| key).or(overflow).or(series)?;
@@ -330,8 +332,9 @@ impl Settings {
         let vhost = vhost
             .as_ref()
             .or(named)
-            .or_else(|| self.virtual_hosts.first());
-        let vhost = vhost.cloned().unwrap_or_default();
+            .or_else(|| self.virtual_hosts.first())
+            .cloned()
+            .unwrap_or_default();
         if !self.virtual_hosts.contains(&vhost) {
             return Err(format!("add its vhost {vhost:?} to virtual_hosts"));
         }

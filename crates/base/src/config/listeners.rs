@@ -88,8 +88,9 @@ impl Settings {
 
     /// Whether `mqtt_anonymous_user` names that user, on any listener.
     pub fn is_mqtt_anonymous_user(&self, name: &[u8]) -> bool {
-        let listeners = self.mqtt_listeners.values();
-        let mut named = listeners
+        let mut named = self
+            .mqtt_listeners
+            .values()
             .filter_map(|own| own.get("anonymous_user")?.as_str())
             .chain([self.mqtt_anonymous_user.as_str()]);
         !name.is_empty() && named.any(|user| user.as_bytes() == name)

@@ -37,8 +37,9 @@ const LIMITED_PROTOCOLS: &[&str] = &["mqtt", "mqtt_ws", "resp", "stomp", "stomp_
 
 /// The names and values of a list of `NAME=VALUE`.
 pub fn pairs(list: &[String]) -> impl Iterator<Item = (&str, &str)> {
-    let split = list.iter().filter_map(|one| one.split_once('='));
-    split.map(|(name, value)| (name.trim(), value.trim()))
+    list.iter()
+        .filter_map(|one| one.split_once('='))
+        .map(|(name, value)| (name.trim(), value.trim()))
 }
 
 /// A path with one slash before it and none after it. The root is empty.

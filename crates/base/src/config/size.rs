@@ -34,8 +34,12 @@ impl FromStr for Size {
     fn from_str(text: &str) -> Result<Self, String> {
         let number = text.trim_end_matches(char::is_alphabetic);
         let unit = text.strip_prefix(number).unwrap_or_default();
-        let both = number.trim().parse::<u64>().ok().zip(bytes_of(unit));
-        both.and_then(|(number, unit)| number.checked_mul(unit))
+        number
+            .trim()
+            .parse::<u64>()
+            .ok()
+            .zip(bytes_of(unit))
+            .and_then(|(number, unit)| number.checked_mul(unit))
             .map(Self)
             .ok_or_else(|| format!("{text:?} is not a size: write {FORMS}"))
     }

@@ -171,12 +171,13 @@ where
 
 /// The rule for a key of a table, or why there is no such key.
 pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
-    let found = rule(&format!("tls_{key}")).filter(|_| KEYS.contains(&key));
-    found.ok_or_else(|| {
-        format!(
-            "valid keys are {}; a listener name with a dot needs quotes, as in \
+    rule(&format!("tls_{key}"))
+        .filter(|_| KEYS.contains(&key))
+        .ok_or_else(|| {
+            format!(
+                "valid keys are {}; a listener name with a dot needs quotes, as in \
              [tls_listeners.\"mqtt_listeners.NAME\"]",
-            KEYS.join(", ")
-        )
-    })
+                KEYS.join(", ")
+            )
+        })
 }

@@ -50,11 +50,10 @@ impl FromStr for Watermark {
     fn from_str(text: &str) -> Result<Self, String> {
         // Nobody means one byte.
         let read = if text.contains('.') || text == "1" {
-            let share = text
-                .parse()
+            text.parse()
                 .ok()
-                .filter(|share| (0.0..=SHARE_MAX).contains(share));
-            share.map(Self::Relative)
+                .filter(|share| (0.0..=SHARE_MAX).contains(share))
+                .map(Self::Relative)
         } else {
             text.parse().ok().map(|Size(bytes)| Self::Absolute(bytes))
         };

@@ -24,8 +24,9 @@ pub fn memory_bytes() -> Option<u64> {
 
 fn memory_under(root: &Path) -> Option<u64> {
     let groups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
-    let limits = groups.lines().filter_map(|line| limit_of(root, line));
-    limits
+    groups
+        .lines()
+        .filter_map(|line| limit_of(root, line))
         .chain(bytes_of(&root.join("proc/meminfo"), "MemTotal:"))
         .min()
 }

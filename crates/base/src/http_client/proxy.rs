@@ -27,8 +27,10 @@ pub(super) struct Proxy {
 impl Proxy {
     pub(super) fn from_environment() -> Option<Self> {
         let variable = |names: [&str; 2]| {
-            let mut values = names.into_iter().flat_map(std::env::var);
-            values.find(|value| !value.trim().is_empty())
+            names
+                .into_iter()
+                .flat_map(std::env::var)
+                .find(|value| !value.trim().is_empty())
         };
         let url = variable(["https_proxy", "HTTPS_PROXY"])?;
         let exceptions = variable(["no_proxy", "NO_PROXY"]).unwrap_or_default();

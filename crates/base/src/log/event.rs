@@ -22,8 +22,10 @@ pub(super) fn emit(level: Level, message: &str, fields: &[Field<'_>]) {
         return;
     }
     let first: Field<'_> = ("message", &message);
-    let all = std::iter::once(&first).chain(fields);
-    let (names, values): (Vec<_>, Vec<_>) = all.map(|(name, value)| (*name, typed(*value))).unzip();
+    let (names, values): (Vec<_>, Vec<_>) = std::iter::once(&first)
+        .chain(fields)
+        .map(|(name, value)| (*name, typed(*value)))
+        .unzip();
     let values: Vec<_> = values.iter().map(|value| Some(&**value)).collect();
     let metadata = Site::of(level, &names).described();
     if tracing::dispatcher::get_default(|subscriber| subscriber.enabled(metadata)) {

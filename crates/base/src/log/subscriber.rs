@@ -52,8 +52,10 @@ impl Levels {
 
     fn of(&self, metadata: &Metadata<'_>) -> LogLevel {
         let has = |name: &&str| metadata.fields().field(name).is_some();
-        let mut all = CATEGORIES.iter().zip(self.categories);
-        let found = all.find(|((_, fields), _)| fields.iter().all(has));
+        let found = CATEGORIES
+            .iter()
+            .zip(self.categories)
+            .find(|((_, fields), _)| fields.iter().all(has));
         found.and_then(|(_, level)| level).unwrap_or(self.default)
     }
 
@@ -147,8 +149,9 @@ impl Subscriber for Lines {
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let time = timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
-        let fields = said.fields.iter();
-        let fields: Vec<_> = fields
+        let fields: Vec<_> = said
+            .fields
+            .iter()
             .map(|(name, value)| (*name, value as &dyn Loggable))
             .collect();
         let text = match self.format {

@@ -27,8 +27,9 @@ impl Syslog {
         }
         let options = SyslogOptions::parse(&settings.log_syslog).map_err(io::Error::other)?;
         let addresses = (options.host.as_str(), options.port).to_socket_addrs()?;
-        let server = addresses.min_by_key(SocketAddr::is_ipv6);
-        let server = server.ok_or_else(|| io::Error::other("the host has no address"))?;
+        let server = addresses
+            .min_by_key(SocketAddr::is_ipv6)
+            .ok_or_else(|| io::Error::other("the host has no address"))?;
         let own: IpAddr = match (server.is_ipv4(), server.ip().is_loopback()) {
             (true, true) => Ipv4Addr::LOCALHOST.into(),
             (true, false) => Ipv4Addr::UNSPECIFIED.into(),

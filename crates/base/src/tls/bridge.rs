@@ -52,13 +52,16 @@ impl BridgeTls {
         socket: impl Future<Output = io::Result<TcpStream>>,
     ) -> Result<TlsStream<TcpStream>, String> {
         let options = self.clone();
-        let config = tokio::task::spawn_blocking(move || options.config()).await;
-        let config = config.map_err(|error| error.to_string())??;
+        let config = tokio::task::spawn_blocking(move || options.config())
+            .await
+            .map_err(|error| error.to_string())??;
         let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
         let socket = socket.await.map_err(|error| error.to_string())?;
         let connector = TlsConnector::from(Arc::new(config));
-        let stream = connector.connect(name, socket).await;
-        stream.map_err(|error| describe_bridge_failure(&error))
+        connector
+            .connect(name, socket)
+            .await
+            .map_err(|error| describe_bridge_failure(&error))
     }
 
     fn verifier(&self) -> Result<ServerVerifier, String> {

@@ -65,14 +65,18 @@ fn names(
             .chain([rfc_4514_form(subject)])
             .collect(),
         LoginFrom::CommonName => {
-            let common = subject.iter().filter(|one| one.oid == COMMON_NAME);
-            let common: Option<Vec<_>> = common.map(|one| attribute_text(&one.value)).collect();
+            let common: Option<Vec<_>> = subject
+                .iter()
+                .filter(|one| one.oid == COMMON_NAME)
+                .map(|one| attribute_text(&one.value))
+                .collect();
             common.iter().map(|all| all.join(",")).collect()
         }
         LoginFrom::SubjectAlternativeName => {
             let extension = signed.get_extension::<SubjectAltName>()?;
-            let all = extension.iter().flat_map(|(_, names)| &names.0);
-            let name = all
+            let name = extension
+                .iter()
+                .flat_map(|(_, names)| &names.0)
                 .filter_map(alternative)
                 .filter(|(kind, _)| *kind == san_type)
                 .nth(san_index);

@@ -30,8 +30,9 @@ pub(super) fn certified_key(
         .first()
         .ok_or_else(|| chain.wrong("no certificate"))?;
     let public = first.subject_public_key_info();
-    let odd_size = public_key::rsa_bits(public).filter(|bits| ![2048, 3072, 4096].contains(bits));
-    let odd_size = odd_size.map(|bits| format!("RSA with {bits} bits"));
+    let odd_size = public_key::rsa_bits(public)
+        .filter(|bits| ![2048, 3072, 4096].contains(bits))
+        .map(|bits| format!("RSA with {bits} bits"));
     if let Some(kind) = odd_size.or_else(|| public_key::unsupported(public)) {
         return Err(chain.wrong(format!(
             "the certificate's key is {kind}, which is not supported: issue a certificate for a \

@@ -101,8 +101,10 @@ impl PemFile {
                 format!("{setting} {directory}: cannot read the directory: {error}")
             })?,
         };
-        let files = paths.iter().filter(|path| path.is_file());
-        let read = files.filter_map(|path| Self::read(setting, path).ok()??.certificates().ok());
+        let read = paths
+            .iter()
+            .filter(|path| path.is_file())
+            .filter_map(|path| Self::read(setting, path).ok()??.certificates().ok());
         Ok(Some(read.flatten().collect()))
     }
 
@@ -121,8 +123,9 @@ impl PemFile {
     pub(super) fn parsed_certificates(
         &self,
     ) -> Result<Vec<(TbsCertificate, CertificateDer<'static>)>, String> {
-        let all = self.all("CERTIFICATE", "certificate")?.into_iter();
-        all.map(|one| Ok((self.parse(&one)?, one.der.reveal().to_vec().into())))
+        self.all("CERTIFICATE", "certificate")?
+            .into_iter()
+            .map(|one| Ok((self.parse(&one)?, one.der.reveal().to_vec().into())))
             .collect()
     }
 
@@ -166,8 +169,9 @@ impl PemFile {
             });
         let mut sections = Vec::new();
         while let Some((number, line)) = lines.next() {
-            let label = line.strip_prefix("-----BEGIN ");
-            let label = label.map(|label| label.trim_end_matches('-'));
+            let label = line
+                .strip_prefix("-----BEGIN ")
+                .map(|label| label.trim_end_matches('-'));
             if let Some(label) = label.filter(|label| is_wanted(label)) {
                 let body = lines.by_ref().map(|(_, line)| line);
                 sections.push(section(number, label, body).ok_or_else(|| {
@@ -215,8 +219,9 @@ fn section<'a>(line: usize, label: &str, body: impl Iterator<Item = &'a str>) ->
 /// The entries of a directory, in order.
 fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(directory)?.take(DIRECTORY_FILES_MAX + 1);
-    let paths = entries.map(|entry| entry.map(|entry| entry.path()));
-    let mut paths: Vec<PathBuf> = paths.collect::<io::Result<_>>()?;
+    let mut paths: Vec<PathBuf> = entries
+        .map(|entry| entry.map(|entry| entry.path()))
+        .collect::<io::Result<_>>()?;
     if paths.len() > DIRECTORY_FILES_MAX {
         let what = format!("it has more than {DIRECTORY_FILES_MAX} files");
         return Err(io::Error::other(what));

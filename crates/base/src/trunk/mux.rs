@@ -194,8 +194,11 @@ impl Access<'_> {
     /// Writes at most one frame.
     pub(super) fn try_write(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.check_writable()?;
-        let room = self.entry.window.room(*self.shared_bytes, self.output);
-        let room = room.map_err(|_| ErrorKind::WouldBlock)?;
+        let room = self
+            .entry
+            .window
+            .room(*self.shared_bytes, self.output)
+            .map_err(|_| ErrorKind::WouldBlock)?;
         let count = room.min(slices.iter().map(|slice| slice.len()).sum());
         self.put_data(slices, count);
         Ok(count)

@@ -150,8 +150,10 @@ impl Direction {
             self.controls_read += 1;
         }
         let mut buffer = vec![0; most];
-        let count = self.reader.poll(|cx| from.poll_read(cx, &mut buffer));
-        let count = count.map_or(0, Result::unwrap);
+        let count = self
+            .reader
+            .poll(|cx| from.poll_read(cx, &mut buffer))
+            .map_or(0, Result::unwrap);
         self.read.extend_from_slice(&buffer[..count]);
         count > 0
     }

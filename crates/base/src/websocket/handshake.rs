@@ -202,8 +202,9 @@ fn why_foreign(headers: &[httparse::Header<'_>]) -> Option<String> {
             "the page's Origin is {origin}, not localhost or a loopback address"
         ));
     }
-    let host = value(headers, "host").filter(|host| !str::from_utf8(host).is_ok_and(is_own_host));
-    host.map(shown)
+    value(headers, "host")
+        .filter(|host| !str::from_utf8(host).is_ok_and(is_own_host))
+        .map(shown)
         .map(|host| format!("the request's Host is {host}, not a name of this machine"))
 }
 
@@ -233,8 +234,9 @@ fn value<'h>(headers: &[httparse::Header<'h>], name: &str) -> Option<&'h [u8]> {
 
 /// What stands between commas in all headers of that name.
 fn tokens<'h>(headers: &[httparse::Header<'h>], name: &str) -> Vec<&'h [u8]> {
-    let of_name = headers.iter().filter(|h| h.name.eq_ignore_ascii_case(name));
-    of_name
+    headers
+        .iter()
+        .filter(|h| h.name.eq_ignore_ascii_case(name))
         .flat_map(|header| header.value.split(|byte| *byte == b','))
         .map(<[u8]>::trim_ascii)
         .collect()

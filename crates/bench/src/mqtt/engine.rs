@@ -109,8 +109,9 @@ impl MqttEngine {
                 EventFlags::IN,
             )?;
         }
-        let publishers = links.iter().enumerate();
-        let publishers = publishers
+        let publishers = links
+            .iter()
+            .enumerate()
             .filter(|(_, link)| link.publisher().is_some())
             .map(|(index, _)| index)
             .collect();

@@ -78,8 +78,9 @@ impl Link {
             blocked: false,
         };
         connect.put(&mut link.output);
-        let greeted = link.call(kind::CONNACK, |packet| Accepted::of(packet, version));
-        let accepted = greeted.map_err(|error| refused(error, address))?;
+        let accepted = link
+            .call(kind::CONNACK, |packet| Accepted::of(packet, version))
+            .map_err(|error| refused(error, address))?;
         if accepted.code != 0 {
             return Err(BenchError::Denied {
                 what: "CONNECT",

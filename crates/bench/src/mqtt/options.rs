@@ -148,8 +148,10 @@ fn address(text: &str) -> Result<SocketAddr, &'static str> {
     let with_port = || format!("{text}:1883").to_socket_addrs();
     let all = text.to_socket_addrs().or_else(|_| with_port());
     // `localhost` is both 127.0.0.1 and ::1, and brokers listen on the former more often.
-    let first = all.into_iter().flatten().min_by_key(SocketAddr::is_ipv6);
-    first.ok_or(EXPECTED)
+    all.into_iter()
+        .flatten()
+        .min_by_key(SocketAddr::is_ipv6)
+        .ok_or(EXPECTED)
 }
 
 fn version(text: &str) -> Result<Version, &'static str> {

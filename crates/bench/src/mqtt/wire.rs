@@ -80,11 +80,13 @@ impl<'a> Packet<'a> {
     /// The packet identifier of a PUBLISH, 0 with QoS 0, and what follows it.
     pub(crate) fn published(self) -> Result<(u16, &'a [u8]), BenchError> {
         let mut fields = Fields(self.body);
-        let id = fields.string().and_then(|_| match self.qos() {
-            0 => Some(0),
-            _ => fields.u16(),
-        });
-        let id = id.ok_or(BenchError::Malformed("a truncated PUBLISH"))?;
+        let id = fields
+            .string()
+            .and_then(|_| match self.qos() {
+                0 => Some(0),
+                _ => fields.u16(),
+            })
+            .ok_or(BenchError::Malformed("a truncated PUBLISH"))?;
         Ok((id, fields.0))
     }
 }

@@ -209,8 +209,11 @@ impl Stub {
             self.retained.insert(topic.clone(), rest.to_vec());
         }
         for session in self.sessions.values_mut() {
-            let mut filters = session.filters.iter();
-            let Some((_, granted)) = filters.find(|(filter, _)| matches(filter, &topic)) else {
+            let Some((_, granted)) = session
+                .filters
+                .iter()
+                .find(|(filter, _)| matches(filter, &topic))
+            else {
                 continue;
             };
             let qos = qos.min(*granted);

@@ -82,8 +82,9 @@ impl Connection {
                     }
                 };
             let bytes = self.socket.input.split_to(length);
-            let payload = bytes.get(FRAME_HEADER_BYTES..length - 1);
-            let payload = payload.unwrap_or_default();
+            let payload = bytes
+                .get(FRAME_HEADER_BYTES..length - 1)
+                .unwrap_or_default();
             let incoming = match kind {
                 frame::HEARTBEAT => None,
                 _ if channel != 0 && channel != self.channel => None,

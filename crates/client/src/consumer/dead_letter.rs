@@ -39,8 +39,10 @@ impl DeadLetters {
             return Err(Error::invalid(text));
         }
         let context = format!("dead-letter queue {:?}", self.destination);
-        let result = self.publisher().connected().await;
-        result.map_err(|error| error.context(context))
+        self.publisher()
+            .connected()
+            .await
+            .map_err(|error| error.context(context))
     }
 
     /// `Ok` means that the queue has a copy.

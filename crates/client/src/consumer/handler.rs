@@ -129,8 +129,10 @@ pub(super) async fn call(handler: &Handler, attempt: Attempt) -> Result<(), Hand
 }
 
 fn from_panic(panic: &(dyn Any + Send)) -> HandlerError {
-    let text = panic.downcast_ref::<String>().map(String::as_str);
-    let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+    let text = panic
+        .downcast_ref::<String>()
+        .map(String::as_str)
+        .or_else(|| panic.downcast_ref::<&str>().copied());
     format!("the handler panicked: {}", text.unwrap_or("no message")).into()
 }
 

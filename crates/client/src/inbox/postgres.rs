@@ -70,8 +70,10 @@ impl PostgresInbox {
                  PRIMARY KEY (consumer, message_id))",
             self.table
         );
-        let result = client.batch_execute(&statements).await;
-        result.map_err(|error| self.explain(&error))
+        client
+            .batch_execute(&statements)
+            .await
+            .map_err(|error| self.explain(&error))
     }
 
     /// Records the message's ID, and returns whether it is new. Commit the transaction either way.
@@ -118,10 +120,10 @@ impl PostgresInbox {
             self.table
         );
         let seconds = age.as_secs_f64();
-        let result = client
+        client
             .execute(&statement, &[&self.consumer, &seconds])
-            .await;
-        result.map_err(|error| self.explain(&error))
+            .await
+            .map_err(|error| self.explain(&error))
     }
 
     fn explain(&self, error: &tokio_postgres::Error) -> Error {

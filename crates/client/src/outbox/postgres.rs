@@ -207,8 +207,10 @@ impl PostgresOutbox {
         let table = &self.table;
         let sql = format!("DELETE FROM {table} WHERE id = ANY($1) AND failure IS NOT NULL");
         let parameters: &Parameters<'_> = &[(&row_ids, Type::INT8_ARRAY)];
-        let count = client.execute_typed(&sql, parameters).await;
-        count.map_err(|error| self.explain(&error))
+        client
+            .execute_typed(&sql, parameters)
+            .await
+            .map_err(|error| self.explain(&error))
     }
 
     /// Starts a relay. It calls `report` for each problem, and waits for the call to return.

@@ -208,8 +208,8 @@ impl SqliteOutbox {
         options: RelayOptions,
         report: impl FnMut(RelayEvent) + Send + 'static,
     ) -> Result<Relay, Error> {
-        let permit = Arc::clone(&self.0.relay).try_acquire_owned();
-        let permit = permit
+        let permit = Arc::clone(&self.0.relay)
+            .try_acquire_owned()
             .map_err(|_| Error::invalid("the outbox already has a relay; await its stop first"))?;
         let reader = Reader::new(self.clone(), options.clone(), permit);
         Ok(Relay::spawn(reader, publisher, options, report))
@@ -229,7 +229,8 @@ async fn blocking<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let result = tokio::task::spawn_blocking(work).await;
-    let result = result.unwrap_or_else(|error| Err(Error::new(ErrorKind::Database, error)));
-    result.map_err(|error| error.context(format!("outbox {}", path.display())))
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|error| Err(Error::new(ErrorKind::Database, error)))
+        .map_err(|error| error.context(format!("outbox {}", path.display())))
 }

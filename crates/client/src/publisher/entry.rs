@@ -159,8 +159,8 @@ impl Entry {
     /// sort the headers, add some, and add a timestamp.
     pub(super) fn has_properties(&self, returned: &Properties) -> bool {
         let mut sent = self.properties();
-        let headers = std::mem::replace(&mut sent.headers, returned.headers.clone());
-        let headers = headers.unwrap_or_default();
+        let headers =
+            std::mem::replace(&mut sent.headers, returned.headers.clone()).unwrap_or_default();
         let found = returned.headers.clone().unwrap_or_default();
         sent.timestamp = sent.timestamp.or(returned.timestamp);
         let is_kept =

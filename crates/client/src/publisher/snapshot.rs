@@ -92,8 +92,10 @@ impl Counts {
 impl Snapshot {
     /// The IDs of the open messages in a state.
     pub fn ids(&self, state: MessageState) -> impl Iterator<Item = &ShortString> {
-        let open = self.open.iter().filter(move |one| one.state == state);
-        open.filter_map(|one| one.message_id.as_ref())
+        self.open
+            .iter()
+            .filter(move |one| one.state == state)
+            .filter_map(|one| one.message_id.as_ref())
     }
 }
 

@@ -231,9 +231,10 @@ impl Window {
             .pending
             .partition_point(|one| one.sequence <= self.last_returned);
         let candidates = || {
-            let all = (start..).zip(self.pending.range(start..));
-            let all = all.chain((0..).zip(self.pending.range(..start)));
-            all.filter(|(_, one)| one.resembles(message))
+            (start..)
+                .zip(self.pending.range(start..))
+                .chain((0..).zip(self.pending.range(..start)))
+                .filter(|(_, one)| one.resembles(message))
         };
         let exact = candidates().find(|(_, one)| one.has_properties(&message.properties));
         let is_doubtful = exact.is_none() && self.has_expired_pending;

@@ -13,8 +13,9 @@ use crate::harness::{Broker, PATIENCE, options_for, soon};
 use crate::publisher::wire::{CHANNEL_CLOSE, Listener, Peer, ack, close, frame};
 
 pub(crate) async fn publish(options: &ConnectOptions, messages: impl IntoIterator<Item = Message>) {
-    let publisher = Publisher::connect(options.clone(), PublisherOptions::default());
-    let publisher = publisher.await.unwrap();
+    let publisher = Publisher::connect(options.clone(), PublisherOptions::default())
+        .await
+        .unwrap();
     for message in messages {
         drop(publisher.send(message).await);
     }

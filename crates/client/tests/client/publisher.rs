@@ -78,13 +78,16 @@ async fn errors(sent: Vec<Confirmation>) -> Vec<PublishError> {
 
 /// The snapshot's messages as `ID STATE SEQUENCE`, with 0 for one that was never sent.
 fn open(publisher: &Publisher) -> Vec<String> {
-    let open = publisher.snapshot().open.into_iter();
-    open.map(|one| {
-        let id = one.message_id.unwrap();
-        let sequence = one.sequence.unwrap_or(0);
-        format!("{id} {:?} {sequence}", one.state)
-    })
-    .collect()
+    publisher
+        .snapshot()
+        .open
+        .into_iter()
+        .map(|one| {
+            let id = one.message_id.unwrap();
+            let sequence = one.sequence.unwrap_or(0);
+            format!("{id} {:?} {sequence}", one.state)
+        })
+        .collect()
 }
 
 /// The next event, other than a failed attempt to connect.

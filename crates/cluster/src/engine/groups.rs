@@ -113,8 +113,10 @@ impl<D: Disk> Engine<D> {
 
     /// `None` if this node never had a replica of the group.
     fn last_vote(&self, group: GroupId) -> Option<Vote> {
-        let tombstones = self.vacant.values().filter_map(|vacant| vacant.tombstone);
-        let votes = tombstones
+        let votes = self
+            .vacant
+            .values()
+            .filter_map(|vacant| vacant.tombstone)
             .filter(|one| one.group == group)
             .map(|one| one.vote);
         votes
@@ -134,15 +136,14 @@ impl<D: Disk> Engine<D> {
         }
         let claims = self.claims();
         let may_have_replica = |node: &NodeId| {
-            let mut others = self
-                .placements
+            self.placements
                 .keys()
-                .filter(|group| **group != GroupId::CATALOG);
-            others.any(|group| {
-                claims
-                    .get(group)
-                    .is_none_or(|one| one.members.contains(*node))
-            })
+                .filter(|group| **group != GroupId::CATALOG)
+                .any(|group| {
+                    claims
+                        .get(group)
+                        .is_none_or(|one| one.members.contains(*node))
+                })
         };
         let mut members = intended.clone();
         members.learners.extend(
@@ -171,8 +172,10 @@ impl<D: Disk> Engine<D> {
                 None => continue,
             };
             // With a longer log it may have acknowledged entries as a member again.
-            let replica = self.replicas.get(&group);
-            let replica = replica.filter(|one| one.last_index() <= *index);
+            let replica = self
+                .replicas
+                .get(&group)
+                .filter(|one| one.last_index() <= *index);
             if let Some(vote) = replica.map(Replica::current_vote) {
                 self.retire(group, Some(Tombstone { group, vote }));
             }

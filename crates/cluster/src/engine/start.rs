@@ -35,9 +35,12 @@ impl<D: Disk> Engine<D> {
             vacant,
             ..
         } = recovered;
-        let shards = replicas.iter().map(|(stored, _)| stored.shard);
-        let shards = shards.chain(singles.iter().map(|(shard, _)| *shard));
-        let last_shard = shards.chain(vacant.keys().copied()).max();
+        let last_shard = replicas
+            .iter()
+            .map(|(stored, _)| stored.shard)
+            .chain(singles.iter().map(|(shard, _)| *shard))
+            .chain(vacant.keys().copied())
+            .max();
         let mut engine = Self::empty(journal, options, now_ms, Box::new(wake));
         engine.next_shard = last_shard.map_or(1, |last| last.0 + 1);
         for (shard, tombstone) in vacant {

@@ -102,11 +102,13 @@ impl<D: Disk> Engine<D> {
             Some(claim) => !claim.members.contains(me) || claim.behind.contains(&me),
             None => now < since + CLAIMS_PATIENCE_TICKS,
         };
-        let own = self
+        let behind: Vec<_> = self
             .placements
             .iter()
-            .filter(|(_, one)| one.members.contains(me));
-        let behind: Vec<_> = own.map(|(group, _)| *group).filter(is_behind).collect();
+            .filter(|(_, one)| one.members.contains(me))
+            .map(|(group, _)| *group)
+            .filter(is_behind)
+            .collect();
         self.start = if behind.is_empty() && has_catalog {
             Start::CaughtUp
         } else {
@@ -135,8 +137,10 @@ impl<D: Disk> Engine<D> {
         let nodes = &self.shared.nodes;
         let is_fit =
             |id: &NodeId| *id != nodes.me && nodes.is_alive(*id) && !nodes.is_draining(*id);
-        let mut leading = self.replicas.values().filter(|one| one.is_raft_leader());
-        leading.any(|one| one.members.voters.iter().any(is_fit))
+        self.replicas
+            .values()
+            .filter(|one| one.is_raft_leader())
+            .any(|one| one.members.voters.iter().any(is_fit))
     }
 
     /// Whether a group that this node leads lacks a majority with disk space.

@@ -120,8 +120,10 @@ impl<D: Disk> Engine<D> {
             return None;
         }
         let first = replica.checkpointed + 1;
-        let slots = (first..=replica.applied.point.index).zip(replica.slots().from(first));
-        let slots: Vec<_> = slots.map(|(_, slot)| slot.clone()).collect();
+        let slots: Vec<_> = (first..=replica.applied.point.index)
+            .zip(replica.slots().from(first))
+            .map(|(_, slot)| slot.clone())
+            .collect();
         let next_fact = slots.first().map(|slot| slot.summary.first_fact);
         Some(Reload {
             group,
@@ -168,8 +170,9 @@ impl<D: Disk> Engine<D> {
     /// sets its records free.
     pub fn check_snapshot_source(&self, group: GroupId, outgoing: &Outgoing) -> Result<(), String> {
         let replica = self.replicas.get(&group);
-        let kept = replica.filter(|one| one.shard() == outgoing.shard);
-        kept.map(drop)
+        replica
+            .filter(|one| one.shard() == outgoing.shard)
+            .map(drop)
             .ok_or_else(|| "this node no longer has the replica".to_owned())
     }
 

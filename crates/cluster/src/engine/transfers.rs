@@ -31,11 +31,10 @@ impl<D: Disk> Engine<D> {
     /// node cannot do that now.
     pub fn transfer(&mut self, group: GroupId, to: NodeId) -> bool {
         self.touch(group);
-        let replica = self
-            .replicas
+        self.replicas
             .get_mut(&group)
-            .filter(|_| !self.shared.nodes.has_alarm(to));
-        replica.is_some_and(|replica| replica.plan_transfer(to, true, &mut self.shared))
+            .filter(|_| !self.shared.nodes.has_alarm(to))
+            .is_some_and(|replica| replica.plan_transfer(to, true, &mut self.shared))
     }
 
     /// Whether the planned successor can still take over, and is not draining.
@@ -70,8 +69,10 @@ impl<D: Disk> Engine<D> {
         leadership: &Leadership,
         work: impl FnOnce(&mut Replica<D>, &mut Shared<D>) -> T,
     ) -> Option<T> {
-        let replica = self.replicas.get_mut(&leadership.group);
-        let replica = replica.filter(|one| one.is_planned() && !leadership.has_ended())?;
+        let replica = self
+            .replicas
+            .get_mut(&leadership.group)
+            .filter(|one| one.is_planned() && !leadership.has_ended())?;
         let done = work(replica, &mut self.shared);
         self.touch(leadership.group);
         Some(done)

@@ -97,8 +97,10 @@ impl<D: Disk> Replica<D> {
 
     /// Of the entry at the message's index, if it has the term that the message names.
     fn fingerprint(&self, message: &eraftpb::Message) -> Option<u64> {
-        let entry = self.slots().at(message.index);
-        let entry = entry.filter(|entry| entry.term == message.log_term)?;
+        let entry = self
+            .slots()
+            .at(message.index)
+            .filter(|entry| entry.term == message.log_term)?;
         let mixed =
             (entry.fact.rotate_left(32) ^ entry.time_ms).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         Some(mixed >> 32 | 1)

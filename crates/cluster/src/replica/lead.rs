@@ -226,8 +226,10 @@ impl<D: Disk> Replica<D> {
     /// The other members, as a leader sees them.
     pub(crate) fn followers(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
         let raft = &self.node.raft;
-        let others = self.members.all().filter(|id| *id != raft.id);
-        others.filter_map(|id| Some((id, raft.prs().get(id)?)))
+        self.members
+            .all()
+            .filter(|id| *id != raft.id)
+            .filter_map(|id| Some((id, raft.prs().get(id)?)))
     }
 
     pub(crate) fn claim(&self, shared: &Shared<D>) -> Option<(Claim, u64)> {

@@ -99,23 +99,25 @@ impl<D: Disk> Replica<D> {
             return Some(next);
         }
         let voters = current.voters.iter().copied();
-        let leaving = voters.filter(|id| *id != shared.nodes.me && !intended.voters.contains(id));
-        let mut without = leaving.map(|node| {
-            if intended.contains(node) {
-                as_learner(node)
-            } else {
-                current.without(node)
-            }
-        });
+        let mut without = voters
+            .filter(|id| *id != shared.nodes.me && !intended.voters.contains(id))
+            .map(|node| {
+                if intended.contains(node) {
+                    as_learner(node)
+                } else {
+                    current.without(node)
+                }
+            });
         without.find(|next| next.has_quorum(|id| shared.nodes.is_alive(id)))
     }
 
     /// Raft has committed the entries up to that one. Their changes of membership take effect now,
     /// even if the state applies them later.
     pub(super) fn commit(&mut self, last: u64, shared: &mut Shared<D>) -> Result<(), String> {
-        let slots = (self.committed..last).zip(self.slots().from(self.committed + 1));
-        let changes = slots.filter_map(|(_, slot)| slot.summary.members.as_deref().cloned());
-        let changes: Vec<_> = changes.collect();
+        let changes: Vec<_> = (self.committed..last)
+            .zip(self.slots().from(self.committed + 1))
+            .filter_map(|(_, slot)| slot.summary.members.as_deref().cloned())
+            .collect();
         shared.has_new_claims |= self.before_removal.take().is_some() && self.lead.is_some();
         for next in changes {
             if self.members.all().any(|node| !next.contains(node)) {

@@ -48,8 +48,11 @@ impl<D: Disk> Replica<D> {
         {
             return Err(format!("cannot read the log: {}", failure.why));
         }
-        let followers = self.followers().filter(|_| self.is_raft_leader());
-        let followers: Vec<_> = followers.map(|(id, one)| (id, one.next_idx)).collect();
+        let followers: Vec<_> = self
+            .followers()
+            .filter(|_| self.is_raft_leader())
+            .map(|(id, one)| (id, one.next_idx))
+            .collect();
         for (node, next) in followers {
             let Some(failure) = failure_at(next) else {
                 self.send_entries(node);

@@ -161,8 +161,7 @@ impl<D: Disk> Replica<D> {
                 last.number = ready.number();
             }
             let number = ready.number();
-            let committed = ready.committed_entries().last();
-            let committed = committed.map(|entry| entry.index);
+            let committed = ready.committed_entries().last().map(|entry| entry.index);
             self.node.advance_append_async(ready);
             if self.unsynced.is_empty() {
                 self.node.on_persist_ready(number);

@@ -54,10 +54,11 @@ impl<D: Disk> Replica<D> {
 
     /// Reports the followers that stay behind for lack of space, and forgets those that do not.
     pub(super) fn watch_full_followers(&mut self, shared: &mut Shared<D>) {
-        let behind = self.followers().map(|(id, _)| id);
-        let behind =
-            behind.filter(|id| shared.nodes.is_alive(*id) && !self.has_caught_up(*id, shared));
-        let mut behind: Vec<_> = behind.collect();
+        let mut behind: Vec<_> = self
+            .followers()
+            .map(|(id, _)| id)
+            .filter(|id| shared.nodes.is_alive(*id) && !self.has_caught_up(*id, shared))
+            .collect();
         let group = self.group;
         let rebuilds = &mut self.rebuilds;
         rebuilds

@@ -27,11 +27,13 @@ impl<D: Disk> Replica<D> {
 
     /// Drops the data of entries that neither the state nor a live follower needs.
     pub(super) fn evict(&mut self, shared: &Shared<D>) {
-        let live = self
+        let sent = self
             .followers()
-            .filter(|(id, _)| shared.nodes.is_alive(*id));
-        let sent = live.map(|(_, progress)| progress.matched).min();
-        let sent = sent.filter(|_| self.is_raft_leader()).unwrap_or(u64::MAX);
+            .filter(|(id, _)| shared.nodes.is_alive(*id))
+            .map(|(_, progress)| progress.matched)
+            .min()
+            .filter(|_| self.is_raft_leader())
+            .unwrap_or(u64::MAX);
         let through = sent.min(self.applied.point.index);
         self.node.mut_store().slots.evict(through);
     }
@@ -57,11 +59,13 @@ impl<D: Disk> Replica<D> {
         };
         if !self.is_raft_leader() {
             let leader = self.node.raft.leader_id;
-            let others = self
+            let given_up = self
                 .members
                 .all()
-                .filter(|id| *id != nodes.me && *id != leader);
-            let given_up = others.map(given_up).min().unwrap_or(0);
+                .filter(|id| *id != nodes.me && *id != leader)
+                .map(given_up)
+                .min()
+                .unwrap_or(0);
             return self.floor.max(beyond(limit)).max(given_up);
         }
         let each = self.followers().map(|(id, progress)| {

@@ -133,11 +133,11 @@ pub(crate) fn misplaced_arguments(
 }
 
 fn object_kind_of_argument(name: &[u8]) -> Option<ArgumentTarget> {
-    let mut all = FAMILIES
+    let (holder, _) = FAMILIES
         .iter()
         .flat_map(|family| family.known)
-        .chain(&STANDARD_ARGUMENTS);
-    let (holder, _) = all.find(|(_, names)| names.iter().any(|known| known.as_bytes() == name))?;
+        .chain(&STANDARD_ARGUMENTS)
+        .find(|(_, names)| names.iter().any(|known| known.as_bytes() == name))?;
     Some(*holder)
 }
 

@@ -198,10 +198,11 @@ impl<'a> ArgumentParser<'a> {
     /// Reads a string that must be a valid name.
     pub(crate) fn read_name(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
         let text = self.read_string(argument)?;
-        let name = text.map(|text| Name::new(text).ok_or(text)).transpose();
-        name.map_err(|text| {
-            self.invalid_argument_error(argument, format!("{{value_too_long,{}}}", text.len()))
-        })
+        text.map(|text| Name::new(text).ok_or(text))
+            .transpose()
+            .map_err(|text| {
+                self.invalid_argument_error(argument, format!("{{value_too_long,{}}}", text.len()))
+            })
     }
 
     pub(crate) fn read_flag(&self, argument: &'static str) -> Result<bool, Refusal> {

@@ -55,8 +55,8 @@ impl AckTimeout {
 
     /// Returns the time buckets as numbers, for the next leader.
     pub(crate) fn buckets(&self) -> Vec<[u64; 4]> {
-        let slices = self.slices.iter();
-        slices
+        self.slices
+            .iter()
             .map(|one| [one.first.0, one.since, one.until, one.unacked])
             .collect()
     }

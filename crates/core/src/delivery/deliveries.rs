@@ -173,9 +173,12 @@ impl UnackedDeliveries {
         &mut self,
         is_wanted: impl Fn(&Delivery) -> bool,
     ) -> Vec<Delivery> {
-        let live = self.slots.iter_mut().filter_map(|(_, slot)| slot.as_mut());
-        let wanted = live.filter(|delivery| is_wanted(delivery));
-        wanted.map(Delivery::take_leaving_placeholder).collect()
+        self.slots
+            .iter_mut()
+            .filter_map(|(_, slot)| slot.as_mut())
+            .filter(|delivery| is_wanted(delivery))
+            .map(Delivery::take_leaving_placeholder)
+            .collect()
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<Delivery> {

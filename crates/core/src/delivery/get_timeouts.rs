@@ -44,8 +44,8 @@ impl BasicGetAckTimeouts {
 
     /// Returns the earliest deadline and the length of its timeout.
     pub(crate) fn deadline(&self) -> Option<(u64, u64)> {
-        let watches = self.timeouts.values();
-        watches
+        self.timeouts
+            .values()
             .filter_map(|timeout| Some((timeout.deadline()?, timeout.timeout_ms())))
             .min()
     }

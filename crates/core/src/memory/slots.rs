@@ -153,8 +153,10 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        let occupied = self.items.iter().flatten();
-        occupied.map(|(key, item)| (key, item.as_ref()))
+        self.items
+            .iter()
+            .flatten()
+            .map(|(key, item)| (key, item.as_ref()))
     }
 
     /// Iterates over the items in `count` slots starting at `from`; `None` past the last slot.

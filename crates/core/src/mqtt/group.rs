@@ -113,8 +113,9 @@ impl SharedSubscriptionGroup {
 
     /// Returns the connected members, in round-robin order.
     pub(crate) fn connected_members(&self) -> impl Iterator<Item = (QueueId, GroupMember)> + '_ {
-        let members = self.rotation.iter();
-        members.filter_map(|id| Some((*id, *self.members.get(id)?)))
+        self.rotation
+            .iter()
+            .filter_map(|id| Some((*id, *self.members.get(id)?)))
     }
 
     /// Returns all members, connected or offline.

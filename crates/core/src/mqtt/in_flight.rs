@@ -160,8 +160,10 @@ impl InFlightWindow {
         &mut self,
         packet_id: u16,
     ) -> Option<(usize, &mut InFlightMessage)> {
-        let mut out = self.unacked.iter_mut().enumerate();
-        out.find(|(_, one)| one.packet_id == packet_id)
+        self.unacked
+            .iter_mut()
+            .enumerate()
+            .find(|(_, one)| one.packet_id == packet_id)
     }
 
     /// Removes the acknowledged entry at this position.
@@ -212,8 +214,9 @@ impl InFlightWindow {
     pub(crate) fn offsets_for_free_packet_id(&self, from: Sequence) -> Vec<Shift> {
         let busy: BTreeSet<u16> = self.unacked.iter().map(|one| one.packet_id).collect();
         let now = self.packet_id_offset_at(from);
-        let mut round = (now..u16::MAX).chain(0..now);
-        let by = round.find(|by| !busy.contains(&packet_id_for_sequence(from, *by)));
+        let by = (now..u16::MAX)
+            .chain(0..now)
+            .find(|by| !busy.contains(&packet_id_for_sequence(from, *by)));
         let ends = self.shifts.iter().skip(1).map(|next| next.from);
         self.shifts
             .iter()

@@ -297,8 +297,12 @@ impl Session {
     /// The CPU cost of matching a channel against the session's Redis patterns, in the steps of
     /// [`crate::budget`].
     pub(crate) fn pattern_matching_cost(&self, channel: &[u8]) -> u64 {
-        let patterns = self.patterns.as_deref().unwrap_or_default().iter();
-        let scanned = patterns.filter(|glob| channel.starts_with(glob.prefix()));
+        let scanned = self
+            .patterns
+            .as_deref()
+            .unwrap_or_default()
+            .iter()
+            .filter(|glob| channel.starts_with(glob.prefix()));
         (scanned.count() * channel.len()) as u64
     }
 

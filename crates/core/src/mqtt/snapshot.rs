@@ -29,12 +29,14 @@ pub(crate) struct SessionSnapshot {
 impl SessionSnapshot {
     /// Takes a snapshot. If the session ends with its connection, only its will is durable.
     pub(crate) fn from_session(session: &Session, durable: bool) -> Self {
-        let subscriptions = session.subscriptions.iter();
-        let subscriptions = subscriptions.map(|(filter, subscribed)| Subscription {
-            filter: filter.clone(),
-            options: subscribed.options.0,
-            id: subscribed.id,
-        });
+        let subscriptions = session
+            .subscriptions
+            .iter()
+            .map(|(filter, subscribed)| Subscription {
+                filter: filter.clone(),
+                options: subscribed.options.0,
+                id: subscribed.id,
+            });
         let all = usize::MAX * usize::from(durable);
         let mut lent: BTreeMap<QueueId, Vec<Lent>> = BTreeMap::new();
         for (here, link) in session.assigned.iter().filter(|(_, link)| link.durable) {

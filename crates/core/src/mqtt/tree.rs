@@ -159,8 +159,11 @@ impl SubscriptionTree {
 
     pub(crate) fn check_invariants(&self) {
         self.filters.check_invariants();
-        let all = self.filters.values();
-        let count: usize = all.map(|all| all.sessions.len() + all.groups.len()).sum();
+        let count: usize = self
+            .filters
+            .values()
+            .map(|all| all.sessions.len() + all.groups.len())
+            .sum();
         assert_eq!(count, self.count);
     }
 }

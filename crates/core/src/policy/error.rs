@@ -37,15 +37,17 @@ impl PolicyError {
 
     /// Returns the error for keys that this kind of policy does not accept.
     pub(super) fn unknown_keys(fields: &[&(&[u8], Value<'_>)], is_operator: bool) -> Self {
-        let terms = fields.iter().map(|(name, value)| {
-            let name = Value::LongString(name);
-            format!("{{{},{}}}", ErlangTerm(name), ErlangTerm(*value))
-        });
-        let terms: Vec<String> = terms.collect();
-        let plain = fields
+        let terms: Vec<String> = fields
             .iter()
-            .map(|(name, _)| unknown_key_message(name, is_operator));
-        let plain: Vec<String> = plain.collect();
+            .map(|(name, value)| {
+                let name = Value::LongString(name);
+                format!("{{{},{}}}", ErlangTerm(name), ErlangTerm(*value))
+            })
+            .collect();
+        let plain: Vec<String> = fields
+            .iter()
+            .map(|(name, _)| unknown_key_message(name, is_operator))
+            .collect();
         Self::new(
             format!("[{}] are not recognised policy settings", terms.join(",")),
             plain.join("; "),
@@ -76,11 +78,12 @@ fn unknown_key_message(name: &[u8], is_operator: bool) -> String {
     }
     // The user may have written the queue argument instead of the policy key.
     let bare = name.strip_prefix(b"x-").unwrap_or(name);
-    let of_argument = PolicyKey::find_by_name(bare).filter(|_| bare.len() < name.len());
-    let meant = of_argument.or_else(|| {
-        KEYS.iter()
-            .find(|key| is_typo_of(key.name.as_bytes(), name))
-    });
+    let meant = PolicyKey::find_by_name(bare)
+        .filter(|_| bare.len() < name.len())
+        .or_else(|| {
+            KEYS.iter()
+                .find(|key| is_typo_of(key.name.as_bytes(), name))
+        });
     match meant {
         Some(key) => format!("unknown policy key {shown}: did you mean {}?", key.name),
         None => format!(
@@ -102,8 +105,12 @@ fn is_typo_of(key: &[u8], name: &[u8]) -> bool {
     let front = key.iter().zip(&name).take_while(|(a, b)| a == b).count();
     let key = key.get(front..).unwrap_or_default();
     let name = name.get(front..).unwrap_or_default();
-    let back = key.iter().rev().zip(name.iter().rev());
-    let back = back.take_while(|(a, b)| a == b).count();
+    let back = key
+        .iter()
+        .rev()
+        .zip(name.iter().rev())
+        .take_while(|(a, b)| a == b)
+        .count();
     let key = key.get(..key.len() - back).unwrap_or_default();
     let name = name.get(..name.len() - back).unwrap_or_default();
     match (key, name) {

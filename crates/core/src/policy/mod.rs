@@ -174,15 +174,19 @@ impl Policies {
 
     /// Returns the number of policies whose pattern needs the backtracking regex engine.
     pub(crate) fn backtracking_pattern_count(&self) -> usize {
-        let all = self.ordinary.iter().chain(&self.operators);
-        all.filter(|policy| policy.pattern.needs_backtracking())
+        self.ordinary
+            .iter()
+            .chain(&self.operators)
+            .filter(|policy| policy.pattern.needs_backtracking())
             .count()
     }
 
     /// Returns ordinary policies and then operator policies, each in order of precedence.
     pub(crate) fn all(&self) -> impl Iterator<Item = &PolicyDefinition> {
-        let all = self.ordinary.iter().chain(&self.operators);
-        all.map(|policy| &policy.definition)
+        self.ordinary
+            .iter()
+            .chain(&self.operators)
+            .map(|policy| &policy.definition)
     }
 
     /// Returns the effective policy values for an object, one per key.

@@ -65,8 +65,9 @@ impl Pattern {
     /// Compiles a stored pattern that this or an earlier version has accepted. If it does not
     /// compile, it matches no name.
     pub fn stored(pattern: &[u8]) -> Self {
-        let compiled = Self::new(pattern).ok();
-        let compiled = compiled.or_else(|| legacy::compile_legacy_pattern(pattern, false));
+        let compiled = Self::new(pattern)
+            .ok()
+            .or_else(|| legacy::compile_legacy_pattern(pattern, false));
         compiled.unwrap_or(Self::Never)
     }
 

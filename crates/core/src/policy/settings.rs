@@ -31,12 +31,12 @@ pub(crate) fn queue_settings_with_warnings(
 ) -> Settings {
     let subject = ObjectKind::of_queue(queue);
     // The arguments were validated when the queue was declared.
-    let requested = RequestedSettings::from_arguments(&queue.name, &queue.arguments);
-    let mut requested = requested.unwrap_or_else(|_| RequestedSettings {
-        is_quorum: subject == ObjectKind::QuorumQueue,
-        is_stream: subject == ObjectKind::Stream,
-        ..RequestedSettings::default()
-    });
+    let mut requested = RequestedSettings::from_arguments(&queue.name, &queue.arguments)
+        .unwrap_or_else(|_| RequestedSettings {
+            is_quorum: subject == ObjectKind::QuorumQueue,
+            is_stream: subject == ObjectKind::Stream,
+            ..RequestedSettings::default()
+        });
     for given in policies.effective_values_or_warn(subject, queue.name.as_bytes(), warnings) {
         let argument = queue.arguments.find(&argument_name_for_key(given.key.name));
         let keeps = |own| {

@@ -8,8 +8,8 @@ use super::{ObjectKind, Policies, PolicyRequest, Reach, effective_queue_settings
 use crate::queue::{Overflow, RetryKind, Settings};
 
 fn build_table(fields: &[(&str, Value<'_>)]) -> Table {
-    let fields = fields.iter();
     fields
+        .iter()
         .fold(TableBuilder::new(), |table, (name, value)| {
             table.field(name, *value)
         })
@@ -374,8 +374,8 @@ impl ModelPolicyValues {
             ("dead-letter-exchange", t(self.dead_letter_exchange)),
             ("delayed-retry-min", n(self.retry_min)),
         ];
-        let said = all.into_iter();
-        said.filter_map(|(name, value)| Some((name, value?)))
+        all.into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
             .collect()
     }
 

@@ -79,10 +79,13 @@ impl PoliciesView {
             let found = list.iter().find(|policy| policy.applies_to(subject, name));
             found.map(|policy| policy.definition.name.clone())
         };
-        let given = self.0.effective_values(subject, name).into_iter();
-        let definition = given.fold(TableBuilder::new(), |all, one| {
-            all.field(one.key.name, one.value)
-        });
+        let definition = self
+            .0
+            .effective_values(subject, name)
+            .into_iter()
+            .fold(TableBuilder::new(), |all, one| {
+                all.field(one.key.name, one.value)
+            });
         Applied {
             policy: first(&self.0.ordinary),
             operator_policy: first(&self.0.operators),

@@ -157,8 +157,11 @@ impl ConsumerList {
             .copied()
             .filter(move |_| single.is_none());
         let candidates = single.into_iter().flat_map(|single| {
-            let candidates = single.active.iter().chain(&single.waiting);
-            candidates.map(|candidate| candidate.recipient)
+            single
+                .active
+                .iter()
+                .chain(&single.waiting)
+                .map(|candidate| candidate.recipient)
         });
         open.chain(candidates)
     }
@@ -232,8 +235,10 @@ impl ConsumerList {
             );
             return;
         }
-        let ranks = special.levels.iter();
-        let named = ranks.flat_map(|rank| std::iter::repeat_n(rank.priority, rank.count));
+        let named = special
+            .levels
+            .iter()
+            .flat_map(|rank| std::iter::repeat_n(rank.priority, rank.count));
         assert!(named.eq(self.eligible.iter().map(|recipient| priority(*recipient))));
         assert!((special.levels).is_sorted_by(|a, b| a.priority > b.priority));
         assert!(special.levels.iter().all(|rank| rank.count > 0));

@@ -123,8 +123,10 @@ impl PendingDeadLetters {
         &self,
     ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
         let noted = self.untried.len().saturating_sub(self.unrecorded);
-        let all = self.refused.values().chain(self.untried.range(..noted));
-        all.copied()
+        self.refused
+            .values()
+            .chain(self.untried.range(..noted))
+            .copied()
     }
 
     /// Iterates over the entries that follow [`PendingDeadLetters::journaled_entries`].
@@ -222,8 +224,11 @@ impl PendingDeadLetters {
     }
 
     fn sequences_of_refused(&self, numbers: &[Sequence]) -> Vec<Sequence> {
-        let entries = numbers.iter().filter_map(|number| self.refused.get(number));
-        entries.map(|(sequence, _)| *sequence).collect()
+        numbers
+            .iter()
+            .filter_map(|number| self.refused.get(number))
+            .map(|(sequence, _)| *sequence)
+            .collect()
     }
 
     /// Records that the dead letter's message is being read from disk. Returns true if the dead

@@ -156,14 +156,14 @@ impl MessageGroups {
             .free
             .first()
             .map(|(sequence, group)| (*sequence, *group, None));
-        let able = self
+        let assigned = self
             .assigned
             .iter()
-            .filter(|(consumer, _)| can_take(**consumer));
-        let assigned = able.filter_map(|(consumer, firsts)| {
-            let (sequence, group) = firsts.first()?;
-            Some((*sequence, *group, Some(*consumer)))
-        });
+            .filter(|(consumer, _)| can_take(**consumer))
+            .filter_map(|(consumer, firsts)| {
+                let (sequence, group) = firsts.first()?;
+                Some((*sequence, *group, Some(*consumer)))
+            });
         self.dispatch_step_for_entry(assigned.chain(free).min())
     }
 
@@ -188,8 +188,10 @@ impl MessageGroups {
                 last: Sequence(u64::MAX),
             });
         };
-        let state = self.states.get(&group);
-        let state = state.filter(|state| state.waiting.first() != Some(&sequence));
+        let state = self
+            .states
+            .get(&group)
+            .filter(|state| state.waiting.first() != Some(&sequence));
         match state.and_then(|state| state.skipped.front().copied()) {
             Some(range) => GroupDispatchStep::Resume {
                 range,
@@ -277,8 +279,11 @@ impl MessageGroups {
         group: MessageGroupKey,
         most: usize,
     ) -> Vec<Range> {
-        let state = self.states.get(&group).into_iter();
-        let ranges = state.flat_map(|state| state.skipped.iter().copied());
+        let ranges = self
+            .states
+            .get(&group)
+            .into_iter()
+            .flat_map(|state| state.skipped.iter().copied());
         ranges.take(most).collect()
     }
 
@@ -559,8 +564,11 @@ impl MessageGroups {
         let seen = ready.take_while(|sequence| sequence.0 < self.seen_below);
         let mut known: Vec<Sequence> = self.waiting.keys().chain(&self.unseen).copied().collect();
         known.sort_unstable();
-        let states = self.states.values();
-        let mut ranges: Vec<&Range> = states.flat_map(|state| &state.skipped).collect();
+        let mut ranges: Vec<&Range> = self
+            .states
+            .values()
+            .flat_map(|state| &state.skipped)
+            .collect();
         assert_eq!(ranges.len(), self.range_count);
         assert!(ranges.iter().all(|range| range.last.0 < self.seen_below));
         ranges.sort_unstable_by_key(|range| range.first);

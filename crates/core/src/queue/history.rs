@@ -43,8 +43,10 @@ impl DeliveryHistory {
 
     /// Returns a function that sets the redelivered flag and delivery counts of each entry in turn.
     pub(crate) fn delivery_count_restorer(&self) -> impl FnMut(QueueItem) -> QueueItem {
-        let runs = self.0.iter();
-        let mut each = runs.flat_map(|(count, run)| (0..*count).map(move |_| *run));
+        let mut each = self
+            .0
+            .iter()
+            .flat_map(|(count, run)| (0..*count).map(move |_| *run));
         move |item| {
             let run = each.next().unwrap_or_default();
             QueueItem {
@@ -58,7 +60,10 @@ impl DeliveryHistory {
 
     /// Returns the number of entries with a nonzero delivery count.
     pub(crate) fn entries_with_delivery_count(&self) -> u64 {
-        let counted = self.0.iter().filter(|(_, run)| run.acquired > 0);
-        counted.map(|(count, _)| u64::from(*count)).sum()
+        self.0
+            .iter()
+            .filter(|(_, run)| run.acquired > 0)
+            .map(|(count, _)| u64::from(*count))
+            .sum()
     }
 }

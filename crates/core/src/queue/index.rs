@@ -386,8 +386,9 @@ impl QueueIndex {
 
     /// Decodes the queue's newest entries into a plain list, so that they can be modified.
     fn decode_tail_entries(&mut self) {
-        let entries = self.packed_tail.entries();
-        let entries = entries
+        let entries = self
+            .packed_tail
+            .entries()
             .map(|entry| LoadedItem::new(QueueItem::from_stored_entry(entry, self.durable), None));
         self.tail.extend(entries);
         self.packed_tail.clear();
@@ -435,8 +436,9 @@ impl QueueIndex {
     /// Decodes the queue's newest entries and appends them to the list of next entries (the head).
     /// There must be no index pages between the two.
     fn decode_tail_into_head(&mut self) {
-        let entries = self.packed_tail.entries();
-        let entries = entries
+        let entries = self
+            .packed_tail
+            .entries()
             .map(|entry| LoadedItem::new(QueueItem::from_stored_entry(entry, self.durable), None));
         self.head.extend(entries);
         self.packed_tail.clear();
@@ -682,8 +684,12 @@ impl QueueIndex {
             return ranges;
         };
         let delayed = self.delayed.iter().flat_map(|delayed| delayed.iter());
-        let out = self.unsettled.iter().chain(delayed);
-        let mut out: Vec<Sequence> = out.map(LoadedItem::sequence).collect();
+        let mut out: Vec<Sequence> = self
+            .unsettled
+            .iter()
+            .chain(delayed)
+            .map(LoadedItem::sequence)
+            .collect();
         out.retain(|sequence| (head.sequence..=last).contains(sequence));
         out.sort_unstable();
         let mut first = head.sequence.0;
@@ -760,8 +766,11 @@ impl QueueIndex {
         if !self.durable {
             return (Vec::new(), Vec::new(), Packing::default());
         }
-        let plain = self.entries_held_in_memory().map(|loaded| loaded.item);
-        let mut plain: Vec<QueueItem> = plain.filter(|item| item.durable).collect();
+        let mut plain: Vec<QueueItem> = self
+            .entries_held_in_memory()
+            .map(|loaded| loaded.item)
+            .filter(|item| item.durable)
+            .collect();
         plain.sort_unstable_by_key(|item| item.sequence);
         let pages = self.pages.iter().map(|page| page.form.clone()).collect();
         (pages, plain, self.packed_tail.clone())
@@ -809,8 +818,7 @@ impl QueueIndex {
         let bytes: u64 = ready.iter().map(|item| item.extent.total_bytes).sum();
         assert_eq!(self.ready_total_bytes, bytes);
         assert!(ready.is_sorted_by(|a, b| a.sequence < b.sequence));
-        let expires = ready.iter().filter_map(|item| self.expiry_of(item));
-        let expires_first = expires.min();
+        let expires_first = ready.iter().filter_map(|item| self.expiry_of(item)).min();
         assert!(
             expires_first.is_none_or(|at| self.next_expiry().is_some_and(|bound| bound <= at)),
             "an entry would expire late"

@@ -184,8 +184,12 @@ impl LoadedItem {
 
     /// Writes a memory-only message to temporary disk space. Returns the memory that this frees.
     pub(crate) fn page_out_message(&mut self, page_budget: &IndexMemoryBudget) -> u64 {
-        let message = self.content.as_ref().filter(|_| !self.item.is_on_disk());
-        let Some(origin) = message.and_then(|message| page_budget.page_out(message)) else {
+        let Some(origin) = self
+            .content
+            .as_ref()
+            .filter(|_| !self.item.is_on_disk())
+            .and_then(|message| page_budget.page_out(message))
+        else {
             return 0;
         };
         self.item.origin = origin;

@@ -64,8 +64,11 @@ impl RefusedMessageLists {
         {
             return Vec::new();
         }
-        let with_line = targets.iter().filter(|by| self.lists.contains_key(by));
-        with_line.copied().collect()
+        targets
+            .iter()
+            .filter(|by| self.lists.contains_key(by))
+            .copied()
+            .collect()
     }
 
     /// Whether a message before `sequence` is waiting for room in target queue `by`.

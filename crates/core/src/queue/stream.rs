@@ -95,9 +95,12 @@ impl Stream {
 
     /// Returns an upper bound on the size of this state in a checkpoint.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        let names = self.publishers.keys().chain(self.consumers.keys());
-        let names = names.chain(self.owners.keys());
-        names.map(|name| name.as_bytes().len() as u64 + 48).sum()
+        self.publishers
+            .keys()
+            .chain(self.consumers.keys())
+            .chain(self.owners.keys())
+            .map(|name| name.as_bytes().len() as u64 + 48)
+            .sum()
     }
 }
 

@@ -183,8 +183,8 @@ impl QueueTable {
         let dormant = self
             .dormant
             .iter()
-            .filter_map(|place| place.as_deref()?.as_ref());
-        let dormant = dormant.map(|slot| (&slot.session.id, self.copy_in(slot)));
+            .filter_map(|place| place.as_deref()?.as_ref())
+            .map(|slot| (&slot.session.id, self.copy_in(slot)));
         self.resident.iter().chain(dormant)
     }
 

@@ -173,8 +173,11 @@ impl UnackedEntries {
                     removed(loaded);
                 }
             }
-            let late = self.late.range(range.first..=range.last);
-            let late: Vec<Sequence> = late.map(|(sequence, _)| *sequence).collect();
+            let late: Vec<Sequence> = self
+                .late
+                .range(range.first..=range.last)
+                .map(|(sequence, _)| *sequence)
+                .collect();
             for sequence in late {
                 self.remove_out_of_order_entry(sequence)
                     .into_iter()
@@ -223,11 +226,11 @@ impl UnackedEntries {
 
     /// Iterates over all entries, roughly from the most recently delivered to the oldest.
     pub(crate) fn iter_newest_first(&mut self) -> impl Iterator<Item = &mut LoadedItem> {
-        let slots = self
-            .slots
+        self.slots
             .iter_mut()
-            .filter_map(|(_, loaded)| loaded.as_mut());
-        slots.chain(self.late.values_mut()).rev()
+            .filter_map(|(_, loaded)| loaded.as_mut())
+            .chain(self.late.values_mut())
+            .rev()
     }
 
     /// Returns the entries from sequence `first` onward as two ordered iterators: those delivered
@@ -246,7 +249,9 @@ impl UnackedEntries {
 
     /// Iterates over all entries, in no particular order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &LoadedItem> {
-        let slots = self.slots.iter().filter_map(|(_, loaded)| loaded.as_ref());
-        slots.chain(self.late.values())
+        self.slots
+            .iter()
+            .filter_map(|(_, loaded)| loaded.as_ref())
+            .chain(self.late.values())
     }
 }

@@ -272,12 +272,15 @@ impl DeduplicationSnapshot {
         let is_young = |seen: &&DeduplicationEntry| last < seen.at.saturating_add(self.age);
         let tail = Arc::new(self.tail);
         for piece in self.blocks.into_iter().chain([tail]) {
-            let young = piece.iter().skip(skipped).filter(is_young);
-            let keys = young.map(|seen| SeenKey {
-                key: seen.key,
-                at: seen.at,
-            });
-            let keys: Vec<SeenKey> = keys.collect();
+            let keys: Vec<SeenKey> = piece
+                .iter()
+                .skip(skipped)
+                .filter(is_young)
+                .map(|seen| SeenKey {
+                    key: seen.key,
+                    at: seen.at,
+                })
+                .collect();
             if !keys.is_empty() {
                 each(keys);
             }

@@ -128,8 +128,10 @@ impl RouteCache {
         let (at, tag) = self.bucket_and_tag_of_key(key)?;
         let group = self.groups.get(at)?;
         let tags = self.tags.get(at)?;
-        let mut slots = group.iter().zip(tags);
-        let (slot, _) = slots.find(|(slot, other)| **other == tag && slot.has_key(key))?;
+        let (slot, _) = group
+            .iter()
+            .zip(tags)
+            .find(|(slot, other)| **other == tag && slot.has_key(key))?;
         slot.cached.filter(|_| slot.generation == generation)
     }
 

@@ -29,8 +29,10 @@ impl Shard {
             let is_late = self.clients.consumers.get_mut(&id).and_then(|consumer| {
                 let watch = consumer.ack_timeout.as_mut()?;
                 watch.timer = None;
-                let deadline = watch.deadline().filter(|at| *at <= cx.now);
-                deadline.map(|_| consumer.channel)
+                watch
+                    .deadline()
+                    .filter(|at| *at <= cx.now)
+                    .map(|_| consumer.channel)
             });
             match is_late {
                 Some(channel) => late.push((channel, id)),
@@ -190,8 +192,10 @@ impl Clients {
         tag: DeliveryTag,
         usual: Option<u64>,
     ) {
-        let limit = queues.by_id.get(&queue);
-        let limit = limit.and_then(|queue| queue.settings.consumer_timeout.or(usual));
+        let limit = queues
+            .by_id
+            .get(&queue)
+            .and_then(|queue| queue.settings.consumer_timeout.or(usual));
         let Some(limit) = limit.filter(|limit| *limit > 0) else {
             return;
         };

@@ -99,8 +99,10 @@ impl Frozen {
         }
         let mut queues: Vec<_> = self.queues.into_iter().flatten().collect();
         queues.sort_unstable_by_key(|queue| queue.definition.id);
-        let exchanges = exchanges.into_iter();
-        let exchanges: Map<_, _> = exchanges.map(|exchange| (exchange.id, exchange)).collect();
+        let exchanges: Map<_, _> = exchanges
+            .into_iter()
+            .map(|exchange| (exchange.id, exchange))
+            .collect();
         let ids: Set<_> = queues.iter().map(|queue| queue.definition.id).collect();
         let mut lent = Vec::new();
         for mut queue in queues {
@@ -259,10 +261,11 @@ fn write_delivery_counts(
     sink: &mut dyn FnMut(&Fact),
 ) {
     let mut plain = plain.into_iter().peekable();
-    let packed = pages
+    let mut packed = pages
         .iter()
-        .flat_map(IndexPageContent::items_with_delivery_count);
-    let mut packed = packed.map(|item| item.to_requeue_record(None)).peekable();
+        .flat_map(IndexPageContent::items_with_delivery_count)
+        .map(|item| item.to_requeue_record(None))
+        .peekable();
     let mut all = std::iter::from_fn(|| {
         let next = packed.peek().map(|next| next.sequence);
         let first = plain.next_if(|plain| next.is_none_or(|next| plain.sequence < next));
@@ -283,9 +286,11 @@ fn encode_durable_entries(page: &IndexPageContent) -> Option<Packed> {
             page.encode_all_entries().and_then(drop_paged_out_entries)
         }
         IndexPageContent::Plain(entries) => {
-            let durable = entries.iter().filter(|held| held.item.durable);
-            let stored: Vec<StoredEntry> =
-                durable.map(|held| held.item.to_stored_entry()).collect();
+            let stored: Vec<StoredEntry> = entries
+                .iter()
+                .filter(|held| held.item.durable)
+                .map(|held| held.item.to_stored_entry())
+                .collect();
             Packed::pack(stored.into_iter())
         }
     }
@@ -414,8 +419,11 @@ impl Shard {
                 + stream
                 + queue.annotation_bytes()
         });
-        let dormant = self.queues.by_id.dormant_in_slots(from, QUEUES_PER_SCAN);
-        let dormant = dormant.map(DormantSession::checkpoint_bytes);
+        let dormant = self
+            .queues
+            .by_id
+            .dormant_in_slots(from, QUEUES_PER_SCAN)
+            .map(DormantSession::checkpoint_bytes);
         Some(bytes.chain(dormant).sum())
     }
 

@@ -106,8 +106,11 @@ impl Shard {
             .rules
             .consumer_timeout_ms
             .filter(|_| reading.is_none());
-        let timeout = asked.timeout.or(queue.settings.consumer_timeout).or(usual);
-        let timeout = timeout.filter(|timeout| *timeout > 0 && !no_ack);
+        let timeout = asked
+            .timeout
+            .or(queue.settings.consumer_timeout)
+            .or(usual)
+            .filter(|timeout| *timeout > 0 && !no_ack);
         let consumer_id = ConsumerId(self.clients.next_consumer);
         self.clients.next_consumer += 1;
         let durable = queue.definition.durable;

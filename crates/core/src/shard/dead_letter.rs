@@ -141,11 +141,10 @@ impl Shard {
         let message = annotated.as_ref().unwrap_or(message);
         let is_durable = queue.index.is_unacked_and_durable(sequence);
         // A large body is not copied: the dead letter refers to the same chunks in the journal.
-        let item = queue
+        let chunks = queue
             .index
             .unacked_item(sequence)
-            .filter(|item| item.is_on_disk());
-        let chunks = item
+            .filter(|item| item.is_on_disk())
             .map(|item| self.queues.reusable_body_chunks(item))
             .unwrap_or_default();
         let letters = queue.settings.dead_letters.as_deref();
@@ -163,13 +162,13 @@ impl Shard {
             router.route_dead_letter(cx, id, reason, (message, is_durable), targets)
         }) {
             DeadLetterRoute::Queues { held, atomic } => {
-                let pending_letters = self
+                let by = self
                     .queues
                     .pending_dead_letters_mut(id, slot)
-                    .filter(|_| waits);
-                let by = pending_letters.map(|pending_letters| {
-                    pending_letters.blocking_target_queues(attempt, &held.targets)
-                });
+                    .filter(|_| waits)
+                    .map(|pending_letters| {
+                        pending_letters.blocking_target_queues(attempt, &held.targets)
+                    });
                 if let Some(by) = by.filter(|by| !by.is_empty()) {
                     return DeadLetterResult::Refused(by);
                 }

@@ -87,8 +87,11 @@ impl Definitions {
             .iter()
             .map(Definition::ExchangeBinding);
         let of_queues = self.queue_bindings.iter().map(Definition::QueueBinding);
-        let objects = policies.chain(exchanges).chain(queues);
-        objects.chain(between).chain(of_queues)
+        policies
+            .chain(exchanges)
+            .chain(queues)
+            .chain(between)
+            .chain(of_queues)
     }
 }
 
@@ -232,10 +235,18 @@ impl Shard {
 
     /// For each definition that would add something durable, the bytes of its names and arguments.
     pub fn durable_additions(&self, definitions: &Definitions) -> Vec<u64> {
-        let queues = definitions.queues.iter().filter(|one| !one.durable);
-        let queues: Set<&Name> = queues.map(|one| &one.queue).collect();
-        let exchanges = definitions.exchanges.iter().filter(|one| !one.durable);
-        let exchanges: Set<&Name> = exchanges.map(|one| &one.exchange).collect();
+        let queues: Set<&Name> = definitions
+            .queues
+            .iter()
+            .filter(|one| !one.durable)
+            .map(|one| &one.queue)
+            .collect();
+        let exchanges: Set<&Name> = definitions
+            .exchanges
+            .iter()
+            .filter(|one| !one.durable)
+            .map(|one| &one.exchange)
+            .collect();
         let is_durable = |definition: &Definition<'_>| match definition {
             Definition::Policy(_) => true,
             Definition::Exchange(declare) => declare.durable,
@@ -247,9 +258,12 @@ impl Shard {
                 !exchanges.contains(&bind.exchange) && !queues.contains(&bind.queue)
             }
         };
-        let durable = definitions.iter().filter(is_durable);
-        let new = durable.filter(|one| !self.is_defined(*one));
-        new.map(|one| one.bytes() as u64).collect()
+        definitions
+            .iter()
+            .filter(is_durable)
+            .filter(|one| !self.is_defined(*one))
+            .map(|one| one.bytes() as u64)
+            .collect()
     }
 
     /// Whether the object already exists, so that [`Shard::define`] would change nothing.

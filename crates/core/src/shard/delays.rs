@@ -157,8 +157,11 @@ impl Shard {
 
     /// Returns the statistics of each exchange that delays messages, sorted by exchange name.
     pub fn delays(&self) -> Vec<DelaySummary> {
-        let exchanges = self.topology.exchanges().filter(|one| one.delays());
-        let ids = exchanges.map(|one| QueueId::store_of(one.id, StorePurpose::Delay));
+        let ids = self
+            .topology
+            .exchanges()
+            .filter(|one| one.delays())
+            .map(|one| QueueId::store_of(one.id, StorePurpose::Delay));
         let mut all: Vec<_> = ids
             .filter_map(|id| self.queues.by_id.get(&id))
             .map(|queue| DelaySummary {
@@ -199,9 +202,12 @@ impl Shard {
                 item.origin
             },
         };
-        let out = queue.index.unacked_items();
-        let out = out.filter(|item| item.sequence > after);
-        let mut delays: Vec<Delay> = out.map(|item| delay(item, true)).collect();
+        let mut delays: Vec<Delay> = queue
+            .index
+            .unacked_items()
+            .filter(|item| item.sequence > after)
+            .map(|item| delay(item, true))
+            .collect();
         let ready = queue.index.ready_items_after(after).take(count);
         delays.extend(ready.map(|item| delay(&item, false)));
         delays.sort_unstable_by_key(|delay| delay.id);

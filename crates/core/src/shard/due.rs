@@ -416,8 +416,7 @@ impl Router<'_> {
         let is_rest = notes.pending_target_queues().next().is_some();
         // On a retry for the remaining queues, the `x-delay` header is already negated.
         let rewritten = negate_delay_header(message.properties()).filter(|_| !is_rest);
-        let properties = rewritten.as_deref();
-        let properties = properties.unwrap_or_else(|| message.properties());
+        let properties = rewritten.as_deref().unwrap_or_else(|| message.properties());
         let properties = republished_properties(properties, is_durable);
         let mut found = Subscribers::default();
         let mut is_viewed = false;
@@ -515,8 +514,9 @@ impl Queues {
         let run = queue
             .overdue
             .as_deref()
-            .map(|overdue| overdue.entries_to_read_from_disk(by));
-        let run = run.unwrap_or_default().into_iter();
+            .map(|overdue| overdue.entries_to_read_from_disk(by))
+            .unwrap_or_default()
+            .into_iter();
         let wanted = queue.index.plan_dead_letter_disk_reads(run, max);
         self.request_disk_read(cx, id, wanted);
     }

@@ -160,15 +160,19 @@ fn effective_settings_of_exchange(
         })
     });
     let is_beaten = |name: &[u8]| {
-        let arguments = given.iter().map(|given| given.key.exchange_argument_name());
-        let mut arguments = arguments.flatten();
-        arguments.any(|argument| argument.as_bytes() == name)
+        given
+            .iter()
+            .map(|given| given.key.exchange_argument_name())
+            .flatten()
+            .any(|argument| argument.as_bytes() == name)
     };
-    let own = arguments.fields().filter(|(name, _)| !is_beaten(name));
-    let own = own.map(|(name, value)| {
-        let key = name.strip_prefix(b"x-").unwrap_or(name);
-        Setting::of_argument(key, value)
-    });
+    let own = arguments
+        .fields()
+        .filter(|(name, _)| !is_beaten(name))
+        .map(|(name, value)| {
+            let key = name.strip_prefix(b"x-").unwrap_or(name);
+            Setting::of_argument(key, value)
+        });
     let mut settings: Vec<Setting> = own.collect();
     settings.extend(given.iter().copied().map(Setting::of_policy));
     Some(settings)

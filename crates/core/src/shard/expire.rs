@@ -39,12 +39,14 @@ impl Shard {
         let of_consumers = self.clients.consumer_timers.first().map(|(at, _)| *at);
         let of_queues = self.queues.timers.first().map(|(at, _)| *at);
         let of_channels = self.clients.channel_timers.first().map(|(at, _)| *at);
-        let all = of_queues.into_iter().chain(of_consumers);
-        let all = all
+        of_queues
+            .into_iter()
+            .chain(of_consumers)
             .chain(of_channels)
-            .chain(self.queues.content.page_out_retry_at());
-        let all = all.chain(self.topology.cleanup_deadline());
-        all.chain(self.sessions.retained_deadline()).min()
+            .chain(self.queues.content.page_out_retry_at())
+            .chain(self.topology.cleanup_deadline())
+            .chain(self.sessions.retained_deadline())
+            .min()
     }
 
     /// Whether any recovered message or deduplication key would live longer if the clock went back.

@@ -127,23 +127,27 @@ impl Queues {
 
 impl Clients {
     pub(super) fn consumers_of_channel(&self, key: ChannelKey) -> impl Iterator<Item = &Consumer> {
-        let channel = self.channels.get(&key).into_iter();
-        let ids = channel.flat_map(|channel| channel.consumers.values());
-        ids.filter_map(|id| self.consumers.get(id))
+        self.channels
+            .get(&key)
+            .into_iter()
+            .flat_map(|channel| channel.consumers.values())
+            .filter_map(|id| self.consumers.get(id))
     }
 
     pub(super) fn consumers_of_connection(
         &self,
         connection: ConnectionId,
     ) -> impl Iterator<Item = &Consumer> {
-        let state = self.connections.get(&connection).into_iter();
-        let channels = state.flat_map(|state| state.channels.iter().copied());
-        channels.flat_map(move |channel| {
-            self.consumers_of_channel(ChannelKey {
-                connection,
-                channel,
+        self.connections
+            .get(&connection)
+            .into_iter()
+            .flat_map(|state| state.channels.iter().copied())
+            .flat_map(move |channel| {
+                self.consumers_of_channel(ChannelKey {
+                    connection,
+                    channel,
+                })
             })
-        })
     }
 
     /// Schedules every queue that the channel consumes from, the least recently served first.

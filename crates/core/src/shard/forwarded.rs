@@ -136,8 +136,11 @@ impl ForwardedIds {
         }
         self.total += ids.len();
         while self.total > TOTAL_IDS_MAX || self.windows.len() > LINKS_MAX {
-            let idlest = self.windows.iter().min_by_key(|(_, window)| window.used_at);
-            let idlest = idlest.map(|(link, _)| *link);
+            let idlest = self
+                .windows
+                .iter()
+                .min_by_key(|(_, window)| window.used_at)
+                .map(|(link, _)| *link);
             let Some(window) = idlest.and_then(|link| self.windows.remove(&link)) else {
                 break;
             };

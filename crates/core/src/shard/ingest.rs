@@ -161,8 +161,9 @@ impl DatabaseIngestState {
     }
 
     fn ingest_queue_of_collection(&self, collection: &CollectionName) -> Option<QueueId> {
-        let mut all = self.backlogs.iter();
-        all.find_map(|(id, backlog)| (backlog.collection == *collection).then_some(*id))
+        self.backlogs
+            .iter()
+            .find_map(|(id, backlog)| (backlog.collection == *collection).then_some(*id))
     }
 
     pub(super) fn ingest_rules_of_queue(&self, id: QueueId) -> Option<&CollectionRules> {
@@ -199,10 +200,12 @@ impl Shard {
         log: &mut dyn Log,
     ) {
         let effects = &mut Vec::new();
-        let id = self.ingest.ingest_queue_of_collection(&rule.collection);
-        let id = id.unwrap_or_else(|| {
-            self.declare_ingest_queue(&mut Context { now, log, effects }, &rule.collection)
-        });
+        let id = self
+            .ingest
+            .ingest_queue_of_collection(&rule.collection)
+            .unwrap_or_else(|| {
+                self.declare_ingest_queue(&mut Context { now, log, effects }, &rule.collection)
+            });
         for filter in &rule.topics {
             self.ingest
                 .topics
@@ -248,8 +251,10 @@ impl Shard {
         }
         let all = std::mem::take(&mut self.ingest.rules);
         for (position, rules) in all.iter().enumerate() {
-            let id = ids.get(rules.collection.as_str()).copied();
-            let id = id.unwrap_or_else(|| self.declare_ingest_queue(cx, &rules.collection));
+            let id = ids
+                .get(rules.collection.as_str())
+                .copied()
+                .unwrap_or_else(|| self.declare_ingest_queue(cx, &rules.collection));
             if let Some(backlog) = self.ingest.backlogs.get_mut(&id) {
                 backlog.rules = Some(position);
             }
@@ -304,9 +309,11 @@ impl Shard {
             (keys, properties),
             &mut TrieScratch::default(),
         );
-        let ids = targets.queues().iter().chain(&by_topic.backlogs);
-        let backlogs = ids.filter_map(|id| self.ingest.backlogs.get(id));
-        let mut names: Vec<_> = backlogs
+        let mut names: Vec<_> = targets
+            .queues()
+            .iter()
+            .chain(&by_topic.backlogs)
+            .filter_map(|id| self.ingest.backlogs.get(id))
             .map(|one| one.collection.as_str().to_owned())
             .collect();
         names.sort_unstable();

@@ -555,8 +555,9 @@ fn arguments_of_matching_bindings(
     let slices = (0..)
         .step_by(VIEW_PAGE_SLOTS)
         .map_while(|from| topology.view_bindings(&which, from));
-    let found = slices
+    slices
         .flatten()
-        .filter(|binding| binding.source == *source && binding.key == *key);
-    found.map(|binding| binding.arguments).collect()
+        .filter(|binding| binding.source == *source && binding.key == *key)
+        .map(|binding| binding.arguments)
+        .collect()
 }

@@ -305,8 +305,9 @@ impl Lockout {
 
     /// The holds that belong in a checkpoint.
     pub(super) fn journaled_holds(&self) -> Vec<Fact> {
-        let journaled = self.holds.iter().filter(|(_, is_journaled)| **is_journaled);
-        journaled
+        self.holds
+            .iter()
+            .filter(|(_, is_journaled)| **is_journaled)
             .map(|(id, _)| hold_fact(*id, true))
             .chain(self.link_holds.facts(true))
             .collect()

@@ -43,14 +43,14 @@ impl Outline {
             .iter()
             .map(|one| (Destination::Queue(one.id), &one.name));
         let names: Map<_, _> = exchanges.chain(queues).collect();
-        let named = self
+        let mut all: Vec<_> = self
             .bindings
             .bindings_between_objects(&sources, |_| true)
             .filter_map(|ranked| {
                 let source = &sources.get(&ranked.1.source)?.name;
                 Some((source, *names.get(&ranked.1.destination)?, ranked))
-            });
-        let mut all: Vec<_> = named.collect();
+            })
+            .collect();
         all.sort_unstable_by_key(|(source, destination, ranked)| {
             (*source, *destination, binding_sort_key(ranked))
         });

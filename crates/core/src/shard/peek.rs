@@ -76,14 +76,15 @@ impl QueueSlice {
     /// Decodes the entries, in order. This may read from disk, so the shard must not be locked.
     pub fn open(self) -> Vec<PeekedEntry> {
         let (entries, remaining) = self.slice.into_entries();
-        let numbered = (1..).zip(entries);
-        let peeked = numbered.map(|(number, (held, retry_at))| PeekedEntry {
-            held,
-            order: self.order,
-            arrivals: self.arrivals.clone(),
-            retry_at,
-            behind: remaining.saturating_sub(number),
-        });
+        let peeked = (1..)
+            .zip(entries)
+            .map(|(number, (held, retry_at))| PeekedEntry {
+                held,
+                order: self.order,
+                arrivals: self.arrivals.clone(),
+                retry_at,
+                behind: remaining.saturating_sub(number),
+            });
         peeked.collect()
     }
 }
@@ -312,12 +313,14 @@ impl Shard {
             return scratch.queues().to_vec();
         }
         let bindings = self.topology.ranked_bindings_from(exchange.id);
-        let queues = bindings.take(BINDINGS_MAX).filter_map(|(_, binding)| {
-            let Destination::Queue(id) = binding.destination else {
-                return None;
-            };
-            Some(id)
-        });
-        queues.collect()
+        bindings
+            .take(BINDINGS_MAX)
+            .filter_map(|(_, binding)| {
+                let Destination::Queue(id) = binding.destination else {
+                    return None;
+                };
+                Some(id)
+            })
+            .collect()
     }
 }

@@ -396,13 +396,13 @@ impl PermissionChecker<'_> {
 
     /// Resolves a queue name as it will be resolved when the request runs.
     fn resolve_queue_name(&self, name: &Name) -> Result<Name, Refusal> {
-        let channel = self
+        let parked = self
             .shard
             .clients
             .channels
             .get(&self.key)
-            .filter(|_| name.is_empty());
-        let parked = channel.and_then(|channel| channel.blocked.as_ref());
+            .filter(|_| name.is_empty())
+            .and_then(|channel| channel.blocked.as_ref());
         for request in parked.iter().flat_map(|parked| parked.queued.iter().rev()) {
             if let Request::QueueDeclare(declare) = request {
                 return name_of_declared_queue(declare);

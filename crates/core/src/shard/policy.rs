@@ -56,13 +56,15 @@ impl PolicyRefresh {
     }
 
     pub(super) fn list_objects_to_refresh(&mut self, topology: &Topology, queues: &Queues) {
-        let exchanges = topology.exchanges().map(|exchange| exchange.id);
-        let exchanges = exchanges.map(Destination::Exchange);
+        let exchanges = topology
+            .exchanges()
+            .map(|exchange| exchange.id)
+            .map(Destination::Exchange);
         let queues = queues
             .by_id
             .iter()
-            .filter(|(_, queue)| queue.role.is_visible_to_clients());
-        let queues = queues.map(|(id, _)| Destination::Queue(*id));
+            .filter(|(_, queue)| queue.role.is_visible_to_clients())
+            .map(|(id, _)| Destination::Queue(*id));
         let mut left: Vec<_> = queues.chain(exchanges).collect();
         // Popping from the end applies the policies to exchanges before queues, oldest first.
         left.sort_unstable_by(|a, b| b.cmp(a));
@@ -242,12 +244,17 @@ impl PolicyApplier<'_> {
         self.refresh_object_settings(now, usize::MAX);
         // Queues may be over their length limits: unacknowledged entries are ready again, and a
         // crash may have interrupted the enforcement of a limit.
-        let over = self.queues.by_id.iter().filter(|(_, queue)| {
-            !queue.role.is_delay_or_retention_queue()
-                && queue.settings.overflow == Overflow::DropHead
-                && queue.would_exceed_length_limit(0, 0)
-        });
-        let mut left: Vec<_> = over.map(|(id, _)| Destination::Queue(*id)).collect();
+        let mut left: Vec<_> = self
+            .queues
+            .by_id
+            .iter()
+            .filter(|(_, queue)| {
+                !queue.role.is_delay_or_retention_queue()
+                    && queue.settings.overflow == Overflow::DropHead
+                    && queue.would_exceed_length_limit(0, 0)
+            })
+            .map(|(id, _)| Destination::Queue(*id))
+            .collect();
         left.sort_unstable_by(|a, b| b.cmp(a));
         self.sweep.remaining = left;
     }

@@ -385,13 +385,16 @@ impl Queues {
     /// Returns the journal index that must be committed before the transient entries that `facts`
     /// remove may be delivered, since they may have come from another queue, as dead letters do.
     fn source_queue_commit_index(&self, facts: &[Fact]) -> u64 {
-        let earlier = facts.iter().filter_map(|fact| {
-            let Fact::Settled { queue, .. } = fact else {
-                return None;
-            };
-            Some(self.by_id.get(queue)?.moved.commit_index_for_transient())
-        });
-        earlier.max().unwrap_or_default()
+        facts
+            .iter()
+            .filter_map(|fact| {
+                let Fact::Settled { queue, .. } = fact else {
+                    return None;
+                };
+                Some(self.by_id.get(queue)?.moved.commit_index_for_transient())
+            })
+            .max()
+            .unwrap_or_default()
     }
 
     /// Makes deliveries of entries that were moved from another queue wait until the journal record

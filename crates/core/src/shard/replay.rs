@@ -47,8 +47,9 @@ impl Replays {
 
     /// Whether any replay can continue without waiting for a disk read.
     pub(super) fn can_advance(&self) -> bool {
-        let mut replays = self.running.values();
-        replays.any(|replay| replay.waits_for.is_none())
+        self.running
+            .values()
+            .any(|replay| replay.waits_for.is_none())
     }
 
     /// Detaches a closed channel from its replay, which then completes without a reply.

@@ -83,9 +83,8 @@ impl Clients {
                 return false;
             };
             let all = queue.consumers.iter_all();
-            let mut consumers =
-                all.filter_map(|one| self.consumers.get_by_slot(one.slot, one.consumer));
-            consumers.any(|consumer| node_of(consumer.channel.connection) == Some(node))
+            all.filter_map(|one| self.consumers.get_by_slot(one.slot, one.consumer))
+                .any(|consumer| node_of(consumer.channel.connection) == Some(node))
         }
     }
 }

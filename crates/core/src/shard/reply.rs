@@ -143,8 +143,11 @@ impl Clients {
         if properties.reply_to != Some(DIRECT_REPLY_TO) {
             return Ok(None);
         }
-        let replies = self.channels.get(&key).and_then(|c| c.replies.as_ref());
-        let replies = replies.ok_or(Refusal::NoReplyConsumer)?;
+        let replies = self
+            .channels
+            .get(&key)
+            .and_then(|c| c.replies.as_ref())
+            .ok_or(Refusal::NoReplyConsumer)?;
         let mut out = Vec::new();
         let named = Properties {
             reply_to: Some(replies.name.as_bytes()),

@@ -47,16 +47,16 @@ impl Shard {
         tag: DeliveryTag,
         headers: &Table,
     ) -> Result<(), Refusal> {
-        let delivery = self
-            .clients
-            .channels
-            .get(&key)
-            .and_then(|channel| channel.deliveries.get(tag));
         let Delivery {
             queue: id,
             sequence,
             ..
-        } = delivery.ok_or(Refusal::UnknownDeliveryTag(tag))?;
+        } = self
+            .clients
+            .channels
+            .get(&key)
+            .and_then(|channel| channel.deliveries.get(tag))
+            .ok_or(Refusal::UnknownDeliveryTag(tag))?;
         let Some(queue) = self
             .queues
             .by_id

@@ -182,8 +182,10 @@ impl Shard {
             .by_id
             .get(&source)
             .filter(|one| !one.role.is_stream())?;
-        let item = queue.index.find_ready_entry(sequence);
-        let item = item.filter(|item| !item.has_expired(now))?;
+        let item = queue
+            .index
+            .find_ready_entry(sequence)
+            .filter(|item| !item.has_expired(now))?;
         let message = &self.marked_if_unverified(replayed.message);
         let held = match target {
             ReplayTarget::Queue => route_to_queue(&self.topology, origin, message, &item),
@@ -216,8 +218,9 @@ impl Shard {
     ) -> Result<(), ReplayError> {
         let message = replayed.message;
         let queue = self.queues.by_id.get(&delivery.queue);
-        let item = queue.and_then(|queue| queue.index.unacked_item(delivery.sequence).copied());
-        let item = item.ok_or(ReplayError::Unroutable)?;
+        let item = queue
+            .and_then(|queue| queue.index.unacked_item(delivery.sequence).copied())
+            .ok_or(ReplayError::Unroutable)?;
         let held =
             self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
         self.replay_entry(cx, delivery.queue, &item, held, replayed)
@@ -303,8 +306,11 @@ impl Router<'_> {
         item: &QueueItem,
         targets: &mut Targets,
     ) -> Result<RoutedPublish, ReplayError> {
-        let exchange = self.topology.exchange(message.exchange());
-        let exchange = exchange.ok_or(ReplayError::Unroutable)?.id;
+        let exchange = self
+            .topology
+            .exchange(message.exchange())
+            .ok_or(ReplayError::Unroutable)?
+            .id;
         let properties = republished_properties(message.properties(), item.durable);
         // `x-delay` is ignored, because the targets can be checked only in their present state.
         Ok(self.route_republished_message(exchange, message, &properties, 0, targets))

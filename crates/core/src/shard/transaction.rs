@@ -27,8 +27,11 @@ fn max_transaction_record_bytes(
     transaction: &Transaction,
     admissions: &[AdmissionResult],
 ) -> Option<u64> {
-    let publishes = transaction.publishes.iter().zip(admissions);
-    let written = publishes.filter(|(_, admission)| admission.needs_journal_record());
+    let written = transaction
+        .publishes
+        .iter()
+        .zip(admissions)
+        .filter(|(_, admission)| admission.needs_journal_record());
     let bytes = written.map(|(held, admission)| {
         let entries = (1 + admission.entries.len() + admission.companions.len()) as u64;
         held.message.total_bytes() + entries * HELD_ENTRY_BYTES

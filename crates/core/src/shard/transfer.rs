@@ -166,18 +166,22 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> usize {
-        let queue = self.queues.by_id.get(&id);
-        let queue = queue.filter(|one| !one.role.is_stream());
+        let queue = self
+            .queues
+            .by_id
+            .get(&id)
+            .filter(|one| !one.role.is_stream());
         let (Some(queue), Some(&first), Some(&last)) = (queue, sequences.first(), sequences.last())
         else {
             return 0;
         };
         // One pass finds all but the requeued entries, where each lookup would decode an index page.
-        let listed = queue
+        let listed: Vec<_> = queue
             .index
-            .ready_items_after(Sequence(first.0.saturating_sub(1)));
-        let listed = listed.map(|item| item.sequence);
-        let listed: Vec<_> = listed.take_while(|one| *one <= last).collect();
+            .ready_items_after(Sequence(first.0.saturating_sub(1)))
+            .map(|item| item.sequence)
+            .take_while(|one| *one <= last)
+            .collect();
         sequences.retain(|one| {
             listed.binary_search(one).is_ok() || queue.index.find_ready_entry(*one).is_some()
         });

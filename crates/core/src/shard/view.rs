@@ -178,9 +178,11 @@ impl Shard {
         else {
             return false;
         };
-        let eligible = queue.consumers.eligible_consumers().iter();
-        let mut consumers =
-            eligible.filter_map(|recipient| self.clients.consumers.get(&recipient.consumer));
+        let mut consumers = queue
+            .consumers
+            .eligible_consumers()
+            .iter()
+            .filter_map(|recipient| self.clients.consumers.get(&recipient.consumer));
         queue.message_count() == 0
             && consumers.any(|one| one.priority >= 0 && self.clients.can_accept_delivery(one))
     }

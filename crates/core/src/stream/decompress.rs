@@ -268,8 +268,9 @@ mod tests {
 
     #[test]
     fn every_kind_yields_its_declared_size_or_nothing() {
-        let numbers = (0..40_000_u64).flat_map(|number| (number * number % 9973).to_le_bytes());
-        let records: Vec<_> = numbers.collect();
+        let records: Vec<_> = (0..40_000_u64)
+            .flat_map(|number| (number * number % 9973).to_le_bytes())
+            .collect();
         for kind in 1..=4 {
             let whole = compress(kind, &records);
             assert_eq!(

@@ -237,13 +237,14 @@ impl ConsumerOffsetTracker {
             return Some(self.resumes_at.checked_sub(1).unwrap_or(BEFORE_FIRST));
         }
         std::mem::take(&mut self.has_changed).then_some(())?;
-        let open = self
+        let resumes_at = self
             .unacked
             .first()
             .copied()
             .into_iter()
-            .chain(self.requeued);
-        let resumes_at = open.min().unwrap_or(next);
+            .chain(self.requeued)
+            .min()
+            .unwrap_or(next);
         (resumes_at > self.resumes_at).then(|| {
             self.resumes_at = resumes_at;
             resumes_at - 1

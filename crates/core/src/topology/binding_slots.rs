@@ -29,8 +29,10 @@ impl BindingSlots {
     ) -> Option<usize> {
         let hash = self.hasher.hash_one(binding);
         let is_it = |(other, number): &(u64, usize)| {
-            let record = bindings.get(*number).filter(|_| *other == hash);
-            record.is_some_and(|record| record.binding == *binding)
+            bindings
+                .get(*number)
+                .filter(|_| *other == hash)
+                .is_some_and(|record| record.binding == *binding)
         };
         self.table.find(hash, is_it).map(|(_, number)| *number)
     }

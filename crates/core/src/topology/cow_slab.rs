@@ -78,9 +78,11 @@ impl<T: Clone> CowSlab<T> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, &T)> {
-        let items = self.blocks.iter().flat_map(|block| block.iter());
-        let numbered = items.enumerate();
-        numbered.filter_map(|(number, item)| Some((number, item.as_ref()?)))
+        self.blocks
+            .iter()
+            .flat_map(|block| block.iter())
+            .enumerate()
+            .filter_map(|(number, item)| Some((number, item.as_ref()?)))
     }
 
     /// Returns an exclusive upper bound on the slots in use.

@@ -32,8 +32,9 @@ pub fn has_visited<'a>(mut hops: impl Iterator<Item = Value<'a>>, broker: [&[u8]
 /// Whether an exchange of the type `x-federation-upstream` with these arguments routes the message.
 #[cold]
 pub(super) fn may_forward_message(arguments: &Table, properties: &Properties<'_>) -> bool {
-    let hops_max = arguments.find(MAX_HOPS.as_bytes());
-    let hops_max = hops_max.and_then(|value| value.as_integer());
+    let hops_max = arguments
+        .find(MAX_HOPS.as_bytes())
+        .and_then(|value| value.as_integer());
     let to = [&b"x-downstream-name"[..], b"x-downstream-vhost"];
     let to = to.map(|name| find_string_field(arguments.fields(), name).unwrap_or_default());
     may_hop(properties, hops_max.unwrap_or(1), to)

@@ -75,11 +75,14 @@ impl Topology {
     }
 
     fn active_bindings(&self, point: &TopologyNode) -> Vec<(&Binding, IndexedBinding, usize)> {
-        let records = point.outgoing.iter().filter_map(|number| {
-            let record = self.bindings.get(number)?;
-            Some((&record.binding, record.index_entry(number), record.index?))
-        });
-        records.collect()
+        point
+            .outgoing
+            .iter()
+            .filter_map(|number| {
+                let record = self.bindings.get(number)?;
+                Some((&record.binding, record.index_entry(number), record.index?))
+            })
+            .collect()
     }
 
     fn check_binding_record(&self, number: usize, record: &BindingRecord) {

@@ -41,8 +41,8 @@ impl Topology {
                 || name == MAX_WEIGHT_ARGUMENT && kind == ExchangeKind::ConsistentHash;
             is_of_kind && own.find(name.as_bytes()).is_none()
         };
-        let given = given.filter(|(name, _)| applies(name));
         let arguments = given
+            .filter(|(name, _)| applies(name))
             .fold(TableBuilder::new(), |table, (name, value)| {
                 table.field(name, value)
             })
@@ -56,8 +56,12 @@ impl Topology {
                 .get_mut(number)
                 .filter(|one| one.index.is_some())
             {
-                let name = self.nodes.get(record.target).and_then(TopologyNode::name);
-                let name = name.cloned().unwrap_or_else(Name::empty);
+                let name = self
+                    .nodes
+                    .get(record.target)
+                    .and_then(TopologyNode::name)
+                    .cloned()
+                    .unwrap_or_else(Name::empty);
                 let end = record.index_entry(number);
                 let age = record.creation_order;
                 record.index = Some(index.insert(&record.binding, end, (&name, age)));

@@ -247,13 +247,12 @@ impl Topology {
 
     /// Returns the name and id of every queue.
     pub fn queues(&self) -> impl Iterator<Item = (&Name, QueueId)> {
-        let names = self.queue_names.iter();
-        names.filter_map(
-            |(name, number)| match self.nodes.get(*number)?.destination {
+        self.queue_names.iter().filter_map(|(name, number)| {
+            match self.nodes.get(*number)?.destination {
                 Destination::Queue(id) => Some((name, id)),
                 Destination::Exchange(_) => None,
-            },
-        )
+            }
+        })
     }
 
     /// Adds a queue, unless it already exists.
@@ -379,15 +378,17 @@ impl Topology {
         let exchange = point.and_then(TopologyNode::exchange);
         let is_ordered =
             exchange.is_some_and(|exchange| binding_order_matters(&exchange.definition));
-        let numbers = point.into_iter().flat_map(|point| point.outgoing.iter());
-        numbers.filter_map(move |number| {
-            let record = self.bindings.get(number)?;
-            self.binding_at_slot(number)?;
-            Some((
-                if is_ordered { record.creation_order } else { 0 },
-                &record.binding,
-            ))
-        })
+        point
+            .into_iter()
+            .flat_map(|point| point.outgoing.iter())
+            .filter_map(move |number| {
+                let record = self.bindings.get(number)?;
+                self.binding_at_slot(number)?;
+                Some((
+                    if is_ordered { record.creation_order } else { 0 },
+                    &record.binding,
+                ))
+            })
     }
 
     pub(crate) fn snapshot_bindings(&self) -> BindingsSnapshot {
@@ -403,8 +404,10 @@ impl Topology {
     /// Returns the bindings to a queue or exchange.
     pub fn bindings_to(&self, destination: Destination) -> impl Iterator<Item = &Binding> {
         let point = self.find_node(destination);
-        let numbers = point.into_iter().flat_map(|point| point.incoming.iter());
-        numbers.filter_map(|number| self.binding_at_slot(number))
+        point
+            .into_iter()
+            .flat_map(|point| point.incoming.iter())
+            .filter_map(|number| self.binding_at_slot(number))
     }
 
     /// Returns the binding in a slot, unless its source or destination is deleted.
@@ -475,8 +478,9 @@ impl Topology {
 
     /// Returns the slots of the bindings from and to a node.
     fn binding_slots_of_node(&self, number: usize) -> Vec<usize> {
-        let lists = self.nodes.get(number).into_iter();
-        lists
+        self.nodes
+            .get(number)
+            .into_iter()
             .flat_map(|point| point.outgoing.iter().chain(point.incoming.iter()))
             .collect()
     }

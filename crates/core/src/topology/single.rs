@@ -392,8 +392,10 @@ impl SingleDestinationIndex {
         let at = self.member_slots.get(&end.node);
         let member = at.and_then(|at| self.members.get(*at));
         let is_listed = member.is_some_and(|member| {
-            let mut bindings = member.bindings.iter();
-            bindings.any(|other| other.number == end.binding)
+            member
+                .bindings
+                .iter()
+                .any(|other| other.number == end.binding)
         });
         is_listed == self.weight_of(binding).is_some()
     }
@@ -413,8 +415,11 @@ impl SingleDestinationIndex {
                 let spot = self.placement.get(weight, position);
                 (weight, spot.map(|spot| spot.member))
             });
-            let weight = member.bindings.first().filter(|_| consistent);
-            let expected = weight.map(|first| (first.weight, Some(number)));
+            let expected = member
+                .bindings
+                .first()
+                .filter(|_| consistent)
+                .map(|first| (first.weight, Some(number)));
             assert_eq!(spot, expected, "the first binding weighs");
         }
         let counted = if consistent {

@@ -38,12 +38,13 @@ impl Topology {
         &self,
         destination: Destination,
     ) -> impl Iterator<Item = (ExchangeId, usize)> {
-        let node = self.find_node(destination).into_iter();
-        let sources = node.flat_map(|node| self.sources_of(node));
-        sources.filter_map(|(source, count)| {
-            let definition = &self.nodes.get(source)?.exchange()?.definition;
-            definition.auto_delete.then_some((definition.id, count))
-        })
+        self.find_node(destination)
+            .into_iter()
+            .flat_map(|node| self.sources_of(node))
+            .filter_map(|(source, count)| {
+                let definition = &self.nodes.get(source)?.exchange()?.definition;
+                definition.auto_delete.then_some((definition.id, count))
+            })
     }
 
     /// As [`Topology::auto_delete_sources`], with the slots of all sources, even deleted ones.
@@ -52,8 +53,13 @@ impl Topology {
         node: &'a TopologyNode,
     ) -> impl Iterator<Item = (usize, usize)> {
         let counted = node.sources.iter().flat_map(|counts| &counts.0);
-        let listed = node.sources.is_none().then(|| self.source_of_each(node));
-        let listed = listed.into_iter().flatten().map(|source| (source, 1));
+        let listed = node
+            .sources
+            .is_none()
+            .then(|| self.source_of_each(node))
+            .into_iter()
+            .flatten()
+            .map(|source| (source, 1));
         counted
             .map(|(source, count)| (*source, *count))
             .chain(listed)

@@ -190,11 +190,13 @@ impl Pair {
 
     fn counts(&self) -> Vec<(u8, u64, u64, u64)> {
         let queues = self.world.shard.queues();
-        let counts = queues.iter().map(|queue| {
-            let number = queue.name.to_string()[1..].parse().unwrap();
-            (number, queue.ready, queue.unsettled, queue.consumers)
-        });
-        let mut counts: Vec<_> = counts.collect();
+        let mut counts: Vec<_> = queues
+            .iter()
+            .map(|queue| {
+                let number = queue.name.to_string()[1..].parse().unwrap();
+                (number, queue.ready, queue.unsettled, queue.consumers)
+            })
+            .collect();
         counts.sort_unstable();
         counts
     }
@@ -210,8 +212,10 @@ impl Pair {
     }
 
     fn waiting(&self) -> Vec<(Exchange, u64)> {
-        let all = self.delays().into_iter();
-        all.map(|(exchange, one)| (exchange, one.due_at)).collect()
+        self.delays()
+            .into_iter()
+            .map(|(exchange, one)| (exchange, one.due_at))
+            .collect()
     }
 
     fn cancel_delay(&mut self, nth: u64) -> Vec<Effect> {

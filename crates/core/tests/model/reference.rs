@@ -569,9 +569,13 @@ impl Host {
 
     fn route(&self, exchange: Exchange, key: &str) -> Vec<u8> {
         let bound = |to: Exchange, any_key: bool| {
-            let all = self.bindings.iter().filter(move |one| one.0 == to);
-            let all = all.filter(|one| any_key || one.1.to_string() == key);
-            let all: BTreeSet<u8> = all.map(|one| one.2).collect();
+            let all: BTreeSet<u8> = self
+                .bindings
+                .iter()
+                .filter(move |one| one.0 == to)
+                .filter(|one| any_key || one.1.to_string() == key)
+                .map(|one| one.2)
+                .collect();
             all.into_iter().collect::<Vec<u8>>()
         };
         match exchange {
@@ -622,10 +626,10 @@ impl Host {
 
     /// Enqueues a message in the target queues. Returns false if any refuses it.
     fn put(&mut self, targets: &[u8], letter: &Letter) -> bool {
-        let verdicts = targets
+        let verdicts: Vec<_> = targets
             .iter()
-            .map(|queue| (*queue, self.verdict(*queue, letter, &[])));
-        let verdicts: Vec<_> = verdicts.collect();
+            .map(|queue| (*queue, self.verdict(*queue, letter, &[])))
+            .collect();
         let mut accepted = true;
         for (queue, verdict) in verdicts {
             match verdict {
@@ -689,11 +693,12 @@ impl Host {
             };
             own.min(self.room_of_channel(one.channel))
         };
-        let may = queue
+        queue
             .consumers
             .iter()
-            .filter(|one| queue.may_be_active(one));
-        may.map(room).fold(0, u64::saturating_add)
+            .filter(|one| queue.may_be_active(one))
+            .map(room)
+            .fold(0, u64::saturating_add)
     }
 
     fn room_of_channel(&self, channel: u16) -> u64 {
@@ -743,8 +748,10 @@ impl Host {
         }
         // A queue with a dead-letter exchange drops its excess later, after dispatch.
         if self.queue(queue).settings.dead.is_none() {
-            let taken = places.into_iter().take(capacity.min(1 << 20) as usize);
-            let taken: BTreeSet<Place> = taken.collect();
+            let taken: BTreeSet<Place> = places
+                .into_iter()
+                .take(capacity.min(1 << 20) as usize)
+                .collect();
             self.queue(queue).drop_head(&taken);
         }
     }
@@ -972,8 +979,11 @@ impl Host {
             })
         };
         let is_idle = |(_, queue): &(&u8, &Queue)| !queue.consumers.iter().any(gets);
-        let all = self.queues.iter().filter(is_idle);
-        all.map(|(id, _)| *id).collect()
+        self.queues
+            .iter()
+            .filter(is_idle)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Performs one item of pending work from `source`.
@@ -1036,8 +1046,13 @@ impl Host {
         let due_retries = self.due_retries().into_iter().map(Source::Rest);
         let late = (!self.late().is_empty()).then_some(Source::Late);
         let leases = self.leases_end.then_some(Source::Leases);
-        let all = dying.chain(refused).chain(due).chain(due_retries);
-        all.chain(late).chain(leases).collect()
+        dying
+            .chain(refused)
+            .chain(due)
+            .chain(due_retries)
+            .chain(late)
+            .chain(leases)
+            .collect()
     }
 
     /// Checks that no event is unexpected and no delivery is missing.
@@ -1056,8 +1071,10 @@ impl Host {
             return self.deliver(&event);
         }
         let stuck = self.queues.iter().find(|(_, queue)| {
-            let mut ready = queue.ready.values();
-            ready.any(|entry| !self.takers(queue, entry).is_empty())
+            queue
+                .ready
+                .values()
+                .any(|entry| !self.takers(queue, entry).is_empty())
         });
         match stuck {
             None => Ok(()),
@@ -1076,11 +1093,12 @@ impl Host {
     fn takers<'a>(&self, queue: &'a Queue, entry: &Entry) -> Vec<&'a Consumer> {
         let held = queue.held(entry);
         let is_free = |one: &&Consumer| held.is_none_or(|other| other.holder == Some(one.number));
-        let all = queue
+        let all: Vec<_> = queue
             .consumers
             .iter()
-            .filter(|one| self.has_room(queue, one));
-        let all: Vec<_> = all.filter(is_free).collect();
+            .filter(|one| self.has_room(queue, one))
+            .filter(is_free)
+            .collect();
         let highest = all.iter().map(|one| one.priority).max();
         all.into_iter()
             .filter(|one| Some(one.priority) == highest)
@@ -1114,8 +1132,7 @@ impl Host {
         };
         let now = self.now;
         let is_target = |one: &Consumer| one.tag == *consumer && one.channel == *channel;
-        let mut queues = self.queues.iter();
-        let found = queues.find_map(|(id, queue)| {
+        let found = self.queues.iter().find_map(|(id, queue)| {
             Some((
                 *id,
                 queue,
@@ -1288,11 +1305,11 @@ impl Host {
 
     /// Returns the queues that allow `basic.get`.
     pub(crate) fn drained(&self) -> Vec<u8> {
-        let all = self
-            .queues
+        self.queues
             .iter()
-            .filter(|(_, queue)| !queue.arguments.single_active);
-        all.map(|(id, _)| *id).collect()
+            .filter(|(_, queue)| !queue.arguments.single_active)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Whether the drained bodies match the ready ones. Blocked messages may arrive between them.
@@ -1317,8 +1334,10 @@ impl Host {
                 .map(|entry| entry.letter.body.clone())
                 .collect()
         };
-        let all = self.drained().into_iter();
-        all.map(|id| (id, ready(&self.queues[&id]))).collect()
+        self.drained()
+            .into_iter()
+            .map(|id| (id, ready(&self.queues[&id])))
+            .collect()
     }
 
     /// Returns each queue's number and its counts of ready messages, other messages and consumers.
@@ -1347,8 +1366,10 @@ impl Queue {
     fn held(&self, entry: &Entry) -> Option<&Entry> {
         let group = entry.letter.input.group.filter(|_| self.arguments.groups)?;
         let resting = self.resting.values().map(|(_, other)| other);
-        let mut away = self.out.values().chain(resting);
-        away.find(|other| other.letter.input.group == Some(group))
+        self.out
+            .values()
+            .chain(resting)
+            .find(|other| other.letter.input.group == Some(group))
     }
 
     fn bytes(&self) -> u64 {
@@ -1369,11 +1390,10 @@ impl Queue {
             return;
         }
         loop {
-            let counted = self
+            let counted: Vec<_> = self
                 .ready
                 .iter()
-                .filter(|(place, _)| !apart.contains(place));
-            let counted: Vec<_> = counted
+                .filter(|(place, _)| !apart.contains(place))
                 .map(|(place, entry)| (*place, entry.letter.body.len() as u64))
                 .collect();
             let bytes = counted.iter().map(|one| one.1).sum();

@@ -13,11 +13,12 @@ fn priority(priority: i64) -> menzil_model::Table {
 
 /// The bodies that were delivered, each with its tag.
 fn delivered(seen: &[Seen]) -> Vec<(u64, &str)> {
-    let deliveries = seen.iter().filter_map(|seen| match seen {
-        Seen::Delivered { tag, body, .. } => Some((*tag, body.as_str())),
-        _ => None,
-    });
-    deliveries.collect()
+    seen.iter()
+        .filter_map(|seen| match seen {
+            Seen::Delivered { tag, body, .. } => Some((*tag, body.as_str())),
+            _ => None,
+        })
+        .collect()
 }
 
 #[test]

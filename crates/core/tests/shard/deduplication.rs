@@ -56,8 +56,12 @@ impl<'a> Input<'a> {
 
     fn publish(&self, exchange: &str, routing_key: &str, body: &str) -> Request {
         let delay = self.delay.map(|delay| ("x-delay", Value::I32(delay)));
-        let headers = self.header.map(|value| ("key", value));
-        let headers: Vec<_> = headers.into_iter().chain(delay).collect();
+        let headers: Vec<_> = self
+            .header
+            .map(|value| ("key", value))
+            .into_iter()
+            .chain(delay)
+            .collect();
         let headers = (!headers.is_empty()).then(|| arguments(&headers));
         let properties = Properties {
             delivery_mode: Some(if self.persistent { 2 } else { 1 }),
@@ -539,8 +543,12 @@ struct Reference {
 impl Reference {
     fn publish(&mut self, now: u64, id: u8, persistent: bool, body: &str) {
         let known = |durable| {
-            let of_kind = self.stored.iter().filter(move |one| one.2 == durable);
-            let mut last = of_kind.rev().take(self.size);
+            let mut last = self
+                .stored
+                .iter()
+                .filter(move |one| one.2 == durable)
+                .rev()
+                .take(self.size);
             last.any(|(known, at, _)| *known == id && now < at + self.age)
         };
         // Id 0 stands for a message without one.

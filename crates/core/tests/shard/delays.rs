@@ -208,8 +208,8 @@ fn messages_due_together_reach_waiting_consumers_despite_a_length_limit() {
         for body in ["a", "b", "c"] {
             world.publish_delayed(("x", "k"), &delay(10), body, false);
         }
-        let deliveries = (1..).zip(["a", "b", "c"]);
-        let deliveries: Vec<Seen> = deliveries
+        let deliveries: Vec<Seen> = (1..)
+            .zip(["a", "b", "c"])
             .map(|(tag, body)| delivered(tag, body, false))
             .collect();
         assert_eq!(world.tick(10), deliveries, "{overflow}");

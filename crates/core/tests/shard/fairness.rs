@@ -26,11 +26,12 @@ fn fill(world: &mut World, queue: &str, count: usize, delivery_mode: u8) {
 
 /// Returns the queue name of each delivery, one character each.
 fn queues(seen: &[Seen]) -> String {
-    let letters = seen.iter().filter_map(|one| match one {
-        Seen::Delivered { body, .. } | Seen::Got { body, .. } => body.chars().next(),
-        _ => None,
-    });
-    letters.collect()
+    seen.iter()
+        .filter_map(|one| match one {
+            Seen::Delivered { body, .. } | Seen::Got { body, .. } => body.chars().next(),
+            _ => None,
+        })
+        .collect()
 }
 
 fn drain(world: &mut World) -> Vec<Effect> {

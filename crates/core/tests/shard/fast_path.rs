@@ -339,8 +339,9 @@ fn publishes() -> impl Strategy<Value = Vec<Sent>> {
         );
     let exchange = one_of(&["", "direct", "fanout", "headers", "history", "delayed"]);
     (exchange, prop::collection::vec(sent, 1..8)).prop_map(|(exchange, all)| {
-        let all = all.into_iter();
-        all.map(|sent| Sent { exchange, ..sent }).collect()
+        all.into_iter()
+            .map(|sent| Sent { exchange, ..sent })
+            .collect()
     })
 }
 
@@ -440,8 +441,12 @@ impl History {
             }
         }
         let log = &world.log;
-        let records = log.records.iter().zip(&log.references);
-        let mut records: Vec<_> = records.skip(self.records).collect();
+        let mut records: Vec<_> = log
+            .records
+            .iter()
+            .zip(&log.references)
+            .skip(self.records)
+            .collect();
         records.sort();
         self.records = log.records.len();
         let shard = &world.shard;

@@ -111,8 +111,11 @@ impl Follower {
             if let Fact::Published(published) = fact
                 && !published.entries.is_empty()
             {
-                let chunks = published.extent.chunks.indexes();
-                let chunks = chunks.map(|chunk| read_chunk(log.record(chunk)).unwrap());
+                let chunks = published
+                    .extent
+                    .chunks
+                    .indexes()
+                    .map(|chunk| read_chunk(log.record(chunk)).unwrap());
                 let message = read_message(log.record(index), part, chunks.collect()).unwrap();
                 self.records.entry(body(&message)).or_insert(index);
             }

@@ -26,15 +26,17 @@ fn world(settings: ShardSettings, channels: u16, prefetch: u16) -> World {
 
 /// Returns the channel and body of each delivery.
 fn given(effects: &[Effect]) -> Vec<(u16, String)> {
-    let deliveries = effects.iter().filter_map(|effect| match effect {
-        Effect::Channel {
-            to,
-            output: Output::Deliver { message, .. },
-            ..
-        } => Some((to.channel.number(), body_of(message))),
-        _ => None,
-    });
-    deliveries.collect()
+    effects
+        .iter()
+        .filter_map(|effect| match effect {
+            Effect::Channel {
+                to,
+                output: Output::Deliver { message, .. },
+                ..
+            } => Some((to.channel.number(), body_of(message))),
+            _ => None,
+        })
+        .collect()
 }
 
 fn publish(world: &mut World, group: u8, body: &str) -> Vec<(u16, String)> {

@@ -21,8 +21,9 @@ use workload::{Workload, bind, will};
 /// `HANDOFF_SEED=N cargo test -p menzil-core --test shard cannot_tell` runs only that seed.
 #[test]
 fn clients_cannot_tell_that_their_shard_has_moved() {
-    let only = std::env::var("HANDOFF_SEED").ok();
-    let only = only.map(|seed| seed.parse::<u64>().unwrap());
+    let only = std::env::var("HANDOFF_SEED")
+        .ok()
+        .map(|seed| seed.parse::<u64>().unwrap());
     for seed in only.map_or(0..5, |seed| seed..seed + 1) {
         let mut workload = Workload::new(seed);
         for _ in 0..400 {
@@ -137,8 +138,8 @@ fn a_large_requeue_is_completed_before_the_move() {
         .shard
         .execute(leader.now, recover, &mut leader.log, &mut effects);
     assert!(effects.is_empty());
-    let tagged = (4_201..).zip(&bodies);
-    let expected: Vec<_> = tagged
+    let expected: Vec<_> = (4_201..)
+        .zip(&bodies)
         .map(|(tag, body)| delivered(tag, body, true))
         .collect();
     assert_eq!(seen(&leader.move_with(&[1], false)), expected);

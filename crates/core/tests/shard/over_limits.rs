@@ -48,10 +48,10 @@ fn nacked_after(effects: &[Effect]) -> Option<u64> {
 /// The index of the last record that puts a message into the queue.
 fn last_published(world: &World, queue: u64) -> Option<u64> {
     let enters = |fact: &Fact| match fact {
-        Fact::Published(published) => {
-            let mut entries = published.entries.iter();
-            entries.any(|entry| entry.queue == QueueId(queue))
-        }
+        Fact::Published(published) => published
+            .entries
+            .iter()
+            .any(|entry| entry.queue == QueueId(queue)),
         _ => false,
     };
     let last = world.log.records.iter().rposition(|record| {

@@ -185,8 +185,9 @@ impl Reference {
     /// Returns an unacknowledged message of the group, if the queue uses groups.
     fn held_in(&self, group: u8) -> Option<&Held> {
         let is_group = self.grouped && group != 0;
-        let mut held = self.held.iter();
-        held.find(|held| is_group && held.group == group)
+        self.held
+            .iter()
+            .find(|held| is_group && held.group == group)
     }
 
     fn next_tag(&mut self, channel: u16) -> u64 {
@@ -285,8 +286,9 @@ impl Reference {
     /// Closes the channel if a `basic.get` delivery has timed out. Returns whether it did.
     fn time_out_gets(&mut self) -> bool {
         let is_due = |held: &Held| {
-            let timeout = self.timeout.filter(|_| held.consumer.is_none());
-            timeout.is_some_and(|timeout| held.since + timeout <= self.now)
+            self.timeout
+                .filter(|_| held.consumer.is_none())
+                .is_some_and(|timeout| held.since + timeout <= self.now)
         };
         let is_late = self.held.iter().any(is_due);
         if is_late {

@@ -214,11 +214,13 @@ fn bind_request(queue: &str, exchange: &str, routing_key: &str, table: Table) ->
 fn consume_all(world: &mut World, queue: &str) -> Vec<String> {
     world.open(key(1, 9));
     let delivered = world.consume(key(1, 9), queue, "all");
-    let bodies = delivered.into_iter().filter_map(|seen| match seen {
-        Seen::Delivered { body, .. } => Some(body),
-        _ => None,
-    });
-    bodies.collect()
+    delivered
+        .into_iter()
+        .filter_map(|seen| match seen {
+            Seen::Delivered { body, .. } => Some(body),
+            _ => None,
+        })
+        .collect()
 }
 
 #[test]

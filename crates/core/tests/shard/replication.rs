@@ -183,8 +183,8 @@ fn reached_by_local_random(nodes: [u64; 2]) -> BTreeSet<&'static str> {
     for connection in [ConnectionId(2), ConnectionId(3)] {
         world.execute(Command::ConnectionClosed { connection });
     }
-    let reached = queues.into_iter();
-    reached
+    queues
+        .into_iter()
         .filter(|queue| !world.drain(queue).is_empty())
         .collect()
 }

@@ -67,14 +67,16 @@ impl World {
 }
 
 fn delivered_bodies(effects: &[Effect]) -> Vec<String> {
-    let bodies = effects.iter().filter_map(|effect| match effect {
-        Effect::Channel {
-            output: Output::Deliver { message, .. },
-            ..
-        } => Some(body_of(message)),
-        _ => None,
-    });
-    bodies.collect()
+    effects
+        .iter()
+        .filter_map(|effect| match effect {
+            Effect::Channel {
+                output: Output::Deliver { message, .. },
+                ..
+            } => Some(body_of(message)),
+            _ => None,
+        })
+        .collect()
 }
 
 #[test]

@@ -105,8 +105,11 @@ fn refusals(seen: &[Seen]) -> Vec<Refusal> {
 
 /// Returns the sequences in `Settled` facts, sorted and including any duplicates.
 fn settled(world: &World) -> Vec<u64> {
-    let facts = world.log.records.iter();
-    let facts = facts.map(|record| Fact::decode(record, Content::Skip).unwrap());
+    let facts = world
+        .log
+        .records
+        .iter()
+        .map(|record| Fact::decode(record, Content::Skip).unwrap());
     let mut settled = Vec::new();
     for fact in facts {
         if let Fact::Settled { queue, ranges, .. } = fact {

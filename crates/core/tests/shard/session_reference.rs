@@ -189,14 +189,17 @@ struct Reference {
 
 impl Model {
     fn session_of(&self, connection: u64) -> Option<u64> {
-        let mut sessions = self.sessions.iter();
-        let found = sessions.find(|(_, session)| session.connection == Some(connection));
+        let found = self
+            .sessions
+            .iter()
+            .find(|(_, session)| session.connection == Some(connection));
         found.map(|(client, _)| *client)
     }
 
     fn members(&self, group: usize) -> impl Iterator<Item = &Session> {
-        let sessions = self.sessions.values();
-        sessions.filter(move |session| session.subscriptions.contains_key(&group))
+        self.sessions
+            .values()
+            .filter(move |session| session.subscriptions.contains_key(&group))
     }
 
     /// Removes groups without members.
@@ -281,8 +284,10 @@ impl Model {
     /// Marks every entry that differs from `before` as uncertain.
     fn mark_uncertain(&mut self, before: &Self) {
         for (client, session) in &mut self.sessions {
-            let earlier = before.sessions.get(client);
-            let earlier = earlier.map_or(&[][..], |session| &session.entries);
+            let earlier = before
+                .sessions
+                .get(client)
+                .map_or(&[][..], |session| &session.entries);
             for entry in &mut session.entries {
                 entry.is_unsure |= !earlier.contains(entry);
             }
@@ -577,9 +582,12 @@ impl Reference {
             is_unsure: false,
         };
         for session in self.model.sessions.values_mut() {
-            let own = session.subscriptions.iter();
-            let own = own.filter(|(filter, _)| **filter < SHARED && fits(filter));
-            let own: Vec<u8> = own.map(|(_, options)| *options).collect();
+            let own: Vec<u8> = session
+                .subscriptions
+                .iter()
+                .filter(|(filter, _)| **filter < SHARED && fits(filter))
+                .map(|(_, options)| *options)
+                .collect();
             let Some(granted) = own.iter().map(|options| options & 3).max() else {
                 continue;
             };
@@ -697,11 +705,11 @@ impl Reference {
         for (group, number) in last {
             let waiting = self.model.groups.get(&group).into_iter().flatten();
             let now = self.world.now;
-            let passed = waiting
+            let passed: Vec<u64> = waiting
                 .filter(|(other, entry)| **other < number && !entry.may_be_gone(now))
                 .map(|(other, _)| *other)
-                .filter(|other| other + 1 != number || !self.republished.contains(other));
-            let passed: Vec<u64> = passed.collect();
+                .filter(|other| other + 1 != number || !self.republished.contains(other))
+                .collect();
             assert!(
                 !self.is_strict || passed.is_empty(),
                 "{number} went before {passed:?}"
@@ -733,11 +741,11 @@ impl Reference {
         let at = session
             .entries
             .iter()
-            .position(|entry| !entry.is_out && !entry.is_received && is_it(entry));
-        let at = at.or_else(|| {
-            let unsure = |entry: &Expected| !entry.is_out && entry.is_unsure && is_it(entry);
-            session.entries.iter().position(unsure)
-        });
+            .position(|entry| !entry.is_out && !entry.is_received && is_it(entry))
+            .or_else(|| {
+                let unsure = |entry: &Expected| !entry.is_out && entry.is_unsure && is_it(entry);
+                session.entries.iter().position(unsure)
+            });
         let Some(at) = at else {
             let Some(group) = of_group else {
                 panic!("{client} got {number} {copy:?}: {session:#?}");
@@ -764,9 +772,11 @@ impl Reference {
         let ids: Vec<u32> = if let Some(id) = session.entries[at].asked_by {
             vec![id]
         } else if of_group.is_none() && session.entries[at].shared.is_none() {
-            let own = session.subscriptions.keys();
-            let own = own.filter(|filter| **filter < SHARED);
-            own.filter(|filter| matches(FILTERS[**filter].as_bytes(), &topic))
+            session
+                .subscriptions
+                .keys()
+                .filter(|filter| **filter < SHARED)
+                .filter(|filter| matches(FILTERS[**filter].as_bytes(), &topic))
                 .map(|filter| *filter as u32 + 1)
                 .collect()
         } else {
@@ -852,8 +862,10 @@ impl Reference {
             ));
         } else {
             let entries = &session.entries;
-            let at = entries.iter().position(|entry| !entry.is_out);
-            let at = at.unwrap_or(entries.len());
+            let at = entries
+                .iter()
+                .position(|entry| !entry.is_out)
+                .unwrap_or(entries.len());
             session.entries.insert(at, entry);
         }
         self.check_in_flight(client);
@@ -878,8 +890,10 @@ impl Reference {
         let entries = &mut session.entries;
         let received = |entry: &Expected| entry.packet_id == packet_id && entry.is_received;
         let unsure = |entry: &Expected| entry.packet_id == packet_id && entry.is_unsure;
-        let at = entries.iter().position(received);
-        let at = at.or_else(|| entries.iter().position(unsure));
+        let at = entries
+            .iter()
+            .position(received)
+            .or_else(|| entries.iter().position(unsure));
         let entry = &mut entries[at.unwrap()];
         entry.is_out = true;
         entry.is_received = true;
@@ -890,8 +904,12 @@ impl Reference {
     /// identifiers.
     fn check_in_flight(&self, client: u64) {
         let session = &self.model.sessions[&client];
-        let out = session.entries.iter().filter(|entry| entry.is_out);
-        let ids: Vec<u16> = out.map(|entry| entry.packet_id).collect();
+        let ids: Vec<u16> = session
+            .entries
+            .iter()
+            .filter(|entry| entry.is_out)
+            .map(|entry| entry.packet_id)
+            .collect();
         assert!(ids.len() <= session.receive_max, "{session:#?}");
         let different: BTreeSet<u16> = ids.iter().copied().collect();
         assert_eq!(ids.len(), different.len(), "{session:#?}");

@@ -805,8 +805,8 @@ pub(crate) fn publish_amqp(
         request,
     });
     let seen = crate::support::seen(&effects);
-    let other = seen.iter().filter(|seen| !matches!(seen, Seen::Acked(_)));
-    other
+    seen.iter()
+        .filter(|seen| !matches!(seen, Seen::Acked(_)))
         .map(|seen| format!("{seen:?}"))
         .chain(lines(&effects))
         .collect()
@@ -944,14 +944,16 @@ fn an_mqtt_message_gets_amqp_properties_in_a_queue() {
             no_ack: true,
         },
     });
-    let message = effects.iter().find_map(|effect| match effect {
-        Effect::Channel {
-            output: menzil_core::Output::GetOk { message, .. },
-            ..
-        } => Some(message),
-        _ => None,
-    });
-    let message = message.unwrap();
+    let message = effects
+        .iter()
+        .find_map(|effect| match effect {
+            Effect::Channel {
+                output: menzil_core::Output::GetOk { message, .. },
+                ..
+            } => Some(message),
+            _ => None,
+        })
+        .unwrap();
     assert_eq!(
         (message.exchange(), message.routing_key()),
         (&b"amq.topic"[..], &b"v1%2E0.x"[..])
@@ -1001,8 +1003,8 @@ fn delivery_of_retained_messages_resumes_after_a_crash_without_duplicates() {
     clients.connect(2, lasting().receives(50));
     let mut out: Vec<u16> = Vec::new();
     let ids = |seen: &[String]| -> Vec<u16> {
-        let copies = seen.iter().filter(|line| line.contains("copy"));
-        copies
+        seen.iter()
+            .filter(|line| line.contains("copy"))
             .map(|line| packet(std::slice::from_ref(line)))
             .collect()
     };

@@ -20,8 +20,8 @@ fn members(connects: &[bool]) -> Clients {
 
 /// The client that each copy went to, and its body.
 fn copies(seen: &[String]) -> Vec<(u64, String)> {
-    let copies = seen.iter().filter(|line| line.contains("copy"));
-    copies
+    seen.iter()
+        .filter(|line| line.contains("copy"))
         .map(|line| {
             let (to, rest) = line.split_once(':').unwrap();
             let body = rest.split(' ').nth(5).unwrap();
@@ -144,8 +144,11 @@ fn a_slow_member_gets_no_more_than_its_receive_maximum() {
         let seen = clients.publish(50, 1, "t/x", &number.to_string());
         got.extend(copies(&seen));
         // Only the second one acknowledges.
-        let own = seen.iter().filter(|line| line.starts_with("3: copy"));
-        let mut ids: Vec<u16> = own.map(|line| packet(std::slice::from_ref(line))).collect();
+        let mut ids: Vec<u16> = seen
+            .iter()
+            .filter(|line| line.starts_with("3: copy"))
+            .map(|line| packet(std::slice::from_ref(line)))
+            .collect();
         while let Some(id) = ids.pop() {
             let seen = clients.puback(3, id);
             got.extend(copies(&seen));
@@ -194,10 +197,14 @@ fn assigned_messages_keep_their_member_and_packet_identifier_across_a_restart() 
         for client in [2, 3] {
             let seen = clients.connect(100 + client, lasting());
             let seen = &seen[1..];
-            let own = before.iter().filter(|((to, _), _)| *to == client);
-            let own: Vec<_> = own.map(|((_, body), id)| (body.clone(), *id)).collect();
-            let got = copies(seen).into_iter().zip(seen);
-            let got: Vec<_> = got
+            let own: Vec<_> = before
+                .iter()
+                .filter(|((to, _), _)| *to == client)
+                .map(|((_, body), id)| (body.clone(), *id))
+                .collect();
+            let got: Vec<_> = copies(seen)
+                .into_iter()
+                .zip(seen)
                 .map(|((_, body), line)| (body, packet(std::slice::from_ref(line))))
                 .collect();
             assert_eq!(got, own);
@@ -210,8 +217,11 @@ fn assigned_messages_keep_their_member_and_packet_identifier_across_a_restart() 
         clients.each_restart(round);
         assert_eq!(clients.connect(202, lasting()).len(), 1);
         assert_eq!(clients.connect(203, lasting()).len(), 1);
-        let queue = clients.world.shard.queue_summary(b"mqtt.share/g/t/#");
-        let queue = queue.unwrap();
+        let queue = clients
+            .world
+            .shard
+            .queue_summary(b"mqtt.share/g/t/#")
+            .unwrap();
         assert_eq!((queue.ready, queue.unsettled), (0, 0));
     }
 }

@@ -52,8 +52,9 @@ impl World {
 
     /// Counts the facts that record entries awaiting dead-lettering.
     fn waiting_facts(&self) -> usize {
-        let facts = self.log.records.iter();
-        facts
+        self.log
+            .records
+            .iter()
             .map(|record| Fact::decode(record, Content::Skip).unwrap())
             .filter(|fact| matches!(fact, Fact::Dying { .. }))
             .count()

@@ -120,8 +120,9 @@ pub(super) fn demo_folder() -> Result<Option<PathBuf>, Error> {
         .filter(|dir| connect(&dir.join(SOCKET)).is_ok())
         .collect();
     if running.len() > 1 {
-        let flags = running.iter();
-        let flags = flags.map(|dir| format!("--data-dir {}", dir.display()));
+        let flags = running
+            .iter()
+            .map(|dir| format!("--data-dir {}", dir.display()));
         return Err(Exit::Unavailable.because(format!(
             "several demos are running; select one with {}",
             flags.collect::<Vec<_>>().join(" or ")

@@ -153,8 +153,10 @@ impl Target {
         let answer = client.get(&["maintenance"]).found();
         if matches!(answer, Ok(Some(_))) {
             // If the port is a demo's, its socket is better: `stop` works only there.
-            let demo = local::demo_folder().ok().flatten();
-            let demo = demo.map(|dir| of_folder(&dir, timeout));
+            let demo = local::demo_folder()
+                .ok()
+                .flatten()
+                .map(|dir| of_folder(&dir, timeout));
             let has_port = |demo: &Client| self.api_of(demo).is_ok_and(|url| url == self.address());
             return Ok(demo.filter(has_port).unwrap_or(client));
         }

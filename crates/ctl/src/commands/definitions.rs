@@ -48,8 +48,9 @@ pub fn import(client: &Client, route: &str, options: &str, content: &[u8]) -> Re
     let request = client.request("POST", &format!("{route}?progress=true{options}"));
     let result = client.send(request, content)?;
     if !result.is_null() && field(&result, "new").is_null() {
-        let reason = field(&result, "reason").as_str();
-        let reason = reason.unwrap_or("the import was interrupted");
+        let reason = field(&result, "reason")
+            .as_str()
+            .unwrap_or("the import was interrupted");
         return Err(Exit::Unavailable.because(escaped(reason)));
     }
     Ok(result)

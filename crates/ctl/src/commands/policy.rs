@@ -261,8 +261,9 @@ fn table(policies: &[Value]) -> String {
         ]
         .to_vec()
     };
-    let rows = std::iter::once(titles.map(str::to_owned).to_vec());
-    let rows: Vec<Vec<String>> = rows.chain(policies.iter().map(row)).collect();
+    let rows: Vec<Vec<String>> = std::iter::once(titles.map(str::to_owned).to_vec())
+        .chain(policies.iter().map(row))
+        .collect();
     indented_table(&rows, &[0, 1, 3, 4, 5])
 }
 

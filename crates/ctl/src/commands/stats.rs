@@ -58,8 +58,9 @@ fn tables(answer: &Value, width: usize) -> String {
             text.push_str(&pairs(fields, JOURNAL));
         }
     }
-    let hosts = all.get("virtual_hosts").and_then(Value::as_array);
-    let mut hosts: Vec<&Fields> = hosts
+    let mut hosts: Vec<&Fields> = all
+        .get("virtual_hosts")
+        .and_then(Value::as_array)
         .into_iter()
         .flatten()
         .filter_map(Value::as_object)
@@ -166,8 +167,10 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
     let keys: Vec<&str> = ordered(first, QUEUE).into_iter().filter(happened).collect();
     let title = |key: &str| if key == "name" { "queue" } else { key }.to_owned();
     let column = |key: &str| {
-        let cells = queues.iter().map(|queue| queue.get(key));
-        let cells = cells.map(|value| value.map(cell).unwrap_or_default());
+        let cells = queues
+            .iter()
+            .map(|queue| queue.get(key))
+            .map(|value| value.map(cell).unwrap_or_default());
         std::iter::once(title(key)).chain(cells).collect()
     };
     let mut columns: Vec<Vec<String>> = keys.iter().map(|key| column(key)).collect();
@@ -190,14 +193,16 @@ fn queue_table(queues: &[&Fields], width: usize) -> String {
                 .collect()
         };
         let table = indented_table(&rows.map(row).collect::<Vec<_>>(), &[0]);
-        let lines = all_names.iter().zip(table.lines());
-        lines.fold(String::new(), |mut text, (name, line)| {
-            if is_long(name) {
-                let _ = writeln!(text, "  {}", shown(name));
-            }
-            let _ = writeln!(text, "{line}");
-            text
-        })
+        all_names
+            .iter()
+            .zip(table.lines())
+            .fold(String::new(), |mut text, (name, line)| {
+                if is_long(name) {
+                    let _ = writeln!(text, "  {}", shown(name));
+                }
+                let _ = writeln!(text, "{line}");
+                text
+            })
     });
     tables.collect::<Vec<_>>().join("\n")
 }

@@ -64,12 +64,13 @@ impl Tab {
     }
 
     pub(super) fn column_named(self, name: &str) -> Result<&'static Column, Error> {
-        let mut columns = self.columns().iter();
-        let found = columns.find(|column| column.name().eq_ignore_ascii_case(name));
-        found.ok_or_else(|| {
-            let names = joined(self.columns().iter().map(Column::name), ", ");
-            Exit::Usage.because(format!("--sort {name:?}: expected one of {names}"))
-        })
+        self.columns()
+            .iter()
+            .find(|column| column.name().eq_ignore_ascii_case(name))
+            .ok_or_else(|| {
+                let names = joined(self.columns().iter().map(Column::name), ", ");
+                Exit::Usage.because(format!("--sort {name:?}: expected one of {names}"))
+            })
     }
 }
 
@@ -88,8 +89,11 @@ impl Column {
 
     /// The first word of the title, in lower case.
     pub(super) fn name(&self) -> String {
-        let word = self.title.chars().take_while(char::is_ascii_alphabetic);
-        word.collect::<String>().to_lowercase()
+        self.title
+            .chars()
+            .take_while(char::is_ascii_alphabetic)
+            .collect::<String>()
+            .to_lowercase()
     }
 }
 

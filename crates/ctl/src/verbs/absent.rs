@@ -122,8 +122,9 @@ impl Verb {
 
 impl FromArgMatches for Verb {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let found = Self::all().find(|one| Some(one.name) == matches.subcommand_name());
-        found.ok_or_else(|| clap::Error::new(ErrorKind::InvalidSubcommand))
+        Self::all()
+            .find(|one| Some(one.name) == matches.subcommand_name())
+            .ok_or_else(|| clap::Error::new(ErrorKind::InvalidSubcommand))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

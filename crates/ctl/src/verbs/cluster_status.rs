@@ -40,8 +40,9 @@ pub(super) fn show(context: &Context) -> Result<(), Error> {
 /// Uses only routes that answer without a quorum.
 fn of_member(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>), Error> {
     let nodes = context.client.get(&["nodes"])?;
-    let members = items(field(&cluster, "nodes")).iter();
-    let listeners = members.flat_map(|one| items(field(one, "listeners")));
+    let listeners = items(field(&cluster, "nodes"))
+        .iter()
+        .flat_map(|one| items(field(one, "listeners")));
     let overview = json!({
         "cluster_name": field(&cluster, "cluster_name"),
         "listeners": listeners.cloned().collect::<Value>(),
@@ -88,10 +89,10 @@ fn summary(overview: &Value, nodes: &[Value]) -> Value {
             alarm
         })
     });
-    let partitioned = nodes
+    let partitions = nodes
         .iter()
-        .filter(|one| !items(field(one, "partitions")).is_empty());
-    let partitions = partitioned.map(|one| (word(one, "name"), field(one, "partitions").clone()));
+        .filter(|one| !items(field(one, "partitions")).is_empty())
+        .map(|one| (word(one, "name"), field(one, "partitions").clone()));
     let listeners = by_node(&|one| {
         let view = json!({"node": field(one, "name"), "listeners": field(overview, "listeners")});
         node::listeners(&view).into()
@@ -132,8 +133,7 @@ fn node_sections(all: &Value) -> [Section; 4] {
     });
     let maintenance = by_node("maintenance_status")
         .map(|(node, status)| format!("Node: {node}, status: {}", text(status)));
-    let alarms = items(field(all, "alarms")).iter();
-    let alarms = alarms.map(|one| {
+    let alarms = items(field(all, "alarms")).iter().map(|one| {
         format!(
             "Node: {}, {} alarm",
             word(one, "node"),
@@ -155,8 +155,7 @@ fn node_sections(all: &Value) -> [Section; 4] {
 fn resources(node: &Value) -> String {
     let size = |name| field(field(node, "usage"), name).as_f64().map(size);
     let usage = |name, limit| {
-        let both = size(name).zip(size(limit));
-        both.map_or_else(
+        size(name).zip(size(limit)).map_or_else(
             || "unknown".to_owned(),
             |(now, limit)| format!("{now} (limit {limit})"),
         )
@@ -172,8 +171,9 @@ fn resources(node: &Value) -> String {
 
 fn group_sections(cluster: &Value) -> [Section; 2] {
     let catalog = group_line("Catalog", field(cluster, "catalog"));
-    let vhosts = items(field(cluster, "vhosts")).iter();
-    let vhosts = vhosts.map(|one| group_line(&format!("Virtual host {}", word(one, "name")), one));
+    let vhosts = items(field(cluster, "vhosts"))
+        .iter()
+        .map(|one| group_line(&format!("Virtual host {}", word(one, "name")), one));
     let problems = items(field(cluster, "findings")).iter().flat_map(|one| {
         let severity = word(one, "severity").to_uppercase();
         [
@@ -304,8 +304,9 @@ pub(super) fn with_new_replicas(context: &Context) -> Result<Option<Vec<String>>
     let Some(cluster) = cluster(context)? else {
         return Ok(None);
     };
-    let vhosts = items(field(&cluster, "vhosts")).iter();
-    let vhosts = vhosts.filter(|one| !items(field(one, "learners")).is_empty());
+    let vhosts = items(field(&cluster, "vhosts"))
+        .iter()
+        .filter(|one| !items(field(one, "learners")).is_empty());
     Ok(Some(vhosts.map(|one| word(one, "name")).collect()))
 }
 

@@ -28,12 +28,12 @@ impl Columns {
             return Ok(each(self.usual).collect());
         }
         let find = |name: &String| {
-            let found = each(self.usual)
+            each(self.usual)
                 .chain(each(self.others))
-                .find(|column| column.name == name);
-            found.ok_or_else(|| {
-                Exit::Usage.because(format!("unknown column {name:?}\n{}", self.help()))
-            })
+                .find(|column| column.name == name)
+                .ok_or_else(|| {
+                    Exit::Usage.because(format!("unknown column {name:?}\n{}", self.help()))
+                })
         };
         names
             .iter()
@@ -88,8 +88,11 @@ impl Column {
                 json!(format!("[{}]", joined(items(value).iter().map(text), ", ")))
             }
             ("cluster_state", false) => {
-                let nodes = value.as_object().into_iter().flatten();
-                let pairs = nodes.map(|(node, state)| format!("{{{node}, {}}}", text(state)));
+                let pairs = value
+                    .as_object()
+                    .into_iter()
+                    .flatten()
+                    .map(|(node, state)| format!("{{{node}, {}}}", text(state)));
                 json!(format!("[{}]", joined(pairs, ", ")))
             }
             _ => value.clone(),

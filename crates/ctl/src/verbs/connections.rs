@@ -75,8 +75,10 @@ const CLIENT_ID: &str = "client_properties.client_id";
 fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Error> {
     let key = |one: &Value, id| (text(field(one, "vhost")), text(field(one, id)));
     let sessions = context.client.get(&["mqtt", "sessions"])?;
-    let sessions = items(&sessions).iter();
-    let sessions: BTreeMap<_, _> = sessions.map(|one| (key(one, "client_id"), one)).collect();
+    let sessions: BTreeMap<_, _> = items(&sessions)
+        .iter()
+        .map(|one| (key(one, "client_id"), one))
+        .collect();
     for connection in connections {
         if let Some(session) = sessions.get(&key(connection, CLIENT_ID)) {
             add_field(connection, "session", Value::clone(session));

@@ -125,8 +125,9 @@ fn report(context: &Context) -> Result<(), Error> {
     let run = |context: &Context, line: &str| {
         let words = ["ctl"].into_iter().chain(line.split_whitespace());
         let matches = super::Verb::parser().try_get_matches_from(words);
-        let verb = matches.and_then(|matches| super::Verb::from_arg_matches(&matches));
-        let verb = verb.map_err(|error| Exit::SOFTWARE.because(error));
+        let verb = matches
+            .and_then(|matches| super::Verb::from_arg_matches(&matches))
+            .map_err(|error| Exit::SOFTWARE.because(error));
         if let Err(error) = verb.and_then(|verb| verb.run(context)) {
             let name = line.split(' ').next().unwrap_or_default();
             warning(&format!(
@@ -160,8 +161,11 @@ fn environment(
         .banner(&format!("Listing the server's {part}"));
     let environment = context.client.get(&["environment"])?;
     let all = field(&environment, part);
-    let pairs = all.as_object().into_iter().flatten();
-    let lines = pairs.map(|(name, value)| format!("{name}{separator}{}", format(value)));
+    let lines = all
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(name, value)| format!("{name}{separator}{}", format(value)));
     let value = json!({"result": "ok", part: all});
     context.output.result(&value, &lines.collect::<Vec<_>>());
     Ok(())

@@ -184,8 +184,10 @@ impl Verb {
             } => limits(context, "user", &user),
             Self::ListFeatureFlags(chosen) => all("feature-flags", &FEATURE_FLAGS, &chosen),
             Self::ListDeprecatedFeatures { used, chosen } => {
-                let names = ["deprecated-features"].into_iter();
-                let names: Vec<_> = names.chain(used.then_some("used")).collect();
+                let names: Vec<_> = ["deprecated-features"]
+                    .into_iter()
+                    .chain(used.then_some("used"))
+                    .collect();
                 let what = "deprecated features";
                 list(context, what, &names, &DEPRECATED_FEATURES, &chosen)
             }

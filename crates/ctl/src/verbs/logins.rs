@@ -79,8 +79,11 @@ impl Verb {
                 pem_file,
             } => {
                 output.banner(&format!("Adding OAuth 2 signing key {name:?}"));
-                let file = pem_file.as_deref().map(read_file).transpose()?;
-                let file = file.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+                let file = pem_file
+                    .as_deref()
+                    .map(read_file)
+                    .transpose()?
+                    .map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
                 let body = json!({"key": json.or(pem).or(file)});
                 client.put(&["auth", "signing-keys", &name], &body)
             }

@@ -132,11 +132,12 @@ fn follow_log(context: &Context, period: &Period) -> Result<(), Error> {
 fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<(), Error> {
     let client = &context.client;
     let exchanges = fetch(context, &["exchanges"], &[], &["name", "vhost"])?;
-    let mut exchanges = exchanges.iter();
-    let exchange = exchanges.find(|one| field(one, "name") == EVENT_EXCHANGE);
-    let exchange = exchange.ok_or_else(|| {
-        Exit::Unavailable.because("the server publishes no events; set event_virtual_host")
-    })?;
+    let exchange = exchanges
+        .iter()
+        .find(|one| field(one, "name") == EVENT_EXCHANGE)
+        .ok_or_else(|| {
+            Exit::Unavailable.because("the server publishes no events; set event_virtual_host")
+        })?;
     let vhost = &text(field(exchange, "vhost"));
     let Some(mut page) = client.get(&["events", vhost]).found()? else {
         return follow_event_queue(context, period, pattern, vhost);

@@ -427,9 +427,9 @@ pub(super) fn listener_line(listener: &Value) -> String {
 }
 
 pub(super) fn alarms(node: &Value) -> Vec<Value> {
-    let all = [("mem_alarm", "memory"), ("disk_free_alarm", "disk")].into_iter();
-    let raised = all.filter(|(key, _)| field(node, key) == true);
-    raised
+    [("mem_alarm", "memory"), ("disk_free_alarm", "disk")]
+        .into_iter()
+        .filter(|(key, _)| field(node, key) == true)
         .map(|(_, resource)| json!({"type": "resource_limit", "resource": resource}))
         .collect()
 }

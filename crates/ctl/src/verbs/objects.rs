@@ -327,8 +327,8 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
     if context.output.is_csv() && file == "-" {
         return Err(Exit::Usage.because("definitions are JSON: omit --formatter csv"));
     }
-    let whole = io::read_to_string(context.client.stream(&definitions_path(context))?);
-    let whole = whole.map_err(|error| Exit::Unavailable.because(error))?;
+    let whole = io::read_to_string(context.client.stream(&definitions_path(context))?)
+        .map_err(|error| Exit::Unavailable.because(error))?;
     let written = if file == "-" {
         writeln!(io::stdout(), "{whole}")
     } else {

@@ -75,8 +75,9 @@ impl Verb {
     pub(crate) fn run(self, output: &Output, ask_password: AskPassword) -> Result<(), Error> {
         match self {
             Self::HashPassword { secret, algorithm } => {
-                let password = secret.map_or_else(ask_password, Ok);
-                let password = password.map_err(|why| Exit::Usage.because(why))?;
+                let password = secret
+                    .map_or_else(ask_password, Ok)
+                    .map_err(|why| Exit::Usage.because(why))?;
                 if password.is_empty() {
                     return Err(Exit::Usage.because("the password must not be empty"));
                 }
@@ -91,9 +92,11 @@ impl Verb {
             Self::Autocomplete { prefix } => {
                 let parser = super::Verb::parser();
                 let prefix = prefix.unwrap_or_default();
-                let names = parser.get_subcommands();
-                let names = names.flat_map(|one| one.get_all_aliases().chain([one.get_name()]));
-                let names: BTreeSet<_> = names.filter(|name| name.starts_with(&prefix)).collect();
+                let names: BTreeSet<_> = parser
+                    .get_subcommands()
+                    .flat_map(|one| one.get_all_aliases().chain([one.get_name()]))
+                    .filter(|name| name.starts_with(&prefix))
+                    .collect();
                 let lines: Vec<_> = names.into_iter().map(str::to_owned).collect();
                 output.result(&json!(lines), &lines);
             }
@@ -105,9 +108,11 @@ impl Verb {
             }
             Self::CipherSuites { .. } => {
                 output.banner("Listing the supported cipher suites in OpenSSL format");
-                let suites = rustls::crypto::ring::ALL_CIPHER_SUITES.iter();
-                let names = suites.filter_map(|suite| suite.suite().as_str());
-                let lines: Vec<_> = names.map(openssl_name).collect();
+                let lines: Vec<_> = rustls::crypto::ring::ALL_CIPHER_SUITES
+                    .iter()
+                    .filter_map(|suite| suite.suite().as_str())
+                    .map(openssl_name)
+                    .collect();
                 output.result(&json!(lines), &lines);
             }
             Self::ResolveHostname {
@@ -130,8 +135,9 @@ fn list_commands(output: &Output) {
         }
     }
     all.retain(|name, _| !super::absent::Verb::refuses(name));
-    let lines = all.iter();
-    let lines = lines.map(|(name, about)| format!("   {name:<40} {about}"));
+    let lines = all
+        .iter()
+        .map(|(name, about)| format!("   {name:<40} {about}"));
     output.result(&json!(all), &lines.collect::<Vec<_>>());
 }
 
@@ -148,8 +154,10 @@ fn resolve(output: &Output, hostname: &str, is_ipv6: bool) -> Result<(), Error> 
     let family = if is_ipv6 { "IPv6" } else { "IPv4" };
     output.banner(&format!("Resolving {hostname} to {family} addresses"));
     let found = (hostname, 0).to_socket_addrs().into_iter().flatten();
-    let found = found.filter(|address| address.is_ipv6() == is_ipv6);
-    let found: BTreeSet<_> = found.map(|address| address.ip().to_string()).collect();
+    let found: BTreeSet<_> = found
+        .filter(|address| address.is_ipv6() == is_ipv6)
+        .map(|address| address.ip().to_string())
+        .collect();
     if found.is_empty() {
         return Err(Exit::Data.because(format!("{hostname:?} has no {family} address")));
     }

@@ -216,8 +216,10 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
     if !is_done {
         return Err(timed_out(&step, "run the command again to continue"));
     }
-    let leaders = field(&step, "leaders").as_object().into_iter().flatten();
-    let rows: Vec<_> = leaders
+    let rows: Vec<_> = field(&step, "leaders")
+        .as_object()
+        .into_iter()
+        .flatten()
         .map(|(node, count)| vec![json!(node), count.clone()])
         .collect();
     if !rows.is_empty() {

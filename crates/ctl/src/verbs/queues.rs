@@ -204,8 +204,10 @@ fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
     if output.is_json() {
         output.result(&json!({"result": "ok", "message": shown}), &[]);
     } else {
-        let pairs = shown.as_object().into_iter().flatten();
-        let rows: Vec<_> = pairs
+        let rows: Vec<_> = shown
+            .as_object()
+            .into_iter()
+            .flatten()
             .map(|(key, one)| vec![json!(key), one.clone()])
             .collect();
         output.table(&["keys", "values"], &rows);
@@ -233,8 +235,8 @@ fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Er
     let mut found = Vec::new();
     for policy in items(&client.get(&["policies", vhost])?) {
         if targets.iter().any(|one| field(policy, "apply-to") == *one) {
-            let pattern = parse_pattern(&text(field(policy, "pattern")));
-            let pattern = pattern.map_err(|why| Exit::Data.because(why))?;
+            let pattern = parse_pattern(&text(field(policy, "pattern")))
+                .map_err(|why| Exit::Data.because(why))?;
             found.extend(pattern.is_match(name).then(|| policy.clone()));
         }
     }
@@ -259,8 +261,9 @@ fn ring(context: &Context, name: &str) -> Result<(), Error> {
         let destination = text(field(binding, "destination"));
         weights.entry(destination).or_insert(weight);
     }
-    let buckets = weights.iter();
-    let buckets = buckets.flat_map(|(queue, weight)| std::iter::repeat_n(queue, (*weight).into()));
+    let buckets = weights
+        .iter()
+        .flat_map(|(queue, weight)| std::iter::repeat_n(queue, (*weight).into()));
     let (lines, buckets): (Vec<_>, Vec<_>) = buckets
         .enumerate()
         .map(|(at, queue)| {

@@ -297,7 +297,9 @@ fn change_limits(
 }
 
 fn parse_limits(text: &str) -> Result<Map<String, Value>, String> {
-    let limits = parse_json(text)?.as_object().cloned();
-    let limits = limits.filter(|limits| limits.values().all(Value::is_i64));
-    limits.ok_or_else(|| "must be a JSON object with integer values".to_owned())
+    parse_json(text)?
+        .as_object()
+        .cloned()
+        .filter(|limits| limits.values().all(Value::is_i64))
+        .ok_or_else(|| "must be a JSON object with integer values".to_owned())
 }

@@ -142,8 +142,10 @@ impl Verb {
 
 impl Login {
     fn password(&self, context: &Context) -> Result<String, Error> {
-        let password = self.secret.clone().map_or_else(context.ask_password, Ok);
-        password.map_err(|why| Exit::Usage.because(why))
+        self.secret
+            .clone()
+            .map_or_else(context.ask_password, Ok)
+            .map_err(|why| Exit::Usage.because(why))
     }
 
     fn add(&self, context: &Context, is_hashed: bool) -> Result<(), Error> {

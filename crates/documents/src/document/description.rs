@@ -73,11 +73,11 @@ impl Description {
             levels: levels.map_or_else(Vec::new, |all| all.of(&topic, separator)),
             headers: headers.as_ref(),
         };
-        let array = json
+        let elements: Vec<&RawValue> = json
             .as_ref()
-            .filter(|json| arrival.splits && json.text.starts_with('['));
-        let elements = array.and_then(|json| serde_json::from_str(&json.text).ok());
-        let elements: Vec<&RawValue> = elements.unwrap_or_default();
+            .filter(|json| arrival.splits && json.text.starts_with('['))
+            .and_then(|json| serde_json::from_str(&json.text).ok())
+            .unwrap_or_default();
         // It depends on the message alone, so that every leader gives out the same ids.
         let repeated_bytes = elements.len() * 2 * topic.len();
         if elements.len() > ELEMENTS_MAX || repeated_bytes > REPEATED_BYTES_MAX {

@@ -59,8 +59,9 @@ impl Json {
 
     /// The key and the whole text of each member, if the value is an object.
     pub(super) fn members(&self) -> impl Iterator<Item = (&str, &str)> {
-        let members = self.members.iter();
-        members.map(|member| (member.key(&self.text), member.text(&self.text)))
+        self.members
+            .iter()
+            .map(|member| (member.key(&self.text), member.text(&self.text)))
     }
 
     /// Keeps the last of the members with the same key, in the object that begins at `first`.

@@ -179,8 +179,9 @@ impl Total {
     }
 
     fn sum(self) -> Value {
-        let exact = Number::from_i128(self.integers).filter(|_| self.floats.is_none());
-        exact.map_or_else(|| Value::float(self.float()), Value::Number)
+        Number::from_i128(self.integers)
+            .filter(|_| self.floats.is_none())
+            .map_or_else(|| Value::float(self.float()), Value::Number)
     }
 
     fn average(self) -> Value {

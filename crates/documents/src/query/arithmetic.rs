@@ -37,8 +37,10 @@ impl Operand {
     }
 
     fn combine(self, other: Self, exact: Exact, rounded: fn(f64, f64) -> f64) -> Self {
-        let both = self.integer.zip(other.integer);
-        let integer = both.and_then(|(a, b)| exact(a, b));
+        let integer = self
+            .integer
+            .zip(other.integer)
+            .and_then(|(a, b)| exact(a, b));
         Self::new(integer, rounded(self.float, other.float))
     }
 
@@ -123,8 +125,8 @@ impl Rounding {
         let number = Operand::of(call, 0)?;
         let places = (call.count() == 1)
             .then_some(0)
-            .or_else(|| call.get(1).as_i64());
-        let places = places.filter(|places| (-20..=100).contains(places));
+            .or_else(|| call.get(1).as_i64())
+            .filter(|places| (-20..=100).contains(places));
         let places = places.ok_or_else(|| call.mismatch(1, "-20 to 100 decimal places"))?;
         let result = match usize::try_from(places) {
             Ok(places) => Operand::new(number.integer, self.to_places(number.float, places)),

@@ -45,8 +45,9 @@ impl Function {
             date::of(value).ok_or_else(|| mismatch(operator, form, value))
         };
         let whole = |operator, fits: fn(&i64) -> bool| {
-            let integer = integer(value).filter(fits);
-            integer.ok_or_else(|| mismatch(operator, "a whole number in its range", value))
+            integer(value)
+                .filter(fits)
+                .ok_or_else(|| mismatch(operator, "a whole number in its range", value))
         };
         let integer = match self {
             Self::Bucket(buckets) => return buckets.key(value),
@@ -89,9 +90,13 @@ fn integer(value: &Value) -> Option<i64> {
 
 impl Buckets {
     pub(super) fn parse(options: &Value) -> Result<Self, Error> {
-        let boundaries = options.get("boundaries").and_then(Value::as_array);
-        let boundaries = boundaries.unwrap_or_default().iter().map(constant);
-        let boundaries = boundaries.collect::<Result<Vec<_>, _>>()?;
+        let boundaries = options
+            .get("boundaries")
+            .and_then(Value::as_array)
+            .unwrap_or_default()
+            .iter()
+            .map(constant)
+            .collect::<Result<Vec<_>, _>>()?;
         let ascends = boundaries.is_sorted_by(|a, b| a.rank() == b.rank() && a < b);
         let ([lowest, .., highest], true) = (boundaries.as_slice(), ascends) else {
             let form = "at least 2 boundaries of one type, in ascending order";
@@ -113,10 +118,10 @@ impl Buckets {
     /// The lower boundary of a value's bucket.
     fn key(&self, value: &Value) -> Result<Value, Error> {
         let above = self.boundaries.partition_point(|it| it <= value);
-        let lower = above
+        let key = above
             .checked_sub(1)
-            .filter(|_| above < self.boundaries.len());
-        let key = lower.and_then(|at| self.boundaries.get(at));
+            .filter(|_| above < self.boundaries.len())
+            .and_then(|at| self.boundaries.get(at));
         key.or(self.default.as_ref()).cloned().ok_or_else(|| {
             invalid(format!(
                 "$bucket needs a default, because {} is outside its boundaries",

@@ -159,8 +159,10 @@ fn first_week(start: Option<&Value>) -> Result<i64, Error> {
     let name = start.map_or(Some("sunday"), Value::as_str).unwrap_or("");
     let name = name.to_ascii_lowercase();
     let named = |day: &str| day == name || name.len() == 3 && day.starts_with(&name);
-    let found = (0..).zip(WEEKDAYS).find(|(_, day)| named(day));
-    let (days, _) = found.ok_or_else(|| needs("$dateTrunc", "a startOfWeek such as \"monday\""))?;
+    let (days, _) = (0..)
+        .zip(WEEKDAYS)
+        .find(|(_, day)| named(day))
+        .ok_or_else(|| needs("$dateTrunc", "a startOfWeek such as \"monday\""))?;
     Ok(ORIGIN + days * DAY)
 }
 

@@ -28,8 +28,10 @@ impl DateFormat {
         } else {
             "%Y-%m-%dT%H:%M:%S.%L"
         };
-        let format = options.get("format").map_or(Some(default), Value::as_str);
-        let format = format.filter(|it| it.len() <= FORMAT_BYTES_MAX);
+        let format = options
+            .get("format")
+            .map_or(Some(default), Value::as_str)
+            .filter(|it| it.len() <= FORMAT_BYTES_MAX);
         let parsed = format
             .map(str::to_owned)
             .map(|format| Self { format, zone });

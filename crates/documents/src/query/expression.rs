@@ -72,8 +72,9 @@ impl Expression {
 
     /// One argument needs no array around it.
     fn arguments(operand: &Value) -> Result<Vec<Self>, Error> {
-        let all = operand.as_array();
-        let all = all.unwrap_or_else(|| std::slice::from_ref(operand));
+        let all = operand
+            .as_array()
+            .unwrap_or_else(|| std::slice::from_ref(operand));
         all.iter().map(Self::parse).collect()
     }
 
@@ -201,8 +202,8 @@ impl Expression {
     }
 
     fn cast(name: &str, operand: &Value, function: Function) -> Result<Self, Error> {
-        let all = <[Self; 1]>::try_from(Self::arguments(operand)?);
-        let [input] = all.map_err(|_| needs(name, "one argument"))?;
+        let [input] = <[Self; 1]>::try_from(Self::arguments(operand)?)
+            .map_err(|_| needs(name, "one argument"))?;
         if let Self::Literal(value) = &input
             && let Ok(constant) = function.apply(value)
         {
@@ -240,14 +241,17 @@ impl Expression {
             | Self::And(all)
             | Self::Or(all)
             | Self::IfNull(all) => all.iter().collect(),
-            Self::Switch(branches, default) => {
-                let all = branches.iter().flat_map(|(test, then)| [test, then]);
-                all.chain(default.as_deref()).collect()
-            }
-            Self::Convert(it) => {
-                let replacements = it.on_null.iter().chain(&it.on_error);
-                replacements.chain([&it.input]).collect()
-            }
+            Self::Switch(branches, default) => branches
+                .iter()
+                .flat_map(|(test, then)| [test, then])
+                .chain(default.as_deref())
+                .collect(),
+            Self::Convert(it) => it
+                .on_null
+                .iter()
+                .chain(&it.on_error)
+                .chain([&it.input])
+                .collect(),
         }
     }
 

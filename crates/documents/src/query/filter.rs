@@ -111,8 +111,9 @@ impl<T> Logic<T> {
 
 impl Filter {
     pub(super) fn parse(operator: &str, filter: &Value) -> Result<Self, Error> {
-        let clauses = syntax::object(operator, filter)?.iter();
-        let parts = clauses.map(|(key, operand)| Self::clause(key, operand));
+        let parts = syntax::object(operator, filter)?
+            .iter()
+            .map(|(key, operand)| Self::clause(key, operand));
         Ok(Self::All(parts.collect::<Result<_, _>>()?))
     }
 
@@ -178,8 +179,9 @@ impl Filter {
     }
 
     pub(super) fn has_expression(&self) -> bool {
-        let mut conditions = self.conditions().into_iter();
-        conditions.any(|it| matches!(it, Condition::Expression(_)))
+        self.conditions()
+            .into_iter()
+            .any(|it| matches!(it, Condition::Expression(_)))
     }
 
     /// The order that its `$near` asks for.
@@ -253,9 +255,12 @@ impl Test {
         if options.is_some() && operators.get("$regex").is_none() {
             return Err(needs("$options", "a $regex beside it"));
         }
-        let all = operators.as_object().unwrap_or_default().iter();
-        let tests = all.filter(|(name, _)| name != "$options");
-        let tests = tests.map(|(name, operand)| Self::parse(name, operand, options));
+        let tests = operators
+            .as_object()
+            .unwrap_or_default()
+            .iter()
+            .filter(|(name, _)| name != "$options")
+            .map(|(name, operand)| Self::parse(name, operand, options));
         Ok(Logic::All(tests.collect::<Result<_, _>>()?))
     }
 

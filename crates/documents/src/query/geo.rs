@@ -135,8 +135,9 @@ impl Near {
         if values.is_empty() {
             values.push(Point::of_fields(document));
         }
-        let points = values.into_iter().flatten();
-        points
+        values
+            .into_iter()
+            .flatten()
             .filter_map(|it| self.ring.distance(it))
             .reduce(f64::min)
     }

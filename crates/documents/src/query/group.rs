@@ -56,8 +56,9 @@ struct State {
 impl Group {
     pub(super) fn parse(operand: &Value) -> Result<Self, Error> {
         let fields = syntax::object("$group", operand)?.iter();
-        let key = operand.get("_id");
-        let key = key.ok_or_else(|| needs("$group", "an _id, such as \"$device\" or null"))?;
+        let key = operand
+            .get("_id")
+            .ok_or_else(|| needs("$group", "an _id, such as \"$device\" or null"))?;
         let outputs = fields.filter(|(name, _)| name != "_id");
         Self::new(Expression::parse(key)?, outputs)
     }
@@ -81,8 +82,9 @@ impl Group {
         key: Expression,
         outputs: impl Iterator<Item = &'a (String, Value)>,
     ) -> Result<Self, Error> {
-        let outputs = outputs.map(|(name, value)| Output::parse(name, value));
-        let outputs: Vec<_> = outputs.collect::<Result<_, _>>()?;
+        let outputs: Vec<_> = outputs
+            .map(|(name, value)| Output::parse(name, value))
+            .collect::<Result<_, _>>()?;
         let mut needs = Needs::default();
         for expression in outputs.iter().map(|it| &it.argument).chain([&key]) {
             expression.add_needs(&mut needs);
@@ -143,8 +145,8 @@ impl Output {
             let form = format!("one accumulator for {name:?}, such as {{\"$sum\": 1}}");
             needs("$group", &form)
         })?;
-        let start = Accumulator::named(operator);
-        let start = start.ok_or_else(|| unknown("accumulator", operator, accumulator::NAMES))?;
+        let start = Accumulator::named(operator)
+            .ok_or_else(|| unknown("accumulator", operator, accumulator::NAMES))?;
         let (argument, order) = if matches!(start, Accumulator::Top(_) | Accumulator::Bottom(_)) {
             syntax::options(operator, operand, &["sortBy", "output"])?;
             let keys = operand.get("sortBy").unwrap_or(&Value::Null);
@@ -188,8 +190,11 @@ impl State {
     }
 
     fn ends_bytes(&self) -> usize {
-        let ends = self.ends.as_deref().into_iter().flatten();
-        ends.map(|it| size_of::<Vec<Rank>>() + sort::bytes(it))
+        self.ends
+            .as_deref()
+            .into_iter()
+            .flatten()
+            .map(|it| size_of::<Vec<Rank>>() + sort::bytes(it))
             .sum()
     }
 }

@@ -148,8 +148,9 @@ impl<'a> Call<'a> {
     }
 
     fn text(self, position: usize) -> Result<&'a str, Error> {
-        let text = self.get(position).as_str();
-        text.ok_or_else(|| self.mismatch(position, "a string"))
+        self.get(position)
+            .as_str()
+            .ok_or_else(|| self.mismatch(position, "a string"))
     }
 
     /// Unlike in a filter, types are compared too, and a missing field is less than null.

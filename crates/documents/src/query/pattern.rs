@@ -32,8 +32,10 @@ pub(super) struct Pattern {
 
 impl Pattern {
     pub(super) fn parse(pattern: &Value, options: Option<&Value>) -> Result<Self, Error> {
-        let pattern = pattern.as_str().filter(|it| it.len() <= BYTES_MAX);
-        let pattern = pattern.ok_or_else(|| needs("$regex", "a string of at most 4096 bytes"))?;
+        let pattern = pattern
+            .as_str()
+            .filter(|it| it.len() <= BYTES_MAX)
+            .ok_or_else(|| needs("$regex", "a string of at most 4096 bytes"))?;
         let options = options.map_or(Some(""), Value::as_str);
         let options = options
             .filter(|options| options.chars().all(|option| "imsxu".contains(option)))

@@ -66,11 +66,11 @@ impl Polygon {
         let is_closed = |it: &Vec<Point>| {
             it.len() >= 4 && it.first() == it.last() && it.iter().all(|it| it.is_on_earth())
         };
-        let rings = rings
+        let rings: Vec<_> = rings
             .as_array()?
             .iter()
-            .map(|it| ring(it).filter(is_closed));
-        let rings: Vec<_> = rings.collect::<Option<_>>()?;
+            .map(|it| ring(it).filter(is_closed))
+            .collect::<Option<_>>()?;
         let centre = centre(rings.first()?.get(1..)?);
         let distances = rings.iter().flatten().map(|it| centre.distance(*it));
         let reach = distances.fold(0.0, f64::max).to_degrees() + 1e-5;

@@ -225,6 +225,8 @@ impl<'a> Scan<'a> {
 
 fn received_at(text: &str) -> Result<i64, Error> {
     let document = Document::Text(text.into()).into_value(&Needs::of("_received_at"))?;
-    let time = document.get("_received_at").and_then(Value::as_i64);
-    time.ok_or_else(|| Error::Unavailable("a stored document has no _received_at".to_owned()))
+    document
+        .get("_received_at")
+        .and_then(Value::as_i64)
+        .ok_or_else(|| Error::Unavailable("a stored document has no _received_at".to_owned()))
 }

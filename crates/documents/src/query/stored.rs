@@ -34,9 +34,12 @@ pub(super) fn run(
 }
 
 pub(super) fn collection(table: Table<'_>) -> Result<CollectionInfo, Error> {
-    let mut collections = table.sink.collections()?.into_iter();
-    let found = collections.find(|collection| collection.name == *table.name);
-    found.ok_or_else(|| Error::NotFound(format!("collection {} does not exist", table.name)))
+    table
+        .sink
+        .collections()?
+        .into_iter()
+        .find(|collection| collection.name == *table.name)
+        .ok_or_else(|| Error::NotFound(format!("collection {} does not exist", table.name)))
 }
 
 fn counts(plan: &Plan<'_>) -> bool {

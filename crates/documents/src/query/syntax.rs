@@ -85,8 +85,9 @@ pub(super) fn unknown(kind: &str, name: &str, known: &str) -> Error {
 }
 
 pub(super) fn object<'a>(operator: &str, value: &'a Value) -> Result<&'a [(String, Value)], Error> {
-    let fields = value.as_object();
-    fields.ok_or_else(|| needs(operator, "a JSON object"))
+    value
+        .as_object()
+        .ok_or_else(|| needs(operator, "a JSON object"))
 }
 
 /// The name and operand of an object with one field.

@@ -103,8 +103,9 @@ fn set(target: &mut Value, parts: &[String], value: Option<Value>) {
     let value = if rest.is_empty() {
         value
     } else {
-        let nested = find(target, std::slice::from_ref(part));
-        let mut nested = nested.map(std::mem::take).unwrap_or_default();
+        let mut nested = find(target, std::slice::from_ref(part))
+            .map(std::mem::take)
+            .unwrap_or_default();
         set(&mut nested, rest, value);
         Some(nested)
     };

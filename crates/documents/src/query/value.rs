@@ -88,8 +88,10 @@ impl Value {
     /// The elements of an array or the values of an object.
     pub(super) fn children(&self) -> impl Iterator<Item = &Self> {
         let fields = self.as_object().unwrap_or_default().iter();
-        let items = self.as_array().unwrap_or_default().iter();
-        items.chain(fields.map(|(_, value)| value))
+        self.as_array()
+            .unwrap_or_default()
+            .iter()
+            .chain(fields.map(|(_, value)| value))
     }
 
     pub(super) fn depth(&self) -> usize {

@@ -240,8 +240,11 @@ impl<'a> Walk<'a> {
 
     /// Lookups on other paths that include every document that is still wanted.
     fn other_lookups(&self) -> Vec<Lookup> {
-        let lookups = self.source.plan.lookups.iter();
-        let mut lookups: Vec<_> = lookups
+        let mut lookups: Vec<_> = self
+            .source
+            .plan
+            .lookups
+            .iter()
             .filter(|it| it.path != *self.path)
             .cloned()
             .collect();

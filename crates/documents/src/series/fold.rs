@@ -146,15 +146,17 @@ impl Fold {
         let series = std::mem::take(&mut self.series);
         self.topics = HashMap::new();
         self.held = 0;
-        let entries = series.iter().filter_map(|one| {
-            let all = one.summaries.iter().map(|summary| summary.last);
-            Some(Entry {
-                topic: &one.topic,
-                field: &one.field,
-                latest: all.reduce(|a, b| if b.supersedes(a) { b } else { a })?,
+        let entries: Vec<_> = series
+            .iter()
+            .filter_map(|one| {
+                let all = one.summaries.iter().map(|summary| summary.last);
+                Some(Entry {
+                    topic: &one.topic,
+                    field: &one.field,
+                    latest: all.reduce(|a, b| if b.supersedes(a) { b } else { a })?,
+                })
             })
-        });
-        let entries: Vec<_> = entries.collect();
+            .collect();
         let series_max = self.state.details.series_max;
         let numbers = tables.register(&mut self.state, &entries, series_max)?;
         // Without an earlier row to look for, PostgreSQL inserts much faster.

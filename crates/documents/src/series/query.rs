@@ -177,8 +177,8 @@ impl<'a> Series<'a> {
         for step in candidates {
             let bounds = step
                 .bounds(&range.zone, times)
-                .filter(|_| times.0 < times.1);
-            let bounds = bounds.unwrap_or_default();
+                .filter(|_| times.0 < times.1)
+                .unwrap_or_default();
             let source = reader.source(&bounds);
             if range.step.is_none() && source.is_none() && span > CHOSEN_FOR_DOCUMENTS_MAX {
                 continue;
@@ -305,8 +305,10 @@ impl Reader<'_> {
     /// The coarsest resolution that makes up the buckets, preferably one that has all of them.
     fn source(&self, bounds: &[i64]) -> Option<Resolution> {
         let fits = |it: &Resolution| bounds.iter().all(|time| it.start(*time) == *time);
-        let fitting = Resolution::ALL.into_iter().filter(fits);
-        fitting.max_by_key(|it| -self.start_of(*it, bounds))
+        Resolution::ALL
+            .into_iter()
+            .filter(fits)
+            .max_by_key(|it| -self.start_of(*it, bounds))
     }
 
     /// The time from which a resolution has all readings of the buckets.

@@ -94,11 +94,14 @@ impl<T> Pool<T> {
 impl<T> Slots<T> {
     /// The ticket that may take a slot now.
     fn next(&self) -> Option<u64> {
-        let candidates = self.waiting.iter().filter_map(|(ticket, user)| {
-            let held = self.holders.iter().filter(|other| *other == user).count();
-            (user.is_none() || held < READERS_OF_USER_MAX).then_some((held, *ticket))
-        });
-        let (_, ticket) = candidates.min()?;
+        let (_, ticket) = self
+            .waiting
+            .iter()
+            .filter_map(|(ticket, user)| {
+                let held = self.holders.iter().filter(|other| *other == user).count();
+                (user.is_none() || held < READERS_OF_USER_MAX).then_some((held, *ticket))
+            })
+            .min()?;
         (!self.free.is_empty()).then_some(ticket)
     }
 }

@@ -85,8 +85,9 @@ impl Store {
             return Ok(());
         };
         let mut sinks = self.sinks.lock();
-        let mut open = sinks.iter();
-        let found = open.find(|(vhost, _)| Self::sqlite_file_name(vhost) == file);
+        let found = sinks
+            .iter()
+            .find(|(vhost, _)| Self::sqlite_file_name(vhost) == file);
         if let Some((vhost, sink)) = found.map(|(vhost, sink)| (vhost.clone(), Arc::clone(sink))) {
             if Arc::strong_count(&sink) > 2 {
                 // It waits for running queries, which must not delay other virtual hosts.

@@ -227,10 +227,10 @@ pub(crate) fn run(command: &mut Command) -> String {
 }
 
 fn programs() -> PathBuf {
-    let versions = fs::read_dir(Path::new("/usr/lib/postgresql"))
+    let directories = fs::read_dir(Path::new("/usr/lib/postgresql"))
         .into_iter()
-        .flatten();
-    let directories = versions.map(|version| version.unwrap().path().join("bin"));
+        .flatten()
+        .map(|version| version.unwrap().path().join("bin"));
     let newest = directories.filter(|bin| bin.join("initdb").exists()).max();
     newest.expect("PostgreSQL is not installed: run `python3 tests/interop/install.py postgresql`")
 }

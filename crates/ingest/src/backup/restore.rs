@@ -92,8 +92,10 @@ pub fn move_file(from: &Path, to: &Path, vhost: &Name) -> io::Result<()> {
         }
     }
     sync_directory(&directory)?;
-    let listed = store.closed_file(&name).map_or(Ok(()), |file| file.list());
-    listed.map_err(io::Error::other)
+    store
+        .closed_file(&name)
+        .map_or(Ok(()), |file| file.list())
+        .map_err(io::Error::other)
 }
 
 /// Call it at every start, before [`crate::Ingest::run`].
@@ -110,8 +112,9 @@ pub fn finish_restore(node: &Node) -> Result<(), String> {
         Ok(draft.catalog.deleted_collections.remove_where(|_| true))
     });
     unmarked.map_err(|error| format!("cannot finish the restore of collections: {error}"))?;
-    let removed = fs::remove_file(&marker).and_then(|()| sync_directory(&directory));
-    removed.map_err(|error| format!("cannot delete {}: {error}", marker.display()))
+    fs::remove_file(&marker)
+        .and_then(|()| sync_directory(&directory))
+        .map_err(|error| format!("cannot delete {}: {error}", marker.display()))
 }
 
 fn restore_all(

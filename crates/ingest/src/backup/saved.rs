@@ -115,8 +115,9 @@ impl Saved {
 
     /// The rules that a collection has had, each with the time from which they apply.
     pub(super) fn rules(&self, key: &Key) -> Vec<(u64, Rules)> {
-        let changes = self.rules.iter().filter(|change| change.key == *key);
-        changes
+        self.rules
+            .iter()
+            .filter(|change| change.key == *key)
             .map(|one| (one.since_ms, Rules::new(&one.rules, &key.collection)))
             .collect()
     }

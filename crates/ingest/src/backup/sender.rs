@@ -200,12 +200,14 @@ impl<'a> Sender<'a> {
         }
         let node = &self.ingest.node;
         let Some(cluster) = &node.cluster else {
-            let all = node.shards.all();
-            let all = all.filter(|shard| !shard.inspect(Shard::backlogs).is_empty());
-            let sources = all.map(|shard| Source {
-                id: shard.id,
-                name: shard.name.clone(),
-            });
+            let sources = node
+                .shards
+                .all()
+                .filter(|shard| !shard.inspect(Shard::backlogs).is_empty())
+                .map(|shard| Source {
+                    id: shard.id,
+                    name: shard.name.clone(),
+                });
             return sources.collect();
         };
         let catalog = node.catalog.read();

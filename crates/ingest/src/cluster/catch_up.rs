@@ -24,11 +24,17 @@ impl Leader {
         let existing = self.generations();
         self.sync()?;
         let catalog = self.node.catalog.read();
-        let group = catalog.groups.get([&self.shard.name]);
-        let is_converted = group.ok_or_else(not_leader)?.founders.is_empty();
+        let is_converted = catalog
+            .groups
+            .get([&self.shard.name])
+            .ok_or_else(not_leader)?
+            .founders
+            .is_empty();
         for copy in found {
-            let current = existing.iter().find(|(name, _)| *name == copy.name);
-            let current = current.map(|(_, generation)| *generation);
+            let current = existing
+                .iter()
+                .find(|(name, _)| *name == copy.name)
+                .map(|(_, generation)| *generation);
             if is_converted && copy.generation == Generation::default() {
                 current.map_or(Ok(()), |current| copies.adopt(&copy.name, current))?;
             } else if current != Some(copy.generation) {
@@ -61,8 +67,12 @@ impl Leader {
         }
         self.pull_series(copies, &own.name, generation, Instant::now() + TURN)?;
         copies.truncate(&own)?;
-        let all = others.iter().map(|(_, copy)| copy).chain([&own]);
-        let latest = all.max_by_key(|copy| copy.index_version).unwrap_or(&own);
+        let latest = others
+            .iter()
+            .map(|(_, copy)| copy)
+            .chain([&own])
+            .max_by_key(|copy| copy.index_version)
+            .unwrap_or(&own);
         // It overrides a change that an earlier leader made on a minority.
         let version = latest.index_version.max(self.leadership.term << 32);
         copies.set_indexes(&own, &latest.indexes, version).map(drop)
@@ -85,8 +95,13 @@ impl Leader {
             others.extend(same.map(|copy| (*id, copy.clone())));
             answered.push(*id);
         }
-        let copies = others.iter().map(|(_, copy)| copy).chain([own]);
-        let best = copies.map(|copy| copy.cursor.sequence).max().unwrap_or(0);
+        let best = others
+            .iter()
+            .map(|(_, copy)| copy)
+            .chain([own])
+            .map(|copy| copy.cursor.sequence)
+            .max()
+            .unwrap_or(0);
         // While entries of an earlier leader wait, it is unknown which one was settled last.
         let earlier = backlog
             .head

@@ -91,14 +91,15 @@ impl<'a> Connection<'a> {
             let is_lost = view.wait_for(|view| !view.alive.contains(&to) || leadership.is_over());
             drop(is_lost.await);
         };
-        let done = cluster.block_on(async move {
-            tokio::select! {
-                done = exchange => done,
-                () = lost => Err(io::Error::other("it is unreachable")),
-            }
-        });
-        let done = done.ok_or_else(not_leader)?;
-        let (stream, reply) = done.map_err(|why| Error::Unavailable(why.to_string()))?;
+        let (stream, reply) = cluster
+            .block_on(async move {
+                tokio::select! {
+                    done = exchange => done,
+                    () = lost => Err(io::Error::other("it is unreachable")),
+                }
+            })
+            .ok_or_else(not_leader)?
+            .map_err(|why| Error::Unavailable(why.to_string()))?;
         self.stream = Some(stream);
         Reply::decode(&reply).ok_or_else(malformed)
     }

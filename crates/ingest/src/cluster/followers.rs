@@ -196,11 +196,15 @@ impl Leader {
     }
 
     fn lacks_majority(&self, followers: &Followers) -> Error {
-        let errors = followers.reports.iter().filter_map(|(id, report)| {
-            let why = report.as_ref().err()?;
-            Some(format!("{}: {why}", node_name(self.cluster().ok()?, *id)))
-        });
-        let mut why = errors.collect::<Vec<_>>().join("; ");
+        let mut why = followers
+            .reports
+            .iter()
+            .filter_map(|(id, report)| {
+                let why = report.as_ref().err()?;
+                Some(format!("{}: {why}", node_name(self.cluster().ok()?, *id)))
+            })
+            .collect::<Vec<_>>()
+            .join("; ");
         if why.is_empty() {
             "the others are unreachable or still catching up".clone_into(&mut why);
         }

@@ -166,9 +166,11 @@ impl<'a> Link<'a> {
                 has_more |= self.series.send(own, &mut self.connection, which)?;
                 continue;
             }
-            let mut known = self.theirs.iter();
-            let before = known.find(|copy| copy.generation == opened.generation);
-            let before = before.cloned();
+            let before = self
+                .theirs
+                .iter()
+                .find(|copy| copy.generation == opened.generation)
+                .cloned();
             let page = copies.read(&name, before.as_ref().map_or(0, |copy| copy.position))?;
             let source = page.source.clone();
             let is_last = page.is_last;

@@ -34,8 +34,8 @@ async fn answer_all(ingest: &Arc<Ingest>, mut stream: PeerStream) -> Option<()> 
         let ingest = Arc::clone(ingest);
         let reply = tokio::task::spawn_blocking(move || {
             let (address, request) = Request::decode(&frame)?;
-            let reply = answer(&ingest, ingest.node.cluster.as_ref()?, &address, request);
-            let reply = reply.unwrap_or_else(|why| Reply::Refused(why.to_string()));
+            let reply = answer(&ingest, ingest.node.cluster.as_ref()?, &address, request)
+                .unwrap_or_else(|why| Reply::Refused(why.to_string()));
             Some(reply.encode())
         });
         write_frame(&mut stream, &reply.await.ok()??).await.ok()?;

@@ -216,8 +216,10 @@ impl RecordBuffer {
 
     /// Whether an appended record is still in this buffer, and so is not being written yet.
     fn contains(&self, position: Position) -> bool {
-        let run = self.shards.get(&position.shard);
-        let run = run.and_then(|at| self.runs.get(*at));
+        let run = self
+            .shards
+            .get(&position.shard)
+            .and_then(|at| self.runs.get(*at));
         run.is_some_and(|run| run.first <= position.index)
     }
 

@@ -27,8 +27,11 @@ impl StagedAppends {
     /// Returns an empty buffer.
     #[expect(clippy::unnecessary_box_returns, reason = "the box is reused")]
     pub(crate) fn take_spare() -> Box<Self> {
-        let spare = SPARE.try_with(Cell::take).ok().flatten();
-        spare.unwrap_or_default()
+        SPARE
+            .try_with(Cell::take)
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     }
 
     /// Empties the buffer, and keeps it for the thread's next batch.

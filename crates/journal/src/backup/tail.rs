@@ -181,9 +181,10 @@ impl<D: Disk> Tail<'_, D> {
     /// [`BackupError::Overtaken`] means that the log cannot be continued from here.
     pub fn next_step(&mut self) -> Result<Option<Step<D::File>>, BackupError> {
         let locations = read_lock(&self.journal.locations);
-        let due = segments_from(&locations, self.mark.floor)
-            .filter(|entry| self.mark.start_in(entry) < entry.contents.end);
-        let Some(entry) = due.min_by_key(|entry| entry.contents.first_number) else {
+        let Some(entry) = segments_from(&locations, self.mark.floor)
+            .filter(|entry| self.mark.start_in(entry) < entry.contents.end)
+            .min_by_key(|entry| entry.contents.first_number)
+        else {
             return Ok(None);
         };
         let mut mark = self
@@ -393,9 +394,10 @@ fn read_pages<'a, F: DiskFile>(
     let end = range.end.next_multiple_of(PAGE).min(extent.length);
     let pages = buffer
         .bytes_mut()
-        .get_mut(..to_usize(end.saturating_sub(start)));
-    let pages = pages.ok_or(io::ErrorKind::InvalidInput)?;
+        .get_mut(..to_usize(end.saturating_sub(start)))
+        .ok_or(io::ErrorKind::InvalidInput)?;
     extent.file.read_sectors_at(pages, start)?;
-    let wanted = pages.get(to_usize(range.start - start)..to_usize(range.end - start));
-    wanted.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    pages
+        .get(to_usize(range.start - start)..to_usize(range.end - start))
+        .ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }

@@ -58,8 +58,10 @@ pub fn restore_whole(
         .cold
         .iter()
         .map(|one| (one, FileName::Cold(one.segment.id)));
-    let sealed = listing.used.iter();
-    let sealed = sealed.filter(|one| one.number <= end.batch && one.segment.id != end.segment);
+    let sealed = listing
+        .used
+        .iter()
+        .filter(|one| one.number <= end.batch && one.segment.id != end.segment);
     for (file, name) in cold.chain(sealed.map(|one| (one, FileName::Segment(one.segment.id)))) {
         link(name)?;
         if file.contents.is_some() {

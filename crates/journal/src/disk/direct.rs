@@ -280,8 +280,11 @@ impl CachedBlock {
         self.length = 0;
         self.version = source.version;
         self.start = start;
-        let memory = self.memory.bytes_mut().get_mut(..wanted);
-        let memory = memory.unwrap_or_default();
+        let memory = self
+            .memory
+            .bytes_mut()
+            .get_mut(..wanted)
+            .unwrap_or_default();
         self.length = loop {
             match source.direct.read_at(memory, start) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -399,11 +399,11 @@ impl MemoryDiskState {
     }
 
     fn used_bytes(&self) -> u64 {
-        let lengths = self
-            .names
+        self.names
             .values()
-            .filter_map(|inode| self.inodes.get(inode));
-        lengths.map(|inode| inode.current.len() as u64).sum()
+            .filter_map(|inode| self.inodes.get(inode))
+            .map(|inode| inode.current.len() as u64)
+            .sum()
     }
 
     /// Extends the file to at least `length`, as far as the capacity allows.

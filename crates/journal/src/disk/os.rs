@@ -450,10 +450,10 @@ impl DiskFile for OsFile {
 
     fn zero_fill(&self, length: u64) -> io::Result<()> {
         let zeros = AlignedBuffer::new(to_usize(length.min(ZEROS_BYTES)));
-        let direct = self
+        let file = self
             .direct_io_handle()
-            .filter(|_| length.is_multiple_of(SECTOR));
-        let file = direct.unwrap_or(&self.file);
+            .filter(|_| length.is_multiple_of(SECTOR))
+            .unwrap_or(&self.file);
         self.overwrite_invalidating_cache(|| {
             let mut offset = 0;
             while offset < length {

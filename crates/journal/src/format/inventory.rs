@@ -105,8 +105,11 @@ impl FileInventory {
             | InventoryFileState::Torn
             | InventoryFileState::Intact(_) => None,
         };
-        let files = INVENTORIES.into_iter().zip(self.files);
-        files.filter_map(problem).collect()
+        INVENTORIES
+            .into_iter()
+            .zip(self.files)
+            .filter_map(problem)
+            .collect()
     }
 
     /// Replaces the list of required files with `names`. Use it for the first write after

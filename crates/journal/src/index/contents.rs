@@ -91,8 +91,11 @@ impl FileIndex {
     }
 
     pub(crate) fn record_bytes(&self) -> u64 {
-        let points = self.runs.values().flat_map(|run| &run.points);
-        points.map(|point| u64::from(point.bytes)).sum()
+        self.runs
+            .values()
+            .flat_map(|run| &run.points)
+            .map(|point| u64::from(point.bytes))
+            .sum()
     }
 
     /// Returns the approximate size of the referenced records. Records between two entries of the
@@ -273,8 +276,9 @@ impl ShardRecords {
     ) -> impl Iterator<Item = (u64, u32)> + '_ {
         let from = self.sparse_entry_at_or_before(first).unwrap_or(0);
         let points = self.points.get(from..).unwrap_or_default();
-        let groups = (from..).zip(points);
-        let groups = groups.take_while(move |(_, point)| point.index <= last);
+        let groups = (from..)
+            .zip(points)
+            .take_while(move |(_, point)| point.index <= last);
         groups
             .flat_map(move |(at, point)| {
                 let mut index = point.index;

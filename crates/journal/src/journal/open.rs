@@ -293,8 +293,12 @@ fn remove_obsolete_files<D: Disk>(
 /// Returns the number of the last segment that has a batch, or 0 if none. A segment is empty if a
 /// crash interrupted its first batch.
 fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, walk: &FullLogScan) -> u64 {
-    let used = listing.used.iter().zip(&walk.contents).rev();
-    let mut with_batches = used.filter(|(_, contents)| contents.end > segment::HEADER_BYTES);
+    let mut with_batches = listing
+        .used
+        .iter()
+        .zip(&walk.contents)
+        .rev()
+        .filter(|(_, contents)| contents.end > segment::HEADER_BYTES);
     with_batches
         .next()
         .map_or(0, |(segment_file, _)| segment_file.segment.id)

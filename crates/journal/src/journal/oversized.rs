@@ -76,11 +76,12 @@ impl<D: Disk> Journal<D> {
             return None;
         }
         let mut waiting = lock_mutex(&self.preparer.oversized);
-        let lengths = waiting
+        let (_, at) = waiting
             .iter()
             .map(|oversized| oversized.segment.length)
-            .zip(0..);
-        let (_, at) = lengths.filter(|(own, _)| length <= *own).min()?;
+            .zip(0..)
+            .filter(|(own, _)| length <= *own)
+            .min()?;
         Some(waiting.swap_remove(at).segment)
     }
 
@@ -92,8 +93,8 @@ impl<D: Disk> Journal<D> {
             oversized.after < self.committed(oversized.shard)
                 && !self.is_longer_than_segment(self.room.unwritten_bytes())
         };
-        let unused = waiting.extract_if(.., is_due);
-        let unused: Vec<FileName> = unused
+        let unused: Vec<FileName> = waiting
+            .extract_if(.., is_due)
             .map(|oversized| FileName::Segment(oversized.segment.id))
             .collect();
         drop(waiting);

@@ -356,8 +356,9 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
             }
             // Damage in an earlier record can make the fast search fail, so search again with
             // checksums.
-            let found = cursor.find(*position, at, false);
-            let found = found.or_else(|| cursor.find(*position, 0, true));
+            let found = cursor
+                .find(*position, at, false)
+                .or_else(|| cursor.find(*position, 0, true));
             let Some((offset, header)) = found else {
                 each(
                     *target,

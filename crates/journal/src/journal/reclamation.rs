@@ -362,10 +362,12 @@ fn select_records_to_copy<F>(
         }
         let bytes_each = (run.live_bytes() / live).max(1);
         let most = usize::try_from((*room).div_ceil(bytes_each)).unwrap_or(usize::MAX);
-        let needed = run
+        let indexes: Vec<u64> = run
             .record_indexes_and_ordinals(0, u64::MAX)
-            .filter(|(_, rank)| run.references.count_of(*rank) > 0);
-        let indexes: Vec<u64> = needed.map(|(index, _)| index).take(most).collect();
+            .filter(|(_, rank)| run.references.count_of(*rank) > 0)
+            .map(|(index, _)| index)
+            .take(most)
+            .collect();
         *room = room.saturating_sub(bytes_each * indexes.len() as u64);
         record_sets.push(RecordsToCopy {
             shard: *shard,

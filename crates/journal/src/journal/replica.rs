@@ -72,8 +72,9 @@ impl<D: Disk> Journal<D> {
         let mut counts = Vec::new();
         for entry in read_lock(&self.locations).file_entries() {
             if let Some(run) = entry.contents.runs.get(&shard) {
-                let all = run.record_indexes_and_ordinals(0, u64::MAX);
-                let all = all.map(|(index, rank)| (index, run.references.count_of(rank)));
+                let all = run
+                    .record_indexes_and_ordinals(0, u64::MAX)
+                    .map(|(index, rank)| (index, run.references.count_of(rank)));
                 counts.extend(all.filter(|(_, count)| *count > 0));
             }
         }
@@ -108,8 +109,9 @@ impl<D: Disk> Journal<D> {
         let Some(index) = checkpoints.get(&shard).copied() else {
             return Ok(None);
         };
-        let mut files = FileName::checkpoint_files(shard, index).into_iter();
-        let payload = files.find_map(|name| checkpoint_file::read(&self.disk, name).ok()?);
+        let payload = FileName::checkpoint_files(shard, index)
+            .into_iter()
+            .find_map(|name| checkpoint_file::read(&self.disk, name).ok()?);
         let damaged =
             || io::Error::other(format!("{} is damaged", FileName::Checkpoint(shard, index)));
         Ok(Some((index, payload.ok_or_else(damaged)?)))

@@ -241,11 +241,13 @@ impl<F> RecordReadRequest<F> {
         each: &mut RecordCallback<'_>,
     ) -> bool {
         let rest = byte_range(bytes, offset - start, bytes.len() as u64).unwrap_or_default();
-        let header = RecordHeader::decode_verified(rest, offset, self.extent.segment.salt);
-        let header = header.filter(|one| one.position == self.position && one.flags & DROPPED == 0);
-        let record = header.and_then(|header| Some((header, record::payload(rest, &header)?)));
-        let record = record.filter(|(header, payload)| checksum(payload) == header.payload_crc);
-        record.map(|record| each(self.target, Ok(record))).is_some()
+        let header = RecordHeader::decode_verified(rest, offset, self.extent.segment.salt)
+            .filter(|one| one.position == self.position && one.flags & DROPPED == 0);
+        header
+            .and_then(|header| Some((header, record::payload(rest, &header)?)))
+            .filter(|(header, payload)| checksum(payload) == header.payload_crc)
+            .map(|record| each(self.target, Ok(record)))
+            .is_some()
     }
 }
 

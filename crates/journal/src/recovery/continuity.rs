@@ -108,8 +108,11 @@ impl ContinuityChecker {
         }
         // Damage with an unknown record count may have destroyed records of every shard, not only
         // of the first shard that shows a gap.
-        let mut uncounted = self.uncounted.iter().rev();
-        let since = uncounted.find(|(_, last)| last.get(&position.shard).copied() == seen);
+        let since = self
+            .uncounted
+            .iter()
+            .rev()
+            .find(|(_, last)| last.get(&position.shard).copied() == seen);
         if let Some((damage, _)) = since.filter(|_| base > 0) {
             return Ok(Some(LostRecords {
                 first: Position {
@@ -252,18 +255,20 @@ impl ContinuityChecker {
 
 /// Returns how many of the `count` records from `first` on are identified by the damaged headers.
 fn count_identified_lost_records(missing: &MissingRecords, first: Position, count: u64) -> u64 {
-    let hints = missing.hints.iter();
-    let named =
-        hints.filter(|hint| hint.is_corrected && is_damaged_header_in_range(hint, first, count));
+    let named = missing
+        .hints
+        .iter()
+        .filter(|hint| hint.is_corrected && is_damaged_header_in_range(hint, first, count));
     named.count() as u64
 }
 
 /// Returns how many records the damage may have destroyed, except those known to be outside the
 /// range.
 fn count_possibly_lost_records(missing: &MissingRecords, first: Position, count: u64) -> u64 {
-    let hints = missing.hints.iter();
-    let others =
-        hints.filter(|hint| hint.is_corrected && !is_damaged_header_in_range(hint, first, count));
+    let others = missing
+        .hints
+        .iter()
+        .filter(|hint| hint.is_corrected && !is_damaged_header_in_range(hint, first, count));
     count_all_missing_records(missing, first, count).saturating_sub(others.count() as u64)
 }
 

@@ -113,8 +113,9 @@ impl<F> DirectoryListing<F> {
 
     /// Returns the existing files of checkpoints that have no intact copy.
     pub(crate) fn damaged_checkpoint_files(&self) -> impl Iterator<Item = FileName> {
-        let damaged = self.checkpoints.damaged.iter();
-        damaged
+        self.checkpoints
+            .damaged
+            .iter()
             .flat_map(|(shard, index)| FileName::checkpoint_files(*shard, *index))
             .filter(|name| self.has_file(*name))
     }

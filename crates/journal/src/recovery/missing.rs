@@ -120,9 +120,14 @@ pub(crate) fn missing_required_files<F>(listing: &DirectoryListing<F>) -> Vec<Fi
                 || listing.checkpoints.damaged.contains(&(shard, index))
         })
     };
-    let listed = listing.inventory.required_files().into_iter().flatten();
-    let absent = listed.filter(|name| !listing.has_file(**name) && !is_replaced(name));
-    absent.copied().collect()
+    listing
+        .inventory
+        .required_files()
+        .into_iter()
+        .flatten()
+        .filter(|name| !listing.has_file(**name) && !is_replaced(name))
+        .copied()
+        .collect()
 }
 
 /// Returns a message that names the missing file and, if known, what it held.
@@ -133,8 +138,9 @@ pub(crate) fn describe_missing_file<F>(listing: &DirectoryListing<F>, name: File
     let Some(contents) = listing.orphans.get(&name) else {
         return format!("{name} is missing");
     };
-    let runs = contents.runs.iter();
-    let runs: Vec<String> = runs
+    let runs: Vec<String> = contents
+        .runs
+        .iter()
         .map(|(shard, run)| format!("{shard}:{} to {shard}:{}", run.first, run.last))
         .collect();
     format!("{name} is missing (records {})", runs.join(", "))

@@ -172,12 +172,11 @@ pub(crate) fn accept_loss_of_last_segments<D: Disk>(disk: &D) -> Result<Option<S
 pub(crate) fn damaged_unused_segments<F: DiskFile>(
     listing: &DirectoryListing<F>,
 ) -> impl Iterator<Item = Damage> {
-    let unused = listing
+    let repairable = listing
         .unused
         .iter()
-        .filter(|segment_file| segment_file.has_damaged_header);
-    let repairable =
-        unused.filter(|segment_file| has_minor_header_damage(segment_file).unwrap_or(false));
+        .filter(|segment_file| segment_file.has_damaged_header)
+        .filter(|segment_file| has_minor_header_damage(segment_file).unwrap_or(false));
     repairable.map(|segment_file| Damage {
         segment: segment_file.segment.id,
         offset: 0,

@@ -185,8 +185,10 @@ impl FullLogScan {
 
     /// Whether checkpoints of their shards already include all records of the segment.
     fn is_covered_by_checkpoints(&self, contents: &FileIndex) -> bool {
-        let mut runs = contents.runs.iter();
-        runs.all(|(shard, run)| run.last <= self.continuity.checkpoint_index(*shard))
+        contents
+            .runs
+            .iter()
+            .all(|(shard, run)| run.last <= self.continuity.checkpoint_index(*shard))
     }
 
     fn skip_segment(&mut self, contents: &FileIndex) {

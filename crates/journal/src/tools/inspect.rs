@@ -133,8 +133,9 @@ fn build_location_index<F>(listing: DirectoryListing<F>, walk: FullLogScan) -> L
 }
 
 fn total_file_bytes<D: Disk>(disk: &D) -> Result<u64, OpenError> {
-    let names = disk.list();
-    let names = names.map_err(OpenError::io("listing the data directory"))?;
+    let names = disk
+        .list()
+        .map_err(OpenError::io("listing the data directory"))?;
     // An entry that cannot be opened is not a journal file.
     let length = |name: &String| disk.open(name).and_then(|file| file.len()).unwrap_or(0);
     let ours = |name: &&String| !matches!(FileName::parse(name), FileName::Temporary);

@@ -140,8 +140,9 @@ fn find_unrecoverable_shards<F>(
     };
     let has_gap = |shard| walk.gaps.iter().any(|gap| gap.shard == shard);
     let absent = missing::missing_required_files(listing);
-    let unusable = absent.iter().filter_map(|name| name.checkpoint_position());
-    let mut found: Vec<(ShardId, u64)> = unusable
+    let mut found: Vec<(ShardId, u64)> = absent
+        .iter()
+        .filter_map(|name| name.checkpoint_position())
         .chain(listing.checkpoints.damaged.iter().copied())
         .filter(|(shard, index)| last(*shard) < *index || has_gap(*shard) || !has_start(*shard))
         .collect();
@@ -197,8 +198,10 @@ fn replace_lost_shard_state<D: Disk>(
             continue;
         }
         let name = name.to_string();
-        let bytes = disk.open(&name).and_then(|file| read_all(&file));
-        let bytes = bytes.unwrap_or_default();
+        let bytes = disk
+            .open(&name)
+            .and_then(|file| read_all(&file))
+            .unwrap_or_default();
         // Copy the damaged checkpoint instead of renaming it: until it is replaced, it must keep a
         // server from starting.
         let target = quarantine_name(disk, &name)?;

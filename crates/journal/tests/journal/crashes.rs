@@ -383,10 +383,11 @@ impl World {
                     "{shard}:{index} is needed"
                 );
             }
-            let needed = (1..)
+            let needed: Vec<u64> = (1..)
                 .zip(&model.references)
-                .filter(|(_, count)| **count > 0);
-            let needed: Vec<u64> = needed.map(|(index, _)| index).collect();
+                .filter(|(_, count)| **count > 0)
+                .map(|(index, _)| index)
+                .collect();
             for (index, read) in needed.iter().zip(journal.read_many(id, &needed)) {
                 let expected = &model.records[*index as usize - 1].1;
                 assert!(read.unwrap() == *expected, "{shard}:{index}");
@@ -433,8 +434,13 @@ fn random_crashes_never_lose_duplicate_or_resurrect_records() {
         let outcome = std::panic::catch_unwind(|| {
             let mut world = World::new(seed);
             world.run(250);
-            let recycled = world.journal().segments().iter().map(|s| s.segment).max();
-            let recycled = recycled.unwrap_or(0);
+            let recycled = world
+                .journal()
+                .segments()
+                .iter()
+                .map(|s| s.segment)
+                .max()
+                .unwrap_or(0);
             (world.checkpoints, world.crashes, recycled, world.reclaimed)
         });
         let Ok(outcome) = outcome else {

@@ -74,12 +74,15 @@ fn small_log() -> MemoryDisk {
 }
 
 fn as_map(replayed: &Replayed) -> BTreeMap<(u32, u64), (Class, Vec<u8>)> {
-    let records = replayed.records.iter().flat_map(|(shard, records)| {
-        records
-            .iter()
-            .map(|(index, class, payload)| ((shard.0, *index), (*class, payload.clone())))
-    });
-    records.collect()
+    replayed
+        .records
+        .iter()
+        .flat_map(|(shard, records)| {
+            records
+                .iter()
+                .map(|(index, class, payload)| ((shard.0, *index), (*class, payload.clone())))
+        })
+        .collect()
 }
 
 #[test]
@@ -275,8 +278,8 @@ fn multiple_damage_is_reported_or_refused_and_repair_allows_a_start() {
             for (name, (class, payload)) in as_map(replayed) {
                 let found = records
                     .iter()
-                    .find(|r| (r.position.shard.0, r.position.index) == name);
-                let found = found.unwrap();
+                    .find(|r| (r.position.shard.0, r.position.index) == name)
+                    .unwrap();
                 assert_eq!(
                     (found.class, &found.payload),
                     (class, &payload),
@@ -529,10 +532,11 @@ fn a_damaged_byte_in_a_log_of_several_segments_loses_at_most_one_record() {
         })
         .collect();
     assert_eq!(all.len(), 32);
-    let files = ["segment", "directory"]
+    let files: Vec<_> = ["segment", "directory"]
         .iter()
-        .flat_map(|kind| (1..9).map(move |id| format!("{kind}-{id:010}")));
-    let files: Vec<_> = files.filter(|name| disk.bytes(name).is_some()).collect();
+        .flat_map(|kind| (1..9).map(move |id| format!("{kind}-{id:010}")))
+        .filter(|name| disk.bytes(name).is_some())
+        .collect();
     assert!(files.len() > 6, "{files:?}");
     let mut refused = 0;
     let mut quarantined = 0;

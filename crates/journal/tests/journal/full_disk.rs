@@ -456,8 +456,8 @@ fn a_power_failure_loses_neither_a_checkpoint_in_a_reserve_nor_the_space_for_the
     for operations in 0.. {
         let (disk, journal) = full_disk_of_shards(5);
         disk.power_off_after(operations);
-        let all = (0..3).flat_map(|round| (0..5).map(move |shard| (shard, round)));
-        let made: Vec<_> = all
+        let made: Vec<_> = (0..3)
+            .flat_map(|round| (0..5).map(move |shard| (shard, round)))
             .take_while(|(shard, round)| change(&journal, *shard, *round))
             .collect();
         drop(journal);

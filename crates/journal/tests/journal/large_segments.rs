@@ -175,9 +175,12 @@ fn a_deferred_record_is_committed_once_it_is_awaited() {
 /// The offsets of the batches in the first segment.
 fn batch_offsets(directory: &Directory) -> Vec<u64> {
     let bytes = fs::read(directory.0.join("segment-0000000001")).unwrap();
-    let sectors = (0..).step_by(512).zip(bytes.chunks(512));
-    let batches = sectors.filter(|(_, sector)| sector.starts_with(b"mBat"));
-    batches.map(|(offset, _)| offset).collect()
+    (0..)
+        .step_by(512)
+        .zip(bytes.chunks(512))
+        .filter(|(_, sector)| sector.starts_with(b"mBat"))
+        .map(|(offset, _)| offset)
+        .collect()
 }
 
 #[test]

@@ -110,8 +110,9 @@ fn concurrent_appends_are_committed_and_replayed_in_order() {
         assert_eq!(payloads.len() as u64, 2 * per_thread);
         // The records of one thread keep their order.
         for thread in [shard, shard + 2] {
-            let mine = payloads.iter().filter(|payload| payload[0] == thread as u8);
-            let numbers: Vec<u64> = mine
+            let numbers: Vec<u64> = payloads
+                .iter()
+                .filter(|payload| payload[0] == thread as u8)
                 .map(|payload| u64::from_le_bytes(*payload.last_chunk().unwrap()))
                 .collect();
             assert_eq!(numbers, (0..per_thread).collect::<Vec<_>>());

@@ -62,8 +62,10 @@ impl Address {
         let unusable = |why: &dyn std::fmt::Display| {
             io::Error::other(format!("cannot use bridge_bind_address {source}: {why}"))
         };
-        let sources = lookup_host((source, 0)).await;
-        let sources: Vec<SocketAddr> = sources.map_err(|error| unusable(&error))?.collect();
+        let sources: Vec<SocketAddr> = lookup_host((source, 0))
+            .await
+            .map_err(|error| unusable(&error))?
+            .collect();
         let mut failure = unusable(&"the broker has no address of the same IP version");
         for peer in lookup_host((self.host.as_str(), self.port)).await? {
             let Some(source) = sources.iter().find(|one| one.is_ipv4() == peer.is_ipv4()) else {

@@ -182,8 +182,8 @@ impl<'a> Handshake<'a> {
     fn adapt(&mut self, answer: &ConnAck<'_>) -> bool {
         let assigned = answer
             .properties
-            .bytes(PropertyId::AssignedClientIdentifier);
-        let assigned = assigned.filter(|id| !id.is_empty() && *id != self.client_id());
+            .bytes(PropertyId::AssignedClientIdentifier)
+            .filter(|id| !id.is_empty() && *id != self.client_id());
         let reason = ReasonCode::new(answer.code);
         let is_id_unusable = assigned.is_some() || reason == Some(ReasonCode::ClientIdNotValid);
         match (&self.client_id, assigned) {

@@ -54,8 +54,8 @@ impl<'a> Local<'a> {
         let client_id = bridge.local_client_id.as_bytes();
         let old = self
             .shard
-            .inspect(|shard| shard.view_subscriptions(client_id, usize::MAX));
-        let old = old.filter(|_| !bridge.is_locally_clean);
+            .inspect(|shard| shard.view_subscriptions(client_id, usize::MAX))
+            .filter(|_| !bridge.is_locally_clean);
         self.is_new |= old.is_none();
         let mut old: Vec<Bytes> = old.into_iter().flatten().map(|one| one.filter).collect();
         let session = Session::open(
@@ -84,8 +84,10 @@ impl<'a> Local<'a> {
 
     pub(super) fn send_retained(&mut self, session: &Session) {
         let is_behind = std::mem::take(&mut self.is_remote_behind);
-        let routes = self.bridge.routes(Direction::Out);
-        let routes = routes.filter(|route| is_behind || !route.is_two_way);
+        let routes = self
+            .bridge
+            .routes(Direction::Out)
+            .filter(|route| is_behind || !route.is_two_way);
         subscribe(session, routes, RetainHandling::Send);
     }
 

@@ -78,8 +78,9 @@ impl<'a> Outgoing<'a> {
         let properties =
             Properties::parse(&properties, Place::PublishFromClient, TextPolicy::default());
         let payload = copy.message.body_parts().collect::<Vec<_>>().concat();
-        let qos = Qos::new(copy.qos).unwrap_or(Qos::AtLeastOnce);
-        let qos = qos.min(self.limits.qos_max);
+        let qos = Qos::new(copy.qos)
+            .unwrap_or(Qos::AtLeastOnce)
+            .min(self.limits.qos_max);
         let is_answered = qos != Qos::AtMostOnce;
         let packet = Packet::Publish(Publish {
             dup: copy.dup && is_answered,

@@ -386,8 +386,10 @@ impl<'a, 'b> Relay<'a, 'b> {
         }
         // A message keeps its topic if no line maps it to a valid one.
         let topic = publish.topic.as_bytes();
-        let mapped = self.bridge.map(Direction::In, topic);
-        let mapped = mapped.filter(|mapped| topic_name(mapped).is_ok());
+        let mapped = self
+            .bridge
+            .map(Direction::In, topic)
+            .filter(|mapped| topic_name(mapped).is_ok());
         let topic = mapped.as_deref().unwrap_or(topic);
         // The other broker's copy of the state may be the will of the last connection.
         let payload: &[u8] = if publish.retain && self.bridge.is_state_topic(topic) {

@@ -67,8 +67,11 @@ async fn keep_connected(
     let session = local.open(1);
     local.announce(&session, b"0");
     drop(session);
-    let addresses = bridge.addresses.iter();
-    let mut handshakes: Vec<_> = addresses.map(|one| Handshake::new(bridge, one)).collect();
+    let mut handshakes: Vec<_> = bridge
+        .addresses
+        .iter()
+        .map(|one| Handshake::new(bridge, one))
+        .collect();
     let mut backoff = Backoff::new(bridge.pause_max);
     let mut next = 0;
     while let Some(handshake) = handshakes.get_mut(next) {

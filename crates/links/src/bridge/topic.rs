@@ -38,8 +38,13 @@ impl Route {
             Some("both") => None,
             Some(_) => return Err(wrong("the direction is unknown")),
         };
-        let qos = words.next().unwrap_or("0").parse().ok().and_then(Qos::new);
-        let qos = qos.ok_or_else(|| wrong("the QoS must be 0, 1 or 2"))?;
+        let qos = words
+            .next()
+            .unwrap_or("0")
+            .parse()
+            .ok()
+            .and_then(Qos::new)
+            .ok_or_else(|| wrong("the QoS must be 0, 1 or 2"))?;
         let local = words.next().unwrap_or_default();
         let remote = words.next().unwrap_or_default();
         let route = |direction, prefix: &str, new_prefix: &str| {

@@ -428,8 +428,11 @@ impl Remote {
             *field = fields.field()?;
         }
         let [_, first, last, is_settled] = start;
-        let state = fields.encoded_field().and_then(read_composite);
-        let state = state.ok().and_then(|(code, ..)| code);
+        let state = fields
+            .encoded_field()
+            .and_then(read_composite)
+            .ok()
+            .and_then(|(code, ..)| code);
         if state == Some(code::RECEIVED) {
             return Ok(());
         }
@@ -437,9 +440,10 @@ impl Remote {
             self.count
                 .checked_sub(serial(self.count).wrapping_sub(id).into())
         };
-        let range = number(first).and_then(sequence);
-        let range = range.zip(number(last).or_else(|| number(first)).and_then(sequence));
-        let (from, to) = range.ok_or("the broker settled a delivery that was not sent")?;
+        let (from, to) = number(first)
+            .and_then(sequence)
+            .zip(number(last).or_else(|| number(first)).and_then(sequence))
+            .ok_or("the broker settled a delivery that was not sent")?;
         // No link has more deliveries in flight.
         let from = from.max(to.saturating_sub(u16::MAX.into()));
         let is_accepted = state == Some(code::ACCEPTED);

@@ -51,9 +51,11 @@ impl Tunnel {
             )
             .into());
         }
-        let stream = cluster.peers.open(leader, SERVICE).await;
-        let stream =
-            stream.map_err(|why| format!("cannot reach the leader of vhost '{vhost}': {why}"))?;
+        let stream = cluster
+            .peers
+            .open(leader, SERVICE)
+            .await
+            .map_err(|why| format!("cannot reach the leader of vhost '{vhost}': {why}"))?;
         let mut tunnel = Self {
             pipe: Pipe::new(cluster, leader, stream),
             cluster_name: Name::cut(node.catalog.read().cluster_name().as_bytes()),

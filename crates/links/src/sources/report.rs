@@ -20,8 +20,9 @@ pub(crate) fn of_link(key: &Key, plan: &Plan) -> Vec<Claim> {
         return Vec::new();
     }
     let creator = plan.creator.as_ref().map(|name| text_of(name.as_bytes()));
-    let addresses = plan.spec().into_iter().flat_map(|spec| of_spec(spec));
-    addresses
+    plan.spec()
+        .into_iter()
+        .flat_map(|spec| of_spec(spec))
         .map(|address| (address, creator.clone()))
         .collect()
 }

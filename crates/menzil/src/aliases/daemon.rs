@@ -40,8 +40,11 @@ pub(super) fn start(log_directory: &Path) -> Result<(), Failure> {
         }
         report(&line);
     }
-    let code = child.wait().map_err(failed)?.code();
-    let code = code.and_then(|code| u8::try_from(code).ok());
+    let code = child
+        .wait()
+        .map_err(failed)?
+        .code()
+        .and_then(|code| u8::try_from(code).ok());
     Err(Failure {
         text: format!("the server did not start{hint}"),
         code: code.filter(|code| *code != 0).unwrap_or(EXIT_FAILURE),

@@ -92,12 +92,12 @@ pub(super) fn backup(
         .and_then(Value::as_str)
         .unwrap_or("a server");
     let is_member = cluster.get("enabled") == Some(&Value::Bool(true));
-    let uploaded = with_bar("{bytes} uploaded", |progress, _| {
+    let (id, damage, bytes) = with_bar("{bytes} uploaded", |progress, _| {
         let (id, damage) =
             menzil_backup::upload_stream(archive, stream, node, is_member, progress)?;
         Ok((id, damage, progress.done.load(Ordering::Relaxed)))
-    });
-    let (id, damage, bytes) = uploaded.map_err(Failure::new)?;
+    })
+    .map_err(Failure::new)?;
     print(&format!("{archive}: {bytes} bytes copied as backup {id}\n"));
     let access = Access {
         key_file: None,

@@ -15,8 +15,9 @@ pub(super) fn verify(dir: &Path, needed: &Needed) -> Result<(), Failure> {
     if dir.join(MANIFEST).exists() {
         return verify_backup(dir);
     }
-    let problems = files(dir, needed)?.verify();
-    let problems = problems.map_err(|error| failed(dir, error))?;
+    let problems = files(dir, needed)?
+        .verify()
+        .map_err(|error| failed(dir, error))?;
     for problem in &problems {
         let doubt = if problem.is_certain {
             ""
@@ -48,8 +49,9 @@ pub(super) fn repair(dir: &Path, needed: &Needed) -> Result<bool, Failure> {
     if dir.join(MANIFEST).exists() {
         return Ok(false);
     }
-    let report = files(dir, needed)?.repair();
-    let report = report.map_err(|error| failed(dir, error))?;
+    let report = files(dir, needed)?
+        .repair()
+        .map_err(|error| failed(dir, error))?;
     for line in &report {
         print(&format!("{line}\n"));
     }

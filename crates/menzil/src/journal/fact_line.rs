@@ -146,8 +146,9 @@ pub(crate) fn describe(fact: &Fact) -> String {
             format!("Session session={session} {}", changed(change))
         }
         Fact::Retained { topic, kept } => {
-            let kept = kept.map(|kept| format!(" qos={}{}", kept.qos, size(&kept.extent)));
-            let kept = kept.unwrap_or_else(|| " none".to_owned());
+            let kept = kept
+                .map(|kept| format!(" qos={}{}", kept.qos, size(&kept.extent)))
+                .unwrap_or_else(|| " none".to_owned());
             format!("Retained topic={}{kept}", quoted(topic))
         }
         Fact::Group(facts) => {

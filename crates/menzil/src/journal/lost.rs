@@ -142,12 +142,15 @@ impl Names {
 
     /// What every damaged record of the report was.
     pub(crate) fn lost(&self, disk: &impl Disk, report: &Report) -> Lost {
-        let told = report.quarantined.iter().filter_map(|one| {
-            let payload = damaged_payload(disk, &one.damage)?;
-            let text = self.guess(one.position.shard, one.class, &payload)?;
-            Some((one.position, text))
-        });
-        told.collect()
+        report
+            .quarantined
+            .iter()
+            .filter_map(|one| {
+                let payload = damaged_payload(disk, &one.damage)?;
+                let text = self.guess(one.position.shard, one.class, &payload)?;
+                Some((one.position, text))
+            })
+            .collect()
     }
 
     fn guess(&self, shard: ShardId, class: Class, payload: &[u8]) -> Option<String> {

@@ -83,11 +83,9 @@ impl Needed {
     }
 
     pub(crate) fn virtual_hosts(&self) -> VirtualHosts {
-        let named = self
-            .shards
+        self.shards
             .iter()
-            .filter(|(_, shard)| !shard.name().as_bytes().is_empty());
-        named
+            .filter(|(_, shard)| !shard.name().as_bytes().is_empty())
             .map(|(id, shard)| (*id, shard.name().clone()))
             .collect()
     }

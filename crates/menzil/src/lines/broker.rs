@@ -33,8 +33,9 @@ pub(crate) fn selection_failure(error: menzil_ctl::Error) -> Failure {
 pub(super) fn options_of(urls: &[String], name: &str) -> Result<ConnectOptions, Failure> {
     let mut urls = urls.iter().map(String::as_str);
     let first = ConnectOptions::new(urls.next().unwrap_or_default());
-    let options = first.and_then(|first| urls.try_fold(first, ConnectOptions::with_url));
-    let mut options = options.map_err(Failure::usage)?;
+    let mut options = first
+        .and_then(|first| urls.try_fold(first, ConnectOptions::with_url))
+        .map_err(Failure::usage)?;
     options.name = Some(name.to_owned());
     Ok(options)
 }
@@ -69,8 +70,10 @@ impl Probe {
     pub(crate) fn open(url: &str, name: &str) -> Result<Self, String> {
         let mut options = ConnectOptions::new(url).map_err(|error| error.text)?;
         options.name = Some(name.to_owned());
-        let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| error.to_string())?;
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .map_err(|error| error.to_string())?;
         let channel = runtime.block_on(Channel::open(&options, 0));
         let channel = Some(channel.map_err(|error| error.text)?);
         Ok(Self { channel, runtime })

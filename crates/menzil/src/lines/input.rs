@@ -109,8 +109,11 @@ impl Input {
 
     /// The lines that have arrived, or `None` at the end. Cancelling it loses nothing.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Line>>, String> {
-        let batch = self.batches.recv().await.transpose();
-        batch.map_err(|error| format!("cannot read {}: {error}", self.name))
+        self.batches
+            .recv()
+            .await
+            .transpose()
+            .map_err(|error| format!("cannot read {}: {error}", self.name))
     }
 }
 
@@ -142,10 +145,9 @@ impl Source {
         if self.batch.is_empty() {
             return Ok(());
         }
-        let sent = self
-            .sender
-            .blocking_send(Ok(std::mem::take(&mut self.batch)));
-        sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.sender
+            .blocking_send(Ok(std::mem::take(&mut self.batch)))
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 

@@ -64,14 +64,15 @@ pub(super) async fn publish(
     totals.rows.set(earlier);
     let (sender, receiver) = mpsc::unbounded_channel();
     // The relay shares this thread, so the channel holds the events of about one batch.
-    let relay = outbox.relay(
-        run.publisher.clone(),
-        RelayOptions::default(),
-        move |event| {
-            let _ = sender.send(event);
-        },
-    );
-    let relay = relay.map_err(Failure::new)?;
+    let relay = outbox
+        .relay(
+            run.publisher.clone(),
+            RelayOptions::default(),
+            move |event| {
+                let _ = sender.send(event);
+            },
+        )
+        .map_err(Failure::new)?;
     let mut rows = Rows::new(run, &totals, receiver);
     let mut writer = Writer {
         run,

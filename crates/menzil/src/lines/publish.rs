@@ -243,8 +243,10 @@ impl Run {
 
     fn timeout_reason(&self) -> String {
         let snapshot = self.publisher.snapshot();
-        let outbox_error = self.outbox_error.take();
-        let outbox_error = outbox_error.filter(|(before, _)| *before == snapshot.counts.confirmed);
+        let outbox_error = self
+            .outbox_error
+            .take()
+            .filter(|(before, _)| *before == snapshot.counts.confirmed);
         let error = snapshot.error.map(|error| error.text);
         let cause = match (
             snapshot.blocked,

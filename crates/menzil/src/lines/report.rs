@@ -51,8 +51,8 @@ impl Report {
             ),
             None => (ProgressBar::new_spinner(), "{spinner} {msg}"),
         };
-        let style = ProgressStyle::with_template(template);
-        let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+        let style =
+            ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
         Self {
             bar: bar.with_style(style).with_finish(ProgressFinish::AndClear),
             delivered: 0,
@@ -117,11 +117,15 @@ impl Report {
 impl Group {
     fn print(&mut self) {
         let is_one = matches!(&*self.ranges, [only] if only.start() == only.end());
-        let ranges = self.ranges.drain(..).map(|range| match range.into_inner() {
-            (first, last) if first == last => first.to_string(),
-            (first, last) => format!("{first}-{last}"),
-        });
-        let ranges = ranges.collect::<Vec<_>>().join(", ");
+        let ranges = self
+            .ranges
+            .drain(..)
+            .map(|range| match range.into_inner() {
+                (first, last) if first == last => first.to_string(),
+                (first, last) => format!("{first}-{last}"),
+            })
+            .collect::<Vec<_>>()
+            .join(", ");
         let plural = if is_one { "" } else { "s" };
         let (noun, after) = self.label;
         note(&format!("{noun}{plural} {ranges}{after}: {}", self.reason));

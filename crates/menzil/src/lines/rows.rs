@@ -65,8 +65,10 @@ impl<'a> Rows<'a> {
         let mut after = 0;
         let mut waiting = 0;
         loop {
-            let page = outbox.waiting(after, PAGE_ROWS).await;
-            let page = page.map_err(|error| error.text)?;
+            let page = outbox
+                .waiting(after, PAGE_ROWS)
+                .await
+                .map_err(|error| error.text)?;
             let Some(last) = page.last() else { break };
             after = last.row_id;
             waiting = waiting + page.len() as u64;

@@ -77,8 +77,10 @@ fn protocols(source: &Source, report: &mut Report) {
         is_missing.then(|| Object::of("connection", one).with(detail()))
     });
     report.blocker(PROTOCOLS, unsupported);
-    let all = source.connections.iter();
-    let amqp1 = all.filter(|one| ["AMQP 1-0", "AMQP 1.0"].contains(&text(one, "protocol")));
+    let amqp1 = source
+        .connections
+        .iter()
+        .filter(|one| ["AMQP 1-0", "AMQP 1.0"].contains(&text(one, "protocol")));
     report.difference(
         AMQP1_ADDRESSES,
         amqp1.map(|one| Object::of("connection", one)),
@@ -128,8 +130,10 @@ fn listeners(source: &Source, report: &mut Report) {
         (!is_default).then(|| (*name, format!("{setting} = \"{host}:{port}\"")))
     });
     // Each node of a cluster lists its own.
-    let settings = settings.collect::<BTreeSet<_>>().into_iter();
-    let objects = settings.map(|(name, setting)| Object::named("listener", name).with(setting));
+    let objects = settings
+        .collect::<BTreeSet<_>>()
+        .into_iter()
+        .map(|(name, setting)| Object::named("listener", name).with(setting));
     report.difference(LISTENERS, objects);
 }
 
@@ -164,15 +168,17 @@ fn users(source: &Source, report: &mut Report) {
         .iter()
         .filter(|one| !text(one, "protocol").starts_with("Direct"));
     let logins: BTreeSet<&str> = clients.clone().map(|one| text(one, "user")).collect();
-    let external = logins.difference(&names).filter(|name| !name.is_empty());
-    let external = external.map(|name| {
-        Object::named("user", name).with("connected, but not among the imported users")
-    });
+    let external = logins
+        .difference(&names)
+        .filter(|name| !name.is_empty())
+        .map(|name| {
+            Object::named("user", name).with("connected, but not among the imported users")
+        });
     let backends = source
         .plugins()
         .into_iter()
-        .filter(|name| name.starts_with("rabbitmq_auth_backend_"));
-    let backends = backends.map(|name| Object::named("plugin", name));
+        .filter(|name| name.starts_with("rabbitmq_auth_backend_"))
+        .map(|name| Object::named("plugin", name));
     report.difference(AUTH_BACKENDS, backends.chain(external));
 
     let without = users.filter(|one| text(one, "password_hash").is_empty());
@@ -202,17 +208,17 @@ fn statistics(source: &Source, report: &mut Report) {
     let nodes = source
         .nodes
         .iter()
-        .filter(|one| one.get("enabled_plugins").is_none());
-    let nodes = nodes.map(|one| Object::of("node", one).with("its plugins are unknown"));
+        .filter(|one| one.get("enabled_plugins").is_none())
+        .map(|one| Object::of("node", one).with("its plugins are unknown"));
     let queues = source
         .queues
         .iter()
-        .filter(|one| number(one, "messages").is_none());
-    let queues = queues.map(|one| Object::of("queue", one).with("its messages are unknown"));
+        .filter(|one| number(one, "messages").is_none())
+        .map(|one| Object::of("queue", one).with("its messages are unknown"));
     let clients = source
         .connections
         .iter()
-        .filter(|one| text(one, "protocol").is_empty());
-    let clients = clients.map(|one| Object::of("connection", one).with("its protocol is unknown"));
+        .filter(|one| text(one, "protocol").is_empty())
+        .map(|one| Object::of("connection", one).with("its protocol is unknown"));
     report.difference(NOT_CHECKED, nodes.chain(clients).chain(queues));
 }

@@ -222,8 +222,8 @@ impl Migration<'_> {
 fn watch_signals() -> Result<Arc<AtomicBool>, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
-        .build();
-    let runtime = runtime.map_err(Failure::new)?;
+        .build()
+        .map_err(Failure::new)?;
     let mut signals = runtime.block_on(async { Signals::new() })?;
     let flag = Arc::new(AtomicBool::new(false));
     let own = Arc::clone(&flag);

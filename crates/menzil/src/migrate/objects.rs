@@ -108,9 +108,10 @@ fn contents(source: &Source, report: &mut Report) {
         MQTT_SESSIONS,
         sessions.map(|one| Object::of("queue", one)).chain(own),
     );
-    let temporary = source.section("queues").iter();
-    let temporary =
-        temporary.filter(|one| flag(one, "auto_delete") && !text(one, "name").starts_with("amq."));
+    let temporary = source
+        .section("queues")
+        .iter()
+        .filter(|one| flag(one, "auto_delete") && !text(one, "name").starts_with("amq."));
     report.difference(AUTO_DELETE, temporary.map(|one| Object::of("queue", one)));
 }
 
@@ -162,9 +163,11 @@ const SHOVEL_KEYS: Check = Check {
 };
 
 fn shovels(source: &Source, report: &mut Report) {
-    let all = source.section("parameters").iter();
-    let all = all.filter(|one| text(one, "component") == "shovel");
-    let all = all.filter_map(|one| Some((Object::of("parameter", one), one.get("value")?)));
+    let all = source
+        .section("parameters")
+        .iter()
+        .filter(|one| text(one, "component") == "shovel")
+        .filter_map(|one| Some((Object::of("parameter", one), one.get("value")?)));
     let to_exchanges = all.clone().filter(|(_, value)| {
         value.get("dest-uri").is_some()
             && text(value, "dest-queue").is_empty()
@@ -221,12 +224,15 @@ const CONSUMER_TIMEOUT: Check = Check {
 };
 
 fn queues(source: &Source, screened: &Screened, report: &mut Report) {
-    let accepted = source.queues.iter().filter_map(|listed| {
-        let (vhost, name) = key(listed);
-        let settings = screened.settings_of_queue(vhost, name)?.settings;
-        Some(Queue { listed, settings })
-    });
-    let accepted: Vec<Queue<'_>> = accepted.collect();
+    let accepted: Vec<Queue<'_>> = source
+        .queues
+        .iter()
+        .filter_map(|listed| {
+            let (vhost, name) = key(listed);
+            let settings = screened.settings_of_queue(vhost, name)?.settings;
+            Some(Queue { listed, settings })
+        })
+        .collect();
     let found = |check: fn(&Queue<'_>) -> Option<Object>| accepted.iter().filter_map(check);
     report.blocker(DEDUPLICATION, found(uses_deduplication_plugin));
     report.difference(QUEUE_SETTINGS, found(ignored_settings));

@@ -72,8 +72,11 @@ fn import(out: &mut String, Imported { new, kept, skipped }: &Imported) {
 }
 
 fn name(object: &Object) -> String {
-    let vhost = object.vhost.as_ref().map(|vhost| format!(" in '{vhost}'"));
-    let vhost = vhost.unwrap_or_default();
+    let vhost = object
+        .vhost
+        .as_ref()
+        .map(|vhost| format!(" in '{vhost}'"))
+        .unwrap_or_default();
     escaped(&format!("{} '{}'{vhost}", object.kind, object.name))
 }
 

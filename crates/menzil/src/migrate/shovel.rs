@@ -53,15 +53,15 @@ impl Address {
         } else {
             ("amqp", "amqp")
         };
-        let mut listeners = items(&source.overview, "listeners").iter();
-        let port = listeners
+        let port = items(&source.overview, "listeners")
+            .iter()
             .find(|one| text(one, "protocol") == protocol)
-            .and_then(|one| number(one, "port"));
-        let port = port.ok_or_else(|| {
-            Failure::usage(format!(
-                "the source lists no {scheme} listener: pass --from-amqp"
-            ))
-        })?;
+            .and_then(|one| number(one, "port"))
+            .ok_or_else(|| {
+                Failure::usage(format!(
+                    "the source lists no {scheme} listener: pass --from-amqp"
+                ))
+            })?;
         let host = host
             .rsplit_once(':')
             .filter(|(_, port)| !port.ends_with(']'))
@@ -413,8 +413,9 @@ impl<'a> Moving<'a> {
 
     /// `None` while there is more to move.
     pub(super) fn poll(&mut self, target: &Client, bar: &ProgressBar) -> Option<Outcome> {
-        let status = target.get(&["shovels", "vhost", self.vhost, &self.shovel]);
-        let status = status.unwrap_or_else(|error| json!({"reason": error.to_string()}));
+        let status = target
+            .get(&["shovels", "vhost", self.vhost, &self.shovel])
+            .unwrap_or_else(|error| json!({"reason": error.to_string()}));
         let moved = number(&status, "forwarded").unwrap_or(self.forwarded);
         let before = std::mem::replace(&mut self.forwarded, moved);
         let increase = moved.checked_sub(before).unwrap_or(moved);

@@ -82,8 +82,10 @@ impl Server {
             .output()
             .unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
-        let words = text.split('"').filter(|word| word.starts_with("bench."));
-        words.map(str::to_owned).collect()
+        text.split('"')
+            .filter(|word| word.starts_with("bench."))
+            .map(str::to_owned)
+            .collect()
     }
 }
 
@@ -228,8 +230,7 @@ fn the_bare_machine_is_measured_through_an_echo_of_its_own() {
     assert!(count(&rows[0], "broker_resident_bytes") > 0, "{rows:?}");
     assert!(count(&rows[1], "delivered") > 0, "{rows:?}");
 
-    let output = menzil(&["bench", "loopback", "--serve"]).output();
-    let output = output.unwrap();
+    let output = menzil(&["bench", "loopback", "--serve"]).output().unwrap();
     assert_eq!(output.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&output.stderr).contains("leave it out"));
 }

@@ -77,8 +77,8 @@ fn list(path: &Path, words: &[&str]) -> Vec<serde_json::Value> {
     let output = delays(path, &[&["list", "--json"], words].concat());
     assert!(output.status.success(), "{}", text(&output.stderr));
     let lines = text(&output.stdout);
-    let lines = lines.lines();
     lines
+        .lines()
         .map(|line| serde_json::from_str(line).unwrap())
         .collect()
 }

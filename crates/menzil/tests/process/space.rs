@@ -24,8 +24,9 @@ fn folder_bytes(dir: &Path) -> u64 {
 }
 
 fn files_named(dir: &Path, prefix: &str) -> usize {
-    let names = std::fs::read_dir(dir).unwrap();
-    let names = names.map(|name| name.unwrap().file_name());
+    let names = std::fs::read_dir(dir)
+        .unwrap()
+        .map(|name| name.unwrap().file_name());
     names
         .filter(|name| name.to_string_lossy().starts_with(prefix))
         .count()

@@ -352,8 +352,10 @@ fn decode_keys(reader: &mut Reader<'_>) -> Result<Keys, FactError> {
 }
 
 fn decode_key(reader: &mut Reader<'_>) -> Result<MessageKey, FactError> {
-    let bytes = reader.bytes(size_of::<u128>())?.try_into();
-    let bytes = bytes.map_err(|_| FactError::Truncated)?;
+    let bytes = reader
+        .bytes(size_of::<u128>())?
+        .try_into()
+        .map_err(|_| FactError::Truncated)?;
     Ok(MessageKey(u128::from_be_bytes(bytes)))
 }
 

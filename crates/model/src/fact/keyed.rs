@@ -21,8 +21,10 @@ pub struct Keys {
 impl Keys {
     /// Returns the message's key in a queue.
     pub fn in_queue(&self, queue: QueueId) -> Option<MessageKey> {
-        let mut all = self.of.iter();
-        all.find(|(of, _)| *of == queue).map(|(_, key)| *key)
+        self.of
+            .iter()
+            .find(|(of, _)| *of == queue)
+            .map(|(_, key)| *key)
     }
 
     /// Returns the keys for queues in which the message is durable.
@@ -31,8 +33,9 @@ impl Keys {
         entries: &'a Entries,
     ) -> impl Iterator<Item = (QueueId, MessageKey)> + 'a {
         let is_durable = |queue| {
-            let mut all = entries.iter();
-            all.any(|entry| entry.queue == queue && entry.durable)
+            entries
+                .iter()
+                .any(|entry| entry.queue == queue && entry.durable)
         };
         self.of
             .iter()

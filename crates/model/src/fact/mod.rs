@@ -124,8 +124,10 @@ impl ExchangeKind {
     }
 
     fn from_byte(byte: u8) -> Option<Self> {
-        let mut all = Self::ALL.into_iter().chain([Self::FederationUpstream]);
-        all.find(|kind| *kind as u8 == byte)
+        Self::ALL
+            .into_iter()
+            .chain([Self::FederationUpstream])
+            .find(|kind| *kind as u8 == byte)
     }
 }
 

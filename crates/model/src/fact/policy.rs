@@ -46,8 +46,9 @@ impl ApplyTo {
 
     /// Parses RabbitMQ's name for a value.
     pub fn from_name(name: &[u8]) -> Option<Self> {
-        let mut all = Self::ALL.into_iter();
-        all.find(|one| one.name().as_bytes() == name)
+        Self::ALL
+            .into_iter()
+            .find(|one| one.name().as_bytes() == name)
     }
 
     fn from_byte(byte: u8) -> Option<Self> {

@@ -70,8 +70,9 @@ fn runs(mut entries: &[Returned]) -> impl Iterator<Item = (&Returned, usize, u64
         let step = rest
             .first()
             .map_or(0, |next| next.sequence.0.wrapping_sub(first.sequence.0));
-        let numbered = rest.iter().zip(1..);
-        let more = numbered
+        let more = rest
+            .iter()
+            .zip(1..)
             .take_while(|(entry, nth)| **entry == nth_in_run(first, *nth, step))
             .count();
         entries = rest.get(more..)?;

@@ -333,8 +333,8 @@ fn session_facts() -> Vec<Fact> {
         kept,
     });
     let session = QueueId(77);
-    let changes = changes.into_iter();
     changes
+        .into_iter()
         .map(|change| Fact::Session { session, change })
         .chain(retained)
         .collect()

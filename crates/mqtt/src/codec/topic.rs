@@ -118,8 +118,10 @@ fn shared_prefix(whole: &[u8]) -> Result<usize, Rule> {
     let Some(rest) = whole.strip_prefix(SHARED_PREFIX) else {
         return Ok(0);
     };
-    let group_bytes = rest.iter().position(|byte| *byte == b'/');
-    let group_bytes = group_bytes.ok_or(Rule::SharedWithoutFilter)?;
+    let group_bytes = rest
+        .iter()
+        .position(|byte| *byte == b'/')
+        .ok_or(Rule::SharedWithoutFilter)?;
     let (group, filter) = rest.split_at_checked(group_bytes).unwrap_or_default();
     if group.is_empty() || group.iter().any(|byte| is_wildcard(*byte)) {
         return Err(Rule::SharedGroup);

@@ -200,8 +200,10 @@ impl Outbound {
                         ReasonCode::NoSubscriptionExisted
                     }
                 };
-                let codes = were_there.into_iter().map(|was| code(was).number());
-                let mut codes: Vec<_> = codes.collect();
+                let mut codes: Vec<_> = were_there
+                    .into_iter()
+                    .map(|was| code(was).number())
+                    .collect();
                 let extras = self.extras.as_deref_mut();
                 let denied = extras.map(|extras| std::mem::take(&mut extras.unsubscribe_denied));
                 for at in denied.unwrap_or_default() {

@@ -181,9 +181,10 @@ impl ScramExchange {
         }
         let mut decoded = [0; 32];
         let proof = field(Some(proof), b",p=")?;
-        let proof = Base64::decode(proof, &mut decoded);
-        let proof = proof.ok().and_then(<[u8]>::first_chunk);
-        let proof: &[u8; 32] = proof.ok_or(ScramError::Malformed)?;
+        let proof: &[u8; 32] = Base64::decode(proof, &mut decoded)
+            .ok()
+            .and_then(<[u8]>::first_chunk)
+            .ok_or(ScramError::Malformed)?;
         let auth_message = [&self.auth_message[..], b",", without_proof];
         let signature = hmac(&self.credentials.stored_key, &auth_message);
         let key = hash(&xor(proof, &signature));

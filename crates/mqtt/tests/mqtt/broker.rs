@@ -371,8 +371,10 @@ impl Broker {
             let message = if wanted.chunks.count == 0 {
                 read_short_message(origin, wanted.origin.part, None)
             } else {
-                let chunks = wanted.chunks.indexes();
-                let chunks = chunks.map(|chunk| read_chunk(record(chunk)).unwrap());
+                let chunks = wanted
+                    .chunks
+                    .indexes()
+                    .map(|chunk| read_chunk(record(chunk)).unwrap());
                 read_message(origin, wanted.origin.part, chunks.collect())
             };
             (wanted.sequence, Some(message.unwrap()))

@@ -137,8 +137,13 @@ impl Scene {
         if !std::mem::take(&mut tunnel.is_waiting) {
             return;
         }
-        let mut pending = self.leader.shard.pending_clients().into_iter();
-        let (_, progress) = pending.find(|(id, _)| *id == client_id(at as u64)).unwrap();
+        let (_, progress) = self
+            .leader
+            .shard
+            .pending_clients()
+            .into_iter()
+            .find(|(id, _)| *id == client_id(at as u64))
+            .unwrap();
         tunnel.to_leader.clear();
         tunnel.from_leader.clear();
         let state = tunnel.with_relay(|relay, out| relay.resume(0, &progress, out));

@@ -19,8 +19,10 @@ fn every_format_gives_the_same_state() {
         assert_eq!((database.format, database.is_final), (format, true));
         assert!(database.retained.keys().eq(&[b"r/0", b"r/1"]));
         let busy = &database.sessions[&b"busy"[..]];
-        let queue = busy.queue.iter();
-        let queue = queue.map(|one| (database.messages[one.message].payload, one.qos, one.stage));
+        let queue = busy
+            .queue
+            .iter()
+            .map(|one| (database.messages[one.message].payload, one.qos, one.stage));
         let expected: [(&[u8], _, _); 6] = [
             (b"unacknowledged", 1, Stage::Sent),
             (b"released", 2, Stage::Released),

@@ -101,11 +101,13 @@ impl Owner {
             return Ok(());
         }
         self.creator()?;
-        let read = self.users.look(|all| {
-            let permission = all.permission(self.identity.name.as_bytes(), vhost);
-            permission.map(|permission| permission.read.clone())
-        });
-        let read = read.ok_or_else(|| self.lacks(vhost, Subject::VirtualHost))?;
+        let read = self
+            .users
+            .look(|all| {
+                let permission = all.permission(self.identity.name.as_bytes(), vhost);
+                permission.map(|permission| permission.read.clone())
+            })
+            .ok_or_else(|| self.lacks(vhost, Subject::VirtualHost))?;
         if read.is_everything() {
             return Ok(());
         }

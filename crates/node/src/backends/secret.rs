@@ -21,7 +21,8 @@ pub(super) fn read(
     let place = format!("{setting}_file {}", path.display());
     let bytes =
         std::fs::read(path).map_err(|error| format!("{place}: cannot read the file: {error}"))?;
-    let text = Text::decode(&bytes).strict();
-    let text = text.map_err(|error| format!("{place}:{}: {error}", error.line))?;
+    let text = Text::decode(&bytes)
+        .strict()
+        .map_err(|error| format!("{place}:{}: {error}", error.line))?;
     Ok(Some(text.trim_end_matches('\n').to_owned()))
 }

@@ -191,10 +191,8 @@ fn shortened(text: String) -> String {
     if text.len() <= TEXT_BYTES_MAX {
         return text;
     }
-    let fitting = text
-        .char_indices()
-        .take_while(|(at, _)| *at < TEXT_BYTES_MAX);
-    fitting
+    text.char_indices()
+        .take_while(|(at, _)| *at < TEXT_BYTES_MAX)
         .map(|(_, character)| character)
         .chain(['…'])
         .collect()

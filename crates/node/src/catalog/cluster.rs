@@ -68,11 +68,11 @@ impl Catalog {
 
     /// The members that may be given replicas.
     pub fn staying_nodes(&self) -> Vec<NodeId> {
-        let staying = self
-            .members_by_rank()
+        self.members_by_rank()
             .into_iter()
-            .filter(|one| !one.is_leaving);
-        staying.map(|member| member.peer.id).collect()
+            .filter(|one| !one.is_leaving)
+            .map(|member| member.peer.id)
+            .collect()
     }
 
     pub fn add_member(&mut self, peer: Peer) {

@@ -151,8 +151,10 @@ impl<const N: usize, T: PartialEq + Serialize + DeserializeOwned> Stored for Sec
     fn apply(&mut self, key: &[Name], value: Option<&[u8]>) -> Result<(), String> {
         let key = <&[Name; N]>::try_from(key).map_err(|_| "a catalog key has the wrong length")?;
         self.changed.insert(key.clone());
-        let value = value.map(serde_json::from_slice).transpose();
-        let value = value.map_err(|why| format!("cannot decode catalog entry {key:?}: {why}"))?;
+        let value = value
+            .map(serde_json::from_slice)
+            .transpose()
+            .map_err(|why| format!("cannot decode catalog entry {key:?}: {why}"))?;
         self.has_replaced |= self.entries.contains_key(key);
         match value {
             Some(value) => self.entries.insert_mut(key.clone(), value),

@@ -132,10 +132,12 @@ pub(crate) fn first_policies(
 }
 
 fn policy_of(name: &str, policy: &DefaultPolicy) -> Result<PolicyDefinition, String> {
-    let keys = policy.definition.iter();
-    let keys = keys.fold(TableBuilder::new(), |table, (key, number)| {
-        table.field(key, Value::I64(*number))
-    });
+    let keys = policy
+        .definition
+        .iter()
+        .fold(TableBuilder::new(), |table, (key, number)| {
+            table.field(key, Value::I64(*number))
+        });
     let keys = keys.build();
     let request = PolicyRequest {
         name: name.as_bytes(),

@@ -122,6 +122,7 @@ pub fn check_new_name(field: &str, name: &str) -> Result<(), String> {
 }
 
 pub(super) fn name_of(field: &str, text: &str) -> Result<Name, String> {
-    let name = Name::new(text.as_bytes()).filter(|name| !name.is_empty());
-    name.ok_or_else(|| format!("{field}: it must be a string of 1 to 255 bytes"))
+    Name::new(text.as_bytes())
+        .filter(|name| !name.is_empty())
+        .ok_or_else(|| format!("{field}: it must be a string of 1 to 255 bytes"))
 }

@@ -78,10 +78,13 @@ impl Grant {
     pub(super) async fn take(node: &Node, cluster: &Cluster) -> Result<Self, ChangeError> {
         let deadline = tokio::time::Instant::now() + ELECTION_PATIENCE;
         loop {
-            let leader = cluster.wait_for(ELECTION_PATIENCE, || cluster.catalog_leader());
-            let leader = leader.await.map_err(unavailable)?;
-            let taken = timeout(TURN_PATIENCE, Self::take_at(node, cluster, leader)).await;
-            let taken = taken.map_err(|_| unavailable("another change is still in progress"))?;
+            let leader = cluster
+                .wait_for(ELECTION_PATIENCE, || cluster.catalog_leader())
+                .await
+                .map_err(unavailable)?;
+            let taken = timeout(TURN_PATIENCE, Self::take_at(node, cluster, leader))
+                .await
+                .map_err(|_| unavailable("another change is still in progress"))?;
             if let Some((grant, index)) = taken {
                 return wait_until_applied(cluster, index).await.map(|()| grant);
             }
@@ -169,12 +172,13 @@ async fn read_index(stream: &mut PeerStream) -> Option<u64> {
 
 async fn wait_until_applied(cluster: &Cluster, index: u64) -> Result<(), ChangeError> {
     let mut applied = cluster.catalog_applied.subscribe();
-    let reached = timeout(
+    timeout(
         COMMIT_PATIENCE,
         applied.wait_for(|applied| *applied >= index),
-    );
-    let reached = reached.await.map(drop);
-    reached.map_err(|_| unavailable(crate::cluster::Unavailable::CatchingUp))
+    )
+    .await
+    .map(drop)
+    .map_err(|_| unavailable(crate::cluster::Unavailable::CatchingUp))
 }
 
 fn unavailable(why: impl std::fmt::Display) -> ChangeError {

@@ -40,11 +40,16 @@ impl CatalogDraft<'_> {
         by: Option<String>,
         is_paused: bool,
     ) -> Result<(), ChangeError> {
-        let value = self.catalog.parameters.get(key).cloned();
-        let value = value.ok_or(ChangeError::Absent)?;
+        let value = self
+            .catalog
+            .parameters
+            .get(key)
+            .cloned()
+            .ok_or(ChangeError::Absent)?;
         let state = self.catalog.links.get(key);
-        let state = state.filter(|state| state.has_run || state.creator.is_some());
-        let creator = state.map_or(by, |state| state.creator.clone());
+        let creator = state
+            .filter(|state| state.has_run || state.creator.is_some())
+            .map_or(by, |state| state.creator.clone());
         self.set_link(key, &value, creator, Some(is_paused))
             .map(drop)
     }

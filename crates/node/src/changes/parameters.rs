@@ -45,11 +45,11 @@ fn memory_of(value: &Value) -> usize {
 }
 
 fn children(value: &Value) -> impl Iterator<Item = &Value> {
-    let fields = value
+    value
         .as_object()
         .into_iter()
-        .flat_map(serde_json::Map::values);
-    fields.chain(value.as_array().into_iter().flatten())
+        .flat_map(serde_json::Map::values)
+        .chain(value.as_array().into_iter().flatten())
 }
 
 const MIB_MAX: usize = 16;

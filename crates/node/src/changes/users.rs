@@ -83,14 +83,20 @@ impl CatalogDraft<'_> {
     /// Gives this change's deletions a number above all earlier ones. The time keeps it so after a
     /// forced recovery from an older catalog.
     pub(super) fn number_deleted_users(&mut self, now_ms: u64) {
-        let users = self.catalog.users_being_deleted();
-        let users: Vec<Name> = users.into_iter().cloned().collect();
+        let users: Vec<Name> = self
+            .catalog
+            .users_being_deleted()
+            .into_iter()
+            .cloned()
+            .collect();
         if users.is_empty() {
             return;
         }
         let deleted = &mut self.catalog.deleted_users;
-        let earlier = deleted.iter().map(|([user], at)| (*at, user.clone()));
-        let mut earlier: Vec<_> = earlier.collect();
+        let mut earlier: Vec<_> = deleted
+            .iter()
+            .map(|([user], at)| (*at, user.clone()))
+            .collect();
         earlier.sort_unstable();
         let number = earlier.last().map_or(0, |(last, _)| last + 1).max(now_ms);
         let excess = (earlier.len() + users.len()).saturating_sub(DELETED_USERS_MAX);

@@ -123,8 +123,11 @@ impl CatalogDraft<'_> {
         let Some(limit) = limit.and_then(|(_, limit)| limit.parse::<usize>().ok()) else {
             return Ok(());
         };
-        let all = self.catalog.parameters.iter();
-        let own = all.filter(|([_, own, _], _)| own.as_bytes() == component.as_bytes());
+        let own = self
+            .catalog
+            .parameters
+            .iter()
+            .filter(|([_, own, _], _)| own.as_bytes() == component.as_bytes());
         if own.count() >= limit {
             return Err(format!("component {component} is limited to {limit}"));
         }
@@ -132,8 +135,10 @@ impl CatalogDraft<'_> {
     }
 
     pub(super) fn vhost(&self, name: &str) -> Result<Name, ChangeError> {
-        let found = self.vhosts.get(name.as_bytes()).cloned();
-        found.ok_or_else(|| ChangeError::NoVirtualHost(name.to_owned()))
+        self.vhosts
+            .get(name.as_bytes())
+            .cloned()
+            .ok_or_else(|| ChangeError::NoVirtualHost(name.to_owned()))
     }
 
     fn forget_vhost(&mut self, name: &Name) {

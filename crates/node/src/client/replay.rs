@@ -206,8 +206,10 @@ impl Client {
             no_ack: false,
         };
         self.if_permitted(get, |_, _, _| ()).await?;
-        let task = spawn_blocking(self.reader.clone(), move || selection.read_run());
-        let run = task.await.map_err(|_| STOPPING)?.unwrap_or_default();
+        let run = spawn_blocking(self.reader.clone(), move || selection.read_run())
+            .await
+            .map_err(|_| STOPPING)?
+            .unwrap_or_default();
         self.keep(run.memory_bytes());
         Ok(run)
     }

@@ -41,8 +41,10 @@ impl Session {
         receive_max: u16,
     ) -> Self {
         shard.with_batch(&node, |batch, touched| {
-            let stored = batch.shard().session_id(&client_id);
-            let stored = stored.and_then(|id| batch.shard().session_client(id));
+            let stored = batch
+                .shard()
+                .session_id(&client_id)
+                .and_then(|id| batch.shard().session_client(id));
             if let Some(client) = stored.filter(|one| !is_clean && one.connection.is_none()) {
                 batch.set_session_owner(client.session, &SessionOwner::bridge(), touched);
             }

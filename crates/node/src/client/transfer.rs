@@ -144,10 +144,12 @@ impl Client {
             if is_late || done.affected >= work.count || !self.has_room(work, *deadline).await? {
                 return Ok(());
             }
-            let slice = self.if_all_permitted(work.requests(), |_, batch, touched| {
-                work.apply(batch, touched, rest, done)
-            });
-            let (count, stop) = slice.await.map_err(TransferStop::Failed)?;
+            let (count, stop) = self
+                .if_all_permitted(work.requests(), |_, batch, touched| {
+                    work.apply(batch, touched, rest, done)
+                })
+                .await
+                .map_err(TransferStop::Failed)?;
             let (handled, later) = rest.split_at(count);
             if let Some(last) = handled.last() {
                 done.next = Some(last.position);
@@ -248,9 +250,10 @@ async fn read_run(selection: Selection, reader: Option<Arc<Reader>>) -> Result<R
     if *selection.cursor.node.stopping.borrow() {
         return Err(TransferStop::Failed(STOPPING));
     }
-    let read = spawn_blocking(reader, move || selection.read_run()).await;
-    let read = read.map_err(|_| TransferStop::Failed(STOPPING))?;
-    read.ok_or(TransferStop::SourceDeleted)
+    spawn_blocking(reader, move || selection.read_run())
+        .await
+        .map_err(|_| TransferStop::Failed(STOPPING))?
+        .ok_or(TransferStop::SourceDeleted)
 }
 
 impl Transferred {

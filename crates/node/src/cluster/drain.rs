@@ -40,14 +40,16 @@ impl Drain {
             .filter(is_alike)
             .position(|one| one.address == reached.address)?;
         let nodes = self.other_nodes.lock();
-        let of_nodes = nodes.iter().filter_map(|listeners| {
-            let mut alike = listeners.iter().filter(is_alike);
-            let same_port = alike.clone().find(|one| one.address.port() == local.port());
-            same_port
-                .or_else(|| alike.nth(position))?
-                .reference(local.ip())
-        });
-        let references: Vec<_> = of_nodes.collect();
+        let references: Vec<_> = nodes
+            .iter()
+            .filter_map(|listeners| {
+                let mut alike = listeners.iter().filter(is_alike);
+                let same_port = alike.clone().find(|one| one.address.port() == local.port());
+                same_port
+                    .or_else(|| alike.nth(position))?
+                    .reference(local.ip())
+            })
+            .collect();
         let at = usize::try_from(turn).ok()?.checked_rem(references.len())?;
         references.into_iter().nth(at)
     }

@@ -80,8 +80,11 @@ impl Trunks {
                 changes.changed().await.ok()?;
             }
         };
-        let opened = timeout(OPEN_PATIENCE, opened).await.ok().flatten();
-        opened.ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "it is unreachable"))
+        timeout(OPEN_PATIENCE, opened)
+            .await
+            .ok()
+            .flatten()
+            .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "it is unreachable"))
     }
 
     /// As [`Trunks::open`], but `None` if no trunk is connected now.

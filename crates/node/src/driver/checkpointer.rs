@@ -235,8 +235,9 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
 fn excluding_ranges<'a>(bytes: &'a [u8], ranges: &[Range<usize>]) -> Vec<&'a [u8]> {
     let starts = [0].into_iter().chain(ranges.iter().map(|range| range.end));
     let ends = ranges.iter().map(|range| range.start).chain([bytes.len()]);
-    let around = starts.zip(ends).filter(|(start, end)| start < end);
-    around
+    starts
+        .zip(ends)
+        .filter(|(start, end)| start < end)
         .filter_map(|(start, end)| bytes.get(start..end))
         .collect()
 }

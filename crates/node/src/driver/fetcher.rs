@@ -137,16 +137,23 @@ impl FetchQueue {
 
     /// An upper bound on the bytes of chunks that the read adds to memory.
     fn missing_bytes(&self, node: &Node, fetch: &Fetch) -> u64 {
-        let missing = fetch.wanted.iter().filter(|wanted| {
-            let key = ((fetch.shard, fetch.serial), wanted.chunks.first);
-            wanted.chunks.count > 0 && !self.chunks.contains(key)
-        });
-        let count: u64 = missing.map(|wanted| u64::from(wanted.chunks.count)).sum();
-        let paged = fetch.wanted.iter().filter(|wanted| wanted.is_paged());
-        let paged = paged.filter_map(|FetchRequest { origin, .. }| {
-            let key = ((fetch.shard, fetch.serial), origin.index);
-            shared_bytes(*origin).filter(|_| !self.chunks.contains(key))
-        });
+        let count: u64 = fetch
+            .wanted
+            .iter()
+            .filter(|wanted| {
+                let key = ((fetch.shard, fetch.serial), wanted.chunks.first);
+                wanted.chunks.count > 0 && !self.chunks.contains(key)
+            })
+            .map(|wanted| u64::from(wanted.chunks.count))
+            .sum();
+        let paged = fetch
+            .wanted
+            .iter()
+            .filter(|wanted| wanted.is_paged())
+            .filter_map(|FetchRequest { origin, .. }| {
+                let key = ((fetch.shard, fetch.serial), origin.index);
+                shared_bytes(*origin).filter(|_| !self.chunks.contains(key))
+            });
         count * node.shards.settings.chunk_bytes as u64 + paged.sum::<u64>()
     }
 
@@ -274,8 +281,12 @@ fn read_batch(
     spare: Vec<Arc<Message>>,
 ) -> (Read, Vec<FetchRequest>) {
     let marks = &shard.marks;
-    let stored = fetch.wanted.iter().filter(|one| !one.is_paged());
-    let last = stored.map(|one| one.origin.fact()).max();
+    let last = fetch
+        .wanted
+        .iter()
+        .filter(|one| !one.is_paged())
+        .map(|one| one.origin.fact())
+        .max();
     let Ok(facts) = node.log.facts_through(shard.id, marks, last) else {
         return (Read::default(), fetch.wanted.clone());
     };
@@ -284,9 +295,10 @@ fn read_batch(
     } else {
         read((node, facts), fetch, spare)
     };
-    let leadership = marks.leadership().filter(|_| !all.1.is_empty());
-    let postponed =
-        leadership.map(|one| replicas::repair((node, facts), one.group, fetch, &mut all));
+    let postponed = marks
+        .leadership()
+        .filter(|_| !all.1.is_empty())
+        .map(|one| replicas::repair((node, facts), one.group, fetch, &mut all));
     (all, postponed.unwrap_or_default())
 }
 

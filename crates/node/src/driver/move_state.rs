@@ -119,8 +119,10 @@ impl Budget {
     /// Waits until that much is free, or all of the budget if it is smaller.
     pub(crate) async fn reserve(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let count = kibibytes(bytes).min(self.kibibytes_max);
-        let reserved = Arc::clone(&self.kibibytes).acquire_many_owned(count);
-        reserved.await.ok()
+        Arc::clone(&self.kibibytes)
+            .acquire_many_owned(count)
+            .await
+            .ok()
     }
 }
 

@@ -32,12 +32,13 @@ pub(super) async fn suspend(
         one.exported.send(step).ok()?;
         Some(((connection, one.client), state))
     });
-    let states = collect(asked.collect(), patience).await.into_iter();
-    let clients = states.map(|((connection, client), state)| MovedClient {
-        client,
-        connection,
-        state,
-    });
+    let clients = collect(asked.collect(), patience).await.into_iter().map(
+        |((connection, client), state)| MovedClient {
+            client,
+            connection,
+            state,
+        },
+    );
     clients.collect()
 }
 
@@ -105,9 +106,10 @@ mod tests {
         let exported = [2, 3]
             .map(|number| (ConnectionId(number), RelaySeed::default()))
             .into();
-        let moved = suspend(quiesced, exported, 7, Duration::from_hours(1)).await;
-        let moved = moved.into_iter();
-        let moved = moved.map(|one| (one.connection.0, one.client.number, one.state));
+        let moved = suspend(quiesced, exported, 7, Duration::from_hours(1))
+            .await
+            .into_iter()
+            .map(|one| (one.connection.0, one.client.number, one.state));
         assert!(moved.eq([(3, 3, vec![3])]));
         for (task, is_exported) in tasks.into_iter().zip([false, true, true]) {
             assert_eq!(task.await.unwrap(), is_exported);

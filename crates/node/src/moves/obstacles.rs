@@ -39,8 +39,11 @@ pub(crate) fn ask_obstacles(
     };
     let view = cluster.view();
     let groups: Vec<GroupId> = groups.into_iter().collect();
-    let claims = groups.iter().filter_map(|group| view.claims.get(group));
-    let mut leaders: Vec<_> = claims.map(|claim| claim.leader).collect();
+    let mut leaders: Vec<_> = groups
+        .iter()
+        .filter_map(|group| view.claims.get(group))
+        .map(|claim| claim.leader)
+        .collect();
     leaders.sort_unstable();
     leaders.dedup();
     let groups: Vec<u64> = groups.iter().map(|group| group.0).collect();
@@ -51,22 +54,28 @@ pub(crate) fn ask_obstacles(
         Some(answers.await)
     };
     let answers = cluster.block_on(ask).flatten().unwrap_or_default();
-    let all = answers.into_values().flatten().chain(here);
-    all.map(|(group, why)| (GroupId(group), why)).collect()
+    answers
+        .into_values()
+        .flatten()
+        .chain(here)
+        .map(|(group, why)| (GroupId(group), why))
+        .collect()
 }
 
 fn find(node: &Node, groups: &[u64]) -> Obstacles {
     if !node.keeps_connections() {
         return Obstacles::new();
     }
-    let found = groups.iter().filter_map(|&group| {
-        let shard = node.shards.of_group(GroupId(group))?;
-        let why = estimate(node, &shard)
-            .err()
-            .or_else(|| recent_failure(node, GroupId(group)))?;
-        Some((group, why))
-    });
-    found.collect()
+    groups
+        .iter()
+        .filter_map(|&group| {
+            let shard = node.shards.of_group(GroupId(group))?;
+            let why = estimate(node, &shard)
+                .err()
+                .or_else(|| recent_failure(node, GroupId(group)))?;
+            Some((group, why))
+        })
+        .collect()
 }
 
 /// The approximate size of the shard's handoff, or why there can be none. Blocks the thread.

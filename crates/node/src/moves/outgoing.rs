@@ -188,8 +188,8 @@ impl Move {
         let send_shard = async {
             let bytes = self
                 .blocking(move |node, shard| encode(node, shard, export))
-                .await;
-            let bytes = bytes.unwrap_or_else(|| Err("the server is stopping".to_owned()))?;
+                .await
+                .unwrap_or_else(|| Err("the server is stopping".to_owned()))?;
             let sent = self
                 .transmit(cluster, bytes.len(), successor.send(&bytes))
                 .await;
@@ -320,8 +320,11 @@ impl Move {
     }
 
     fn successor_name(&self, cluster: &Cluster) -> String {
-        let mut members = cluster.peers.members().into_iter();
-        let successor = members.find(|peer| peer.id == self.plan.to);
+        let successor = cluster
+            .peers
+            .members()
+            .into_iter()
+            .find(|peer| peer.id == self.plan.to);
         successor.map_or_else(|| self.plan.to.to_string(), |peer| peer.name)
     }
 
@@ -368,6 +371,7 @@ async fn within<T>(
     deadline: Instant,
     work: impl Future<Output = Result<T, Refusal>>,
 ) -> Result<T, Refusal> {
-    let done = tokio::time::timeout_at(deadline, work).await;
-    done.map_err(io::Error::from)?
+    tokio::time::timeout_at(deadline, work)
+        .await
+        .map_err(io::Error::from)?
 }

@@ -222,8 +222,9 @@ async fn read_part(
     stream: &mut PeerStream,
     bytes_max: u64,
 ) -> Result<Vec<u8>, Refusal> {
-    let length = Some(stream.read_u64().await?).filter(|length| *length <= bytes_max);
-    let length = length.and_then(|length| usize::try_from(length).ok());
+    let length = Some(stream.read_u64().await?)
+        .filter(|length| *length <= bytes_max)
+        .and_then(|length| usize::try_from(length).ok());
     let mut part = vec![0; length.ok_or_else(|| Refusal::Refused(obstacles::too_large(node)))?];
     stream.read_exact(&mut part).await?;
     Ok(part)

@@ -69,8 +69,11 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
             targets.extend(if leader == cluster.me() {
                 commit(node, &groups).await
             } else {
-                let answer = cluster.peers.call::<_, Indexes>(leader, COMMIT, &groups);
-                answer.await.unwrap_or_default()
+                cluster
+                    .peers
+                    .call::<_, Indexes>(leader, COMMIT, &groups)
+                    .await
+                    .unwrap_or_default()
             });
         }
     }
@@ -98,10 +101,11 @@ fn behind(node: &Node, cluster: &Cluster, targets: &BTreeMap<u64, u64>) -> Vec<G
 /// Commits an entry in those of the groups that this node leads.
 async fn commit(node: &Node, groups: &[u64]) -> Indexes {
     let cluster = node.cluster.as_ref();
-    let leaderships = groups
+    let begun: Vec<_> = groups
         .iter()
-        .filter_map(|group| cluster?.leadership(GroupId(*group)));
-    let begun: Vec<_> = leaderships.map(|one| (one.sync(), one)).collect();
+        .filter_map(|group| cluster?.leadership(GroupId(*group)))
+        .map(|one| (one.sync(), one))
+        .collect();
     let mut committed = Vec::new();
     let wait = async {
         for (index, leadership) in begun {

@@ -10,9 +10,11 @@ use crate::cluster::Cluster;
 pub(super) fn next(catalog: &Catalog, cluster: &Cluster) -> Option<u32> {
     let view = cluster.view();
     let levels = catalog.members.iter().map(|(_, member)| {
-        let version = cluster.peers.version_of(member.peer.id);
-        let version = version.filter(|_| view.alive.contains(&member.peer.id));
-        version.map_or(0, |version| version.protocol_max)
+        cluster
+            .peers
+            .version_of(member.peer.id)
+            .filter(|_| view.alive.contains(&member.peer.id))
+            .map_or(0, |version| version.protocol_max)
     });
     let current = catalog.cluster_entry().feature_level;
     levels.min().filter(|level| *level > current)

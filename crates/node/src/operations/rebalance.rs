@@ -58,8 +58,11 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
     let nodes = in_service(&node.catalog.read(), cluster);
     let obstacles = ask_obstacles(node, cluster, all_groups(&node.catalog.read()));
     let view = cluster.view();
-    let claims = obstacles.keys().filter_map(|group| view.claims.get(group));
-    let fixed: Vec<_> = claims.map(|claim| (claim.group.0, claim.leader)).collect();
+    let fixed: Vec<_> = obstacles
+        .keys()
+        .filter_map(|group| view.claims.get(group))
+        .map(|claim| (claim.group.0, claim.leader))
+        .collect();
     if move_replicas(&mut Catalog::clone(&node.catalog.read()), &nodes, &fixed) {
         change(node, by, |draft| {
             Ok(move_replicas(&mut draft.catalog, &nodes, &fixed))
@@ -80,8 +83,11 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
 }
 
 fn all_groups(catalog: &Catalog) -> BTreeSet<GroupId> {
-    let groups = catalog.groups.iter();
-    groups.map(|(_, one)| GroupId(one.id)).collect()
+    catalog
+        .groups
+        .iter()
+        .map(|(_, one)| GroupId(one.id))
+        .collect()
 }
 
 /// Takes the next step for the leaders of these virtual hosts alone. No replica moves. Blocks the
@@ -91,8 +97,11 @@ pub fn step_of(node: &Node, cluster: &Cluster, vhosts: &[String]) -> Result<Step
         .catalog_leader()
         .map_err(|why| ChangeError::Unavailable(why.to_string()))?;
     let catalog = node.catalog.read();
-    let groups = vhosts.iter().filter_map(|name| catalog.groups.get([name]));
-    let groups: BTreeSet<_> = groups.map(|one| GroupId(one.id)).collect();
+    let groups: BTreeSet<_> = vhosts
+        .iter()
+        .filter_map(|name| catalog.groups.get([name]))
+        .map(|one| GroupId(one.id))
+        .collect();
     let obstacles = ask_obstacles(node, cluster, groups.iter().copied());
     Ok(logged(spread_leaders(
         cluster, &catalog, &groups, &obstacles,
@@ -151,11 +160,14 @@ fn spread_leaders(
 }
 
 fn name_obstacles(catalog: &Catalog, obstacles: &Obstacles) -> BTreeMap<String, String> {
-    let named = catalog.groups.iter().filter_map(|([name], group)| {
-        let why = obstacles.get(&GroupId(group.id))?;
-        Some((name.to_string(), why.clone()))
-    });
-    named.collect()
+    catalog
+        .groups
+        .iter()
+        .filter_map(|([name], group)| {
+            let why = obstacles.get(&GroupId(group.id))?;
+            Some((name.to_string(), why.clone()))
+        })
+        .collect()
 }
 
 /// Asks a group's leader to hand over to `to`. False if that node is not in service; an error says

@@ -63,8 +63,8 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 /// Finds the most recent replica. Fails, with the reason, if the virtual host must not be forced.
 pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, ChangeError> {
     let (catalog, view) = (node.catalog.read(), cluster.view());
-    let group = cluster.group_of(vhost.as_bytes());
-    let group = group
+    let group = cluster
+        .group_of(vhost.as_bytes())
         .ok_or_else(|| format!("there is no vhost {vhost:?}: see `menzil ctl list_vhosts`"))?;
     let vhost = Name::cut(vhost.as_bytes());
     if view.claims.contains_key(&group) {
@@ -77,10 +77,14 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
     })?;
     let lost = lost_members(&catalog, &view)?;
     let replicas = survey(cluster, &catalog, &view, group).await?;
-    let best = replicas.iter().max_by_key(|(_, one)| (one.term, one.index));
-    let (source, replica) = best.ok_or_else(|| {
-        format!("no running node has a replica of vhost '{vhost}': delete it, and create it again")
-    })?;
+    let (source, replica) = replicas
+        .iter()
+        .max_by_key(|(_, one)| (one.term, one.index))
+        .ok_or_else(|| {
+            format!(
+                "no running node has a replica of vhost '{vhost}': delete it, and create it again"
+            )
+        })?;
     if Members::voting(replica.voters.clone()).has_quorum(|id| replicas.contains_key(&id)) {
         return Err(format!(
             "most replicas of vhost '{vhost}' are running, so it needs no recovery: wait for its \
@@ -154,9 +158,12 @@ pub async fn carry_out(
 
 /// The members that are not running. Fails unless the operator has given all of them up.
 fn lost_members(catalog: &Catalog, view: &View) -> Result<Vec<Member>, String> {
-    let members = catalog.members_by_rank().into_iter();
-    let absent = members.filter(|one| !view.alive.contains(&one.peer.id));
-    let absent: Vec<Member> = absent.cloned().collect();
+    let absent: Vec<Member> = catalog
+        .members_by_rank()
+        .into_iter()
+        .filter(|one| !view.alive.contains(&one.peer.id))
+        .cloned()
+        .collect();
     match absent.iter().find(|one| !one.is_leaving) {
         None => Ok(absent),
         Some(Member { peer, .. }) => Err(format!(
@@ -174,8 +181,9 @@ async fn survey(
     view: &View,
     group: GroupId,
 ) -> Result<BTreeMap<NodeId, Replica>, ChangeError> {
-    let answers = cluster.ask::<Option<Replica>>(&view.alive, INSPECT, &group.0, ANSWER_PATIENCE);
-    let mut answers = answers.await;
+    let mut answers = cluster
+        .ask::<Option<Replica>>(&view.alive, INSPECT, &group.0, ANSWER_PATIENCE)
+        .await;
     answers.insert(cluster.me(), inspect(cluster, group));
     let mut silent = view.alive.iter().filter(|id| !answers.contains_key(id));
     if let Some(member) = silent.find_map(|id| catalog.member(*id)) {

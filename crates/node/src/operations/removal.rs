@@ -80,8 +80,11 @@ pub fn begin(
 /// replaced one.
 fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Member, String> {
     let members = catalog.members_by_rank();
-    let named = members.iter().filter(|member| member.peer.name == name);
-    let found = named.max_by_key(|member| member.is_leaving).copied();
+    let found = members
+        .iter()
+        .filter(|member| member.peer.name == name)
+        .max_by_key(|member| member.is_leaving)
+        .copied();
     found.ok_or_else(|| {
         let names: Vec<&str> = members.iter().map(|one| one.peer.name.as_str()).collect();
         format!(
@@ -113,9 +116,10 @@ fn holders(catalog: &Catalog, view: &View, id: NodeId) -> Option<String> {
 /// The leaving members that no group needs any more.
 pub(super) fn removable(catalog: &Catalog, view: &View) -> Vec<Member> {
     let members = catalog.members.iter().map(|(_, member)| member);
-    let free =
-        members.filter(|one| one.is_leaving && holders(catalog, view, one.peer.id).is_none());
-    free.cloned().collect()
+    members
+        .filter(|one| one.is_leaving && holders(catalog, view, one.peer.id).is_none())
+        .cloned()
+        .collect()
 }
 
 /// Returns the names of the nodes that it has removed.

@@ -79,8 +79,9 @@ impl Pager {
 
     fn read_group(&self, group: &[Unread]) -> io::Result<Bytes> {
         let first = group.first();
-        let found = first.and_then(|first| Some((first.handle.get()?, first.address.offset)));
-        let (file, offset) = found.ok_or(io::ErrorKind::NotFound)?;
+        let (file, offset) = first
+            .and_then(|first| Some((first.handle.get()?, first.address.offset)))
+            .ok_or(io::ErrorKind::NotFound)?;
         let mut bytes = vec![0; group.iter().map(|one| one.address.bytes as usize).sum()];
         file.read_exact_at(&mut bytes, offset)?;
         self.read_bytes
@@ -102,9 +103,12 @@ impl State {
         if let Some(message) = self.files.get(&address.file)?.unwritten(address) {
             return Some(Arc::clone(message));
         }
-        let shared = self.shared.iter().rev().take_while(|_| is_large(address));
-        let mut same = shared.filter(|known| known.origin == origin);
-        same.find_map(|known| known.message.upgrade())
+        self.shared
+            .iter()
+            .rev()
+            .take_while(|_| is_large(address))
+            .filter(|known| known.origin == origin)
+            .find_map(|known| known.message.upgrade())
     }
 }
 

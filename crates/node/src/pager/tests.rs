@@ -32,8 +32,10 @@ fn read(pager: &Pager, origins: &[Origin]) -> Vec<reader::Read> {
 
 fn allocated_bytes(pager: &Pager) -> u64 {
     let state = pager.state.lock();
-    let files = state.files.values().filter_map(|file| file.handle.get());
-    files
+    state
+        .files
+        .values()
+        .filter_map(|file| file.handle.get())
         .map(|file| file.metadata().unwrap().blocks() * 512)
         .sum()
 }

@@ -92,8 +92,12 @@ impl Pager {
     /// Writes some messages of the next file after `last_file` that has any.
     pub(super) fn write_some(&self, buffer: &mut Vec<u8>, last_file: &mut u64) -> io::Result<()> {
         let state = self.state.lock();
-        let mut files = state.files.range(*last_file + 1..).chain(&state.files);
-        let Some((&number, file)) = files.find(|(_, file)| file.pending_bytes() > 0) else {
+        let Some((&number, file)) = state
+            .files
+            .range(*last_file + 1..)
+            .chain(&state.files)
+            .find(|(_, file)| file.pending_bytes() > 0)
+        else {
             return Ok(());
         };
         *last_file = number;

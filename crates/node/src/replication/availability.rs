@@ -35,16 +35,20 @@ pub(super) async fn watch(node: Arc<Node>) {
         let groups = catalog.groups.iter().map(|(_, group)| GroupId(group.id));
         let counted = groups.chain([GroupId::CATALOG]).filter_map(|group| {
             let symptom = symptom(cluster, &view, group)?;
-            let same = seen.get(&group).filter(|(before, _)| *before == symptom);
-            let samples = same.map_or(1, |(_, samples)| samples.saturating_add(1));
+            let samples = seen
+                .get(&group)
+                .filter(|(before, _)| *before == symptom)
+                .map_or(1, |(_, samples)| samples.saturating_add(1));
             Some((group, (symptom, samples)))
         });
         seen = counted.collect();
-        let lasting = seen.iter().filter(|(_, one)| one.1 >= OUTAGE_SAMPLES);
-        let outages = lasting.map(|(group, (symptom, _))| match symptom {
-            Symptom::NoLeader => (*group, Outage::NoLeader),
-            Symptom::Waiting(_) => (*group, Outage::Stalled),
-        });
+        let outages =
+            seen.iter()
+                .filter(|(_, one)| one.1 >= OUTAGE_SAMPLES)
+                .map(|(group, (symptom, _))| match symptom {
+                    Symptom::NoLeader => (*group, Outage::NoLeader),
+                    Symptom::Waiting(_) => (*group, Outage::Stalled),
+                });
         *cluster.outages.lock() = outages.collect();
     }
 }

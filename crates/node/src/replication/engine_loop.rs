@@ -98,14 +98,15 @@ fn run_step(
         engine.set_resources(resources(node));
         engine.tick(now_ms);
     }
-    let has_more = received.and_then(|()| {
-        if step.is_inline {
-            engine.turn_without_waiting(now_ms)
-        } else {
-            engine.turn(now_ms)
-        }
-    });
-    let has_more = has_more.unwrap_or_else(|why| stop_node(&why));
+    let has_more = received
+        .and_then(|()| {
+            if step.is_inline {
+                engine.turn_without_waiting(now_ms)
+            } else {
+                engine.turn(now_ms)
+            }
+        })
+        .unwrap_or_else(|why| stop_node(&why));
     let events = engine.take_events();
     let is_current = engine.is_current(GroupId::CATALOG);
     let lacks_room = engine.lacks_room();

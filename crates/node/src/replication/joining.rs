@@ -53,11 +53,12 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let own = Arc::clone(node);
     cluster.peers.on_token(move |digest| {
         let (catalog, now_ms) = (own.catalog.read(), own.clock.now_ms());
-        let token = catalog
+        catalog
             .tokens
             .get([digest])
-            .filter(|one| one.expires_at_ms >= now_ms);
-        token.map(drop).ok_or_else(|| WRONG_TOKEN.to_owned())
+            .filter(|one| one.expires_at_ms >= now_ms)
+            .map(drop)
+            .ok_or_else(|| WRONG_TOKEN.to_owned())
     });
     let own = Arc::clone(node);
     cluster

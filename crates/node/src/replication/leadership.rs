@@ -184,8 +184,11 @@ fn apply_catalog(
     }
     let has_members = is_whole || changed.members.changes().next().is_some();
     if has_members && changed.members.iter().next().is_some() {
-        let members = changed.members_by_rank().into_iter();
-        let peers = members.map(|member| member.peer.clone()).collect();
+        let peers = changed
+            .members_by_rank()
+            .into_iter()
+            .map(|member| member.peer.clone())
+            .collect();
         cluster.peers.set_members(peers, changed.removed_nodes());
         let nodes: Vec<_> = cluster.peers.members().iter().map(|peer| peer.id).collect();
         cluster.engine().set_nodes(&nodes);

@@ -69,12 +69,14 @@ async fn send(
     loop {
         cluster.engine().check_snapshot_source(group, &outgoing)?;
         let own = Arc::clone(node);
-        let read = spawn_blocking(move || {
+        let (rest, Some(piece)) = spawn_blocking(move || {
             let mut ask = |fact| fetcher::read_from_replicas(&own, group, fact);
             let piece = outgoing.next_piece(&own.journal, &mut ask);
             piece.map(|piece| (outgoing, piece))
-        });
-        let (rest, Some(piece)) = read.await.map_err(text)?? else {
+        })
+        .await
+        .map_err(text)??
+        else {
             break;
         };
         outgoing = rest;
@@ -82,8 +84,11 @@ async fn send(
         let written = timeout(PATIENCE, write_frame(&mut stream, &piece));
         written.await.map_err(text)?.map_err(text)?;
     }
-    let installed = timeout(PATIENCE, read_frame(&mut stream, 0)).await;
-    installed.map_err(text)?.map(|_| bytes).map_err(text)
+    timeout(PATIENCE, read_frame(&mut stream, 0))
+        .await
+        .map_err(text)?
+        .map(|_| bytes)
+        .map_err(text)
 }
 
 fn open(node: &Node, group: GroupId) -> Result<Outgoing, String> {
@@ -124,8 +129,10 @@ async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), String> 
         .map(|cluster| cluster.engine().begin_snapshot());
     let mut receiving = Receiving { node, incoming };
     while receiving.incoming.is_some() {
-        let piece = timeout(PATIENCE, read_frame(&mut stream, PIECE_BYTES_MAX));
-        let piece = piece.await.map_err(text)?.map_err(text)?;
+        let piece = timeout(PATIENCE, read_frame(&mut stream, PIECE_BYTES_MAX))
+            .await
+            .map_err(text)?
+            .map_err(text)?;
         let taken = spawn_blocking(move || receiving.take(&piece).map(|()| receiving));
         receiving = taken.await.map_err(text)??;
     }

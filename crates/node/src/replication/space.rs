@@ -130,8 +130,11 @@ async fn measure(
     group: GroupId,
     to: NodeId,
 ) -> Option<(Room, u64)> {
-    let room = cluster.peers.call::<_, Option<Room>>(to, SERVICE, &group.0);
-    let room = room.await.ok()??;
+    let room = cluster
+        .peers
+        .call::<_, Option<Room>>(to, SERVICE, &group.0)
+        .await
+        .ok()??;
     let node = Arc::clone(node);
     let needed = spawn_blocking(move || replica_bytes(&node, group));
     Some((room, needed.await.ok()??))

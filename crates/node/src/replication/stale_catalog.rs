@@ -59,11 +59,16 @@ async fn hand_over(cluster: &Cluster) {
     if led().next().is_none() {
         return;
     }
-    let answers = cluster.ask::<bool>(&view.alive, SERVICE, &(), ANSWER_PATIENCE);
-    let answers = answers.await;
+    let answers = cluster
+        .ask::<bool>(&view.alive, SERVICE, &(), ANSWER_PATIENCE)
+        .await;
     let is_fit = |id: &&NodeId| answers.get(id) == Some(&true);
     for claim in led() {
-        let mut fit = claim.members.voters.iter().filter(is_fit);
-        let _ = fit.any(|to| cluster.engine().transfer(claim.group, *to));
+        let _ = claim
+            .members
+            .voters
+            .iter()
+            .filter(is_fit)
+            .any(|to| cluster.engine().transfer(claim.group, *to));
     }
 }

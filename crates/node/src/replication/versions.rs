@@ -6,10 +6,11 @@ use menzil_peers::Version;
 /// The nodes whose version is not the newest.
 pub(super) fn outdated(versions: &[(NodeId, Version)]) -> Vec<NodeId> {
     let newest = versions.iter().map(|(_, version)| rank(version)).max();
-    let older = versions
+    versions
         .iter()
-        .filter(|(_, version)| Some(rank(version)) != newest);
-    older.map(|(id, _)| *id).collect()
+        .filter(|(_, version)| Some(rank(version)) != newest)
+        .map(|(id, _)| *id)
+        .collect()
 }
 
 /// A pre-release, such as `0.3.0-rc.1`, comes before its release.

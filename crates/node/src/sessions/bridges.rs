@@ -25,10 +25,10 @@ impl<'a> Bridges<'a> {
     /// Reads them from the settings, which were checked at the start.
     pub fn of(node: &Node, shard: &'a ShardDriver) -> Self {
         let settings = &node.settings;
-        let mut vhosts =
-            std::iter::once(&settings.mqtt_virtual_host).chain(&settings.virtual_hosts);
-        let usual = vhosts.find(|name| !name.is_empty());
-        let usual = usual.map_or("/", String::as_str);
+        let usual = std::iter::once(&settings.mqtt_virtual_host)
+            .chain(&settings.virtual_hosts)
+            .find(|name| !name.is_empty())
+            .map_or("/", String::as_str);
         let all = settings.mqtt_bridges.iter().filter_map(|table| {
             let text = |key: &str| {
                 let value = table.get(key).or_else(|| table.get(&key.replace('_', "-")));
@@ -61,12 +61,16 @@ impl<'a> Bridges<'a> {
     /// The sessions of bridges that no bridge of the settings uses.
     pub fn unused(&self) -> Vec<SessionSummary> {
         let stored = self.stored();
-        let used = self.all.iter();
-        let used: Vec<_> = used
+        let used: Vec<_> = self
+            .all
+            .iter()
             .filter_map(|one| self.find(&stored, &one.client_id))
             .collect();
-        let unused = stored.iter().filter(|one| !used.contains(one));
-        unused.cloned().collect()
+        stored
+            .iter()
+            .filter(|one| !used.contains(one))
+            .cloned()
+            .collect()
     }
 
     /// Whether the settings give a bridge this local client identifier.
@@ -83,8 +87,10 @@ impl<'a> Bridges<'a> {
     fn stored(&self) -> Vec<SessionSummary> {
         let owner = SessionOwner::bridge().encode();
         self.shard.inspect(|shard: &Shard| {
-            let ids = shard.sessions_of(|user| *user == owner).into_iter();
-            ids.filter_map(|id| shard.view_session(&shard.session_client(id)?.client_id))
+            shard
+                .sessions_of(|user| *user == owner)
+                .into_iter()
+                .filter_map(|id| shard.view_session(&shard.session_client(id)?.client_id))
                 .collect()
         })
     }

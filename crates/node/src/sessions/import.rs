@@ -191,8 +191,8 @@ impl Import<'_> {
                 || shard.session_id(client_id.as_bytes()).is_some()
         });
         require(has_room, Reason::Limit)?;
-        let id = self.step(Step::Begin(Bytes::copy_from_slice(client_id.as_bytes())))?;
-        id.ok_or(Failure::LeftOut(Reason::Exists))
+        self.step(Step::Begin(Bytes::copy_from_slice(client_id.as_bytes())))?
+            .ok_or(Failure::LeftOut(Reason::Exists))
     }
 
     fn enqueue(
@@ -237,8 +237,9 @@ impl Import<'_> {
             key: &key,
             right: Right::Write,
         };
-        let checked = self.caller.check(self.shard.name.as_bytes(), subject);
-        checked.map_err(|denial| Failure::Stop(ImportError::Denied(denial)))
+        self.caller
+            .check(self.shard.name.as_bytes(), subject)
+            .map_err(|denial| Failure::Stop(ImportError::Denied(denial)))
     }
 
     fn step(&self, step: Step<'_>) -> Result<Option<QueueId>, Failure> {
@@ -283,8 +284,7 @@ impl Import<'_> {
             Err(Failure::LeftOut(reason)) => reason,
         };
         let left_out = &mut self.outcome.left_out;
-        let recent = left_out.iter_mut().rev();
-        let mut alike = recent.take_while(|one| {
+        let mut alike = left_out.iter_mut().rev().take_while(|one| {
             (one.kind, one.name.as_str(), one.filter.as_deref()) == (kind, name, filter)
         });
         match alike.find(|one| one.reason == reason) {

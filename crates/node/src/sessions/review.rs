@@ -313,13 +313,17 @@ fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
 }
 
 fn has_only_internal_rights(node: &Node) -> bool {
-    let mut steps = node.settings.auth_backends.iter();
-    steps.all(|step| authorizes_internally(step))
+    node.settings
+        .auth_backends
+        .iter()
+        .all(|step| authorizes_internally(step))
 }
 
 fn has_any_internal_rights(node: &Node) -> bool {
-    let mut steps = node.settings.auth_backends.iter();
-    steps.any(|step| authorizes_internally(step))
+    node.settings
+        .auth_backends
+        .iter()
+        .any(|step| authorizes_internally(step))
 }
 
 fn authorizes_internally(step: &str) -> bool {

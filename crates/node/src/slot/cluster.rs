@@ -48,8 +48,10 @@ fn connected_users_with_limits(node: &Node) -> Vec<Name> {
     let catalog = node.catalog.read();
     let taken = node.connection_counts.0.lock();
     let users = catalog.user_limits.iter().map(|([user], _)| user);
-    let connected = users.filter(|user| taken.users.of(user) > 0);
-    connected.cloned().collect()
+    users
+        .filter(|user| taken.users.of(user) > 0)
+        .cloned()
+        .collect()
 }
 
 /// Only the leaders of virtual hosts have connections that count.
@@ -59,9 +61,12 @@ async fn ask(node: &Node, users: &[Name]) -> HashMap<Name, Usage> {
         return HashMap::new();
     };
     let view = cluster.view();
-    let claims = view.claims.values();
-    let claims = claims.filter(|claim| claim.group != GroupId::CATALOG);
-    let mut leaders: Vec<_> = claims.map(|claim| claim.leader).collect();
+    let mut leaders: Vec<_> = view
+        .claims
+        .values()
+        .filter(|claim| claim.group != GroupId::CATALOG)
+        .map(|claim| claim.leader)
+        .collect();
     leaders.sort_unstable();
     leaders.dedup();
     let names: Vec<&[u8]> = users.iter().map(Name::as_bytes).collect();

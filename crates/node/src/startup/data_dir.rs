@@ -132,8 +132,10 @@ fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
         .ok()?
         .ancestors()
         .find_map(owner_of)?;
-    let entries = std::fs::read_dir(data_dir).into_iter().flatten().flatten();
-    let files = entries
+    let files = std::fs::read_dir(data_dir)
+        .into_iter()
+        .flatten()
+        .flatten()
         .filter(|entry| menzil_journal::is_own_name(&entry.file_name().to_string_lossy()))
         .filter_map(|entry| owner_of(&entry.path()));
     let Some((path, owner)) = files.chain([nearest]).find(|(_, owner)| *owner != user) else {

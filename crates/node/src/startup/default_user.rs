@@ -48,9 +48,10 @@ pub(super) fn add_first_entries(draft: &mut CatalogDraft<'_>) -> Result<(), Stri
 fn add_default_user(draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
     let settings = draft.settings;
     let user = settings.default_user.as_str();
-    let vhost = Some(&settings.default_vhost).filter(|name| !name.is_empty());
-    let vhost = vhost.or_else(|| settings.virtual_hosts.first());
-    let vhost = vhost.map_or("/", String::as_str);
+    let vhost = Some(&settings.default_vhost)
+        .filter(|name| !name.is_empty())
+        .or_else(|| settings.virtual_hosts.first())
+        .map_or("/", String::as_str);
     draft.add_vhost(vhost)?;
     if !draft.table.decides(GUEST.as_bytes()) {
         draft.delete_user(GUEST)?;

@@ -44,8 +44,10 @@ impl Refounding {
     pub fn lost_vhosts(&self) -> Vec<Name> {
         let groups = self.catalog.groups.iter();
         let kept = self.replicas.groups();
-        let lost = groups.filter(|(_, group)| !kept.contains(&GroupId(group.id)));
-        lost.map(|([name], _)| name.clone()).collect()
+        groups
+            .filter(|(_, group)| !kept.contains(&GroupId(group.id)))
+            .map(|([name], _)| name.clone())
+            .collect()
     }
 
     /// Makes `me` the only member and voter. Lost virtual hosts start empty. Returns the journal,

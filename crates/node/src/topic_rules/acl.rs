@@ -117,10 +117,10 @@ fn check_overlap(denying: &Pattern, rules: &RuleSet, place: Place<'_>) {
         let Some(denied) = for_any_client(denying, user) else {
             continue;
         };
-        let allowing = own
+        let mut allowed = own
             .iter()
-            .filter(|rule| !matches!(rule.access, Access::Deny));
-        let mut allowed = allowing.filter_map(|rule| for_any_client(&rule.pattern, user));
+            .filter(|rule| !matches!(rule.access, Access::Deny))
+            .filter_map(|rule| for_any_client(&rule.pattern, user));
         if let Some(filter) = allowed.find(|filter| overlaps(filter, &denied)) {
             let user = Escaped(user.unwrap_or(ANONYMOUS.as_bytes()));
             return place.warn(
@@ -138,8 +138,7 @@ fn for_any_client(pattern: &Pattern, user: Option<&[u8]>) -> Option<Vec<u8>> {
     let (Filled::Whole(filter) | Filled::Wider(filter)) = pattern.fill(b"\0", user) else {
         return None;
     };
-    let levels = filter.split(|byte| *byte == b'/');
-    let levels = levels.map(|level| {
+    let levels = filter.split(|byte| *byte == b'/').map(|level| {
         if level.contains(&0) {
             b"+".as_slice()
         } else {

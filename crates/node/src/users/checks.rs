@@ -157,8 +157,10 @@ impl Checks {
 impl State {
     /// The logins that wait for the check with this key, if one is queued or running.
     fn listeners(&mut self, proof: &Proof) -> Option<&mut Listeners> {
-        let waiting = self.waiting.get_mut(proof);
-        let waiting = waiting.map(|check| &mut check.listeners);
+        let waiting = self
+            .waiting
+            .get_mut(proof)
+            .map(|check| &mut check.listeners);
         self.running.get_mut(proof).or(waiting)
     }
 

@@ -61,8 +61,9 @@ impl UserTable {
                 imported.entry(name).or_default().add(number, login);
             }
         }
-        let own = settings.users.iter();
-        let entries: BTreeMap<Vec<u8>, Entry> = own
+        let entries: BTreeMap<Vec<u8>, Entry> = settings
+            .users
+            .iter()
             .map(|(name, user)| (name.clone().into_bytes(), Entry::Own(user.clone())))
             .chain(
                 imported

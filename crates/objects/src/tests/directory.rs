@@ -63,10 +63,11 @@ fn keys_are_listed_in_byte_order_from_any_start() {
             .into_iter()
             .chain(["", "a", "a/", "a/1", "a/1/", "a/1/15", "z"])
         {
-            let expected = all
+            let expected: Vec<_> = all
                 .iter()
-                .filter(|key| key.starts_with(prefix) && **key > after);
-            let expected: Vec<_> = expected.map(|key| format!("{key} 4")).collect();
+                .filter(|key| key.starts_with(prefix) && **key > after)
+                .map(|key| format!("{key} 4"))
+                .collect();
             assert_eq!(
                 keys(&store, prefix, after).unwrap(),
                 expected,

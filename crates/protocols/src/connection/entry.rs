@@ -339,8 +339,10 @@ impl ResumableTunnel {
         if has_left {
             // The leader learns of the close only after the rest of the input.
             let unsent = self.upstream.unsent_bytes();
-            let at_ms = self.stall_check_ms.filter(|_| unsent == unsent_before);
-            let at_ms = at_ms.unwrap_or_else(|| now_ms + stall_interval_ms(&state.node));
+            let at_ms = self
+                .stall_check_ms
+                .filter(|_| unsent == unsent_before)
+                .unwrap_or_else(|| now_ms + stall_interval_ms(&state.node));
             self.stall_check_ms = (unsent > 0).then_some(at_ms);
             return false;
         }

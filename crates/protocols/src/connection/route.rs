@@ -115,12 +115,11 @@ impl<R> ConnectionState<R> {
 
     /// Whether the client came through a node that is now unreachable.
     pub(super) fn is_entry_lost(&self) -> bool {
-        let both = self
-            .link
+        self.link
             .tunnel_origin
             .as_ref()
-            .zip(self.node.cluster.as_ref());
-        both.is_some_and(|(entry, cluster)| !cluster.view().alive.contains(&entry.node))
+            .zip(self.node.cluster.as_ref())
+            .is_some_and(|(entry, cluster)| !cluster.view().alive.contains(&entry.node))
     }
 
     /// Decides once; later calls return [`Route::Here`]. So does a virtual host that does not exist.
@@ -157,8 +156,9 @@ pub(crate) async fn await_catalog(node: &Node, link: &ConnectionHandle) -> Resul
         return Ok(());
     };
     let check = || cluster.check_catalog(node.clock.uptime_ms());
-    let checked = Box::pin(wait(node, cluster, deadline(), check)).await;
-    checked.map_err(|why| logged(node, link, why.to_string()))
+    Box::pin(wait(node, cluster, deadline(), check))
+        .await
+        .map_err(|why| logged(node, link, why.to_string()))
 }
 
 /// Finds the leader, and opens a tunnel to it if it is another node. A leader that fails or moves

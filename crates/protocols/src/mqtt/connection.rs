@@ -120,8 +120,12 @@ impl Handler for Connection {
     }
 
     fn resume(&mut self) -> bool {
-        let pending = self.pending.as_mut().filter(|_| self.inbound.wants_bytes());
-        let Some((why, reply)) = pending.and_then(|pending| pending.websocket_end.take()) else {
+        let Some((why, reply)) = self
+            .pending
+            .as_mut()
+            .filter(|_| self.inbound.wants_bytes())
+            .and_then(|pending| pending.websocket_end.take())
+        else {
             self.compact();
             return false;
         };

@@ -261,8 +261,10 @@ fn websocket_options(listener: &Listener) -> Option<websocket::Options> {
 
 fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
     let settings = &listener.settings;
-    let all = MQTT_VERSIONS.into_iter().zip(Version::ALL);
-    let spoken = all.filter(|(name, _)| settings.mqtt_versions.iter().any(|one| one == name));
+    let spoken = MQTT_VERSIONS
+        .into_iter()
+        .zip(Version::ALL)
+        .filter(|(name, _)| settings.mqtt_versions.iter().any(|one| one == name));
     let packet_bytes_max = u32::try_from(settings.mqtt_packet_bytes_max.0).unwrap_or(u32::MAX);
     let login_seconds = match settings.mqtt_login_timeout_seconds {
         0 => settings.handshake_timeout_seconds,

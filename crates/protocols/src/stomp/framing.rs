@@ -9,8 +9,9 @@ pub(super) fn read_head(boundary: &mut Boundary) -> Option<usize> {
     if line.is_empty() {
         return Some(std::mem::take(&mut boundary.elements));
     }
-    let length = line.strip_prefix(b"content-length:");
-    let length = length.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+    let length = line
+        .strip_prefix(b"content-length:")
+        .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
     boundary.elements = length.unwrap_or(0_usize).saturating_add(2);
     Some(0)
 }

@@ -44,8 +44,9 @@ impl Connection {
             return;
         };
         let settings = &self.state.node.settings;
-        let default = Some(&settings.stomp_virtual_host).filter(|name| !name.is_empty());
-        let default = default.or_else(|| settings.virtual_hosts.first());
+        let default = Some(&settings.stomp_virtual_host)
+            .filter(|name| !name.is_empty())
+            .or_else(|| settings.virtual_hosts.first());
         let asked = connect
             .host
             .as_deref()
@@ -93,8 +94,10 @@ impl Connection {
                 ("config", user, Claim::DefaultUser)
             }
         };
-        let why_foreign = self.websocket.as_deref().and_then(WebSocket::why_foreign);
-        let why_foreign = why_foreign
+        let why_foreign = self
+            .websocket
+            .as_deref()
+            .and_then(WebSocket::why_foreign)
             .filter(|_| is_loopback(link.peer.ip()))
             .map(str::to_owned);
         let from = match why_foreign {

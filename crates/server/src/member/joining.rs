@@ -137,7 +137,9 @@ pub(crate) async fn wait_for_second_voter(node: &Node, stop: &mut Signals) -> bo
 
 fn is_only_voter(cluster: &Cluster) -> bool {
     let engine = cluster.engine();
-    let groups = engine.groups().into_iter();
-    let mut replicas = groups.filter_map(|group| engine.status(group));
-    replicas.any(|replica| replica.members.voters == [cluster.me()])
+    engine
+        .groups()
+        .into_iter()
+        .filter_map(|group| engine.status(group))
+        .any(|replica| replica.members.voters == [cluster.me()])
 }

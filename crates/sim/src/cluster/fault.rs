@@ -103,8 +103,10 @@ impl World {
         if nodes.is_empty() || self.env.scenario.resumes && !has_leader {
             return;
         }
-        let leaders = self.hosts.values().filter(|host| !host.drivers.is_empty());
-        let likely: Vec<NodeId> = leaders
+        let likely: Vec<NodeId> = self
+            .hosts
+            .values()
+            .filter(|host| !host.drivers.is_empty())
             .flat_map(|host| [host.id; 3])
             .chain(nodes.clone())
             .collect();
@@ -174,8 +176,10 @@ impl World {
             Fault::Transfer => {
                 let others = if resumes { nodes } else { Vec::new() };
                 let is_begun = host.engine.groups().into_iter().filter(|group| {
-                    let mut candidates = [other].into_iter().chain(others.iter().copied());
-                    candidates.any(|to| host.engine.transfer(*group, to))
+                    [other]
+                        .into_iter()
+                        .chain(others.iter().copied())
+                        .any(|to| host.engine.transfer(*group, to))
                 });
                 let count = is_begun.count() as u64;
                 self.env.report.note("leader transfers", count);
@@ -242,12 +246,12 @@ impl World {
         } else {
             [id, other]
         };
-        let rest = self
+        let mut rest: Vec<NodeId> = self
             .machines
             .keys()
             .copied()
-            .filter(|node| !side.contains(node));
-        let mut rest: Vec<NodeId> = rest.collect();
+            .filter(|node| !side.contains(node))
+            .collect();
         let (kind, outwards, inwards) = match prng.below(5) {
             0 => ("one-way partitions", true, false),
             1 => ("one-way partitions", false, true),

@@ -228,11 +228,12 @@ impl History {
     /// transaction was confirmed or delivered, each of its messages must have been acknowledged in
     /// every target.
     pub(super) fn check_drained(&self, exists: impl Fn(GroupId) -> bool) -> CheckResult {
-        let known = self
+        let committed: menzil_model::Set<_> = self
             .messages
             .iter()
-            .filter(|sent| sent.is_confirmed || sent.delivered != 0);
-        let committed: menzil_model::Set<_> = known.map(|sent| sent.transaction).collect();
+            .filter(|sent| sent.is_confirmed || sent.delivered != 0)
+            .map(|sent| sent.transaction)
+            .collect();
         for (number, sent) in self.messages.iter().enumerate() {
             let missing = sent.targets & !sent.acknowledged;
             let is_due = sent.is_persistent && committed.contains(&sent.transaction);

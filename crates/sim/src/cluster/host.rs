@@ -233,12 +233,12 @@ impl Host {
                 if group == GroupId::CATALOG {
                     self.catalog_leadership = None;
                 } else if env.bug != Some(Bug::OldConfirm) {
-                    let facts = self
+                    let stale = self
                         .drivers
                         .remove(&group)
                         .into_iter()
-                        .flat_map(|one| one.facts);
-                    let stale = facts.filter(|(index, _)| *index > leadership.committed());
+                        .flat_map(|one| one.facts)
+                        .filter(|(index, _)| *index > leadership.committed());
                     env.stale_facts
                         .insert(group, stale.map(|(_, fact)| fact).collect());
                 }

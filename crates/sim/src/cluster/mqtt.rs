@@ -170,8 +170,11 @@ impl Publisher {
         verdict: Verdict,
         context: &mut ClientContext<'_>,
     ) -> CheckResult {
-        let at = self.in_flight.iter().position(|one| one.id == id);
-        let at = at.ok_or("an answer to no PUBLISH")?;
+        let at = self
+            .in_flight
+            .iter()
+            .position(|one| one.id == id)
+            .ok_or("an answer to no PUBLISH")?;
         let packet = self.in_flight[at];
         if verdict == Verdict::Full || packet.qos == 1 {
             self.in_flight.remove(at);

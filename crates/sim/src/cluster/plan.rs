@@ -64,8 +64,11 @@ impl Plan {
     }
 
     fn replace(&mut self, old: NodeId, new: NodeId) {
-        let members = self.placements.values_mut().map(|one| &mut one.members);
-        let members = members.flat_map(|one| one.voters.iter_mut().chain(&mut one.learners));
+        let members = self
+            .placements
+            .values_mut()
+            .map(|one| &mut one.members)
+            .flat_map(|one| one.voters.iter_mut().chain(&mut one.learners));
         for node in members.chain(&mut self.nodes).filter(|node| **node == old) {
             *node = new;
         }
@@ -153,8 +156,10 @@ impl World {
             self.operator.proposed = None;
         }
         let version = self.env.plans.len() - 1;
-        let mut leaders = self.hosts.values();
-        let leader = leaders.find_map(|host| Some((host.id, host.catalog_leadership.clone()?)));
+        let leader = self
+            .hosts
+            .values()
+            .find_map(|host| Some((host.id, host.catalog_leadership.clone()?)));
         if let Some((node, leadership)) = leader.filter(|_| self.operator.committed < version) {
             let index = leadership.propose().append(&fact_of(version), 0);
             self.operator.proposed = Some((version, node, leadership, index));
@@ -173,13 +178,15 @@ impl World {
             return;
         };
         let has_left = |group: &GroupId| {
-            let mut hosts = self.hosts.values().filter(|host| host.id != old);
-            hosts.all(|host| {
-                host.engine
-                    .claims()
-                    .get(group)
-                    .is_some_and(|one| !one.members.contains(old))
-            })
+            self.hosts
+                .values()
+                .filter(|host| host.id != old)
+                .all(|host| {
+                    host.engine
+                        .claims()
+                        .get(group)
+                        .is_some_and(|one| !one.members.contains(old))
+                })
         };
         let is_known = self.hosts.len() > 1 && self.operator.committed + 1 == self.env.plans.len();
         if is_known && plan.placements.keys().all(has_left) {

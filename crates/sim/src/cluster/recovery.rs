@@ -79,11 +79,12 @@ impl World {
 
     /// Whether the group may lack a majority without `node`.
     fn may_need(&self, group: GroupId, node: NodeId) -> bool {
-        let statuses = self
+        let mut members = self
             .hosts
             .values()
-            .filter_map(|host| host.engine.status(group));
-        let mut members = statuses.map(|status| status.members).peekable();
+            .filter_map(|host| host.engine.status(group))
+            .map(|status| status.members)
+            .peekable();
         members.peek().is_none() || members.any(|one| !one.has_quorum(|id| id != node))
     }
 

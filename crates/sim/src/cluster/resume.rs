@@ -43,8 +43,9 @@ pub enum RelayBug {
 impl RelayBug {
     /// Looks up a bug by its variant name.
     pub fn from_name(name: &str) -> Option<Self> {
-        let mut all = [Self::ResentPublish, Self::StaleTag].into_iter();
-        all.find(|bug| format!("{bug:?}") == name)
+        [Self::ResentPublish, Self::StaleTag]
+            .into_iter()
+            .find(|bug| format!("{bug:?}") == name)
     }
 }
 
@@ -88,12 +89,15 @@ impl ResumingClient {
     pub(super) fn all_of(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
         // The planted bugs are in the entry node of an AMQP client.
         let mqtt = std::iter::repeat_n(Kind::Mqtt, 2 * usize::from(env.relay_bug.is_none()));
-        let kinds = amqp::CLIENTS.into_iter().map(Kind::Amqp).chain(mqtt);
-        kinds.map(move |kind| Self {
-            group,
-            kind,
-            connection: None,
-        })
+        amqp::CLIENTS
+            .into_iter()
+            .map(Kind::Amqp)
+            .chain(mqtt)
+            .map(move |kind| Self {
+                group,
+                kind,
+                connection: None,
+            })
     }
 
     fn run(&mut self, hosts: &mut BTreeMap<NodeId, Host>, env: &mut Env) -> CheckResult {
@@ -134,8 +138,11 @@ impl World {
 
     /// Makes the leaders close the connections, and abandon the records, that have no client.
     pub(super) fn end_lost_clients(&mut self) {
-        let all = self.resuming.iter();
-        let live: Vec<&Connection> = all.filter_map(|one| one.connection.as_ref()).collect();
+        let live: Vec<&Connection> = self
+            .resuming
+            .iter()
+            .filter_map(|one| one.connection.as_ref())
+            .collect();
         let is_live = |id| live.iter().any(|one| one.id == id);
         for host in self.hosts.values_mut() {
             let now_ms = host.now_ms(&self.env);

@@ -21,8 +21,8 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
     let settings = env.scenario.shard.clone();
     let group = GroupId(1);
     let mut nothing = Recovery::new(settings.clone());
-    let journal = Journal::open(disk.clone(), env.scenario.journal.clone(), &mut nothing);
-    let journal = journal.map_err(|why| why.to_string())?;
+    let journal = Journal::open(disk.clone(), env.scenario.journal.clone(), &mut nothing)
+        .map_err(|why| why.to_string())?;
     journal.needs_known();
     SingleLog(&journal, ShardId::CATALOG).append(&plan::fact_of(0), 0);
     env.history.note_voters(group, vec![1]);

@@ -205,13 +205,14 @@ impl Role for StreamClient {
             return;
         }
         let count = 1 + context.env.prng.below(context.env.scenario.batch_max);
-        let entries = (self.sent..self.sent + count).map(|number| {
-            let mut entry = Vec::new();
-            let both = [number, context.connection.0];
-            entry.put_long_string(&both.map(u64::to_be_bytes).concat());
-            (number + 1, entry)
-        });
-        let entries: Vec<_> = entries.collect();
+        let entries: Vec<_> = (self.sent..self.sent + count)
+            .map(|number| {
+                let mut entry = Vec::new();
+                let both = [number, context.connection.0];
+                entry.put_long_string(&both.map(u64::to_be_bytes).concat());
+                (number + 1, entry)
+            })
+            .collect();
         self.sent += count;
         for frame in entries.chunks(context.env.prng.pick(&[1, 1, 100])) {
             send(context, Request::Publish(frame.to_vec()));

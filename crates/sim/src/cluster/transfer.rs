@@ -155,18 +155,19 @@ impl World {
         };
         let others = status.members.voters.into_iter().filter(|id| *id != asker);
         RecordCopy::best(others.map(|id| {
-            let other = self
-                .hosts
+            self.hosts
                 .get(&id)
-                .filter(|_| self.env.network.connects(asker, id));
-            other.map_or(RecordCopy::Unknown, |other| other.copy_of(group, fact))
+                .filter(|_| self.env.network.connects(asker, id))
+                .map_or(RecordCopy::Unknown, |other| other.copy_of(group, fact))
         }))
     }
 
     /// Answers the fetches of the shards that the node leads, once their records are committed.
     pub(super) fn run_fetches(&mut self, id: NodeId) -> CheckResult {
-        let drivers = self.hosts[&id].drivers.iter();
-        let each = drivers.flat_map(|(group, one)| std::iter::repeat_n(*group, one.fetches.len()));
+        let each = self.hosts[&id]
+            .drivers
+            .iter()
+            .flat_map(|(group, one)| std::iter::repeat_n(*group, one.fetches.len()));
         for group in each.collect::<Vec<_>>() {
             let driver = &self.hosts[&id].drivers[&group];
             let Some((queue, wanted)) = driver.fetches.front() else {
@@ -210,11 +211,12 @@ impl World {
             let Some(mut records) = self.read(id, group, wanted, repairs) else {
                 return Ok(None);
             };
-            let message = records.pop().map(|record| {
-                let chunks: Result<_, _> = records.iter().map(|one| read_chunk(one)).collect();
-                read_message(&record, wanted.origin.part, chunks?)
-            });
-            let message = message
+            let message = records
+                .pop()
+                .map(|record| {
+                    let chunks: Result<_, _> = records.iter().map(|one| read_chunk(one)).collect();
+                    read_message(&record, wanted.origin.part, chunks?)
+                })
                 .transpose()
                 .map_err(|why| format!("a fetch fails: {why}"))?;
             messages.push((wanted.sequence, message));

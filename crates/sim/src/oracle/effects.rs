@@ -148,10 +148,10 @@ impl Oracle {
                 "message {number} is delivered from queue {name}, where it never was"
             ));
         };
-        let violation = self.dead_letter_violation(queue, number);
-        let violation =
-            violation.or_else(|| self.delivery_violation(queue, number, &entry, redelivered));
-        let violation = violation.or_else(|| self.group_violation(queue, number, key, consumer));
+        let violation = self
+            .dead_letter_violation(queue, number)
+            .or_else(|| self.delivery_violation(queue, number, &entry, redelivered))
+            .or_else(|| self.group_violation(queue, number, key, consumer));
         if let Some(why) = violation {
             return self.fail(format!(
                 "message {number} of queue {name}: {why} ({entry:?})"

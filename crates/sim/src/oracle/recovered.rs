@@ -141,8 +141,9 @@ impl Oracle {
         counts: impl Fn(&Entry) -> bool,
         is_found: &dyn Fn(QueueNumber, MessageNumber) -> bool,
     ) -> Option<String> {
-        let entries = self.queues[queue].entries.iter();
-        let mut promised = entries
+        let mut promised = self.queues[queue]
+            .entries
+            .iter()
             .filter(|(_, entry)| counts(entry) && !entry.is_potential)
             .map(|(number, _)| *number)
             .filter(|number| self.is_guaranteed(queue, *number));

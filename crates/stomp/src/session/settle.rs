@@ -130,8 +130,10 @@ fn reports_failure(frame: &Frame<'_>, consumer_tag: &Name, broker: &mut impl Bro
         let (_, subscription) = outbound.subscription(consumer_tag.as_bytes())?;
         Some(subscription.queue.clone())
     };
-    let queue = broker.outbound(queue_of).flatten();
-    queue.is_some_and(|queue| broker.has_explicit_delivery_limit(queue.as_bytes()))
+    broker
+        .outbound(queue_of)
+        .flatten()
+        .is_some_and(|queue| broker.has_explicit_delivery_limit(queue.as_bytes()))
 }
 
 fn why_not_committed(transaction: &Transaction, broker: &mut impl Broker) -> Option<String> {
@@ -155,8 +157,9 @@ fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> 
         requeue,
         has_failed,
     } = settlement;
-    let all = broker.outbound(|outbound| outbound.take_up_to(consumer_tag, *delivery_tag));
-    let all = all.flatten();
+    let all = broker
+        .outbound(|outbound| outbound.take_up_to(consumer_tag, *delivery_tag))
+        .flatten();
     let one = [*delivery_tag];
     let tags = all.as_deref().unwrap_or(&one);
     let Some(requeue) = *requeue else {

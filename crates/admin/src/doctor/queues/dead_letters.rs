@@ -45,9 +45,10 @@ pub(super) fn only_delays(queue: &QueueView) -> bool {
 
 /// `queue 'a' (12 rejected by consumers, 3 expired), queue 'b' (1 expired)`
 pub(super) fn describe(sources: &[&QueueView]) -> String {
-    let named = sources.iter().take(NAMED_MAX);
-    let named =
-        named.map(|one| format!("queue {} ({})", quoted(&one.definition.name), reasons(one)));
+    let named = sources
+        .iter()
+        .take(NAMED_MAX)
+        .map(|one| format!("queue {} ({})", quoted(&one.definition.name), reasons(one)));
     let mut parts: Vec<_> = named.collect();
     if sources.len() > NAMED_MAX {
         let others = (sources.len() - NAMED_MAX) as u64;
@@ -68,7 +69,9 @@ fn reasons(source: &QueueView) -> String {
             "over its length limit",
         ),
     ];
-    let reasons = reasons.into_iter().filter(|(messages, _)| *messages > 0);
-    let reasons = reasons.map(|(messages, reason)| format!("{} {reason}", number(messages)));
+    let reasons = reasons
+        .into_iter()
+        .filter(|(messages, _)| *messages > 0)
+        .map(|(messages, reason)| format!("{} {reason}", number(messages)));
     reasons.collect::<Vec<_>>().join(", ")
 }

@@ -82,11 +82,14 @@ impl OldMessages {
 
     fn dead_letter_targets(&self, host: &Host<'_>) -> Set<QueueId> {
         let mut scratch = Targets::new();
-        let targets = self.dead_letter_routes.iter().flat_map(|(exchange, key)| {
-            host.shard
-                .inspect(|shard| shard.dead_letter_targets(exchange, key.as_ref(), &mut scratch))
-        });
-        targets.collect()
+        self.dead_letter_routes
+            .iter()
+            .flat_map(|(exchange, key)| {
+                host.shard.inspect(|shard| {
+                    shard.dead_letter_targets(exchange, key.as_ref(), &mut scratch)
+                })
+            })
+            .collect()
     }
 }
 

@@ -260,8 +260,10 @@ impl Caller {
     /// Of a session that this node opened.
     pub(crate) async fn of_session(admin: &Admin, token: &str) -> Result<Self, ApiError> {
         let node = &admin.node;
-        let identity = admin.sessions.find(token, node.clock.now_ms());
-        let identity = identity.and_then(|identity| identity.renewed(&node.users, &node.clock));
+        let identity = admin
+            .sessions
+            .find(token, node.clock.now_ms())
+            .and_then(|identity| identity.renewed(&node.users, &node.clock));
         Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
     }
 

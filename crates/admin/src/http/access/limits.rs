@@ -60,17 +60,19 @@ pub(crate) async fn show_of_vhost(
 
 fn of_vhosts(node: &Node, names: &[Name]) -> Vec<Value> {
     let catalog = node.catalog.read();
-    let limited = names.iter().filter_map(|name| {
-        let name = name.as_bytes();
-        let limits = &catalog.vhost(name).limits;
-        (!limits.0.is_empty()).then(|| {
-            json!(VirtualHostLimits {
-                vhost: text_of(name),
-                value: limits.0.clone()
+    names
+        .iter()
+        .filter_map(|name| {
+            let name = name.as_bytes();
+            let limits = &catalog.vhost(name).limits;
+            (!limits.0.is_empty()).then(|| {
+                json!(VirtualHostLimits {
+                    vhost: text_of(name),
+                    value: limits.0.clone()
+                })
             })
         })
-    });
-    limited.collect()
+        .collect()
 }
 
 /// Sets `max-connections` or `max-queues` for a virtual host.

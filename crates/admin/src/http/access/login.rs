@@ -82,8 +82,9 @@ pub(crate) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
         .saturating_sub(now_ms)
         .min(node.settings.http_session_seconds * 1000);
     let issuer = node.cluster.as_ref().map(Cluster::me);
-    let token = sessions.open(caller.identity.clone(), issuer, now_ms, lasts_ms);
-    let token = token.ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
+    let token = sessions
+        .open(caller.identity.clone(), issuer, now_ms, lasts_ms)
+        .ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
     Ok(LoginSession {
         user: user(caller),
         token: SessionToken {

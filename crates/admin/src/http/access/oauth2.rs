@@ -193,8 +193,10 @@ pub(crate) async fn log_in_from_portal(State(admin): State<Admin>, request: Requ
     }
     let (parts, body) = request.into_parts();
     let body = crate::http::request::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
-    let token = Query::parse(&body).text("access_token").map(Secret::new);
-    let token = token.ok_or_else(|| ApiError::bad_request("access_token: missing"))?;
+    let token = Query::parse(&body)
+        .text("access_token")
+        .map(Secret::new)
+        .ok_or_else(|| ApiError::bad_request("access_token: missing"))?;
     let caller = Caller::log_in(&admin.node, &parts, b"", token).await?;
     let fragment = form_urlencoded::Serializer::new(String::new())
         .append_pair(
@@ -231,8 +233,9 @@ pub(crate) async fn add_signing_key(
 }
 
 fn server<'n>(node: &'n Node, id: Option<&str>) -> Result<&'n AuthorizationServer, ApiError> {
-    let mut all = menzil_node::login::authorization_servers(node).iter();
-    all.find(|one| id.is_none() || one.settings.resource_server_id.as_deref() == id)
+    menzil_node::login::authorization_servers(node)
+        .iter()
+        .find(|one| id.is_none() || one.settings.resource_server_id.as_deref() == id)
         .ok_or_else(|| {
             ApiError::bad_request("OAuth 2 login is not configured; set oauth2.client_id")
         })

@@ -117,8 +117,10 @@ pub(crate) async fn patch(
     let is_owner = caller.identity.is_owner;
     change(node, caller, move |draft| {
         check_unprotected(draft, &user, is_owner)?;
-        let account = draft.directory().account(user.as_bytes());
-        let account = account.ok_or(ChangeError::Absent)?;
+        let account = draft
+            .directory()
+            .account(user.as_bytes())
+            .ok_or(ChangeError::Absent)?;
         let before = (account.password(), account.tags());
         body.enter(draft, &user, before)
     })

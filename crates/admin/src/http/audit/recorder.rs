@@ -62,11 +62,13 @@ pub(crate) async fn change(
     action: &'static Action,
     handler: impl Future<Output = Response> + Send + 'static,
 ) -> Response {
-    let task = tokio::spawn(async move {
+    tokio::spawn(async move {
         record.begin().await;
         add_outcome(record, action, handler.await).await
-    });
-    task.await.map_err(ApiError::internal).into_response()
+    })
+    .await
+    .map_err(ApiError::internal)
+    .into_response()
 }
 
 async fn add_outcome(mut record: PendingRecord, action: &Action, response: Response) -> Reply {

@@ -57,11 +57,10 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply {
     let channel = found(own.find(|one| connection.channel_name(one.key.channel) == name))?;
     let has_consumers = request.query.text("consumer_details") != Some("false");
     let all = has_consumers.then(|| views::consumers_with_progress(shard));
-    let own = all
+    let details: Value = all
         .into_iter()
         .flatten()
-        .filter(|(one, _)| one.channel == channel.key);
-    let details: Value = own
+        .filter(|(one, _)| one.channel == channel.key)
         .map(|one| consumers::json(request, shard, one))
         .collect();
     let mut object = json(&connection, &channel, rates);

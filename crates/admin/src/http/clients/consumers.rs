@@ -55,8 +55,9 @@ fn all(request: &ReadRequest) -> Reply {
     };
     let connection = selection
         .connection
-        .map(|name| connections::find(request, &name));
-    let connection = connection.transpose()?.map(|one| one.link.id);
+        .map(|name| connections::find(request, &name))
+        .transpose()?
+        .map(|one| one.link.id);
     let mut items = Vec::new();
     for shard in &request.shards {
         let mut all: Vec<_> = match &selection.queue {

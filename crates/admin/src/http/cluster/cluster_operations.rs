@@ -54,8 +54,10 @@ pub(crate) async fn begin_removal(
     utoipa::path(get, path = "/api/cluster/removals/{id}", tag = "service")
 )]
 pub(crate) async fn show_removal(State(node): State<Arc<Node>>, Path(id): Path<String>) -> Reply {
-    let known = node.cluster.as_ref().zip(id.parse().ok());
-    let progress = known
+    let progress = node
+        .cluster
+        .as_ref()
+        .zip(id.parse().ok())
         .and_then(|(cluster, id)| removal::progress(&node.catalog.read(), &cluster.view(), id));
     ok(&match progress.ok_or_else(ApiError::not_found)? {
         Progress::Leaving(groups) => json!({"removed": false, "waiting_for": groups}),
@@ -212,8 +214,11 @@ pub(crate) async fn transfer_leader(
         let status = vhost_status(&node, asked.vhost.as_bytes());
         let (group, status) = status.ok_or_else(ApiError::not_found)?;
         let is_moved = status.leader.as_ref() == Some(name);
-        let mut members = cluster.peers.members().into_iter();
-        let to = members.find(|peer| peer.name == *name && status.members.contains(name));
+        let to = cluster
+            .peers
+            .members()
+            .into_iter()
+            .find(|peer| peer.name == *name && status.members.contains(name));
         let ask = |to: menzil_peers::Peer| rebalance::move_leader(&node, cluster, group, to.id);
         let stays = |why| {
             let reason = format!("the leader of vhost {:?} cannot move: {why}", asked.vhost);

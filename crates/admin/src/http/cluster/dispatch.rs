@@ -89,16 +89,22 @@ async fn dispatch(State(front): State<Front>, request: Request) -> Reply {
 
 async fn to_node(front: &Front, name: &str, mut parts: Parts, body: Content) -> Reply {
     let cluster = front.cluster()?;
-    let mut members = cluster.peers.members().into_iter();
-    let Some(other) = members.find(|one| one.name == name && one.id != cluster.me()) else {
+    let Some(other) = cluster
+        .peers
+        .members()
+        .into_iter()
+        .find(|one| one.name == name && one.id != cluster.me())
+    else {
         return Ok(front.call(parts, body).await);
     };
     // Every release has this path, so a node can be drained during a rolling upgrade.
     if matches("/api/nodes/{node}/maintenance", parts.uri.path()) {
         parts.uri = Uri::from_static("/api/maintenance");
     }
-    let response = front.ask(other.id, &[], &parts, &mut Some(body)).await;
-    response.ok_or_else(|| ApiError::unavailable(format_args!("node {name} does not answer")))
+    front
+        .ask(other.id, &[], &parts, &mut Some(body))
+        .await
+        .ok_or_else(|| ApiError::unavailable(format_args!("node {name} does not answer")))
 }
 
 /// A read is repeated if the leader changes meanwhile. A change is sent once.

@@ -23,12 +23,15 @@ struct JoinToken {
 pub(crate) async fn create_join_token(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     if let Some(cluster) = &node.cluster {
         // Without a leader, the change below fails with the reason.
-        let leader = cluster.wait_for(LEADER_PATIENCE, || cluster.catalog_leader());
-        let _ = leader.await;
+        let _ = cluster
+            .wait_for(LEADER_PATIENCE, || cluster.catalog_leader())
+            .await;
     }
     blocking(move || {
-        let cluster = node.cluster.as_ref();
-        let cluster = cluster.ok_or_else(|| ApiError::bad_request(NO_MEMBER))?;
+        let cluster = node
+            .cluster
+            .as_ref()
+            .ok_or_else(|| ApiError::bad_request(NO_MEMBER))?;
         let token = menzil_node::replication::new_token(&node, cluster, &caller.identity.name)?;
         ok(&JoinToken {
             token: token.to_string(),

@@ -68,10 +68,10 @@ fn among(
 ) -> Result<Explained, ApiError> {
     let shard = caller.seen_shard(node, &question.vhost).ok();
     let vhosts = caller.seen_vhosts(node);
-    let explained = with_surroundings(node, caller, (question.vhost.as_bytes(), links), |around| {
+    with_surroundings(node, caller, (question.vhost.as_bytes(), links), |around| {
         of_server(shard.as_deref(), &vhosts, around, question)
-    });
-    explained.map_err(ApiError::bad_request)
+    })
+    .map_err(ApiError::bad_request)
 }
 
 /// Calls `work` with the links and the collections of a virtual host that the caller may see. It

@@ -67,17 +67,20 @@ pub(crate) async fn live(
     parts
         .extensions
         .remove::<crate::http::transport::quota::Place>();
-    let uris = query.all("watch").map(watchable);
-    let uris = uris.collect::<Result<Vec<_>, _>>()?;
+    let uris = query
+        .all("watch")
+        .map(watchable)
+        .collect::<Result<Vec<_>, _>>()?;
     if !(1..=WATCHES_MAX).contains(&uris.len()) {
         return Err(ApiError::bad_request(format_args!(
             "watch: give 1 to {WATCHES_MAX} paths, such as watch=/api/overview"
         )));
     }
-    let permit = Arc::clone(&caller.quota.streams).try_acquire_owned();
-    let permit = permit.map_err(|_| {
-        ApiError::unavailable("this user has too many live streams; close some console tabs")
-    })?;
+    let permit = Arc::clone(&caller.quota.streams)
+        .try_acquire_owned()
+        .map_err(|_| {
+            ApiError::unavailable("this user has too many live streams; close some console tabs")
+        })?;
     let Watchable(router) = parts
         .extensions
         .get()
@@ -224,10 +227,12 @@ async fn answer(router: &mut Router, caller: &Caller, watched: &Watched, uri: &U
 /// Compact JSON has no line breaks, so it is one `data` line.
 fn event(watch: usize, answer: &Answer) -> Vec<u8> {
     let status = answer.status.as_u16();
-    let missing = answer.missing_vhosts.as_ref();
-    let missing = missing.map_or_else(String::new, |names| {
-        format!(r#""missing_vhosts":{},"#, json!(names.to_str().ok()))
-    });
+    let missing = answer
+        .missing_vhosts
+        .as_ref()
+        .map_or_else(String::new, |names| {
+            format!(r#""missing_vhosts":{},"#, json!(names.to_str().ok()))
+        });
     let head = format!(r#"data: {{"watch":{watch},"status":{status},{missing}"body":"#);
     [head.as_bytes(), &answer.body, b"}\n\n"].concat()
 }

@@ -143,11 +143,11 @@ fn focus_of(graph: &Graph<'_>, id: &str) -> Result<(usize, bool), ApiError> {
 }
 
 fn map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
-    let nodes = folded
+    let nodes: BTreeMap<usize, TopologyNode> = folded
         .shown
         .iter()
-        .filter_map(|index| Some((*index, node(graph, folded.units.get(*index)?)?)));
-    let nodes: BTreeMap<usize, TopologyNode> = nodes.collect();
+        .filter_map(|index| Some((*index, node(graph, folded.units.get(*index)?)?)))
+        .collect();
     let mut edges = BTreeMap::new();
     for link in &graph.links {
         let from = folded.unit_of(link.from);

@@ -65,8 +65,9 @@ struct UnroutableDetails {
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
-            let shards = request.shards.iter();
-            let mut all: Vec<_> = shards
+            let mut all: Vec<_> = request
+                .shards
+                .iter()
                 .flat_map(|shard| summaries(request, shard, rates.now_ms(shard)))
                 .collect();
             all.sort_by(|a, b| {

@@ -16,8 +16,10 @@ use crate::http::request::change::Change;
 #[cfg_attr(test, utoipa::path(get, path = "/api/ingest-rules", tag = "documents",
     responses((status = 200, body = Listing<schemas::IngestRule>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    let shards = caller.seen_shards(&node).into_iter();
-    let shards = shards.filter(|shard| caller.enters(&shard.name));
+    let shards = caller
+        .seen_shards(&node)
+        .into_iter()
+        .filter(|shard| caller.enters(&shard.name));
     query.list(shards.flat_map(|shard| find(&node, &shard)).collect())
 }
 
@@ -44,8 +46,9 @@ pub(crate) async fn show(
     query: Query,
 ) -> Reply {
     let shard = caller.shard(&node, &vhost)?;
-    let mut rules = find(&node, &shard).into_iter();
-    let rule = rules.find(|rule| rule.get("name").is_some_and(|own| *own == name));
+    let rule = find(&node, &shard)
+        .into_iter()
+        .find(|rule| rule.get("name").is_some_and(|own| *own == name));
     query.one(rule.ok_or_else(ApiError::not_found)?)
 }
 

@@ -236,8 +236,10 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
         .inspect(Shard::view_policies)
         .of_exchange(exchange)
         .policy;
-    let mut all = shard.policies().into_iter();
-    let current = all.find(|one| !one.is_operator && Some(&one.name) == applied.as_ref());
+    let current = shard
+        .policies()
+        .into_iter()
+        .find(|one| !one.is_operator && Some(&one.name) == applied.as_ref());
     let above = current.map_or(0, |policy| policy.priority.saturating_add(1));
     let mut pattern = String::from("^");
     for character in text(exchange).chars() {

@@ -40,8 +40,8 @@ fn key_pattern(key: &str) -> String {
         let digits = word.bytes().filter(u8::is_ascii_digit).count();
         digits > 0 && (digits == word.len() || digits >= IDENTIFIER_DIGITS_MIN)
     };
-    let words = key.split('.');
-    let words: Vec<_> = words
+    let words: Vec<_> = key
+        .split('.')
         .map(|word| if varies(word) { "*" } else { word })
         .collect();
     words.join(".")

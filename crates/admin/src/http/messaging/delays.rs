@@ -353,14 +353,18 @@ fn page_of(
     after: u64,
     limit: Option<u64>,
 ) -> Result<DelayPage, ApiError> {
-    let limit = limit.and_then(|limit| usize::try_from(limit).ok());
-    let limit = limit.unwrap_or(LISTED_MAX).clamp(1, LISTED_MAX);
+    let limit = limit
+        .and_then(|limit| usize::try_from(limit).ok())
+        .unwrap_or(LISTED_MAX)
+        .clamp(1, LISTED_MAX);
     let after = Sequence(after);
     let mut listed: Vec<Listed> = Vec::new();
     for one in exchanges {
         // One more than are shown tells whether there are more.
-        let delays = shard.list_delays(one.exchange.as_bytes(), after, limit + 1);
-        let delays = delays.unwrap_or_default().into_iter();
+        let delays = shard
+            .list_delays(one.exchange.as_bytes(), after, limit + 1)
+            .unwrap_or_default()
+            .into_iter();
         listed.extend(delays.map(|delay| Listed {
             exchange: one.exchange.clone(),
             delay,

@@ -212,14 +212,14 @@ async fn store(
 impl Parser {
     /// Blank lines are left out.
     fn parse_all(&self, first: u64, texts: Vec<Result<Vec<u8>, ApiError>>) -> Vec<Line> {
-        let lines = (first..)
+        (first..)
             .zip(texts)
             .filter_map(|(number, text)| match text {
                 Ok(text) if text.trim_ascii().is_empty() => None,
                 Ok(text) => Some((number, self.parse(number, &text))),
                 Err(error) => Some((number, Err(unread(&error)))),
-            });
-        lines.collect()
+            })
+            .collect()
     }
 
     fn parse(&self, line: u64, text: &[u8]) -> Result<Publish, ImportError> {
@@ -254,8 +254,12 @@ impl Parser {
 
 /// The import header is larger than the envelope and the metadata that are stored from it.
 fn stored_bytes_max(publish: &Publish) -> u64 {
-    let parts = publish.body.iter().chain([&publish.properties]);
-    parts.map(|part| part.len() as u64).sum()
+    publish
+        .body
+        .iter()
+        .chain([&publish.properties])
+        .map(|part| part.len() as u64)
+        .sum()
 }
 
 fn unread(error: &ApiError) -> ImportError {

@@ -26,15 +26,18 @@ pub(crate) struct Filter {
 impl Filter {
     pub(crate) fn of(query: &Query) -> Result<Self, ApiError> {
         let fields_of = |option, parent: &'static str| {
-            let given = query.all(option).filter(|text| !text.is_empty());
-            given.map(move |text| {
-                let (name, value) = text.split_once('=').unzip();
-                let name = name.unwrap_or(text).replace('~', "~0").replace('/', "~1");
-                (format!("{parent}/{name}"), value.map(str::to_owned))
-            })
+            query
+                .all(option)
+                .filter(|text| !text.is_empty())
+                .map(move |text| {
+                    let (name, value) = text.split_once('=').unzip();
+                    let name = name.unwrap_or(text).replace('~', "~0").replace('/', "~1");
+                    (format!("{parent}/{name}"), value.map(str::to_owned))
+                })
         };
-        let fields = fields_of("header", "/headers").chain(fields_of("property", ""));
-        let fields: Vec<_> = fields.collect();
+        let fields: Vec<_> = fields_of("header", "/headers")
+            .chain(fields_of("property", ""))
+            .collect();
         if fields.len() > FIELDS_MAX {
             return Err(ApiError::bad_request(format_args!(
                 "header, property: at most {FIELDS_MAX} conditions can be given"

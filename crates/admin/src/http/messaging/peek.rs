@@ -229,14 +229,14 @@ fn find(cursor: &mut Cursor, id: u64) -> Result<(PeekedEntry, Arc<Message>), Api
     use EntryState::{Ready, Retrying, Unacknowledged};
     let sequence = cursor.place_of(id);
     // Ready again at the end, in case it was requeued meanwhile.
-    let found = [Ready, Unacknowledged, Retrying, Ready]
+    [Ready, Unacknowledged, Retrying, Ready]
         .into_iter()
         .find_map(|state| {
             cursor.state = state;
             let one = cursor.find(sequence?)?;
             Some((one.entry, one.message?))
-        });
-    found.ok_or_else(|| missing(&format!("message {id} is not in the queue")))
+        })
+        .ok_or_else(|| missing(&format!("message {id} is not in the queue")))
 }
 
 fn peeked(

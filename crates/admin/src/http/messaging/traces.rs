@@ -273,8 +273,12 @@ fn record(
             traces.push(trace_state(node, shard, trace, now));
         }
     }
-    let started = summary.traces.iter().map(|trace| trace.started_at);
-    let started = started.min().unwrap_or(now);
+    let started = summary
+        .traces
+        .iter()
+        .map(|trace| trace.started_at)
+        .min()
+        .unwrap_or(now);
     let oldest = summary.oldest_at.filter(|_| summary.evicted > 0);
     let records_since = timestamp(oldest.unwrap_or_else(|| started.max(running_since)));
     let mut warnings = Vec::new();

@@ -120,9 +120,8 @@ impl<'a> MqttClient<'a> {
                 "the virtual host has reached mqtt_sessions_max: delete sessions or raise the limit",
             ));
         }
-        let owner = anonymous::stored_owner(node, &self.access.identity);
-        let owner =
-            owner.ok_or_else(|| ApiError::bad_request("the user name is too long for MQTT"))?;
+        let owner = anonymous::stored_owner(node, &self.access.identity)
+            .ok_or_else(|| ApiError::bad_request("the user name is too long for MQTT"))?;
         let names = (self.client_id, owner);
         let rights = self.access.topics;
         let mut session =

@@ -21,11 +21,11 @@ pub(crate) async fn import(change: Change, request: axum::extract::Request) -> R
     let bytes = read_body(&change.node, request, CONTENT_BYTES_MAX).await?;
     blocking(move || {
         let caller = Owner::present(&change.node.users, &change.caller.identity);
-        let outcome = import::import(&change.node, &change.shard, &caller, &parse(&bytes)?);
-        let outcome = outcome.map_err(|error| match error {
-            ImportError::Denied(denial) => ApiError::from(denial),
-            ImportError::Unavailable(why) => ApiError::unavailable(why),
-        })?;
+        let outcome = import::import(&change.node, &change.shard, &caller, &parse(&bytes)?)
+            .map_err(|error| match error {
+                ImportError::Denied(denial) => ApiError::from(denial),
+                ImportError::Unavailable(why) => ApiError::unavailable(why),
+            })?;
         log::info(
             "MQTT state imported",
             &[

@@ -88,8 +88,7 @@ pub(crate) async fn delete(
 ),
     responses((status = 200, body = DeletedCount))))]
 pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
-    let seconds = query.number("away_seconds")?;
-    let seconds = seconds.ok_or_else(|| {
+    let seconds = query.number("away_seconds")?.ok_or_else(|| {
         ApiError::bad_request("away_seconds: required; specify the minimum time offline")
     })?;
     let until = change
@@ -223,8 +222,7 @@ fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
     let sees = reach(&request.node, &request.caller, Tag::Monitoring);
     let driver = request.shard()?;
     let (session, subscriptions) = found(driver.inspect(|shard| {
-        let session = shard.view_session(client_id);
-        let session = session.filter(&sees)?;
+        let session = shard.view_session(client_id).filter(&sees)?;
         Some((
             session,
             shard.view_subscriptions(client_id, SUBSCRIPTIONS_SHOWN)?,

@@ -56,15 +56,17 @@ fn page(request: &ReadRequest) -> Reply {
     }
     .into_iter();
     let shard = request.shard()?;
-    let items = levels.into_iter().map(|level| TopicLevel {
-        name: text_of(&level.name),
-        retained: level
-            .retained
-            .map(|one| shown(&request.node, shard, &one, payloads.next().flatten())),
-        topics_below: level.topics_below,
-        more: level.has_more,
-    });
-    let items = items.collect();
+    let items = levels
+        .into_iter()
+        .map(|level| TopicLevel {
+            name: text_of(&level.name),
+            retained: level
+                .retained
+                .map(|one| shown(&request.node, shard, &one, payloads.next().flatten())),
+            topics_below: level.topics_below,
+            more: level.has_more,
+        })
+        .collect();
     ok(&TopicLevels { items, next })
 }
 

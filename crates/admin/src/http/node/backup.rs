@@ -11,14 +11,14 @@ use crate::http::response::reply::streamed;
 pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
     let caught_up = menzil_node::operations::catch_up::catch_up(&admin.node).await;
     caught_up.map_err(ApiError::unavailable)?;
-    let pieces = backup::start_with(
+    let mut pieces = backup::start_with(
         admin.node,
         query.flag("collections").then_some(admin.ingest),
         admin.backups,
         query.flag("follow"),
         caller.identity,
-    );
-    let mut pieces = pieces.map_err(ApiError::unavailable)?;
+    )
+    .map_err(ApiError::unavailable)?;
     streamed("application/octet-stream", move |cx| pieces.poll_recv(cx))
 }
 

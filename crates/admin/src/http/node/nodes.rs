@@ -85,8 +85,9 @@ pub(crate) async fn show(
 
 /// The other members, or only the one with that name.
 fn others(node: &Node, only: Option<&str>) -> Vec<(NodeId, String)> {
-    let members = node.cluster.iter().flat_map(|one| one.peers.members());
-    members
+    node.cluster
+        .iter()
+        .flat_map(|one| one.peers.members())
         .filter(|peer| peer.name != host::node_name() && only.is_none_or(|name| peer.name == name))
         .map(|peer| (peer.id, peer.name))
         .collect()

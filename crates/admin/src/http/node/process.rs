@@ -71,9 +71,10 @@ struct RecentLog {
     responses((status = 200, body = RecentLog))))]
 pub(crate) async fn recent_lines(State(node): State<Arc<Node>>, query: Query) -> Reply {
     let (lines, last) = log::recent::after(query.number("after")?.unwrap_or(0));
-    let file = std::path::absolute(&node.settings.log_file);
-    let file = file.or_else(|_| std::fs::read_link("/proc/self/fd/2"));
-    let file = file.ok().filter(|file| file.is_file());
+    let file = std::path::absolute(&node.settings.log_file)
+        .or_else(|_| std::fs::read_link("/proc/self/fd/2"))
+        .ok()
+        .filter(|file| file.is_file());
     ok(&RecentLog {
         lines,
         last,

@@ -103,8 +103,9 @@ async fn run(
     let import = move |progress: &mut dyn FnMut(u64, u64)| {
         let file = uploaded(&bytes).unwrap_or(&bytes);
         let by = &caller.actor();
-        let done = parse(file).and_then(|parsed| definitions::import(&node, by, parsed, progress));
-        done.map_err(|error| error.located(file))
+        parse(file)
+            .and_then(|parsed| definitions::import(&node, by, parsed, progress))
+            .map_err(|error| error.located(file))
     };
     if !reports_progress {
         blocking(move || Ok(import(&mut |_, _| ())?)).await?;

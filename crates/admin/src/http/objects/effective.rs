@@ -58,11 +58,12 @@ fn check_visible(node: &Node, caller: &Caller, vhost: &str) -> Result<(), ApiErr
 }
 
 pub(crate) fn of(node: &Node, vhost: &str, object: &Object) -> Result<Value, ApiError> {
-    let effective = existing_shard(node, vhost)?.effective(object);
-    let effective = effective.ok_or_else(|| match object {
-        Object::Queue(name) => missing_object("queue", name.as_bytes(), vhost),
-        Object::Exchange(name) => missing_object("exchange", name.as_bytes(), vhost),
-    })?;
+    let effective = existing_shard(node, vhost)?
+        .effective(object)
+        .ok_or_else(|| match object {
+            Object::Queue(name) => missing_object("queue", name.as_bytes(), vhost),
+            Object::Exchange(name) => missing_object("exchange", name.as_bytes(), vhost),
+        })?;
     let settings = effective.settings.iter().map(|setting| {
         let value = match &setting.value {
             SettingValue::Text(text) => json!(text_of(text)),

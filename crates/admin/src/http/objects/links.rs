@@ -216,10 +216,9 @@ async fn find_shovel(
     vhost: &str,
     name: &str,
 ) -> Result<Arc<Link>, ApiError> {
-    let mut shovels = find(admin, caller, Family::Shovel, Some(vhost))
+    find(admin, caller, Family::Shovel, Some(vhost))
         .await
-        .into_iter();
-    shovels
+        .into_iter()
         .find(|link| link.key.name.as_bytes() == name.as_bytes())
         .ok_or_else(ApiError::not_found)
 }

@@ -83,13 +83,13 @@ fn find(
             .collect(),
     };
     let catalog = node.catalog.read();
-    let all = shards
+    let found = shards
         .iter()
-        .flat_map(|shard| export::parameters(&catalog, shard));
-    let found = all.filter(|one| {
-        component.is_none_or(|wanted| one.component == wanted)
-            && name.is_none_or(|wanted| one.name == wanted)
-    });
+        .flat_map(|shard| export::parameters(&catalog, shard))
+        .filter(|one| {
+            component.is_none_or(|wanted| one.component == wanted)
+                && name.is_none_or(|wanted| one.name == wanted)
+        });
     let user = Some(caller.name());
     let is_administrator = caller.administrator().is_ok();
     let shown = found.map(|mut one| {

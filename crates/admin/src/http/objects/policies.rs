@@ -165,9 +165,9 @@ fn all(request: &ReadRequest, is_operator: bool) -> Reply {
         let mut all = shard.policies();
         all.retain(|one| one.is_operator == is_operator);
         if request.query.flag("usage") && !all.is_empty() {
-            let used = (Instant::now() < deadline).then(|| request.queues(shard));
-            let used =
-                used.and_then(|queues| policy_usage::count(shard, &queues, is_operator, deadline));
+            let used = (Instant::now() < deadline)
+                .then(|| request.queues(shard))
+                .and_then(|queues| policy_usage::count(shard, &queues, is_operator, deadline));
             items.extend(all.iter().zip(1..).map(|(one, precedence)| {
                 let usage = used
                     .as_ref()
@@ -183,9 +183,10 @@ fn all(request: &ReadRequest, is_operator: bool) -> Reply {
 }
 
 fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, ApiError> {
-    let mut all = shard.policies().into_iter();
-    let policy =
-        all.find(|one| one.is_operator == is_operator && one.name.as_bytes() == name.as_bytes());
+    let policy = shard
+        .policies()
+        .into_iter()
+        .find(|one| one.is_operator == is_operator && one.name.as_bytes() == name.as_bytes());
     Ok(policies::json(&shard.name, &found(policy)?))
 }
 

@@ -91,8 +91,8 @@ pub(crate) async fn policy(
         caller.administrator()?;
     }
     let work = move || {
-        let policy = policy_of(&draft.name, draft.operator, &draft.policy.into());
-        let policy = policy.map_err(invalid_in_plain_words)?;
+        let policy = policy_of(&draft.name, draft.operator, &draft.policy.into())
+            .map_err(invalid_in_plain_words)?;
         let name = &policy.name;
         let mut layered = shard.policies();
         layered.retain(|one| one.is_operator == policy.is_operator && is_layered(one));
@@ -132,8 +132,8 @@ impl PolicyMessages {
             let limit = policy
                 .definition
                 .find(key)
-                .and_then(|value| value.as_integer());
-            let limit = limit.and_then(|limit| u64::try_from(limit).ok());
+                .and_then(|value| value.as_integer())
+                .and_then(|limit| u64::try_from(limit).ok());
             limit.map_or(0, |limit| amount.saturating_sub(limit))
         };
         self.ready += queue.ready;

@@ -49,10 +49,16 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 }
 
 fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
-    let snapshots = request.shards.iter().map(|shard| request.queues(shard));
-    let snapshots: Vec<_> = snapshots.collect();
-    let shards = request.shards.iter();
-    let replicas: Vec<_> = shards.map(|one| replicas(&request.node, one)).collect();
+    let snapshots: Vec<_> = request
+        .shards
+        .iter()
+        .map(|shard| request.queues(shard))
+        .collect();
+    let replicas: Vec<_> = request
+        .shards
+        .iter()
+        .map(|one| replicas(&request.node, one))
+        .collect();
     let counter = StorageCounter::of(request);
     let mut items = Vec::new();
     let mut keys = Vec::new();
@@ -114,8 +120,11 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
     }
     .json();
     let has_consumers = request.query.text("consumer_details") != Some("false");
-    let all = has_consumers.then(|| views::consumers_of(shard, name.as_bytes()));
-    let mut all: Vec<_> = all.into_iter().flatten().collect();
+    let mut all: Vec<_> = has_consumers
+        .then(|| views::consumers_of(shard, name.as_bytes()))
+        .into_iter()
+        .flatten()
+        .collect();
     if has_consumers {
         all.extend(streams::as_consumers(node, shard, Some(name.as_bytes())));
     }

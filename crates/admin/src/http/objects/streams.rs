@@ -257,8 +257,10 @@ async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64
         if offset.is_none() && shard.stored_offset(id, &consumer).is_none() {
             return Err(no_offset(&consumer));
         }
-        let end = shard.view_queue(name.as_bytes()).and_then(|one| one.stream);
-        let end = end.map_or(0, |one| one.next_offset);
+        let end = shard
+            .view_queue(name.as_bytes())
+            .and_then(|one| one.stream)
+            .map_or(0, |one| one.next_offset);
         if offset.is_some_and(|offset| offset >= end) {
             return Err(ApiError::bad_request(format_args!(
                 "offset: it must be below the stream's next offset, {end}"

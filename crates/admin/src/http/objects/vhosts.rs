@@ -84,8 +84,12 @@ fn cluster_state(node: &Node, vhost: &[u8]) -> Value {
         (true, false) => "stopped",
         (true, true) => "running",
     };
-    let members = cluster.peers.members().into_iter();
-    members.map(|peer| (peer.name, state(peer.id))).collect()
+    cluster
+        .peers
+        .members()
+        .into_iter()
+        .map(|peer| (peer.name, state(peer.id)))
+        .collect()
 }
 
 /// Omitted fields keep their current values.
@@ -131,12 +135,13 @@ pub(crate) async fn put(
             draft.set_permission(&user, &vhost, Permission::everything())?;
         }
         Ok(is_new)
-    });
-    let is_new = is_new.await?;
+    })
+    .await?;
     if let Some(cluster) = node.cluster.as_ref().filter(|_| is_new) {
         // It exists even if the election takes longer; its clients then wait themselves.
-        let elected = cluster.wait_for(PATIENCE, || cluster.leader_of(name.as_bytes()));
-        let _ = elected.await;
+        let _ = cluster
+            .wait_for(PATIENCE, || cluster.leader_of(name.as_bytes()))
+            .await;
     }
     created(is_new)
 }

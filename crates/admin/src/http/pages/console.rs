@@ -32,8 +32,10 @@ pub(crate) async fn page() -> Reply {
 pub(crate) async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply {
     let path = format!("assets/{name}");
     let is_listed = Bundle::iter().any(|listed| listed == path);
-    let file = is_listed.then(|| Bundle::get(&path)).flatten();
-    let file = file.ok_or_else(ApiError::not_found)?;
+    let file = is_listed
+        .then(|| Bundle::get(&path))
+        .flatten()
+        .ok_or_else(ApiError::not_found)?;
     let content_type = match name.rsplit('.').next() {
         Some("js") => "text/javascript; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
@@ -52,8 +54,9 @@ pub(crate) async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply
 }
 
 fn accepts_gzip(request: &HeaderMap) -> bool {
-    let accepted = request.get(header::ACCEPT_ENCODING);
-    let accepted = accepted.and_then(|value| value.to_str().ok());
+    let accepted = request
+        .get(header::ACCEPT_ENCODING)
+        .and_then(|value| value.to_str().ok());
     accepted.is_some_and(|all| all.split(',').any(|one| one.trim() == "gzip"))
 }
 

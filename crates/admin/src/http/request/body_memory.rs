@@ -80,8 +80,12 @@ impl Reservation {
         let more = u32::try_from(needed - self.taken_bytes).unwrap_or(u32::MAX);
         let busy =
             |_| ApiError::unavailable("too many large requests are in progress; try again later");
-        let own = self.own.as_ref().map(|own| own.try_acquire_many(more));
-        let own = own.transpose().map_err(busy)?;
+        let own = self
+            .own
+            .as_ref()
+            .map(|own| own.try_acquire_many(more))
+            .transpose()
+            .map_err(busy)?;
         self.together.try_acquire_many(more).map_err(busy)?.forget();
         if let Some(own) = own {
             own.forget();

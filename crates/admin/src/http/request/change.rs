@@ -87,8 +87,9 @@ impl Change {
             node.log.sync(&marks).await?;
             done
         });
-        let done = task.await.map_err(ApiError::internal)?;
-        done.map_err(|failure| ApiError::from(failure).after_acting())
+        task.await
+            .map_err(ApiError::internal)?
+            .map_err(|failure| ApiError::from(failure).after_acting())
     }
 }
 
@@ -99,8 +100,9 @@ pub(crate) fn missing(reason: &str) -> ApiError {
 
 /// The virtual host, or 404. The caller's access to it is not checked.
 pub(crate) fn existing_shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, ApiError> {
-    let shard = node.shards.get(vhost.as_bytes());
-    shard.ok_or_else(|| missing(&unknown_vhost(vhost)))
+    node.shards
+        .get(vhost.as_bytes())
+        .ok_or_else(|| missing(&unknown_vhost(vhost)))
 }
 
 /// 404 for a queue or exchange.

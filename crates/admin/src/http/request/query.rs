@@ -44,8 +44,10 @@ impl Query {
 
     /// Every value of an option.
     pub(crate) fn all(&self, key: &str) -> impl Iterator<Item = &str> {
-        let found = self.0.iter().filter(move |(one, _)| one == key);
-        found.map(|(_, value)| value.as_str())
+        self.0
+            .iter()
+            .filter(move |(one, _)| one == key)
+            .map(|(_, value)| value.as_str())
     }
 
     /// The first that is not empty.
@@ -76,8 +78,7 @@ impl Query {
 
     /// 400 where it is there and no whole number.
     pub(crate) fn number(&self, key: &str) -> Result<Option<u64>, ApiError> {
-        let number = self.text(key).map(str::parse).transpose();
-        number.map_err(|_| {
+        self.text(key).map(str::parse).transpose().map_err(|_| {
             ApiError::bad_request(format_args!("{key}: expected a non-negative integer"))
         })
     }

@@ -110,8 +110,7 @@ impl Query {
         let counts = (total_count, items.len());
         let wanted = self.wanted()?;
         if let Some(part) = self.part() {
-            let first = self.sorted(&items, 0..wanted.end).into_iter();
-            let mut rows = first.map(|item| {
+            let mut rows = self.sorted(&items, 0..wanted.end).into_iter().map(|item| {
                 let keys = part.keys(self, &|path| item.sort_key(path));
                 (keys, columns.of(item.json()))
             });
@@ -228,8 +227,10 @@ impl Query {
             items.iter().map(key).collect()
         });
         let by_key = |a: &usize, b: &usize| {
-            let both = keys.get(*a).zip(keys.get(*b));
-            let order = both.map_or(Ordering::Equal, |(a, b)| compare(a, b));
+            let order = keys
+                .get(*a)
+                .zip(keys.get(*b))
+                .map_or(Ordering::Equal, |(a, b)| compare(a, b));
             order.then(a.cmp(b))
         };
         let in_order = |a: &usize, b: &usize| {
@@ -245,16 +246,19 @@ impl Query {
             order.truncate(wanted.end);
         }
         order.sort_unstable_by(in_order);
-        let shown = order.iter().skip(wanted.start);
-        shown.filter_map(|index| items.get(*index)).collect()
+        order
+            .iter()
+            .skip(wanted.start)
+            .filter_map(|index| items.get(*index))
+            .collect()
     }
 
     fn columns(&self) -> Result<Columns<'_>, ApiError> {
-        let paths = self
+        let paths: Vec<_> = self
             .text("columns")
             .into_iter()
-            .flat_map(|all| all.split(','));
-        let paths: Vec<_> = paths.collect();
+            .flat_map(|all| all.split(','))
+            .collect();
         if paths.len() > COLUMNS_MAX {
             return Err(ApiError::bad_request(format_args!(
                 "columns: at most {COLUMNS_MAX} can be selected"
@@ -315,10 +319,10 @@ fn only(value: Value, paths: &[&str]) -> Value {
     };
     let mut kept = Map::new();
     for (key, value) in fields {
-        let below = paths
+        let below: Vec<_> = paths
             .iter()
-            .filter_map(|path| path.strip_prefix(&key)?.strip_prefix('.'));
-        let below: Vec<_> = below.collect();
+            .filter_map(|path| path.strip_prefix(&key)?.strip_prefix('.'))
+            .collect();
         if paths.contains(&key.as_str()) {
             kept.insert(key, value);
         } else if !below.is_empty() {

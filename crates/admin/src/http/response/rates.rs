@@ -122,8 +122,11 @@ impl<'a> Rates<'a> {
     pub(crate) fn field(&self, reading: &Reading, path: &str) -> Option<Value> {
         let path = path.strip_prefix("message_stats.").unwrap_or(path);
         let of_rate = path.strip_suffix("_details.rate");
-        let mut figures = reading.figures.iter().enumerate();
-        let (place, (.., value)) = figures.find(|(_, one)| one.1 == of_rate.unwrap_or(path))?;
+        let (place, (.., value)) = reading
+            .figures
+            .iter()
+            .enumerate()
+            .find(|(_, one)| one.1 == of_rate.unwrap_or(path))?;
         Some(match of_rate {
             Some(_) => self.history.rate(&[reading.key], place).into(),
             None => (*value).into(),

@@ -118,8 +118,11 @@ impl Check {
     }
 
     fn check_option(&self, source: Source, name: &str, value: &str) -> Result<(), ApiError> {
-        let mut fields = self.action.fields.iter();
-        let is_obeyed = fields.any(|field| field.source == source && field.name == name);
+        let is_obeyed = self
+            .action
+            .fields
+            .iter()
+            .any(|field| field.source == source && field.name == name);
         if is_obeyed || self.is_harmless(source, name, value) {
             return Ok(());
         }
@@ -191,8 +194,11 @@ impl Check {
     }
 
     fn refusal(&self, name: &str) -> ApiError {
-        let mut fields = self.action.fields.iter();
-        let meant = fields.find(|field| normalized(field.name) == normalized(name));
+        let meant = self
+            .action
+            .fields
+            .iter()
+            .find(|field| normalized(field.name) == normalized(name));
         let advice = match meant.map(|field| (field.source, field.name)) {
             Some((Source::Query, meant)) => format!("give it as `{meant}` in the URL"),
             Some((Source::Body, meant)) => {

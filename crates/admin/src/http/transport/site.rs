@@ -46,9 +46,10 @@ impl Site {
     /// Removes the prefix from the request's path, and looks its origin up.
     pub(super) fn enter<B>(&self, request: &mut Request<B>) -> Visit {
         let target = request.uri().path_and_query().map(PathAndQuery::as_str);
-        let rest = target.and_then(|target| target.strip_prefix(&self.prefix));
-        let rest = rest.filter(|rest| !self.prefix.is_empty() && rest.starts_with('/'));
-        let uri = rest.and_then(|rest| rest.parse().ok());
+        let uri = target
+            .and_then(|target| target.strip_prefix(&self.prefix))
+            .filter(|rest| !self.prefix.is_empty() && rest.starts_with('/'))
+            .and_then(|rest| rest.parse().ok());
         let has_prefix = uri.is_some();
         if let Some(uri) = uri {
             *request.uri_mut() = uri;

@@ -49,11 +49,14 @@ impl Slots {
 
 impl Taken {
     fn evict_stranger(&mut self) -> Option<()> {
-        let oldest = self.strangers.values().filter_map(|of_address| {
-            let (number, _) = of_address.first_key_value()?;
-            Some((of_address.len(), Reverse(*number)))
-        });
-        let (_, Reverse(number)) = oldest.max()?;
+        let (_, Reverse(number)) = self
+            .strangers
+            .values()
+            .filter_map(|of_address| {
+                let (number, _) = of_address.first_key_value()?;
+                Some((of_address.len(), Reverse(*number)))
+            })
+            .max()?;
         self.remove_stranger(number)?.notify_one();
         self.all.remove(&number).map(drop)
     }

@@ -12,8 +12,10 @@ pub(crate) async fn of_peer(stream: &UnixStream) -> Option<SystemUser> {
     let peer = stream.peer_cred().ok()?;
     let lookup = tokio::task::spawn_blocking(move || {
         let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
-        let login = peer.pid().and_then(login_uid);
-        let login = login.filter(|uid| *uid != NO_LOGIN && *uid != peer.uid());
+        let login = peer
+            .pid()
+            .and_then(login_uid)
+            .filter(|uid| *uid != NO_LOGIN && *uid != peer.uid());
         SystemUser {
             name: name_of(&accounts, peer.uid()),
             login: login.map(|uid| name_of(&accounts, uid)),
@@ -31,8 +33,9 @@ fn login_uid(pid: i32) -> Option<u32> {
 /// The name in `passwd(5)`, or else the number.
 fn name_of(accounts: &str, uid: u32) -> String {
     let uid = uid.to_string();
-    let mut lines = accounts.lines();
-    let account = lines.find(|line| line.split(':').nth(2) == Some(uid.as_str()));
+    let account = accounts
+        .lines()
+        .find(|line| line.split(':').nth(2) == Some(uid.as_str()));
     let name = account.and_then(|line| line.split(':').next());
     name.map_or(uid, str::to_owned)
 }

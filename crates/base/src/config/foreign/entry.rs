@@ -54,8 +54,10 @@ impl Entry {
     }
 
     pub(super) fn size(&self) -> Result<u64, ConfigError> {
-        let read = self.value.parse().map(|Size(bytes)| bytes);
-        read.map_err(|_| self.invalid(size::FORMS))
+        self.value
+            .parse()
+            .map(|Size(bytes)| bytes)
+            .map_err(|_| self.invalid(size::FORMS))
     }
 
     pub(super) fn number(&self) -> Result<u64, ConfigError> {

@@ -106,8 +106,10 @@ fn seconds(entry: &Entry) -> Result<u64, ConfigError> {
         let count: u64 = entry.word().strip_suffix(unit)?.parse().ok()?;
         Some(count.saturating_mul(seconds))
     };
-    let seconds = units.into_iter().find_map(read);
-    seconds.ok_or_else(|| entry.invalid("a number followed by s, h, d, w, m or y"))
+    units
+        .into_iter()
+        .find_map(read)
+        .ok_or_else(|| entry.invalid("a number followed by s, h, d, w, m or y"))
 }
 
 fn storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {

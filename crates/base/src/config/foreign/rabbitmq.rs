@@ -237,8 +237,10 @@ fn watermarks(entries: &mut Entries, out: &mut Translation) -> Result<(), Config
                 out.ignore(&relative, "the absolute limit takes precedence");
             }
         } else if let Some(entry) = relative {
-            let share = entry.value.parse::<f64>();
-            let share = share.map_err(|_| entry.invalid("a fraction, such as 0.6"))?;
+            let share = entry
+                .value
+                .parse::<f64>()
+                .map_err(|_| entry.invalid("a fraction, such as 0.6"))?;
             out.set(setting, format!("{share:?}"), &entry)?;
         }
     }

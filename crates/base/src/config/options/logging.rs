@@ -30,8 +30,11 @@ impl Schedule {
         let mut take = |letter: char, least: u64, most: u64| {
             let digits = rest.strip_prefix(letter)?;
             let after = digits.trim_start_matches(|one: char| one.is_ascii_digit());
-            let number = digits.strip_suffix(after)?.parse().ok();
-            let number = number.filter(|number| (least..=most).contains(number))?;
+            let number = digits
+                .strip_suffix(after)?
+                .parse()
+                .ok()
+                .filter(|number| (least..=most).contains(number))?;
             rest = after;
             Some(number)
         };

@@ -43,8 +43,11 @@ async fn exists(outbox: &PostgresOutbox, client: &impl GenericClient) -> Result<
     let sql = "SELECT coalesce(obj_description(oid, 'pg_class'), '')
                FROM to_regclass($1) AS oid WHERE oid IS NOT NULL";
     let parameters: &Parameters<'_> = &[(&outbox.table, Type::TEXT)];
-    let comments = outbox.query(client, sql, parameters, |row| row.try_get::<_, String>(0));
-    let Some(comment) = comments.await?.pop() else {
+    let Some(comment) = outbox
+        .query(client, sql, parameters, |row| row.try_get::<_, String>(0))
+        .await?
+        .pop()
+    else {
         return Ok(false);
     };
     let text = match comment.strip_prefix(COMMENT).map(str::parse::<i32>) {

@@ -48,8 +48,9 @@ pub(super) struct Page {
 
 pub(super) fn open(path: &Path) -> Result<Connection, Error> {
     // SQLite gives relative names such as `:memory:` and `file:x` a special meaning.
-    let path = std::path::absolute(path).and_then(|path| create(&path).map(|()| path));
-    let path = path.map_err(|error| Error::new(ErrorKind::Database, error))?;
+    let path = std::path::absolute(path)
+        .and_then(|path| create(&path).map(|()| path))
+        .map_err(|error| Error::new(ErrorKind::Database, error))?;
     let file = Connection::open(path).map_err(|error| explain(&error))?;
     let is_new = match lock(&file).map_err(|error| explain(&error))? {
         (APPLICATION_ID, FORMAT) => false,

@@ -104,8 +104,9 @@ async fn a_consumer_outlasts_postgres_and_acknowledges_duplicates() {
             Ok(())
         }
     };
-    let consumer = Consumer::connect(options.clone(), settings, handler);
-    let consumer = consumer.await.unwrap();
+    let consumer = Consumer::connect(options.clone(), settings, handler)
+        .await
+        .unwrap();
     let mut events = consumer.events();
     publish(&options, (0..12).map(|number| message(number / 3))).await;
     let is_retry = |one: &Event| matches!(one, Event::RetryScheduled { attempts: 2, .. });

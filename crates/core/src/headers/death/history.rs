@@ -153,8 +153,10 @@ fn increment_death_count(fields: Fields<'_>) -> Vec<u8> {
     let mut table = Vec::new();
     for (name, value) in fields {
         table.put_short_string(name);
-        let count = value.as_integer().filter(|_| name == b"count");
-        let count = count.and_then(|count| i64::try_from(count).ok());
+        let count = value
+            .as_integer()
+            .filter(|_| name == b"count")
+            .and_then(|count| i64::try_from(count).ok());
         match count {
             Some(count) => write_value(&mut table, Value::I64(count.saturating_add(1))),
             None => write_value(&mut table, value),

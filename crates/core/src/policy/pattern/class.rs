@@ -103,8 +103,10 @@ impl Translator<'_> {
             b'r' => b'\r',
             b't' => b'\t',
             b'c' => {
-                let byte = self.next_byte().filter(u8::is_ascii);
-                let byte = byte.ok_or(r"\c must be followed by an ASCII character")?;
+                let byte = self
+                    .next_byte()
+                    .filter(u8::is_ascii)
+                    .ok_or(r"\c must be followed by an ASCII character")?;
                 byte.to_ascii_uppercase() ^ 0x40
             }
             b'o' if self.consume_prefix(b"{") => return self.parse_braced_character_code(8),

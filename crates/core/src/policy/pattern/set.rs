@@ -140,8 +140,8 @@ impl ByteSet {
     pub(super) fn to_regex_syntax(self) -> String {
         let bytes: Vec<u8> = (0..=u8::MAX).filter(|byte| self.contains(*byte)).collect();
         let runs = bytes.chunk_by(|a, b| a + 1 == *b);
-        let ranges = runs.filter_map(|run| Some((run.first()?, run.last()?)));
-        let mut ranges: Vec<_> = ranges
+        let mut ranges: Vec<_> = runs
+            .filter_map(|run| Some((run.first()?, run.last()?)))
             .map(|(low, high)| format!(r"\x{low:02x}-\x{high:02x}"))
             .collect();
         if self.contains(b'\n') {

@@ -63,8 +63,7 @@ fn patterns_match_as_in_rabbitmq() {
     let mut count = 0;
     for line in lines {
         let (expected, text) = line.split_once('\t').unwrap();
-        let pattern = Pattern::new(text.as_bytes());
-        let pattern = pattern.unwrap_or_else(|why| panic!("{text}: {why}"));
+        let pattern = Pattern::new(text.as_bytes()).unwrap_or_else(|why| panic!("{text}: {why}"));
         assert_eq!(expected.len(), names.len());
         for (name, expected) in names.iter().zip(expected.chars()) {
             let shown = name.escape_ascii();

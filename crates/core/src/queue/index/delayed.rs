@@ -151,8 +151,12 @@ impl QueueIndex {
 
     /// Returns up to `count` delayed entries that expire at or before `now`.
     pub(super) fn expired_delayed_entries(&self, now: u64, count: usize) -> Vec<Sequence> {
-        let expiries = self.delayed.iter().flat_map(|delayed| &delayed.expiries);
-        let due = expiries.take_while(|(at, _)| *at <= now).take(count);
+        let due = self
+            .delayed
+            .iter()
+            .flat_map(|delayed| &delayed.expiries)
+            .take_while(|(at, _)| *at <= now)
+            .take(count);
         due.map(|(_, sequence)| *sequence).collect()
     }
 
@@ -181,8 +185,11 @@ impl QueueIndex {
             return;
         };
         for range in ranges {
-            let inside = delayed.entries.range(range.first..=range.last);
-            let inside: Vec<Sequence> = inside.map(|(sequence, _)| *sequence).collect();
+            let inside: Vec<Sequence> = delayed
+                .entries
+                .range(range.first..=range.last)
+                .map(|(sequence, _)| *sequence)
+                .collect();
             for sequence in inside {
                 if let Some(loaded) = delayed.remove(sequence) {
                     self.content_bytes -= loaded.evictable_bytes();
@@ -195,15 +202,21 @@ impl QueueIndex {
 
     /// The delivery counts of entries that are not in an index page, for a checkpoint.
     pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
-        let ready = self.requeued.values().chain(&self.head).chain(&self.tail);
-        let mut all: Vec<Returned> = ready
+        let mut all: Vec<Returned> = self
+            .requeued
+            .values()
+            .chain(&self.head)
+            .chain(&self.tail)
             .chain(self.unsettled.iter())
             .filter(|loaded| loaded.item.has_delivery_counts())
             .map(|loaded| loaded.item.to_requeue_record(None))
             .collect();
-        let delayed = self.delayed.as_deref().into_iter();
-        let entries = delayed.flat_map(|delayed| delayed.entries.values());
-        let durable = entries.filter(|(_, loaded)| loaded.item.durable);
+        let durable = self
+            .delayed
+            .as_deref()
+            .into_iter()
+            .flat_map(|delayed| delayed.entries.values())
+            .filter(|(_, loaded)| loaded.item.durable);
         all.extend(durable.map(|(at, loaded)| loaded.item.to_requeue_record(Some(*at))));
         all.sort_unstable_by_key(|returned| returned.sequence);
         all

@@ -110,8 +110,8 @@ impl QueueIndex {
             (Some(_), _) => front.next(),
             (None, _) => returned.next(),
         });
-        let here = next.take_while(|loaded| loaded.content.is_some());
-        here.map(|loaded| &loaded.item)
+        next.take_while(|loaded| loaded.content.is_some())
+            .map(|loaded| &loaded.item)
     }
 
     /// Whether a read is in progress.

@@ -54,17 +54,22 @@ impl QueueIndex {
             IndexPageContent::Plain(_) => true,
         };
         let is_moved = |loaded: &LoadedItem| !loaded.item.durable || loaded.item.redelivered;
-        let pages = self.pages.iter().filter(may_have_any);
-        let paged = pages.flat_map(|page| page.clone().into_entries(self.durable));
-        let tail = self.decoded_tail_items();
-        let tail = tail.take_while(move |_| may_be_transient);
+        let paged = self
+            .pages
+            .iter()
+            .filter(may_have_any)
+            .flat_map(|page| page.clone().into_entries(self.durable));
+        let tail = self
+            .decoded_tail_items()
+            .take_while(move |_| may_be_transient);
         let encoded = paged.chain(tail.map(|item| LoadedItem::new(item, None)));
         let listed = self
             .head
             .iter()
             .chain(&self.tail)
-            .chain(self.requeued.values());
-        let listed = listed.filter(move |loaded| is_moved(loaded)).cloned();
+            .chain(self.requeued.values())
+            .filter(move |loaded| is_moved(loaded))
+            .cloned();
         let ready = listed.chain(encoded.filter(is_moved));
         let unacked = self.unsettled.iter().cloned();
         let delayed = self

@@ -176,12 +176,16 @@ impl QueueIndex {
             page.map_or(0, |page| page.count)
         };
         let mut entries: u64 = opened.iter().map(count_of).sum();
-        let closing = opened.iter().zip(0..).take_while(|(spot, closed)| {
-            let is_enough = entries <= OPEN_ENTRIES_MAX && opened.len() - closed < OPEN_PAGES_MAX;
-            entries -= count_of(spot);
-            !is_enough
-        });
-        let closing = closing.count();
+        let closing = opened
+            .iter()
+            .zip(0..)
+            .take_while(|(spot, closed)| {
+                let is_enough =
+                    entries <= OPEN_ENTRIES_MAX && opened.len() - closed < OPEN_PAGES_MAX;
+                entries -= count_of(spot);
+                !is_enough
+            })
+            .count();
         for spot in opened.drain(..closing) {
             if let Some(at) = find_decoded_page(&self.pages, spot.last) {
                 self.edit_index_page(at, |_| {});

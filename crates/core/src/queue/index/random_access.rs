@@ -40,8 +40,11 @@ impl QueueIndex {
             self.decode_entries_in_range(first, last);
         }
         let returned = self.requeued.range(first..).next();
-        let found = in_head.into_iter().chain(returned.map(|(at, _)| *at));
-        found.min().filter(|found| *found <= last)
+        in_head
+            .into_iter()
+            .chain(returned.map(|(at, _)| *at))
+            .min()
+            .filter(|found| *found <= last)
     }
 
     /// Moves the entries in `first..=last` from the first index page that has any into the

@@ -189,8 +189,11 @@ impl QueueIndex {
     fn remove_requeued_entries(&mut self, ranges: &[Range], gone: &mut impl RemovedEntryVisitor) {
         let mut left = RemovedEntryTotals::default();
         for range in ranges {
-            let inside = self.requeued.range(range.first..=range.last);
-            let inside: Vec<Sequence> = inside.map(|(sequence, _)| *sequence).collect();
+            let inside: Vec<Sequence> = self
+                .requeued
+                .range(range.first..=range.last)
+                .map(|(sequence, _)| *sequence)
+                .collect();
             for sequence in inside {
                 if let Some(loaded) = self.requeued.remove(&sequence) {
                     left.add(&loaded);
@@ -243,8 +246,10 @@ impl QueueIndex {
         if self.content_bytes == 0 {
             return;
         }
-        let plain = self.head.iter_mut().chain(&mut self.tail);
-        let stripped: u64 = plain
+        let stripped: u64 = self
+            .head
+            .iter_mut()
+            .chain(&mut self.tail)
             .chain(self.requeued.values_mut())
             .map(LoadedItem::evict_message)
             .sum();

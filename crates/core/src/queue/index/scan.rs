@@ -66,8 +66,9 @@ impl QueueIndex {
             return seen;
         }
         let packed = self.decoded_tail_items().map(ScannedEntry::without_message);
-        let tail = packed.chain(self.tail.iter().map(ScannedEntry::from_loaded_item));
-        let behind = tail.filter(|entry| entry.item.sequence >= first);
+        let behind = packed
+            .chain(self.tail.iter().map(ScannedEntry::from_loaded_item))
+            .filter(|entry| entry.item.sequence >= first);
         seen.extend(behind.take(left));
         seen
     }

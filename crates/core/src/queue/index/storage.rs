@@ -89,9 +89,11 @@ impl QueueIndex {
     }
 
     fn persistent_among_encoded(&self) -> Tally {
-        let pages = self.pages.iter();
-        let pages = pages.filter(|page| matches!(page.form, IndexPageContent::Packed(_)));
-        let items = pages.flat_map(|page| page.items(self.durable));
+        let items = self
+            .pages
+            .iter()
+            .filter(|page| matches!(page.form, IndexPageContent::Packed(_)))
+            .flat_map(|page| page.items(self.durable));
         let mut sum = Tally::default();
         for item in items.chain(self.decoded_tail_items()) {
             if item.durable {

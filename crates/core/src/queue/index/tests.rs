@@ -276,8 +276,10 @@ fn expire_and_compare(
 ) -> Result<(), TestCaseError> {
     let mut due = index.expired_entries(now, count);
     due.sort_unstable();
-    let ready = model.entries.values().filter(|(_, unacked)| !unacked);
-    let expiring: Vec<(u64, Sequence)> = ready
+    let expiring: Vec<(u64, Sequence)> = model
+        .entries
+        .values()
+        .filter(|(_, unacked)| !unacked)
         .filter_map(|(item, _)| Some((item.expires_at?, item.sequence)))
         .collect();
     let expected: Vec<Sequence> = expiring
@@ -287,8 +289,11 @@ fn expire_and_compare(
         .collect();
     prop_assert_eq!(due.len(), expected.len().min(count));
     prop_assert!(due.iter().all(|sequence| expected.contains(sequence)));
-    let others = expiring.iter().filter(|(_, s)| !due.contains(s));
-    let next = others.map(|(at, _)| *at).min();
+    let next = expiring
+        .iter()
+        .filter(|(_, s)| !due.contains(s))
+        .map(|(at, _)| *at)
+        .min();
     prop_assert!(next.is_none_or(|at| index.next_expiry().is_some_and(|bound| bound <= at)));
     if !due.is_empty() {
         prop_assert_eq!(index.next_expiry(), next);
@@ -361,8 +366,9 @@ fn reload_from_checkpoint(index: &QueueIndex) -> Result<QueueIndex, TestCaseErro
         load(match form {
             IndexPageContent::Packed(page) => page.encode_all_entries(),
             IndexPageContent::Plain(entries) => {
-                let durable = entries.iter().filter(|loaded| loaded.item.durable);
-                let stored: Vec<_> = durable
+                let stored: Vec<_> = entries
+                    .iter()
+                    .filter(|loaded| loaded.item.durable)
                     .map(|loaded| loaded.item.to_stored_entry())
                     .collect();
                 Packed::pack(stored.into_iter())

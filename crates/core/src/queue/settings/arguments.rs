@@ -209,8 +209,11 @@ impl ArgumentParser<'_> {
         };
         let mut names = self.table.fields().map(|(name, _)| name);
         let is_foreign = |name: &[u8]| {
-            let mut all = foreign.iter().copied().flatten();
-            all.any(|known| known.as_bytes() == name)
+            foreign
+                .iter()
+                .copied()
+                .flatten()
+                .any(|known| known.as_bytes() == name)
         };
         match names.find(|name| is_foreign(name)) {
             None => Ok(()),

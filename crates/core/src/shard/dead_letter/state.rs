@@ -153,10 +153,11 @@ impl DeadLetterState {
     ) {
         let queue = queues.by_id.get(&id);
         let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_length_limit(1, bytes));
-        let woken = self
+        let woken: Vec<QueueId> = self
             .waiting
-            .extract_if(.., |one| one.by == id && fits(one.weight));
-        let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
+            .extract_if(.., |one| one.by == id && fits(one.weight))
+            .map(|one| one.source)
+            .collect();
         for source in woken {
             let Some(queue) = queues.by_id.get_mut(&source) else {
                 continue;

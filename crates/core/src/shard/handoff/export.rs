@@ -32,8 +32,10 @@ impl Shard {
         let Some(open) = open.filter(|open| !open.is_interrupted) else {
             return Some("it is closing");
         };
-        let session = open.session.and_then(|(id, _)| self.queues.by_id.get(&id));
-        let session = session.and_then(|queue| queue.role.session());
+        let session = open
+            .session
+            .and_then(|(id, _)| self.queues.by_id.get(&id))
+            .and_then(|queue| queue.role.session());
         if self.streams.clients.contains_key(&connection)
             || session.is_some_and(|session| session.patterns.is_some())
         {
@@ -134,18 +136,23 @@ impl Exporter<'_> {
     fn describe(&mut self) -> State {
         let shard = self.shard;
         let table = &self.shard.queues.by_id;
-        let resident = table.resident().filter(|queue| is_exported(queue));
-        let mut queues: Vec<_> = resident.map(|queue| self.queue(queue)).collect();
+        let mut queues: Vec<_> = table
+            .resident()
+            .filter(|queue| is_exported(queue))
+            .map(|queue| self.queue(queue))
+            .collect();
         let dormant = table.dormant_in_slots(0, usize::MAX);
         queues.extend(dormant.map(|session| self.queue(&table.rebuild(session))));
         queues.sort_unstable_by_key(|queue| queue.id);
-        let refused = shard.dead_letter_state.refused_publishes();
-        let refused = refused.map(|(by, message, was_durable)| MovedRefusal {
-            by,
-            message: self.messages.add(message),
-            was_durable,
-        });
-        let refused = refused.collect();
+        let refused = shard
+            .dead_letter_state
+            .refused_publishes()
+            .map(|(by, message, was_durable)| MovedRefusal {
+                by,
+                message: self.messages.add(message),
+                was_durable,
+            })
+            .collect();
         let moved = self.moved.clone().into_iter();
         State {
             next_queue: shard.next_queue,

@@ -183,8 +183,11 @@ impl Shard {
     fn import_channel(&mut self, key: ChannelKey, moved: MovedChannel, messages: &[Arc<Message>]) {
         let consumed = moved.all_deliveries().filter(|one| one.consumer.is_some());
         let consumer_unacked = consumed.count() as u64;
-        let deliveries = moved.deliveries.iter();
-        let deliveries: Vec<_> = deliveries.map(|one| self.import_delivery(one)).collect();
+        let deliveries: Vec<_> = moved
+            .deliveries
+            .iter()
+            .map(|one| self.import_delivery(one))
+            .collect();
         let mode = match (moved.transaction, moved.last_confirm) {
             (Some(open), _) => ChannelMode::Transaction(self.import_transaction(open, messages)),
             (None, Some(last)) => ChannelMode::Confirm { last },
@@ -249,10 +252,11 @@ impl Shard {
             .map(|(delivery, verdict)| UncommittedSettlement {
                 delivery: self.import_delivery(delivery),
                 verdict: *verdict,
-            });
-        let settles = settles.collect();
-        let publishes = moved.publishes.into_iter();
-        let publishes: Vec<_> = publishes
+            })
+            .collect();
+        let publishes: Vec<_> = moved
+            .publishes
+            .into_iter()
             .filter_map(|one| self.import_publish(one, messages))
             .collect();
         Transaction {

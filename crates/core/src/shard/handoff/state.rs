@@ -225,12 +225,13 @@ impl State {
             queue.owner.take_if(|owner| !rename(owner));
         }
         if !self.readers.is_empty() {
-            let channels = self
+            let mut used: BTreeSet<_> = self
                 .connections
                 .iter()
-                .flat_map(|one| one.channels.values());
-            let deliveries = channels.flat_map(MovedChannel::all_deliveries);
-            let mut used: BTreeSet<_> = deliveries.filter_map(|one| one.consumer).collect();
+                .flat_map(|one| one.channels.values())
+                .flat_map(MovedChannel::all_deliveries)
+                .filter_map(|one| one.consumer)
+                .collect();
             used.extend(self.consumers.iter().map(|one| one.id));
             self.readers.retain(|one| used.contains(&one.consumer));
         }

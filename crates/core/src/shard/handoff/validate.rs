@@ -73,8 +73,12 @@ impl Validator<'_> {
     }
 
     fn check_connections(&mut self) -> Checked {
-        let pending = self.shard.pending_clients().into_iter();
-        let mut pending: Set<_> = pending.map(|(client, _)| client).collect();
+        let mut pending: Set<_> = self
+            .shard
+            .pending_clients()
+            .into_iter()
+            .map(|(client, _)| client)
+            .collect();
         for moved in &self.state.connections {
             ensure(pending.remove(&moved.client), "a connection has no record")?;
             let session = self.shard.pending_session_of(moved.client);
@@ -146,8 +150,10 @@ impl Validator<'_> {
                 self.channels.contains(&moved.channel),
                 "a consumer has no channel",
             )?;
-            let queue = queues.by_id.get(&moved.queue);
-            let queue = queue.filter(|queue| queue.role.is_visible_to_clients());
+            let queue = queues
+                .by_id
+                .get(&moved.queue)
+                .filter(|queue| queue.role.is_visible_to_clients());
             let queue = queue.ok_or("a consumer has no queue")?;
             // The start may delete such a queue, and could not tell its consumers.
             let is_abandoned = queue.role.shared_subscription_filter().is_some()

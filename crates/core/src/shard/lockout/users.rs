@@ -246,12 +246,15 @@ impl QueueUsers {
         if section.as_bytes() == SECTION.as_bytes()
             && let Some(id) = queue_of_key(key)
         {
-            let entries = key.iter().skip(1).zip(value.unwrap_or_default());
-            let users = entries.map(|(name, flag)| QueueUser {
-                name: name.clone(),
-                is_reader: flag & READER != 0,
-                is_configured: flag & CONFIGURED != 0,
-            });
+            let users = key
+                .iter()
+                .skip(1)
+                .zip(value.unwrap_or_default())
+                .map(|(name, flag)| QueueUser {
+                    name: name.clone(),
+                    is_reader: flag & READER != 0,
+                    is_configured: flag & CONFIGURED != 0,
+                });
             let shared = self.share(users.collect());
             self.journaled.insert(id, shared);
             self.unjournaled.remove(&id);

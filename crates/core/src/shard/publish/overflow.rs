@@ -34,13 +34,16 @@ impl Queues {
         clients: &Clients,
         pending: &PendingEntries,
     ) -> Vec<(Fact, bool)> {
-        let dropped = pending.order.iter().filter_map(|&queue| {
-            let (ranges, durable) =
-                self.find_overflow_entries(clients, queue, pending, DROPPED_PER_CALL)?;
-            let why = Why::Overflow;
-            Some((Fact::Settled { queue, ranges, why }, durable))
-        });
-        dropped.collect()
+        pending
+            .order
+            .iter()
+            .filter_map(|&queue| {
+                let (ranges, durable) =
+                    self.find_overflow_entries(clients, queue, pending, DROPPED_PER_CALL)?;
+                let why = Why::Overflow;
+                Some((Fact::Settled { queue, ranges, why }, durable))
+            })
+            .collect()
     }
 
     /// Returns the entries that a `drop-head` queue drops because of `pending`, and whether any is

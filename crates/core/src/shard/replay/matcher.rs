@@ -156,11 +156,11 @@ impl ReplayMatcher<'_> {
                 InsertPosition::Before | InsertPosition::After => &mut replay.found,
                 InsertPosition::Live => &mut replay.live,
             };
-            let message = entry
+            let priority = entry
                 .content
                 .as_deref()
-                .filter(|_| of_queue.order.has_priorities());
-            let priority = message.and_then(|one| Properties::of_stored(one.properties()).priority);
+                .filter(|_| of_queue.order.has_priorities())
+                .and_then(|one| Properties::of_stored(one.properties()).priority);
             let class = of_queue
                 .order
                 .effective_priority(priority.unwrap_or_default(), || priority.is_some());

@@ -171,12 +171,14 @@ impl Shard {
     fn clean_session(&self, id: QueueId) -> Option<CleanSession> {
         let queue = self.queues.by_id.get(&id)?;
         let session = queue.role.session().filter(|_| !queue.is_durable())?;
-        let subscriptions = session.subscriptions.iter();
-        let subscriptions = subscriptions.map(|(filter, subscribed)| Subscription {
-            filter: filter.clone(),
-            options: subscribed.options.0,
-            id: subscribed.id,
-        });
+        let subscriptions = session
+            .subscriptions
+            .iter()
+            .map(|(filter, subscribed)| Subscription {
+                filter: filter.clone(),
+                options: subscribed.options.0,
+                id: subscribed.id,
+            });
         Some(CleanSession {
             client_id: session.client_id.clone(),
             user: session.user.clone(),

@@ -109,8 +109,9 @@ impl Shard {
     /// The clients of earlier leaders that have neither resumed nor been abandoned.
     #[doc(hidden)]
     pub fn pending_clients(&self) -> Vec<(ClientId, Progress)> {
-        let pending = self.resume.pending.iter();
-        pending
+        self.resume
+            .pending
+            .iter()
             .map(|(client, record)| (*client, record.progress.clone()))
             .collect()
     }

@@ -39,8 +39,11 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) -> Result<(), &'static str> {
-        let record = self.resume.pending.get(&client).map(Arc::clone);
-        let record = record
+        let record = self
+            .resume
+            .pending
+            .get(&client)
+            .map(Arc::clone)
             .filter(|record| record.session.is_none())
             .ok_or("the new leader has no record of the connection")?;
         if !is_valid(state) || self.clients.connections.contains_key(&connection) {
@@ -88,8 +91,11 @@ impl Shard {
                 }
             }
         }
-        let channels = state.channels.iter().map(|one| one.progress.clone());
-        let mut channels: Vec<_> = channels.collect();
+        let mut channels: Vec<_> = state
+            .channels
+            .iter()
+            .map(|one| one.progress.clone())
+            .collect();
         channels.iter_mut().for_each(limit_outcomes);
         let mut tracked = TrackedClient {
             id: client,
@@ -187,8 +193,9 @@ impl Shard {
 
     /// Refuses a consumer that depends on what it was sent before the crash.
     fn check_consumer_position(&self, consumer: &ConsumerState) -> Result<(), Refusal> {
-        let queue = self.queue_id(consumer.queue.as_bytes());
-        let queue = queue.and_then(|id| self.queues.by_id.get(&id));
+        let queue = self
+            .queue_id(consumer.queue.as_bytes())
+            .and_then(|id| self.queues.by_id.get(&id));
         let argument = if queue.is_some_and(|queue| queue.role.is_stream()) {
             "x-stream-offset"
         } else if consumer
@@ -224,8 +231,9 @@ impl Shard {
             return Ok(());
         };
         if consumer.queue.as_bytes() == DIRECT_REPLY_TO {
-            let address = reply_address.filter(|_| channel.replies.is_none());
-            let name = address.ok_or(Refusal::NoReplyConsumer)?;
+            let name = reply_address
+                .filter(|_| channel.replies.is_none())
+                .ok_or(Refusal::NoReplyConsumer)?;
             self.queues.has_transient_messages = true;
             self.clients.reply_consumers.insert(name.clone(), key);
             channel.replies = Some(Box::new(DirectReplyConsumer {

@@ -101,8 +101,13 @@ impl Shard {
                 .map(|(_, binding)| Fact::Bound(binding.clone()));
             changes.extend(facts.map(Change::Transient));
         }
-        let tracked = self.clients.tracker.iter().flat_map(|one| &one.clients);
-        let mut clients: Vec<_> = tracked.map(|(key, client)| (client.id, *key)).collect();
+        let mut clients: Vec<_> = self
+            .clients
+            .tracker
+            .iter()
+            .flat_map(|one| &one.clients)
+            .map(|(key, client)| (client.id, *key))
+            .collect();
         clients.sort_unstable();
         for (client, connection) in clients {
             if let Some(record) = self.record_of(connection) {

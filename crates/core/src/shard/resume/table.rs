@@ -236,13 +236,13 @@ impl Table {
 
     /// Asserts that the running totals are exact.
     pub(in crate::shard) fn check_invariants(&self) {
-        let arguments = self
+        let objects = self
             .exchanges
             .values()
             .map(|one| &one.arguments)
             .chain(self.queues.values().map(|one| &one.definition.arguments))
-            .chain(self.bindings.iter().map(|one| &one.arguments));
-        let objects = arguments.map(|one| (OBJECT_BYTES + one.as_bytes().len()) as u64);
+            .chain(self.bindings.iter().map(|one| &one.arguments))
+            .map(|one| (OBJECT_BYTES + one.as_bytes().len()) as u64);
         let records = self.records.values().map(|one| one.checkpoint_bytes());
         assert_eq!(self.checkpoint_bytes(), objects.chain(records).sum::<u64>());
         for record in self.records.values() {

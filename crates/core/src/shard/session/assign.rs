@@ -151,8 +151,10 @@ impl Shard {
             sent: loans.is_none(),
             shared: true,
         };
-        let pending = loans.as_ref().and_then(|loans| loans.get(&session));
-        let pending = pending.map_or(0, |loans| loans.len() as u64);
+        let pending = loans
+            .as_ref()
+            .and_then(|loans| loans.get(&session))
+            .map_or(0, |loans| loans.len() as u64);
         let target = self.queues.by_id.get_by_slot_mut(member.slot, session)?;
         if let Some(session) = target.role.session_mut() {
             session.last_group = id;
@@ -193,8 +195,9 @@ impl Shard {
         // subscription's queue before it is sent.
         let may_come_again =
             is_durable && DeliveryFlags::from_sequence(loan.entry.sequence).qos == 1;
-        let held = queue.filter(|_| self.queues.is_replicated);
-        let held = held.map_or(0, |queue| queue.moved.commit_index_for_transient());
+        let held = queue
+            .filter(|_| self.queues.is_replicated)
+            .map_or(0, |queue| queue.moved.commit_index_for_transient());
         let marked = match due.filter(|_| may_come_again) {
             Some(below) => self.journal_and_apply(
                 cx,
@@ -264,11 +267,13 @@ impl Shard {
                 continue;
             };
             facts.push(Fact::Copied { queue, entries });
-            let entries = batch.iter().map(|assignment| Lent {
-                here: assignment.entry.sequence,
-                there: assignment.group_sequence,
-            });
-            let entries = entries.collect();
+            let entries = batch
+                .iter()
+                .map(|assignment| Lent {
+                    here: assignment.entry.sequence,
+                    there: assignment.group_sequence,
+                })
+                .collect();
             facts.push(Fact::Session {
                 session: queue,
                 change: SessionChange::Lent { group, entries },
@@ -454,8 +459,10 @@ impl AdmissionChecker<'_> {
         is_stored: bool,
     ) -> Option<Entry> {
         let queue = self.queues.by_id.get_by_slot(slot, id)?;
-        let group = queue.role.shared_subscription_filter();
-        let group = group.and_then(|filter| self.sessions.groups.get(filter));
+        let group = queue
+            .role
+            .shared_subscription_filter()
+            .and_then(|filter| self.sessions.groups.get(filter));
         let is_attended = group.is_some_and(SharedSubscriptionGroup::has_connected_member);
         let is_qos0_group = group.is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
         let has_consumer = is_attended || !queue.consumers.has_no_consumers();

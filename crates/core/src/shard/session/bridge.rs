@@ -89,8 +89,12 @@ impl Shard {
             let from = client.map(|client| client.connection);
             router.route_for_publisher(from, (exchange, &keys, &properties), false, targets)
         });
-        let queues = targets.queues().iter().chain(targets.stores());
-        let queues = queues.copied().collect();
+        let queues = targets
+            .queues()
+            .iter()
+            .chain(targets.stores())
+            .copied()
+            .collect();
         self.sessions.bridge.targets = targets;
         queues
     }
@@ -281,8 +285,9 @@ pub(super) fn to_amqp_properties(
 ) -> Vec<u8> {
     let translation = settings.translation;
     let terms = (publish.qos, publish.expiry);
-    let publisher = publisher.filter(|_| settings.sender_headers);
-    let session = publisher.and_then(|id| queues.by_id.get(&id)?.role.session());
+    let session = publisher
+        .filter(|_| settings.sender_headers)
+        .and_then(|id| queues.by_id.get(&id)?.role.session());
     let owner = session.map(|session| SessionOwner::decode(&session.user));
     let sender = session
         .zip(owner.as_ref())

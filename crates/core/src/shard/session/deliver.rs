@@ -277,15 +277,15 @@ impl Queues {
             }
             MessageLoadState::InMemory => {
                 let is_due = head.durable && flags.qos > 0 && !flags.sent;
-                let due = queue
+                queue
                     .mark
                     .next_watermark_to_journal(head.sequence)
-                    .filter(|_| is_due);
-                due.map(|_| {
-                    let end =
-                        end_of_deliverable_sequences(queue, client, credit, self.is_replicated);
-                    SessionStopReason::Mark(end)
-                })
+                    .filter(|_| is_due)
+                    .map(|_| {
+                        let end =
+                            end_of_deliverable_sequences(queue, client, credit, self.is_replicated);
+                        SessionStopReason::Mark(end)
+                    })
             }
             MessageLoadState::OnDisk => Some(SessionStopReason::Fetch { waits: true }),
             MessageLoadState::Loading => Some(SessionStopReason::End),
@@ -347,8 +347,11 @@ impl Sessions {
 fn is_head_unauthorized(queue: &Queue) -> bool {
     let head = queue.index.head();
     let is_own = head.is_some_and(|head| !DeliveryFlags::from_sequence(head.sequence).shared);
-    let message = queue.index.head_message().filter(|_| is_own);
-    let notes = message.and_then(|message| TopicNotes::read(message.notes()));
+    let notes = queue
+        .index
+        .head_message()
+        .filter(|_| is_own)
+        .and_then(|message| TopicNotes::read(message.notes()));
     queue
         .role
         .session()

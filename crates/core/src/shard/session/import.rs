@@ -205,12 +205,18 @@ impl Shard {
         id: QueueId,
         completion: Completion,
     ) -> Result<(), Refusal> {
-        let session = self.queues.session((id, self.incomplete_session(id)?));
-        let client_id = session.ok_or(Refusal::Replaced)?.client_id.clone();
+        let client_id = self
+            .queues
+            .session((id, self.incomplete_session(id)?))
+            .ok_or(Refusal::Replaced)?
+            .client_id
+            .clone();
         check_room(cx.log.has_room(client_id.len() as u64))?;
         let expiry = completion.expiry.min(self.settings.sessions.expiry_max);
-        let remaining_ms = completion.remaining_ms.filter(|_| expiry != NEVER_EXPIRES);
-        let elapsed_ms = remaining_ms.map_or(0, |ms| (u64::from(expiry) * 1000).saturating_sub(ms));
+        let elapsed_ms = completion
+            .remaining_ms
+            .filter(|_| expiry != NEVER_EXPIRES)
+            .map_or(0, |ms| (u64::from(expiry) * 1000).saturating_sub(ms));
         let state = SessionState {
             expiry,
             left_at: Some(cx.now.saturating_sub(elapsed_ms)),
@@ -222,8 +228,10 @@ impl Shard {
             user: completion.user,
             durable: true,
         };
-        let received = completion.received.into_iter();
-        let received = received.map(|packet_id| SessionChange::PacketReceived { packet_id });
+        let received = completion
+            .received
+            .into_iter()
+            .map(|packet_id| SessionChange::PacketReceived { packet_id });
         let changes = [opened, SessionChange::State(state)];
         self.record_changes(cx, id, changes.into_iter().chain(received));
         self.queues.reset_queue_timer(id);
@@ -255,8 +263,9 @@ impl Shard {
         session: QueueId,
         changes: impl IntoIterator<Item = SessionChange>,
     ) {
-        let facts = changes.into_iter();
-        let facts = facts.map(|change| Fact::Session { session, change });
+        let facts = changes
+            .into_iter()
+            .map(|change| Fact::Session { session, change });
         self.journal_and_apply(cx, Fact::Group(facts.collect()), true);
     }
 }

@@ -104,8 +104,9 @@ impl Shard {
     pub fn view_sessions(&self, from: usize) -> Option<Vec<SessionSummary>> {
         let table = &self.queues.by_id;
         let some = table.values_in_slots(from, VIEW_PAGE_SLOTS)?;
-        let dormant = table.dormant_in_slots(from, VIEW_PAGE_SLOTS);
-        let dormant = dormant.filter_map(|session| summary_of(&table.rebuild(session)));
+        let dormant = table
+            .dormant_in_slots(from, VIEW_PAGE_SLOTS)
+            .filter_map(|session| summary_of(&table.rebuild(session)));
         Some(some.filter_map(summary_of).chain(dormant).collect())
     }
 
@@ -126,13 +127,16 @@ impl Shard {
             .queue_of_client(&self.queues, client_id)?
             .role
             .session()?;
-        let all = session.subscriptions.iter();
-        let some = all.filter(|(_, one)| !one.options.is_ended()).take(count);
-        let some = some.map(|(filter, subscribed)| Subscription {
-            filter: filter.clone(),
-            options: subscribed.options.0,
-            id: subscribed.id,
-        });
+        let some = session
+            .subscriptions
+            .iter()
+            .filter(|(_, one)| !one.options.is_ended())
+            .take(count)
+            .map(|(filter, subscribed)| Subscription {
+                filter: filter.clone(),
+                options: subscribed.options.0,
+                id: subscribed.id,
+            });
         Some(some.collect())
     }
 

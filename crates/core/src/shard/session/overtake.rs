@@ -55,17 +55,19 @@ impl Shard {
         if head.is_some_and(|head| queue.index.is_exempt_from_expiry(head)) {
             return;
         }
-        let groups = session.subscriptions.shared_subscription_filters();
-        let groups = groups.filter_map(|filter| {
-            self.sessions.shared_queue_for_early_send(
-                &self.queues,
-                &self.settings.sessions,
-                cx.now,
-                filter,
-                at.0,
-            )
-        });
-        let later = groups.filter(|((id, _), _)| *id > session.last_group);
+        let later = session
+            .subscriptions
+            .shared_subscription_filters()
+            .filter_map(|filter| {
+                self.sessions.shared_queue_for_early_send(
+                    &self.queues,
+                    &self.settings.sessions,
+                    cx.now,
+                    filter,
+                    at.0,
+                )
+            })
+            .filter(|((id, _), _)| *id > session.last_group);
         if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
             while self.send_shared_message_early(cx, client, group, at.0, member) {}
             self.queues.schedule_queue_at_slot(group.0, group.1);

@@ -77,8 +77,9 @@ impl Queues {
             session.map_or(0, |session| session.pattern_matching_cost(&channel))
         };
         let all = route.sessions.iter().map(|target| steps_of(self, target));
-        let costly = all.filter(|steps| *steps > GUARANTEED_STEPS);
-        let (count, steps) = costly.fold((0, 0), |(count, sum), steps| (count + 1, sum + steps));
+        let (count, steps) = all
+            .filter(|steps| *steps > GUARANTEED_STEPS)
+            .fold((0, 0), |(count, sum), steps| (count + 1, sum + steps));
         if steps > budget.remaining_steps() {
             let share = (budget.remaining_steps() / count).max(GUARANTEED_STEPS);
             route.is_single_use = true;

@@ -159,9 +159,13 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         let reserved = self.settings.credit_bytes.saturating_sub(credit_bytes);
         let before = std::mem::replace(&mut self.sessions.qos0.reserved_credit, reserved);
-        let of_sessions = self.clients.connections.iter();
-        let of_sessions = of_sessions.filter(|(_, connection)| connection.session.is_some());
-        let ids: Vec<ConnectionId> = of_sessions.map(|(id, _)| *id).collect();
+        let ids: Vec<ConnectionId> = self
+            .clients
+            .connections
+            .iter()
+            .filter(|(_, connection)| connection.session.is_some())
+            .map(|(id, _)| *id)
+            .collect();
         for id in ids {
             if reserved < before {
                 self.add_flow_credit(&mut cx, id, saturating_i64(before - reserved));

@@ -82,8 +82,11 @@ impl Shard {
             let session = queue.role.session();
             session.is_some_and(|session| is_meant(&session.user))
         });
-        let dormant = self.queues.by_id.dormant_in_slots(0, usize::MAX);
-        let dormant = dormant.filter(|session| is_meant(&session.user));
+        let dormant = self
+            .queues
+            .by_id
+            .dormant_in_slots(0, usize::MAX)
+            .filter(|session| is_meant(&session.user));
         let ids = meant.map(|queue| queue.definition.id);
         ids.chain(dormant.map(|session| session.id)).collect()
     }
@@ -141,8 +144,14 @@ impl Shard {
         let Some(at) = self.queues.by_id.slot_of(&id).map(|slot| (id, slot)) else {
             return;
         };
-        let subscriptions = self.queues.session(at).map(|one| one.subscriptions.iter());
-        let subscriptions: Vec<_> = subscriptions.into_iter().flatten().cloned().collect();
+        let subscriptions: Vec<_> = self
+            .queues
+            .session(at)
+            .map(|one| one.subscriptions.iter())
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect();
         for (filter, subscribed) in subscriptions {
             if let Some(is_permitted) = may(Right::Read, &filter) {
                 self.apply_subscription_permission(&mut cx, at, filter, subscribed, is_permitted);

@@ -51,8 +51,9 @@ impl Shard {
     ) -> Result<(), &'static str> {
         let cx = &mut Context { now, log, effects };
         let id = self.pending_session_of(client);
-        let at = id.and_then(|id| Some((id, self.queues.by_id.slot_of(&id)?)));
-        let at = at.ok_or("the session has ended, or another connection has taken it over")?;
+        let at = id
+            .and_then(|id| Some((id, self.queues.by_id.slot_of(&id)?)))
+            .ok_or("the session has ended, or another connection has taken it over")?;
         let session = self.queues.session(at);
         if !session.is_some_and(|one| {
             one.client_id == resumed.client_id && SessionOwner::is_same(&one.user, &resumed.user)
@@ -126,8 +127,11 @@ impl Queues {
         for packet_id in &client.received {
             session.received.entry(*packet_id).or_insert(0);
         }
-        let held = client.deliveries.iter().map(|one| (one.packet_id, *one));
-        let mut held: Map<u16, HeldDelivery> = held.collect();
+        let mut held: Map<u16, HeldDelivery> = client
+            .deliveries
+            .iter()
+            .map(|one| (one.packet_id, *one))
+            .collect();
         // A move lists the entries in flight. After a crash only durable ones are left, which are
         // delivered in order, and only after the journal has marked them.
         let listed = session.left_in_flight.iter();

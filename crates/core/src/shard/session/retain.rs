@@ -219,8 +219,10 @@ impl Sessions {
             qos: notes.qos,
             ..Kept::default()
         });
-        let before = self.retained.get(notes.topic);
-        let before = before.map(|kept| kept.extent.total_bytes);
+        let before = self
+            .retained
+            .get(notes.topic)
+            .map(|kept| kept.extent.total_bytes);
         let limit = kept.and_then(|_| {
             self.exceeded_retained_limit(settings, before, publish.message.total_bytes())
         });

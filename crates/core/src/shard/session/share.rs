@@ -314,9 +314,11 @@ impl Sessions {
 impl Queues {
     /// Returns the number of entries that shared subscriptions have assigned to sessions.
     pub(in super::super) fn assigned_shared_entry_count(&self) -> u64 {
-        let sessions = self.by_id.values();
-        let sessions = sessions.filter_map(|queue| queue.role.session());
-        let links = sessions.flat_map(|session| session.assigned.values());
+        let links = self
+            .by_id
+            .values()
+            .filter_map(|queue| queue.role.session())
+            .flat_map(|session| session.assigned.values());
         links
             .filter(|link| self.by_id.contains_key(&link.group))
             .count() as u64

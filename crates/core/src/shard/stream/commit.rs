@@ -57,8 +57,10 @@ impl Shard {
         let readers = if let ChannelMode::Transaction(transaction) = &channel.mode {
             self.readers_of(&transaction.settles)
         } else {
-            let ids = channel.consumers.values();
-            ids.filter_map(|id| Some((self.clients.consumers.get(id)?.queue, *id)))
+            channel
+                .consumers
+                .values()
+                .filter_map(|id| Some((self.clients.consumers.get(id)?.queue, *id)))
                 .collect()
         };
         let mut index = 0;

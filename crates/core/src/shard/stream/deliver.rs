@@ -93,8 +93,12 @@ impl Shard {
         let Some(mut readers) = self.streams.readers.get_mut(&id).map(std::mem::take) else {
             return;
         };
-        let line = self.streams.rotations.get_mut(&id).map(std::mem::take);
-        let mut line = line.unwrap_or_default();
+        let mut line = self
+            .streams
+            .rotations
+            .get_mut(&id)
+            .map(std::mem::take)
+            .unwrap_or_default();
         let mut ended = Vec::new();
         for number in line.changed.drain(..) {
             if let Some(reader) = readers.get_mut(&number)

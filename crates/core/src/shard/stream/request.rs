@@ -211,8 +211,8 @@ impl Shard {
                 let offset = state(stream)?
                     .1
                     .consumers
-                    .get(&parse_client_reference(name)?);
-                let offset = offset.filter(|offset| **offset != BEFORE_FIRST);
+                    .get(&parse_client_reference(name)?)
+                    .filter(|offset| **offset != BEFORE_FIRST);
                 return Ok(StreamReply::Number(*offset.ok_or(StreamError::NoOffset)?));
             }
             StreamAction::ResolveOffset { stream, start } => {
@@ -290,16 +290,17 @@ impl Streams {
             return;
         };
         let writes = client.publishers.values().map(|one| (one.stream, Write));
-        let uses = writes.chain(
-            client
-                .subscriptions
-                .values()
-                .map(|(stream, _)| (*stream, Read)),
-        );
-        let refused = uses.filter(|(stream, right)| {
-            let name = client.streams.get(stream);
-            name.is_some_and(|name| !may(Subject::Queue(name.as_bytes(), *right)))
-        });
+        let refused = writes
+            .chain(
+                client
+                    .subscriptions
+                    .values()
+                    .map(|(stream, _)| (*stream, Read)),
+            )
+            .filter(|(stream, right)| {
+                let name = client.streams.get(stream);
+                name.is_some_and(|name| !may(Subject::Queue(name.as_bytes(), *right)))
+            });
         for (stream, _) in refused.collect::<Vec<_>>() {
             self.detach_client_from_stream(topology_index, cx, connection, stream);
         }
@@ -445,11 +446,11 @@ impl Streams {
         connection: ConnectionId,
         stream: QueueId,
     ) -> Result<&mut StreamClient, StreamError> {
-        let both = self
+        let (client, queue) = self
             .clients
             .get_mut(&connection)
-            .zip(queues.by_id.get(&stream));
-        let (client, queue) = both.ok_or(StreamError::NoStream)?;
+            .zip(queues.by_id.get(&stream))
+            .ok_or(StreamError::NoStream)?;
         client
             .streams
             .entry(stream)

@@ -84,8 +84,9 @@ impl Queues {
         };
         let values = properties
             .iter()
-            .filter(|(key, _)| key.starts_with(b"filter."));
-        let values = values.map(|(_, value)| *value).collect();
+            .filter(|(key, _)| key.starts_with(b"filter."))
+            .map(|(_, value)| *value)
+            .collect();
         Ok(Reader {
             cursor: self.cursor_at_start_offset(settings, stream, start),
             filter: StreamFilter::new(values, find(b"match-unfiltered") == Some(b"true")),
@@ -212,10 +213,9 @@ impl Streams {
         stream: QueueId,
         group: &Name,
     ) -> Option<()> {
-        let members = self
+        let members: Vec<_> = self
             .readers_of(stream)
-            .filter_map(|(id, one)| Some((*id, one.subscription()?)));
-        let members: Vec<_> = members
+            .filter_map(|(id, one)| Some((*id, one.subscription()?)))
             .filter(|(_, one)| one.group.as_ref() == Some(group))
             .collect();
         let (chosen, _) =
@@ -270,13 +270,17 @@ impl Streams {
             ActiveConsumerState::Activating(correlation),
             ActiveConsumerState::Deactivating(correlation),
         ];
-        let mut own = self.clients.get(&connection)?.subscriptions.values();
-        let (stream, id, member) = own.find_map(|&(stream, id)| {
-            let member = self.readers.get(&stream)?.get(&id)?.subscription()?;
-            awaited
-                .contains(&member.activity)
-                .then_some((stream, id, member))
-        })?;
+        let (stream, id, member) = self
+            .clients
+            .get(&connection)?
+            .subscriptions
+            .values()
+            .find_map(|&(stream, id)| {
+                let member = self.readers.get(&stream)?.get(&id)?.subscription()?;
+                awaited
+                    .contains(&member.activity)
+                    .then_some((stream, id, member))
+            })?;
         let is_active = member.activity == ActiveConsumerState::Activating(correlation);
         let group = member.group.clone()?;
         let cursor = queues.cursor_at_start_offset(settings, stream, start.unwrap_or(member.start));

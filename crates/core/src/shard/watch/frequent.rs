@@ -88,8 +88,12 @@ impl FrequentUnroutableKeys {
             self.entries.push(RoutingKeyCounter::default());
             return self.entries.len() - 1;
         }
-        let replaceable = self.entries.iter().enumerate().skip(PROTECTED_KEYS);
-        let lightest = replaceable.min_by_key(|(_, entry)| entry.weight);
+        let lightest = self
+            .entries
+            .iter()
+            .enumerate()
+            .skip(PROTECTED_KEYS)
+            .min_by_key(|(_, entry)| entry.weight);
         lightest.map_or(PROTECTED_KEYS, |(index, _)| index)
     }
 
@@ -100,13 +104,16 @@ impl FrequentUnroutableKeys {
 
     /// The keys, the highest count first.
     pub(super) fn keys_by_count(&self) -> Vec<UnroutableKey> {
-        let keys = self.entries.iter().map(|entry| UnroutableKey {
-            key: Name::cut(&entry.key),
-            counts: entry.counts,
-            first_at: entry.first_at,
-            last_at: entry.last_at,
-        });
-        let mut keys: Vec<_> = keys.collect();
+        let mut keys: Vec<_> = self
+            .entries
+            .iter()
+            .map(|entry| UnroutableKey {
+                key: Name::cut(&entry.key),
+                counts: entry.counts,
+                first_at: entry.first_at,
+                last_at: entry.last_at,
+            })
+            .collect();
         keys.sort_by_key(|key| Reverse((key.counts.total(), key.last_at)));
         keys
     }

@@ -26,10 +26,10 @@ impl MonitoringState {
         message: &Message,
         targets: impl Iterator<Item = QueueId>,
     ) {
-        let queues = targets
+        let names = targets
             .filter_map(|id| queues.by_id.get(&id))
-            .filter(|queue| queue.role.is_visible_to_clients());
-        let names = queues.map(|queue| queue.definition.name.as_bytes());
+            .filter(|queue| queue.role.is_visible_to_clients())
+            .map(|queue| queue.definition.name.as_bytes());
         let mut notice = build_trace_message([b"publish.", message.exchange()], from, message);
         notice.headers = notice.headers.texts("routed_queues", names);
         self.notices.push(notice);

@@ -283,11 +283,13 @@ pub fn explain_in_slices(
 fn similar_exchanges(reader: &impl TopologyReader, name: &Name) -> Vec<Name> {
     let exchanges = reader.read(Topology::snapshot_exchanges);
     let mut budget = ComparisonBudget(COMPARISONS_MAX);
-    let near = exchanges.iter().filter_map(|other| {
-        let apart = typo_distance(name.as_bytes(), other.name.as_bytes(), &mut budget)?;
-        Some((apart, &other.name))
-    });
-    let mut near: Vec<(u32, &Name)> = near.collect();
+    let mut near: Vec<(u32, &Name)> = exchanges
+        .iter()
+        .filter_map(|other| {
+            let apart = typo_distance(name.as_bytes(), other.name.as_bytes(), &mut budget)?;
+            Some((apart, &other.name))
+        })
+        .collect();
     near.sort_unstable();
     let names = near.into_iter().take(SIMILAR_NAMES_MAX);
     names.map(|(_, other)| other.clone()).collect()

@@ -93,11 +93,12 @@ impl NearMissSearch {
             return Vec::new();
         }
         reader.read(|topology| {
-            let described = near.into_iter().filter_map(|(_, candidate, misses)| {
-                let binding = self.describe(topology, candidate)?;
-                Some(Near { binding, misses })
-            });
-            described.collect()
+            near.into_iter()
+                .filter_map(|(_, candidate, misses)| {
+                    let binding = self.describe(topology, candidate)?;
+                    Some(Near { binding, misses })
+                })
+                .collect()
         })
     }
 
@@ -121,15 +122,16 @@ impl NearMissSearch {
             return Vec::new();
         };
         let slots = positions.filter_map(|position| source.outgoing.get(position));
-        let bindings = slots.filter_map(|slot| {
-            let binding = topology.binding_at_slot(slot)?;
-            self.was_traced(topology, slot).then(|| Candidate {
-                slot,
-                key: binding.key.clone(),
-                arguments: binding.arguments.clone(),
+        slots
+            .filter_map(|slot| {
+                let binding = topology.binding_at_slot(slot)?;
+                self.was_traced(topology, slot).then(|| Candidate {
+                    slot,
+                    key: binding.key.clone(),
+                    arguments: binding.arguments.clone(),
+                })
             })
-        });
-        bindings.collect()
+            .collect()
     }
 
     /// Whether the slot has an active binding that existed when the route was traced.
@@ -156,10 +158,10 @@ impl NearMissSearch {
             }
         };
         let pattern = candidate.key.as_bytes();
-        let near = keys
+        let (cost, miss) = keys
             .iter()
-            .filter_map(|key| words::find_near_miss(pattern, key, is_topic, budget));
-        let (cost, miss) = near.min_by_key(|(cost, _)| *cost)?;
+            .filter_map(|key| words::find_near_miss(pattern, key, is_topic, budget))
+            .min_by_key(|(cost, _)| *cost)?;
         Some((cost, vec![miss]))
     }
 

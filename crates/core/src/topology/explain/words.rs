@@ -105,12 +105,13 @@ pub(super) fn find_near_miss(
                 there.0 |= clean;
                 there.1 = cheaper_edit(there.1, changed);
             } else if clean {
-                let change = word_substitution_cost(word, given, literals > 1, budget);
-                let change = change.map(|(cost, kind)| WordEdit {
-                    cost,
-                    kind,
-                    place: Reverse((at, place)),
-                });
+                let change = word_substitution_cost(word, given, literals > 1, budget).map(
+                    |(cost, kind)| WordEdit {
+                        cost,
+                        kind,
+                        place: Reverse((at, place)),
+                    },
+                );
                 there.1 = cheaper_edit(there.1, change);
             }
         }

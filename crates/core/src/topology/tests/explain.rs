@@ -60,8 +60,10 @@ fn matched_binding_keys(visit: &Visit) -> Vec<String> {
 
 /// Returns the binding key and the reasons of each near miss.
 fn near_misses_of(visit: &Visit) -> Vec<(String, Vec<Miss>)> {
-    let near = visit.near.iter();
-    near.map(|near| (near.binding.key.to_string(), near.misses.clone()))
+    visit
+        .near
+        .iter()
+        .map(|near| (near.binding.key.to_string(), near.misses.clone()))
         .collect()
 }
 
@@ -210,8 +212,10 @@ fn missing_misspelled_and_different_headers_are_reported() {
     }
     let explained = |headers: TableBuilder| {
         let explanation = explain_route(&topology, "h", "", Some(&headers.build()));
-        let near = explanation.visits[0].near.iter();
-        let near = near.map(|near| (near.binding.to.clone(), near.misses.clone()));
+        let near = explanation.visits[0]
+            .near
+            .iter()
+            .map(|near| (near.binding.to.clone(), near.misses.clone()));
         (reached_queue_names(&explanation), near.collect::<Vec<_>>())
     };
     let queue = |name: &'static str| Object::Queue(Name::from(name));

@@ -174,8 +174,11 @@ fn a_new_queue_takes_its_share_and_no_other_keys_move() {
     let before = hashing.queues_for_all_keys();
     let added = hashing.add_weighted_queue("e", 5);
     let after = hashing.queues_for_all_keys();
-    let pairs = before.iter().zip(&after);
-    let moved: Vec<_> = pairs.filter(|(before, after)| before != after).collect();
+    let moved: Vec<_> = before
+        .iter()
+        .zip(&after)
+        .filter(|(before, after)| before != after)
+        .collect();
     assert!(moved.iter().all(|(_, after)| *after == "e"));
     assert_share_of_keys(moved.len(), 5, 15);
     // The new queue takes keys from the others in proportion to their weights.

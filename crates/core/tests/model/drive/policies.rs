@@ -39,8 +39,8 @@ pub(super) fn definition(policy: &Policy) -> PolicyDefinition {
         ("delayed-retry-max", says.retry_max.map(number)),
         ("layered", policy.is_layered.then_some(Value::Bool(true))),
     ];
-    let said = all.into_iter();
-    let said: Vec<_> = said
+    let said: Vec<_> = all
+        .into_iter()
         .filter_map(|(key, value)| Some((key, value?)))
         .collect();
     let table = arguments(&said);

@@ -63,8 +63,10 @@ impl Host {
     /// Returns the exchanges that have a due message.
     pub(super) fn due(&self) -> Vec<Exchange> {
         let is_due = |exchange: &Exchange| {
-            let mut waiting = self.waiting.iter().filter(|one| !one.is_overdue());
-            waiting.any(|one| one.exchange == *exchange && one.due_at <= self.now)
+            self.waiting
+                .iter()
+                .filter(|one| !one.is_overdue())
+                .any(|one| one.exchange == *exchange && one.due_at <= self.now)
         };
         Exchange::DELAYING.into_iter().filter(is_due).collect()
     }
@@ -101,8 +103,9 @@ impl Host {
     /// Whether an earlier message of its exchange waits for that queue.
     fn is_behind(&self, at: usize, queue: u64) -> bool {
         let exchange = self.waiting[at].exchange;
-        let mut earlier = self.waiting[..at].iter();
-        earlier.any(|one| one.exchange == exchange && one.lines.contains(&queue))
+        self.waiting[..at]
+            .iter()
+            .any(|one| one.exchange == exchange && one.lines.contains(&queue))
     }
 
     fn targets_of(&self, one: &Waiting) -> Vec<u8> {
@@ -117,8 +120,10 @@ impl Host {
     /// Returns the states that result from retrying any refused message that is next for a queue.
     pub(super) fn retry_overdue(&self) -> Vec<Self> {
         let is_first = |at: &usize| {
-            let mut lines = self.waiting[*at].lines.iter();
-            lines.any(|queue| !self.is_behind(*at, *queue))
+            self.waiting[*at]
+                .lines
+                .iter()
+                .any(|queue| !self.is_behind(*at, *queue))
         };
         let tried = (0..self.waiting.len()).filter(is_first).map(|at| {
             let mut next = self.clone();
@@ -156,8 +161,10 @@ impl Host {
 
     /// Returns the exchange and due time of each delayed message.
     pub(crate) fn waiting(&self) -> Vec<(Exchange, u64)> {
-        let all = self.waiting.iter();
-        all.map(|one| (one.exchange, one.due_at)).collect()
+        self.waiting
+            .iter()
+            .map(|one| (one.exchange, one.due_at))
+            .collect()
     }
 
     pub(super) fn waiting_texts(&self) -> Vec<(Exchange, u64, String)> {

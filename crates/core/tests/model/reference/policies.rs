@@ -82,12 +82,16 @@ impl Host {
         let overflow = own_overflow
             .or_else(|| operators.say(|says| says.overflow))
             .or_else(|| users.say(|says| says.overflow));
-        let exchange = own.dead.map(|dead| dead.exchange);
-        let exchange = exchange.or_else(|| users.say(|says| says.dead_exchange));
+        let exchange = own
+            .dead
+            .map(|dead| dead.exchange)
+            .or_else(|| users.say(|says| says.dead_exchange));
         let own_key = own.dead.and_then(|dead| Some(dead.exchange.key(dead.key?)));
         let key = own_key.or_else(|| users.say(|says| says.dead_key).map(str::to_owned));
-        let strict = own.dead.and_then(|dead| dead.at_least_once);
-        let strict = strict.or_else(|| users.say(|says| says.at_least_once));
+        let strict = own
+            .dead
+            .and_then(|dead| dead.at_least_once)
+            .or_else(|| users.say(|says| says.at_least_once));
         let dead = exchange.map(|exchange| Dead {
             exchange,
             key,

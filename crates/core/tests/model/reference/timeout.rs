@@ -42,11 +42,14 @@ impl Host {
             let Some(timeout) = one.timeout else {
                 return false;
             };
-            let mut out = self.channels[&one.channel].out.values();
-            out.any(|out| out.consumer == Some(one.number) && out.since + timeout <= self.now)
+            self.channels[&one.channel]
+                .out
+                .values()
+                .any(|out| out.consumer == Some(one.number) && out.since + timeout <= self.now)
         };
-        let late = consumers.filter(is_late);
-        late.map(|one| (one.number, one.channel, one.tag.clone()))
+        consumers
+            .filter(is_late)
+            .map(|one| (one.number, one.channel, one.tag.clone()))
             .collect()
     }
 }

@@ -71,12 +71,14 @@ fn reached_with(
         !seen.iter().any(|seen| matches!(seen, Seen::Refused(_))),
         "{seen:?}"
     );
-    let got = queues.iter().flat_map(|queue| {
-        let bodies = world.drain(queue);
-        assert!(bodies.len() <= 1, "{} copies in {queue}", bodies.len());
-        bodies.into_iter().map(|_| (*queue).to_owned())
-    });
-    got.collect()
+    queues
+        .iter()
+        .flat_map(|queue| {
+            let bodies = world.drain(queue);
+            assert!(bodies.len() <= 1, "{} copies in {queue}", bodies.len());
+            bodies.into_iter().map(|_| (*queue).to_owned())
+        })
+        .collect()
 }
 
 fn text(text: &'static str) -> Value<'static> {

@@ -593,11 +593,13 @@ fn seen(leader: &Leader, effects: &[Effect]) -> BTreeMap<(Client, bool), Vec<Str
 
 /// The ready and unsettled messages and the consumers of each queue, and of the shared ones.
 fn depths(leader: &Leader) -> Vec<(&'static str, u64, u64, u64)> {
-    let names = QUEUES.iter().map(|(queue, ..)| *queue);
-    let names = names.chain(["mqtt.share/g/t/#", "mqtt.share/h/t/b"]);
-    let depths = names.filter_map(|queue| {
-        let view = leader.shard.view_queue(queue.as_bytes())?;
-        Some((queue, view.ready, view.unsettled, view.consumers))
-    });
-    depths.collect()
+    QUEUES
+        .iter()
+        .map(|(queue, ..)| *queue)
+        .chain(["mqtt.share/g/t/#", "mqtt.share/h/t/b"])
+        .filter_map(|queue| {
+            let view = leader.shard.view_queue(queue.as_bytes())?;
+            Some((queue, view.ready, view.unsettled, view.consumers))
+        })
+        .collect()
 }

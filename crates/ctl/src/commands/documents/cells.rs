@@ -101,8 +101,11 @@ fn children(value: &RawValue) -> Vec<(String, &RawValue)> {
         return members.into_iter().collect();
     }
     let elements: Vec<&RawValue> = serde_json::from_str(value.get()).unwrap_or_default();
-    let numbered = elements.into_iter().enumerate();
-    numbered.map(|(at, one)| (at.to_string(), one)).collect()
+    elements
+        .into_iter()
+        .enumerate()
+        .map(|(at, one)| (at.to_string(), one))
+        .collect()
 }
 
 fn segment(key: String) -> String {
@@ -119,8 +122,10 @@ mod tests {
 
     fn flattened(document: &str, fields: &[&str]) -> Vec<String> {
         let fields: Vec<_> = fields.iter().map(|&field| field.to_owned()).collect();
-        let cells = Cells::of(document, &fields).unwrap().0.into_iter();
-        cells
+        Cells::of(document, &fields)
+            .unwrap()
+            .0
+            .into_iter()
             .map(|(path, value)| format!("{path}={}", text(value)))
             .collect()
     }

@@ -114,8 +114,10 @@ impl Chart<'_> {
         for bucket in self.buckets {
             groups.entry(&bucket.group).or_default().push(bucket);
         }
-        let names = std::iter::once(by).chain(groups.keys().copied());
-        let names: Vec<_> = names.map(|name| end_of(name, self.width / 3)).collect();
+        let names: Vec<_> = std::iter::once(by)
+            .chain(groups.keys().copied())
+            .map(|name| end_of(name, self.width / 3))
+            .collect();
         let margin = names.iter().map(|name| width(name)).max().unwrap_or(0) + 1;
         let mut numbers = numbers(groups.values());
         let mut count =
@@ -124,10 +126,10 @@ impl Chart<'_> {
             numbers.fill(String::new());
             count = self.width - margin;
         }
-        let rows = groups
+        let rows: Vec<_> = groups
             .values()
-            .map(|group| self.columns(group.iter().copied(), count));
-        let rows: Vec<_> = rows.collect();
+            .map(|group| self.columns(group.iter().copied(), count))
+            .collect();
         let means = || rows.iter().flatten().flatten().map(Summary::mean);
         let low = means().fold(f64::INFINITY, f64::min);
         let high = means().fold(f64::NEG_INFINITY, f64::max);

@@ -84,10 +84,10 @@ impl Clock {
 
     /// The round times from `start` to before `end` that are about `distance` apart, with labels.
     pub(super) fn ticks(&self, start: i64, end: i64, distance: i64) -> Vec<(i64, String)> {
-        let mut intervals = INTERVALS
+        let interval = INTERVALS
             .iter()
-            .flat_map(|(unit, counts)| counts.iter().map(move |count| (*unit, *count)));
-        let interval = intervals.find(|(unit, count)| unit * count >= distance);
+            .flat_map(|(unit, counts)| counts.iter().map(move |count| (*unit, *count)))
+            .find(|(unit, count)| unit * count >= distance);
         let (unit, count) = interval.unwrap_or((MONTH, 1200));
         let day = self.local(start).date();
         let (first, span) = match unit {

@@ -168,8 +168,8 @@ impl Arguments {
                 "{spinner} {human_pos} documents",
             ),
         };
-        let style = ProgressStyle::with_template(template);
-        let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+        let style =
+            ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
         bar.with_style(style).with_finish(ProgressFinish::AndClear)
     }
 
@@ -203,9 +203,11 @@ impl Arguments {
         documents: Documents<'_, impl BufRead>,
     ) -> Result<(Vec<String>, BufReader<File>), Failure> {
         // The temporary directory may be in memory.
-        let beside = self.output.as_deref().filter(|file| file.is_file());
-        let beside =
-            beside.and_then(|file| tempfile::tempfile_in(file.canonicalize().ok()?.parent()?).ok());
+        let beside = self
+            .output
+            .as_deref()
+            .filter(|file| file.is_file())
+            .and_then(|file| tempfile::tempfile_in(file.canonicalize().ok()?.parent()?).ok());
         let file = beside.map_or_else(tempfile::tempfile, Ok)?;
         let mut saved = BufWriter::with_capacity(BUFFER_BYTES, file);
         let mut columns = Columns::default();

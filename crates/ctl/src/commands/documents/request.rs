@@ -159,8 +159,11 @@ pub(super) fn read_all(mut body: impl Read) -> Result<String, Error> {
     match read {
         Ok(_) => Ok(text.into_owned()),
         Err(error) => {
-            let reason = text.lines().next_back().and_then(failure_reason);
-            let reason = reason.unwrap_or_else(|| error.to_string());
+            let reason = text
+                .lines()
+                .next_back()
+                .and_then(failure_reason)
+                .unwrap_or_else(|| error.to_string());
             Err(Exit::Unavailable.because(format!("the result is incomplete: {reason}")))
         }
     }

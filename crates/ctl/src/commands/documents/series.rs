@@ -102,8 +102,10 @@ impl Series {
         if selection.json {
             print_json(&results);
         } else {
-            let buckets = results.iter().map(|one| self.bucket(one));
-            let buckets = buckets.collect::<Result<Vec<_>, _>>()?;
+            let buckets = results
+                .iter()
+                .map(|one| self.bucket(one))
+                .collect::<Result<Vec<_>, _>>()?;
             match width.filter(|_| !buckets.is_empty()) {
                 Some(width) => {
                     let chart = Chart {
@@ -133,8 +135,11 @@ impl Series {
 
     fn bucket(&self, result: &Json) -> Result<Bucket, Error> {
         let cells = Cells::of(result.get(), &[])?;
-        let group = self.by.as_ref().and_then(|by| cells.get(by));
-        let group = group.filter(|group| group.get() != "null");
+        let group = self
+            .by
+            .as_ref()
+            .and_then(|by| cells.get(by))
+            .filter(|group| group.get() != "null");
         Ok(Bucket {
             time: number(&cells, "time")?,
             group: group.map_or_else(|| "-".to_owned(), |one| cells::text(one).into_owned()),
@@ -283,8 +288,10 @@ impl Response {
 }
 
 fn number<T: std::str::FromStr>(cells: &Cells<'_>, name: &str) -> Result<T, Error> {
-    let number = cells.get(name).and_then(|value| value.get().parse().ok());
-    number.ok_or_else(unexpected)
+    cells
+        .get(name)
+        .and_then(|value| value.get().parse().ok())
+        .ok_or_else(unexpected)
 }
 
 fn print_json(results: &[Json]) {
@@ -301,7 +308,8 @@ fn terminal_width() -> usize {
             .then(crossterm::terminal::window_size);
         Some(size?.ok()?.columns)
     });
-    let columns = columns.filter(|&columns| columns > 0);
-    let width = columns.map_or(WIDTH_DEFAULT, usize::from);
+    let width = columns
+        .filter(|&columns| columns > 0)
+        .map_or(WIDTH_DEFAULT, usize::from);
     width.clamp(chart::WIDTH_MIN, chart::WIDTH_MAX)
 }

@@ -34,8 +34,8 @@ impl Output {
         }
         let all = documents
             .iter()
-            .map(|one| Cells::of(one.get(), &self.fields));
-        let all = all.collect::<Result<Vec<_>, _>>()?;
+            .map(|one| Cells::of(one.get(), &self.fields))
+            .collect::<Result<Vec<_>, _>>()?;
         let mut paths = self.fields.clone();
         if paths.is_empty() {
             let mut columns = Columns::default();
@@ -116,12 +116,14 @@ pub(crate) fn safe_json(json: &str) -> String {
 pub(super) fn table(titles: &[String], rows: &[Vec<String>], noun: &str) {
     if !rows.is_empty() {
         let has_text = |column: &usize| {
-            let mut cells = rows.iter().filter_map(|row| row.get(*column));
-            cells.any(|cell| !cell.is_empty() && cell.parse::<f64>().is_err())
+            rows.iter()
+                .filter_map(|row| row.get(*column))
+                .any(|cell| !cell.is_empty() && cell.parse::<f64>().is_err())
         };
         let left: Vec<_> = (0..titles.len()).filter(has_text).collect();
-        let all = std::iter::once(titles).chain(rows.iter().map(Vec::as_slice));
-        let all = all.map(|row| row.iter().map(|cell| safe(cell)).collect());
+        let all = std::iter::once(titles)
+            .chain(rows.iter().map(Vec::as_slice))
+            .map(|row| row.iter().map(|cell| safe(cell)).collect());
         print(&indented_table(&all.collect::<Vec<_>>(), &left));
     }
     let plural = if rows.len() == 1 { "" } else { "s" };

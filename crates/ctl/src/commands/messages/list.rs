@@ -111,9 +111,12 @@ impl Arguments {
 
     fn row(&self, message: &Value) -> Vec<String> {
         let [(_, first), (_, second)] = self.columns();
-        let cells = ["id", first, second, "payload_bytes"].map(|name| text(field(message, name)));
-        let cells = cells.into_iter().chain([payload_start(message)]);
-        cells.map(|cell| safe(&cell)).collect()
+        ["id", first, second, "payload_bytes"]
+            .map(|name| text(field(message, name)))
+            .into_iter()
+            .chain([payload_start(message)])
+            .map(|cell| safe(&cell))
+            .collect()
     }
 }
 

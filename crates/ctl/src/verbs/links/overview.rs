@@ -34,15 +34,16 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
         all.map(|name| (name, text(field(&link, name))))
     };
     let ends = ["source", "destination"].map(|side| (side, end(field(&link, side))));
-    let rates = items(field(&link, "samples")).iter();
-    let rates = rates.map(|one| format!("{:.0}", field(one, "rate").as_f64().unwrap_or(0.0)));
+    let rates = items(field(&link, "samples"))
+        .iter()
+        .map(|one| format!("{:.0}", field(one, "rate").as_f64().unwrap_or(0.0)));
     let fields = plain("id kind name upstream state since error")
         .chain(ends)
         .chain(plain("lag forwarded dropped rate"))
         .chain([("rates_last_minute", rates.collect::<Vec<_>>().join(" "))])
         .chain(plain("last_error last_error_at created_by definition"));
-    let shown = fields.filter(|(_, value)| !value.is_empty());
-    let mut lines: Vec<_> = shown
+    let mut lines: Vec<_> = fields
+        .filter(|(_, value)| !value.is_empty())
         .map(|(name, value)| format!("{name}: {value}"))
         .collect();
     lines.push(String::new());
@@ -67,8 +68,11 @@ pub(super) fn edit(context: &Context, name: &str, keys: &Value) -> Result<(), Er
 fn find(context: &Context, name: &str) -> Result<String, Error> {
     let links = context.client.get(&["links", context.vhost()])?;
     let ids = |key: &str| -> Vec<String> {
-        let matching = items(&links).iter().filter(|link| field(link, key) == name);
-        matching.map(|link| text(field(link, "id"))).collect()
+        items(&links)
+            .iter()
+            .filter(|link| field(link, key) == name)
+            .map(|link| text(field(link, "id")))
+            .collect()
     };
     let by_id = Some(ids("id")).filter(|ids| !ids.is_empty());
     match by_id.unwrap_or_else(|| ids("name")).as_slice() {
@@ -91,13 +95,15 @@ fn mark_unknown_lag(link: &mut Value) {
 
 /// Such as `amqp://west, queue orders`.
 fn end(end: &Value) -> String {
-    let named = ["exchange", "key", "queue"].into_iter();
-    let named = named.filter_map(|name| Some(format!("{name} {}", field(end, name).as_str()?)));
+    let named = ["exchange", "key", "queue"]
+        .into_iter()
+        .filter_map(|name| Some(format!("{name} {}", field(end, name).as_str()?)));
     let topics = items(field(end, "topics")).iter();
-    let uri = Some(text(field(end, "uri"))).filter(|uri| !uri.is_empty());
-    let parts = uri
+    Some(text(field(end, "uri")))
+        .filter(|uri| !uri.is_empty())
         .into_iter()
         .chain(named)
-        .chain(topics.map(|filter| format!("topic {}", text(filter))));
-    parts.collect::<Vec<_>>().join(", ")
+        .chain(topics.map(|filter| format!("topic {}", text(filter))))
+        .collect::<Vec<_>>()
+        .join(", ")
 }

@@ -29,8 +29,10 @@ impl Position {
         if let Ok(offset) = text.parse() {
             return Ok(Self::Offset(offset));
         }
-        let age = text.parse::<SignedDuration>().ok();
-        let age = age.filter(|age| !age.is_negative());
+        let age = text
+            .parse::<SignedDuration>()
+            .ok()
+            .filter(|age| !age.is_negative());
         let ago = age.and_then(|age| Timestamp::now().checked_sub(age).ok());
         let time = ago.or_else(|| text.parse::<Timestamp>().ok());
         time.map(|time| Self::Time(time.as_millisecond().max(0))).ok_or(

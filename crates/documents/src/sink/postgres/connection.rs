@@ -29,8 +29,8 @@ impl Connection {
         };
         let runtime = Builder::new_current_thread().enable_all().build();
         let driver = Driver(Some(runtime.map_err(|error| failed(error.to_string()))?));
-        let client = driver.run(server.connect_timeout(), connect(server));
-        let client = client
+        let client = driver
+            .run(server.connect_timeout(), connect(server))
             .ok_or_else(|| failed(no_answer(server.connect_timeout())))?
             .map_err(failed)?;
         let client = Session::new(client, schema);
@@ -42,8 +42,8 @@ impl Connection {
         limit: Duration,
         work: impl AsyncFnOnce(&mut Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let result = self.driver.run(limit, work(&mut self.client));
-        result
+        self.driver
+            .run(limit, work(&mut self.client))
             .ok_or_else(|| Error::Unavailable(format!("PostgreSQL failed: {}", no_answer(limit))))?
     }
 

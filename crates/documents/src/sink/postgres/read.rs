@@ -24,9 +24,9 @@ pub(super) async fn state(client: &Session, name: &CollectionName) -> Result<Sta
     );
     let row = client
         .query_typed_opt(&select, &[(&name.as_str(), Type::TEXT)])
-        .await;
-    let row = row.map_err(|error| collection_error(name, error))?;
-    let row = row.ok_or_else(|| errors::no_collection(name))?;
+        .await
+        .map_err(|error| collection_error(name, error))?
+        .ok_or_else(|| errors::no_collection(name))?;
     let sequence = unsigned(&row, 0)?;
     let last_id = unsigned(&row, 1)?;
     Ok(State {
@@ -77,8 +77,10 @@ pub(super) async fn select(
     each: &mut EachRow<'_>,
 ) -> Result<ControlFlow<()>, Error> {
     let (sql, values) = query.build(PostgresQueryBuilder);
-    let parameters = values.into_iter().map(parameter);
-    let parameters = parameters.collect::<Result<Vec<_>, _>>()?;
+    let parameters = values
+        .into_iter()
+        .map(parameter)
+        .collect::<Result<Vec<_>, _>>()?;
     client.begin_read(deadline).await.map_err(query_error)?;
     let rows = client.query_typed_raw(&sql, parameters).await;
     let mut rows = pin!(rows.map_err(query_error)?);
@@ -111,8 +113,9 @@ fn is_missing(error: &tokio_postgres::Error) -> bool {
 }
 
 fn unsigned(row: &Row, column: usize) -> Result<u64, Error> {
-    let value = row.try_get::<_, i64>(column);
-    let value = value.or_else(|_| row.try_get::<_, i32>(column).map(i64::from))?;
+    let value = row
+        .try_get::<_, i64>(column)
+        .or_else(|_| row.try_get::<_, i32>(column).map(i64::from))?;
     Ok(value.cast_unsigned())
 }
 

@@ -88,8 +88,11 @@ impl Server {
 
     /// The database and its first host.
     pub(in crate::sink) fn location(&self) -> String {
-        let database = self.config.get_dbname().or_else(|| self.config.get_user());
-        let database = database.unwrap_or_default();
+        let database = self
+            .config
+            .get_dbname()
+            .or_else(|| self.config.get_user())
+            .unwrap_or_default();
         let address = self.address();
         format!("PostgreSQL database {database:?} at {address}")
     }

@@ -91,15 +91,19 @@ impl Transaction for Open<'_> {
     }
 
     fn insert(&mut self, table: &str, columns: &[Column<'_>], conflict: &str) -> Result<(), Error> {
-        let arrays = (1..=columns.len()).map(|number| format!("unnest(${number})"));
-        let arrays = arrays.collect::<Vec<_>>().join(", ");
+        let arrays = (1..=columns.len())
+            .map(|number| format!("unnest(${number})"))
+            .collect::<Vec<_>>()
+            .join(", ");
         let insert = format!("INSERT INTO {table} AS own SELECT {arrays} {conflict}");
-        let parameters = columns.iter().map(|column| match column {
-            Column::Integers(all) => (all as &(dyn ToSql + Sync), Type::INT8_ARRAY),
-            Column::Floats(all) => (all as _, Type::FLOAT8_ARRAY),
-            Column::Texts(all) => (all as _, Type::TEXT_ARRAY),
-        });
-        let parameters: Vec<_> = parameters.collect();
+        let parameters: Vec<_> = columns
+            .iter()
+            .map(|column| match column {
+                Column::Integers(all) => (all as &(dyn ToSql + Sync), Type::INT8_ARRAY),
+                Column::Floats(all) => (all as _, Type::FLOAT8_ARRAY),
+                Column::Texts(all) => (all as _, Type::TEXT_ARRAY),
+            })
+            .collect();
         self.connection.run(self.timeout, async |db| {
             db.execute_typed(&insert, &parameters).await?;
             Ok(())

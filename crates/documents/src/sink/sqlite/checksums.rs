@@ -58,8 +58,10 @@ impl<'a> Checker<'a> {
             .and_then(|mut select| select.query_one(key, |row| row.get(0)));
         // Damage to this table is no reason to give up a document.
         self.chunk = chunk.unwrap_or_default();
-        let mut entries = self.entries().iter();
-        let stored = entries.find(|one| one.first_chunk::<8>() == entry.first_chunk());
+        let stored = self
+            .entries()
+            .iter()
+            .find(|one| one.first_chunk::<8>() == entry.first_chunk());
         Ok(stored.is_none_or(|stored| *stored == entry))
     }
 
@@ -77,8 +79,9 @@ pub(super) fn record(db: &Connection, name: &CollectionName, first_id: u64) -> R
         "SELECT id, topic, received_at, doc FROM {} WHERE id >= ?1 ORDER BY id",
         names::table(name)
     ))?;
-    let entries = select.query_map([first_id], entry)?;
-    let entries = entries.collect::<Result<Vec<_>, _>>()?;
+    let entries = select
+        .query_map([first_id], entry)?
+        .collect::<Result<Vec<_>, _>>()?;
     for chunk in entries.as_flattened().chunks(CHUNK_BYTES) {
         let first = chunk.first_chunk().copied().map(i64::from_le_bytes);
         insert.execute(params![name.as_str(), first, chunk])?;

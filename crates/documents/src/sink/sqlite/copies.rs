@@ -110,8 +110,9 @@ impl Copies {
             return Ok(Vec::new());
         }
         self.transaction(|db| {
-            let all = read::collections(db)?.into_iter();
-            all.filter_map(|one| self.state(db, &one.name).transpose())
+            read::collections(db)?
+                .into_iter()
+                .filter_map(|one| self.state(db, &one.name).transpose())
                 .collect()
         })
     }
@@ -412,8 +413,9 @@ fn delete(
          (SELECT id FROM {table} WHERE {condition} LIMIT {rows_max}) \
          RETURNING octet_length(json(doc))"
     ))?;
-    let sizes = delete.query_map([], |row| row.get(0))?;
-    let sizes = sizes.collect::<Result<Vec<u64>, _>>()?;
+    let sizes = delete
+        .query_map([], |row| row.get(0))?
+        .collect::<Result<Vec<u64>, _>>()?;
     if !sizes.is_empty() {
         write::subtract(db, name, sizes.len() as u64, sizes.iter().sum())?;
     }

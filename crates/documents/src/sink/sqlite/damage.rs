@@ -319,8 +319,7 @@ fn check(db: &mut Connection, includes_structure: bool) -> Result<(), Error> {
         }
     }
     if includes_structure {
-        let verdict = db.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0));
-        let verdict: String = verdict?;
+        let verdict: String = db.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
         if verdict != "ok" {
             let problem = verdict.lines().last().unwrap_or_default();
             return Err(errors::damage(&format!("is damaged: {problem}")));

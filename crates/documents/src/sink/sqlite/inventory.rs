@@ -179,15 +179,16 @@ impl Inventory {
     }
 
     fn sync(&self, written: io::Result<Option<File>>) -> Result<(), Error> {
-        let synced = written.and_then(|file| file.map_or(Ok(()), |file| file.sync_data()));
-        synced.map_err(|error| {
-            self.state.lock().is_stored = false;
-            failed(
-                "write",
-                self.path.as_deref().unwrap_or_else(|| Path::new("")),
-                &error,
-            )
-        })
+        written
+            .and_then(|file| file.map_or(Ok(()), |file| file.sync_data()))
+            .map_err(|error| {
+                self.state.lock().is_stored = false;
+                failed(
+                    "write",
+                    self.path.as_deref().unwrap_or_else(|| Path::new("")),
+                    &error,
+                )
+            })
     }
 }
 

@@ -32,8 +32,10 @@ pub(super) fn select(
     each: &mut EachRow<'_>,
 ) -> Result<(), Error> {
     let (sql, values) = query.build(SqliteQueryBuilder);
-    let parameters = values.into_iter().map(parameter);
-    let parameters = parameters.collect::<Result<Vec<_>, _>>()?;
+    let parameters = values
+        .into_iter()
+        .map(parameter)
+        .collect::<Result<Vec<_>, _>>()?;
     let run = || {
         let mut statement = db.prepare(&sql)?;
         let mut rows = statement.query(params_from_iter(parameters))?;

@@ -139,8 +139,9 @@ impl Record for rusqlite::Row<'_> {
     }
 
     fn text(&self, column: usize) -> Result<&str, Error> {
-        let text = self.get_ref(column)?.as_str();
-        text.map_err(|error| errors::damage(&format!("is damaged: {error}")))
+        self.get_ref(column)?
+            .as_str()
+            .map_err(|error| errors::damage(&format!("is damaged: {error}")))
     }
 }
 

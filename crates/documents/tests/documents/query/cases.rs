@@ -44,8 +44,12 @@ impl Case {
     pub(super) fn body(&self) -> String {
         let parts = self.stages.iter().map(|(name, operand)| {
             let text = if *name == "$sort" {
-                let pairs = operand.as_array().unwrap().iter();
-                let keys: Vec<_> = pairs.map(|key| format!("{}:{}", key[0], key[1])).collect();
+                let keys: Vec<_> = operand
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .map(|key| format!("{}:{}", key[0], key[1]))
+                    .collect();
                 format!("{{{}}}", keys.join(","))
             } else {
                 operand.to_string()
@@ -515,8 +519,8 @@ impl Generator {
         }
         let sort = names
             .into_iter()
-            .map(|name| json!([name, self.pick(&[1, -1])]));
-        let sort = sort.collect();
+            .map(|name| json!([name, self.pick(&[1, -1])]))
+            .collect();
         let key = self.pick(&[
             json!("$s"),
             json!("$s"),

@@ -15,8 +15,10 @@ pub(super) fn is_true(value: Option<&Value>) -> bool {
 }
 
 pub(super) fn operator(name: &str, operand: &Value, root: &Value) -> Option<Value> {
-    let all = operand.as_array().cloned();
-    let all = all.unwrap_or_else(|| vec![operand.clone()]);
+    let all = operand
+        .as_array()
+        .cloned()
+        .unwrap_or_else(|| vec![operand.clone()]);
     let argument = |at: usize| evaluate(&all[at], root);
     let option = |key: &str| evaluate(operand.get(key)?, root).filter(|it| !it.is_null());
     let mut truths = (0..all.len()).map(|at| is_true(argument(at).as_ref()));
@@ -38,8 +40,9 @@ pub(super) fn operator(name: &str, operand: &Value, root: &Value) -> Option<Valu
             return found.or_else(|| input.is_null().then_some(Value::Null));
         }
         "$switch" => {
-            let mut branches = items(&operand["branches"]).iter();
-            let taken = branches.find(|it| is_true(evaluate(&it["case"], root).as_ref()));
+            let taken = items(&operand["branches"])
+                .iter()
+                .find(|it| is_true(evaluate(&it["case"], root).as_ref()));
             return evaluate(taken.map_or(&operand["default"], |it| &it["then"]), root);
         }
         "$convert" => match option("input") {
@@ -63,8 +66,9 @@ pub(super) fn operator(name: &str, operand: &Value, root: &Value) -> Option<Valu
             (items(&argument(1).unwrap()).iter()).any(|other| compare(&it, other).is_eq())
         })),
         _ => {
-            let values = (0..all.len()).map(|at| argument(at).filter(|it| !it.is_null()));
-            let values: Option<Vec<_>> = values.collect();
+            let values: Option<Vec<_>> = (0..all.len())
+                .map(|at| argument(at).filter(|it| !it.is_null()))
+                .collect();
             return values.map_or(Some(Value::Null), |it| function(name, &it));
         }
     })

@@ -198,11 +198,12 @@ fn an_index_accepts_every_document(store: &Store) {
     let mut rng = fastrand::Rng::with_seed(1);
     let text: String = (0..20_000).map(|_| rng.char('\u{10000}'..)).collect();
     let values = [json!(text), json!([text]), json!({"b": text})].map(|it| it.to_string());
-    let values = values
+    let payloads: Vec<_> = values
         .iter()
         .map(String::as_str)
-        .chain(["1e999", "-1e-999", "1e308"]);
-    let payloads: Vec<_> = values.map(|value| format!("{{\"a\": {value}}}")).collect();
+        .chain(["1e999", "-1e-999", "1e308"])
+        .map(|value| format!("{{\"a\": {value}}}"))
+        .collect();
     let sink = store.sink("/");
     sink.open_collection(&name("c")).unwrap();
     assert_eq!(create_index(&*sink, &name("c"), "a"), Ok(true));

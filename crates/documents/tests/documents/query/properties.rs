@@ -45,8 +45,9 @@ pub(super) fn same(a: &Value, b: &Value) -> bool {
 
 /// Describes the first difference between two results.
 pub(super) fn difference(actual: &[Value], expected: &[Value]) -> Option<String> {
-    let pairs = (0..actual.len().max(expected.len())).map(|at| (actual.get(at), expected.get(at)));
-    let mut pairs = pairs.map(|(actual, expected)| (json!(actual), json!(expected)));
+    let mut pairs = (0..actual.len().max(expected.len()))
+        .map(|at| (actual.get(at), expected.get(at)))
+        .map(|(actual, expected)| (json!(actual), json!(expected)));
     let (actual, expected) = pairs.find(|(actual, expected)| !same(actual, expected))?;
     Some(format!("got      {actual}\nexpected {expected}"))
 }

@@ -14,8 +14,10 @@ const DAY: i64 = 86_400_000;
 const YEAR_2000: i64 = 946_684_800_000;
 
 pub(super) fn run(case: &Case, documents: &[Value]) -> Vec<Value> {
-    let stages = case.stages.iter();
-    let result = stages.fold(documents.to_vec(), |all, (name, it)| stage(name, it, all));
+    let result = case
+        .stages
+        .iter()
+        .fold(documents.to_vec(), |all, (name, it)| stage(name, it, all));
     if case.kind == "count" {
         vec![json!({"count": result.len()})]
     } else {
@@ -289,11 +291,10 @@ pub(super) fn evaluate(expression: &Value, root: &Value) -> Option<Value> {
         Some(_) => fields(expression)
             .filter_map(|(name, it)| Some((name, evaluate(it, root)?)))
             .collect(),
-        None if expression.is_array() => {
-            let all = items(expression).iter();
-            all.map(|it| evaluate(it, root).unwrap_or_default())
-                .collect()
-        }
+        None if expression.is_array() => items(expression)
+            .iter()
+            .map(|it| evaluate(it, root).unwrap_or_default())
+            .collect(),
         None => expression.clone(),
     })
 }
@@ -357,8 +358,10 @@ fn include(from: &Value, to: Option<Value>, path: &[&str]) -> Option<Value> {
                 })
                 .collect();
             let mut kept = to.iter().flat_map(items).cloned();
-            let nested = all.iter().filter(|it| it.is_array() || it.is_object());
-            nested.map(|it| include(it, kept.next(), path)).collect()
+            all.iter()
+                .filter(|it| it.is_array() || it.is_object())
+                .map(|it| include(it, kept.next(), path))
+                .collect()
         }
         (Value::Object(all), [name, rest @ ..]) => {
             let mut to = to.unwrap_or_else(|| json!({}));
@@ -393,11 +396,12 @@ fn assign(to: &mut Value, path: &[&str], value: Option<&Value>, create: bool) {
 }
 
 fn leaves(prefix: &str, operand: &Value) -> Vec<(String, Value)> {
-    let nested = fields(operand).flat_map(|(name, it)| match it {
-        Value::Object(_) if !has_operators(it) => leaves(&format!("{prefix}{name}."), it),
-        _ => vec![(format!("{prefix}{name}"), it.clone())],
-    });
-    nested.collect()
+    fields(operand)
+        .flat_map(|(name, it)| match it {
+            Value::Object(_) if !has_operators(it) => leaves(&format!("{prefix}{name}."), it),
+            _ => vec![(format!("{prefix}{name}"), it.clone())],
+        })
+        .collect()
 }
 
 fn project(operand: &Value, document: &Value) -> Value {
@@ -465,11 +469,11 @@ fn unwind(operand: &Value, document: &Value) -> Vec<Value> {
         copy
     };
     match path.iter().fold(document, |it, name| &it[name]) {
-        Value::Array(all) if !all.is_empty() => {
-            let all = all.iter().enumerate();
-            all.map(|(position, it)| with(Some(it), json!(position)))
-                .collect()
-        }
+        Value::Array(all) if !all.is_empty() => all
+            .iter()
+            .enumerate()
+            .map(|(position, it)| with(Some(it), json!(position)))
+            .collect(),
         Value::Array(_) | Value::Null if operand["preserveNullAndEmptyArrays"] != true => vec![],
         Value::Array(_) => vec![with(None, Value::Null)],
         other => vec![with(Some(other), Value::Null)],

@@ -241,8 +241,10 @@ pub(super) async fn handshake(
         });
     }
     exchange_headers(transport, *b"AMQP\x00\x01\x00\x00").await?;
-    let container = uri.container_id.clone();
-    let container = container.unwrap_or_else(|| format!("{title} {:08x}", fastrand::u32(..)));
+    let container = uri
+        .container_id
+        .clone()
+        .unwrap_or_else(|| format!("{title} {:08x}", fastrand::u32(..)));
     let own_idle_ms = uri
         .idle_timeout_ms
         .unwrap_or_else(|| 1000 * u32::from(HEARTBEAT_SECONDS));

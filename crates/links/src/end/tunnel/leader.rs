@@ -95,8 +95,11 @@ impl Served<'_> {
                 () = sleep(ROOM_POLL), if is_waiting => {}
             }
         }
-        let synced = self.node.log.sync(&self.end.shard.marks).await;
-        synced.map_err(|why| why.to_string().into())
+        self.node
+            .log
+            .sync(&self.end.shard.marks)
+            .await
+            .map_err(|why| why.to_string().into())
     }
 
     /// Carries out the orders that have arrived, until a publish must wait. False after `Close`.

@@ -51,8 +51,8 @@ impl Pipe {
         let start = self.output.len();
         self.output.extend([0; LENGTH_BYTES]);
         let length = encode(&mut self.output).and_then(|()| {
-            let length = u32::try_from(self.output.len() - start - LENGTH_BYTES);
-            length.map_err(|_| "a message is too large".into())
+            u32::try_from(self.output.len() - start - LENGTH_BYTES)
+                .map_err(|_| "a message is too large".into())
         });
         match (&length, self.output.get_mut(start..start + LENGTH_BYTES)) {
             (Ok(length), Some(place)) => place.copy_from_slice(&length.to_be_bytes()),

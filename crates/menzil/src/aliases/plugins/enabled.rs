@@ -53,8 +53,8 @@ impl Enabled {
         let variable = std::env::var_os(VARIABLE).filter(|path| !path.is_empty());
         let path = path
             .map(Path::to_owned)
-            .or_else(|| variable.map(PathBuf::from));
-        let path = path.unwrap_or_else(|| "/etc/rabbitmq/enabled_plugins".into());
+            .or_else(|| variable.map(PathBuf::from))
+            .unwrap_or_else(|| "/etc/rabbitmq/enabled_plugins".into());
         let names = plugins::read(&path).map_err(|error| failure(Exit::Data, error.to_string()))?;
         // The image has no file, but stands in for one of RabbitMQ's that has these plugins.
         let of_image = || {
@@ -80,8 +80,11 @@ impl Enabled {
     /// The names that a change starts from. A file closes the listeners of the plugins that it does
     /// not list, so a new one lists those that are open.
     pub(super) fn kept(&self) -> BTreeSet<String> {
-        let open = self.listeners.iter().filter(|_| !self.has_file);
-        let open = open.map(|name| (*name).to_owned());
+        let open = self
+            .listeners
+            .iter()
+            .filter(|_| !self.has_file)
+            .map(|name| (*name).to_owned());
         self.names.iter().cloned().chain(open).collect()
     }
 
@@ -142,8 +145,9 @@ fn listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
     let Some(settings) = settings.or_else(|| (!has_file).then(Settings::default)) else {
         return BTreeSet::new();
     };
-    let open = LISTENERS
+    LISTENERS
         .iter()
-        .filter(|(_, addresses)| addresses(&settings) != [&Address::off(); 2]);
-    open.map(|(plugin, _)| *plugin).collect()
+        .filter(|(_, addresses)| addresses(&settings) != [&Address::off(); 2])
+        .map(|(plugin, _)| *plugin)
+        .collect()
 }

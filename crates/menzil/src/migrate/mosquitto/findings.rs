@@ -131,8 +131,10 @@ pub(super) fn of_file(database: &Database<'_>, path: &Path) -> Vec<Finding> {
         ),
         (database.unattached > 0, UNATTACHED, unattached),
     ];
-    let found = all.into_iter().filter(|(applies, ..)| *applies);
-    let found = found.filter_map(|(_, check, object)| check.finding([object]));
+    let found = all
+        .into_iter()
+        .filter(|(applies, ..)| *applies)
+        .filter_map(|(_, check, object)| check.finding([object]));
     let bridges = database
         .sessions
         .values()

@@ -35,8 +35,11 @@ pub(super) struct Owners<'a> {
 
 impl<'a> Owners<'a> {
     pub(super) fn new(database: &'a Database<'a>, arguments: &'a Arguments) -> Self {
-        let publishers = database.messages.iter().map(|one| one.publisher);
-        let publishers = publishers.filter(|one| database.format < 6 && !one.user.is_empty());
+        let publishers = database
+            .messages
+            .iter()
+            .map(|one| one.publisher)
+            .filter(|one| database.format < 6 && !one.user.is_empty());
         let sessions = database.sessions.values();
         Self {
             database,
@@ -103,14 +106,18 @@ impl<'a> Owners<'a> {
     /// file does not tell which is current, and the others have copies of forwarded messages.
     fn has_other_hosts(&self, session: &Session<'_>) -> bool {
         let name = session.client.id.rsplit(|byte| *byte == b'.').next();
-        let alike = self.bridges.iter().filter(|other| {
-            other.client.id.rsplit(|byte| *byte == b'.').next() == name
-                && other
-                    .subscriptions
-                    .iter()
-                    .any(|one| session.subscriptions.contains(one))
-        });
-        let backlogs: Vec<_> = alike.map(|one| one.queue.len()).collect();
+        let backlogs: Vec<_> = self
+            .bridges
+            .iter()
+            .filter(|other| {
+                other.client.id.rsplit(|byte| *byte == b'.').next() == name
+                    && other
+                        .subscriptions
+                        .iter()
+                        .any(|one| session.subscriptions.contains(one))
+            })
+            .map(|one| one.queue.len())
+            .collect();
         backlogs.len() > 1 && backlogs.iter().any(|count| *count > 0)
     }
 }

@@ -62,8 +62,9 @@ impl<'a> Progress<'a> {
             Err(error) if error.status == Some(404) => None,
             Err(error) => return Err(error),
         };
-        let others = stored.and_then(|value| serde_json::from_value(value).ok());
-        let mut others: BTreeMap<String, Record> = others.unwrap_or_default();
+        let mut others: BTreeMap<String, Record> = stored
+            .and_then(|value| serde_json::from_value(value).ok())
+            .unwrap_or_default();
         let record = others.remove(vhost).unwrap_or_default();
         Ok(Self {
             target,
@@ -119,15 +120,25 @@ impl<'a> Progress<'a> {
     /// Records what a run has left out. Returns that with the number of messages as each count, and
     /// without counting what an earlier run has imported.
     pub(super) fn finish(&mut self, reported: &LeftOut) -> Result<LeftOut, Error> {
-        let sessions = self.database.sessions.iter().enumerate();
-        let sessions: BTreeMap<Cow<'_, str>, (usize, u64)> = sessions
+        let sessions: BTreeMap<Cow<'_, str>, (usize, u64)> = self
+            .database
+            .sessions
+            .iter()
+            .enumerate()
             .map(|(at, (id, one))| (String::from_utf8_lossy(id), (at, one.queue.len() as u64)))
             .collect();
-        let topics = self.database.retained.keys();
-        let topics = topics.map(|topic| String::from_utf8_lossy(topic));
-        let topics: BTreeMap<_, _> = topics.zip(self.database.sessions.len()..).collect();
-        let whole = reported.keys().filter(|[_, kind, ..]| kind == "session");
-        let whole: BTreeSet<_> = whole.map(|[_, _, name, _]| name).collect();
+        let topics: BTreeMap<_, _> = self
+            .database
+            .retained
+            .keys()
+            .map(|topic| String::from_utf8_lossy(topic))
+            .zip(self.database.sessions.len()..)
+            .collect();
+        let whole: BTreeSet<_> = reported
+            .keys()
+            .filter(|[_, kind, ..]| kind == "session")
+            .map(|[_, _, name, _]| name)
+            .collect();
 
         let mut left_out = LeftOut::new();
         let mut missing = Positions::default();

@@ -40,8 +40,10 @@ impl TopicAliases {
 
     /// Returns each alias that is set, with its topic.
     pub(super) fn mappings(&self) -> Vec<(u16, Box<[u8]>)> {
-        let all = (0..=u16::MAX).zip(self.topics.iter().cloned());
-        all.filter(|(_, topic)| !topic.is_empty()).collect()
+        (0..=u16::MAX)
+            .zip(self.topics.iter().cloned())
+            .filter(|(_, topic)| !topic.is_empty())
+            .collect()
     }
 
     /// Maps the alias to the topic.
@@ -62,8 +64,10 @@ impl TopicAliases {
     /// Resolves an alias. An unknown alias is a protocol error (§3.3.2.3.4).
     fn topic(&self, alias: u16, max: u16) -> Result<&[u8], Fault> {
         check(alias, max)?;
-        let topic = self.topics.get(usize::from(alias));
-        let topic = topic.filter(|topic| !topic.is_empty());
+        let topic = self
+            .topics
+            .get(usize::from(alias))
+            .filter(|topic| !topic.is_empty());
         topic
             .map(AsRef::as_ref)
             .ok_or_else(|| Fault::protocol("PUBLISH: unknown topic alias [§3.3.2.3.4]"))

@@ -127,9 +127,12 @@ impl Inbound {
 
     /// A denied filter is replaced by the empty one, which no subscription has.
     fn unsubscribe(&self, unsubscribe: &Unsubscribe<'_>, out: &mut dyn Sink) {
-        let filters = unsubscribe.filters.iter();
-        let filters = filters.map(|filter| mount::filter(&self.config, &filter));
-        let mut filters: Vec<_> = filters.map(Option::unwrap_or_default).collect();
+        let mut filters: Vec<_> = unsubscribe
+            .filters
+            .iter()
+            .map(|filter| mount::filter(&self.config, &filter))
+            .map(Option::unwrap_or_default)
+            .collect();
         let rights = out.rights();
         if let Some(rules) = rights.as_deref().and_then(|all| all.ordered.as_deref()) {
             let mut denied = Vec::new();

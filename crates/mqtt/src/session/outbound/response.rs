@@ -175,8 +175,9 @@ fn sub_ack(
         codes,
     };
     let start = out.len();
-    let is_sent = ack.encode(packet, version, out);
-    let is_sent = is_sent.is_ok_and(|bytes| bytes <= packet_bytes_max as usize);
+    let is_sent = ack
+        .encode(packet, version, out)
+        .is_ok_and(|bytes| bytes <= packet_bytes_max as usize);
     if !is_sent {
         out.truncate(start);
     }

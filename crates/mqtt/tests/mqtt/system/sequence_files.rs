@@ -6,8 +6,11 @@ use std::path::PathBuf;
 pub(crate) fn all() -> Vec<PathBuf> {
     let directory = std::env::var("MENZIL_MQTT_SEQUENCES")
         .unwrap_or_else(|_| "../../target/interop/mqtt-sequences".to_owned());
-    let entries = std::fs::read_dir(&directory).into_iter().flatten();
-    let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    let mut files: Vec<_> = std::fs::read_dir(&directory)
+        .into_iter()
+        .flatten()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     files.retain(|path| path.extension().is_some_and(|ending| ending == "json"));
     files.sort();
     assert!(

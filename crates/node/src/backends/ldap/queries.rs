@@ -196,12 +196,14 @@ fn bind_passwords(own: &LdapSettings) -> Result<Vec<Secret>, String> {
                 .into(),
         );
     }
-    let trimmed = password.as_deref().filter(|_| file.is_some());
-    let all = trimmed
+    let mut all: Vec<Secret> = password
+        .as_deref()
+        .filter(|_| file.is_some())
         .map(str::trim_end)
         .into_iter()
-        .chain(password.as_deref());
-    let mut all: Vec<Secret> = all.map(Secret::new).collect();
+        .chain(password.as_deref())
+        .map(Secret::new)
+        .collect();
     all.dedup();
     Ok(all)
 }

@@ -217,8 +217,10 @@ impl AuthorizationServer {
                 vec![("grant_type", "refresh_token"), ("refresh_token", token)]
             }
         };
-        let secret = self.client_secret.as_ref();
-        let secret = secret.and_then(|secret| str::from_utf8(secret.reveal()).ok());
+        let secret = self
+            .client_secret
+            .as_ref()
+            .and_then(|secret| str::from_utf8(secret.reveal()).ok());
         let mut header = None;
         if let (Some(secret), SecretIn::Header) = (secret, method) {
             let parts = [self.client_id.as_str(), secret]
@@ -236,8 +238,8 @@ impl AuthorizationServer {
         let discover = || async {
             let url = self.discovery.as_ref().ok_or("oauth2.issuer is not set")?;
             let document: Value = serde_json::from_slice(&self.remote.document(url).await?)?;
-            let found = Endpoints::new(&self.settings, &document);
-            found.map_err(|why| format!("in the issuer's discovery document, {why}").into())
+            Endpoints::new(&self.settings, &document)
+                .map_err(|why| format!("in the issuer's discovery document, {why}").into())
         };
         self.endpoints.get_or_try_init(discover).await
     }
@@ -255,8 +257,9 @@ impl Endpoints {
             (Some(true), None) => url("end_session_endpoint", None).ok(),
             (_, given) => Some(url("end_session_endpoint", given)?),
         };
-        let listed = document.get("token_endpoint_auth_methods_supported");
-        let listed = listed.and_then(Value::as_array);
+        let listed = document
+            .get("token_endpoint_auth_methods_supported")
+            .and_then(Value::as_array);
         let has = |name: &str| listed.is_some_and(|all| all.iter().any(|one| one == name));
         let methods: &[_] = match (has("client_secret_post"), has("client_secret_basic")) {
             (true, false) => &[SecretIn::Body],

@@ -96,8 +96,11 @@ impl Expectations {
     }
 
     pub(super) fn is_audience_of(&self, claims: &Value) -> bool {
-        let mut audiences = claims.get("aud").into_iter().flat_map(texts);
-        audiences.any(|one| one == self.audience)
+        claims
+            .get("aud")
+            .into_iter()
+            .flat_map(texts)
+            .any(|one| one == self.audience)
     }
 
     fn log_mismatch(&self, claims: &Value, claim: &str, expected: &str, now_ms: u64) {
@@ -117,8 +120,12 @@ impl Expectations {
 
     /// The token's scopes for this broker, without their prefix.
     fn scopes(&self, claims: &Value) -> Vec<String> {
-        let paths = self.settings.additional_scopes_keys.iter();
-        let paths = paths.map(String::as_str).chain(["scope", KEYCLOAK_SCOPES]);
+        let paths = self
+            .settings
+            .additional_scopes_keys
+            .iter()
+            .map(String::as_str)
+            .chain(["scope", KEYCLOAK_SCOPES]);
         let mut written = Vec::new();
         for value in paths.flat_map(|path| at(claims, path)) {
             // An object has scopes for each resource server, whose name is their implied prefix.
@@ -131,8 +138,9 @@ impl Expectations {
             let bare = super::details::scopes(claims, kind, &self.audience);
             written.extend(bare.iter().map(|one| format!("{}.{one}", self.audience)));
         }
-        let expanded = written.iter().flat_map(|scope| self.expanded(scope));
-        let mut scopes: Vec<String> = expanded
+        let mut scopes: Vec<String> = written
+            .iter()
+            .flat_map(|scope| self.expanded(scope))
             .filter_map(|scope| scope.strip_prefix(&self.prefix))
             .map(str::to_owned)
             .collect();

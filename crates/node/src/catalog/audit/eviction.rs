@@ -53,8 +53,10 @@ struct Share<'a> {
 impl Share<'_> {
     /// Evicts the oldest record of the most frequent action, so that a loop hides no other action.
     fn evict(&mut self) -> Option<usize> {
-        let actions = self.positions_by_action.values_mut();
-        let most_frequent = actions.max_by_key(|all| (all.len(), Reverse(all.front().copied())))?;
+        let most_frequent = self
+            .positions_by_action
+            .values_mut()
+            .max_by_key(|all| (all.len(), Reverse(all.front().copied())))?;
         let oldest = most_frequent.pop_front()?;
         self.count -= 1;
         Some(oldest)

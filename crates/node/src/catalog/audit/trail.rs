@@ -52,8 +52,9 @@ pub struct Trail {
 impl Trail {
     /// All records with their IDs, by category.
     pub fn records(&self) -> impl Iterator<Item = (u64, &Record)> {
-        let all = self.records.iter();
-        all.map(|([_, id], record)| (id.to_string().parse().unwrap_or(0), record))
+        self.records
+            .iter()
+            .map(|([_, id], record)| (id.to_string().parse().unwrap_or(0), record))
     }
 
     pub fn counts(&self, category: Category) -> Counts {

@@ -65,8 +65,10 @@ impl<T> TimedMutex<T> {
     pub(super) fn longest_hold(&self) -> Duration {
         let minute = self.records.minute(Instant::now());
         let all = self.records.by_minute.iter().map(|one| one.load(Relaxed));
-        let recent = all.filter(|record| (record >> MICROSECOND_BITS) + 1 >= minute);
-        let longest = recent.map(|record| record & MICROSECONDS_MAX).max();
+        let longest = all
+            .filter(|record| (record >> MICROSECOND_BITS) + 1 >= minute)
+            .map(|record| record & MICROSECONDS_MAX)
+            .max();
         Duration::from_micros(longest.unwrap_or(0))
     }
 }
@@ -102,8 +104,9 @@ impl Records {
 impl Hold<'_> {
     fn record(&self) {
         let now = Instant::now();
-        let microseconds = u64::try_from(now.duration_since(self.since).as_micros());
-        let microseconds = microseconds.unwrap_or(u64::MAX).min(MICROSECONDS_MAX);
+        let microseconds = u64::try_from(now.duration_since(self.since).as_micros())
+            .unwrap_or(u64::MAX)
+            .min(MICROSECONDS_MAX);
         let minute = self.records.minute(now);
         let [even, odd] = &self.records.by_minute;
         let slot = if minute.is_multiple_of(2) { even } else { odd };

@@ -88,13 +88,15 @@ impl ShardDriver {
     /// request.
     pub(crate) fn request_move(&self) -> Vec<(ConnectionId, oneshot::Receiver<Quiesced>)> {
         let state = self.state.lock();
-        let links = state.connections.values();
-        let links = links.filter(|link| link.can_move());
-        let asked = links.map(|link| {
-            let (request, answer) = MoveRequest::new();
-            link.request_move(request);
-            (link.id, answer)
-        });
+        let asked = state
+            .connections
+            .values()
+            .filter(|link| link.can_move())
+            .map(|link| {
+                let (request, answer) = MoveRequest::new();
+                link.request_move(request);
+                (link.id, answer)
+            });
         asked.collect()
     }
 
@@ -133,8 +135,9 @@ impl ShardDriver {
         let export = state.shard.export(&ids, &mut log);
         drop(log);
         let closed = cluster.engine().close_log(leadership)?;
-        let exported = export.connections().into_iter();
-        let connections: BTreeMap<_, _> = exported
+        let connections: BTreeMap<_, _> = export
+            .connections()
+            .into_iter()
             .filter_map(|id| connections.remove_entry(&id))
             .collect();
         state

@@ -199,8 +199,9 @@ impl Batch<'_> {
         let left = self.removed_connection.take();
         for mut notice in notices {
             let link = notice.connection.and_then(|id| {
-                let left = left.as_ref().filter(|link| link.id == id);
-                left.or_else(|| self.state.connections.get(&id))
+                left.as_ref()
+                    .filter(|link| link.id == id)
+                    .or_else(|| self.state.connections.get(&id))
             });
             if let Some(connection) = link.cloned().and_then(ConnectionView::of) {
                 notice = with_node_and_user(notice, &connection)

@@ -95,8 +95,10 @@ impl Batch<'_> {
     /// Gives each connection the progress that this batch has made.
     pub(super) fn queue_progress(&mut self) {
         for (connection, index, progress) in self.state.shard.take_progress() {
-            let left = self.removed_connection.as_ref();
-            let left = left.filter(|link| link.id == connection);
+            let left = self
+                .removed_connection
+                .as_ref()
+                .filter(|link| link.id == connection);
             if let Some(link) = left.or_else(|| self.state.connections.get(&connection)) {
                 link.queue_progress(index, progress);
             }

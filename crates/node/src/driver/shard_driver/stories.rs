@@ -120,11 +120,11 @@ impl Batch<'_> {
     pub(super) fn complete_traced_steps(&mut self) {
         let unfinished = self.state.shard.take_unfinished_steps();
         for client in unfinished.clients {
-            let left = self
+            let link = self
                 .removed_connection
                 .as_ref()
-                .filter(|link| link.id == client.connection);
-            let link = left.or_else(|| self.state.connections.get(&client.connection));
+                .filter(|link| link.id == client.connection)
+                .or_else(|| self.state.connections.get(&client.connection));
             if let Some(view) = link.cloned().and_then(ConnectionView::of) {
                 client.peer.get_or_init(|| Peer {
                     connection: view.name(),

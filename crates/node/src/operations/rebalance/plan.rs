@@ -26,8 +26,9 @@ pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], fixed: &[(u64, No
                 && !one.voters.contains(&to)
                 && !fixed.contains(&(one.id, from))
         };
-        let mut places = (next..groups.len()).chain(0..next);
-        let place = places.find(|place| groups.get(*place).is_some_and(fits));
+        let place = (next..groups.len())
+            .chain(0..next)
+            .find(|place| groups.get(*place).is_some_and(fits));
         let Some((place, group)) = place.and_then(|at| Some((at, groups.get_mut(at)?))) else {
             break;
         };
@@ -59,11 +60,12 @@ pub(super) fn leaders(
         claims,
     };
     while plan.improve() {}
-    let moved = claims
+    claims
         .iter()
         .zip(plan.leaders)
-        .filter(|(claim, to)| claim.leader != *to);
-    moved.map(|(claim, to)| (claim.group, to)).collect()
+        .filter(|(claim, to)| claim.leader != *to)
+        .map(|(claim, to)| (claim.group, to))
+        .collect()
 }
 
 fn count<'a>(nodes: &[NodeId], all: impl Iterator<Item = &'a NodeId>) -> Counts {
@@ -85,8 +87,10 @@ impl Leaders<'_> {
     fn improve(&mut self) -> bool {
         let mut busiest: Vec<(usize, NodeId)> = self.counts.iter().map(|(a, b)| (*b, *a)).collect();
         busiest.sort_unstable();
-        let mut busiest = busiest.into_iter().rev();
-        busiest.any(|(count, node)| self.shed(node, count.saturating_sub(1), &mut vec![node]))
+        busiest
+            .into_iter()
+            .rev()
+            .any(|(count, node)| self.shed(node, count.saturating_sub(1), &mut vec![node]))
     }
 
     /// Moves one leadership from a node to one that has fewer than `limit`, if need be through
@@ -110,8 +114,10 @@ impl Leaders<'_> {
     }
 
     fn movable(&self, from: NodeId, to: NodeId) -> Option<usize> {
-        let mut all = self.claims.iter().zip(&self.leaders);
-        all.position(|(claim, leader)| *leader == from && claim.members.voters.contains(&to))
+        self.claims
+            .iter()
+            .zip(&self.leaders)
+            .position(|(claim, leader)| *leader == from && claim.members.voters.contains(&to))
     }
 }
 

@@ -157,12 +157,13 @@ fn choose<'a>(
     session: &Session,
 ) -> Result<(Login, &'a Listener, Identity), Reason> {
     let user = session.client.user.as_bytes();
-    let admitted = listeners.filter_map(|listener| {
-        let (login, mut identity) = identify(node, listener, user)?;
-        identity.scope = Name::cut(listener.scope.as_bytes());
-        Some((login, listener, identity))
-    });
-    let mut admitted: Vec<_> = admitted.collect();
+    let mut admitted: Vec<_> = listeners
+        .filter_map(|listener| {
+            let (login, mut identity) = identify(node, listener, user)?;
+            identity.scope = Name::cut(listener.scope.as_bytes());
+            Some((login, listener, identity))
+        })
+        .collect();
     let rank = |login: Login, listener: &Listener| {
         let mut filters = session.subscriptions.iter().map(|one| &one.filter);
         let is_outside = filters.any(|filter| !filter.starts_with(&listener.mount_point));

@@ -388,8 +388,10 @@ impl Upstream {
         }
         self.drain_control(now_ms)?;
         let ticket = self.ticket_for_resume()?.to_vec();
-        let state = self.relay.resume(now_ms, progress, &mut self.out);
-        let state = state.map_err(End::NotResumed)?;
+        let state = self
+            .relay
+            .resume(now_ms, progress, &mut self.out)
+            .map_err(End::NotResumed)?;
         self.unsent = Queue::default();
         self.is_relay_waiting = false;
         self.switch(offer, Stage::Resuming);

@@ -201,8 +201,12 @@ impl Ledger {
     /// Checks, once a group's queues are drained, that no message was lost. If any message of a
     /// transaction was stored, all were.
     pub(in crate::cluster) fn check_drained(&self, group: GroupId) -> CheckResult {
-        let archived = self.messages.iter().filter(|sent| sent.is_archived);
-        let committed: BTreeSet<_> = archived.map(|sent| sent.transaction).collect();
+        let committed: BTreeSet<_> = self
+            .messages
+            .iter()
+            .filter(|sent| sent.is_archived)
+            .map(|sent| sent.transaction)
+            .collect();
         for (number, sent) in self.messages.iter().enumerate() {
             let is_stored = sent.fate == Fate::Stored || committed.contains(&sent.transaction);
             let is_consumed = |queue: Queue| sent.copies[queue as usize].is_acknowledged;

@@ -51,8 +51,10 @@ impl Move {
 impl World {
     /// Takes the next step of some moves.
     pub(in crate::cluster) fn run_moves(&mut self) -> CheckResult {
-        let serving = self.hosts.values().filter(|one| one.is_serving(&self.env));
-        let moving: Vec<(NodeId, GroupId, bool)> = serving
+        let moving: Vec<(NodeId, GroupId, bool)> = self
+            .hosts
+            .values()
+            .filter(|one| one.is_serving(&self.env))
             .flat_map(|host| {
                 host.drivers.iter().filter_map(|(group, driver)| {
                     Some((
@@ -91,8 +93,8 @@ impl World {
             }
         }
         let export = driver.batch_with(now_ms, |shard, _, log, _| {
-            let each = quiesced.into_iter();
-            let ids: Vec<_> = each
+            let ids: Vec<_> = quiesced
+                .into_iter()
                 .filter_map(|one| one.prepare_export(shard, log))
                 .collect();
             shard.record_undelivered(log);
@@ -166,8 +168,10 @@ fn connections_of<'a>(
     driver: &Driver,
 ) -> impl Iterator<Item = &'a mut Connection> + use<'a> {
     let term = driver.leadership.term;
-    let all = clients.iter_mut().filter_map(|one| one.connection.as_mut());
-    all.filter(move |one| one.group == group && one.served.term == term)
+    clients
+        .iter_mut()
+        .filter_map(|one| one.connection.as_mut())
+        .filter(move |one| one.group == group && one.served.term == term)
 }
 
 impl Connection {

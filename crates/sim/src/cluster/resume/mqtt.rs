@@ -106,8 +106,10 @@ impl MqttApplication {
             Packet::ConnAck(_) => true,
             Packet::PubAck(ack) | Packet::PubRec(ack) => {
                 let id = ack.packet_id.number();
-                let oldest = self.unanswered.pop_front_if(|(oldest, _)| *oldest == id);
-                let (_, number) = oldest.ok_or_else(|| format!("{packet:?} is out of order"))?;
+                let (_, number) = self
+                    .unanswered
+                    .pop_front_if(|(oldest, _)| *oldest == id)
+                    .ok_or_else(|| format!("{packet:?} is out of order"))?;
                 if ack.reason == ReasonCode::Success {
                     env.ledger.set_fate(number, Fate::Stored)?;
                     env.report.note("MQTT messages acknowledged", 1);

@@ -86,8 +86,12 @@ impl Served {
     }
 
     pub(super) fn take_effects(&mut self, driver: &mut Driver) -> CheckResult {
-        let effects = driver.outputs.get_mut(&self.connection);
-        let mut effects = effects.map(std::mem::take).unwrap_or_default().into_iter();
+        let mut effects = driver
+            .outputs
+            .get_mut(&self.connection)
+            .map(std::mem::take)
+            .unwrap_or_default()
+            .into_iter();
         effects.try_for_each(|(_, effect)| self.session.handle(effect))
     }
 

@@ -42,8 +42,11 @@ pub(super) async fn answer(front: &Front, merge: Merge, mut parts: Parts) -> Rep
     let cluster = front.cluster()?;
     let deadline = Instant::now() + patience(&parts);
     let mut gathered = loop {
-        let vhosts = merge.is_by_vhost().then(|| caller_of(&parts)).transpose()?;
-        let vhosts = vhosts.map_or_else(Vec::new, |caller| caller.seen_vhosts(&front.admin.node));
+        let vhosts = merge
+            .is_by_vhost()
+            .then(|| caller_of(&parts))
+            .transpose()?
+            .map_or_else(Vec::new, |caller| caller.seen_vhosts(&front.admin.node));
         let left = deadline.saturating_duration_since(Instant::now());
         let elected = || check_elected(&front.admin.node, cluster, &vhosts);
         let _ = cluster.wait_for(left, elected).await;
@@ -182,8 +185,8 @@ impl Gathered {
         let parts = self
             .parts
             .into_iter()
-            .map(|(node, part)| (node, part.into_body()));
-        let parts = parts.collect();
+            .map(|(node, part)| (node, part.into_body()))
+            .collect();
         let mut response = blocking(move || merge::merged(merge, &query, parts)).await?;
         let vhosts = names(self.missing_vhosts.iter().map(Name::as_bytes).collect());
         let nodes = names(self.missing_nodes.iter().map(String::as_bytes).collect());

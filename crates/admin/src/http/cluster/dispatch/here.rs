@@ -108,7 +108,8 @@ fn ask_for_part(parts: &mut Parts, merge: Merge, shards: Vec<Arc<ShardDriver>>) 
 
 /// Counts the cost of a live stream's request as this task's.
 pub(super) fn charge_for(headers: &mut HeaderMap) {
-    let cost_us = headers.remove(COST_US);
-    let cost_us = cost_us.and_then(|digits| digits.to_str().ok()?.parse().ok());
+    let cost_us = headers
+        .remove(COST_US)
+        .and_then(|digits| digits.to_str().ok()?.parse().ok());
     charge(Duration::from_micros(cost_us.unwrap_or(0)));
 }

@@ -61,8 +61,11 @@ pub(super) fn classify(method: &Method, uri: &Uri) -> (Rule, String) {
     };
     let query = || Query::parse(uri.query().unwrap_or_default().as_bytes());
     let parameter = |name| {
-        let mut segments = pattern.split('/').zip(path.split('/'));
-        let (_, value) = segments.find(|(part, _)| *part == name).unwrap_or_default();
+        let (_, value) = pattern
+            .split('/')
+            .zip(path.split('/'))
+            .find(|(part, _)| *part == name)
+            .unwrap_or_default();
         percent_decode_str(value).decode_utf8_lossy().into_owned()
     };
     // For three routes, the rule also depends on the query or on a path parameter.

@@ -65,8 +65,10 @@ pub(crate) async fn check_elected(
     let status = status_of(node).await?;
     let only = parameters.get("name");
     let is_asked = |name: &String| only.is_none_or(|only| only == name && caller.sees(name));
-    let vhosts = status.vhosts.iter();
-    let down = vhosts.filter(|one| one.leader.is_none() && one.name.as_ref().is_some_and(is_asked));
+    let down = status
+        .vhosts
+        .iter()
+        .filter(|one| one.leader.is_none() && one.name.as_ref().is_some_and(is_asked));
     verdict(
         &caller,
         down.collect(),

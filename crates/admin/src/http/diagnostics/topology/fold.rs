@@ -65,10 +65,10 @@ impl Folded {
         let mut centre = Vec::new();
         for (index, point) in graph.points.iter().enumerate() {
             let new = folded.units.len();
-            let class = classes
+            let unit = classes
                 .get(index)
-                .filter(|class| sizes.get(class) >= Some(&GROUP_MIN) && !in_focus(index));
-            let unit = class.map_or(new, |class| *groups.entry(*class).or_insert(new));
+                .filter(|class| sizes.get(class) >= Some(&GROUP_MIN) && !in_focus(index))
+                .map_or(new, |class| *groups.entry(*class).or_insert(new));
             folded.unit_of.push(unit);
             if let Some(group) = folded.units.get_mut(unit) {
                 group.others.push(index);
@@ -86,12 +86,13 @@ impl Folded {
         }
         let edges = folded.connect(graph);
         let distances = if centre.is_empty() {
-            let used = folded
+            folded
                 .units
                 .iter()
                 .enumerate()
-                .filter(|(_, unit)| !unit.is_unused);
-            used.map(|(index, _)| (index, 0)).collect()
+                .filter(|(_, unit)| !unit.is_unused)
+                .map(|(index, _)| (index, 0))
+                .collect()
         } else {
             distances(&edges, &centre)
         };
@@ -172,11 +173,12 @@ fn classes(graph: &Graph<'_>) -> Vec<u64> {
     let hasher = FixedHasher::default();
     let mut pattern = Vec::new();
     let queues = graph.points.iter().take(graph.queues.len());
-    let patterns = queues.map(|point| {
-        write_pattern(point.name.as_bytes(), &mut pattern);
-        hasher.hash_one((&pattern, matches!(point.role, Role::Stream)))
-    });
-    let patterns: Vec<u64> = patterns.collect();
+    let patterns: Vec<u64> = queues
+        .map(|point| {
+            write_pattern(point.name.as_bytes(), &mut pattern);
+            hasher.hash_one((&pattern, matches!(point.role, Role::Stream)))
+        })
+        .collect();
     let mut neighbours = Vec::with_capacity(graph.links.len());
     for link in &graph.links {
         for (queue, other, is_input) in [(link.to, link.from, true), (link.from, link.to, false)] {

@@ -88,8 +88,9 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
         whole => whole.ok(),
     };
     let publisher = sample.publisher.as_ref();
-    let connection = publisher.and_then(|(id, _)| views::connection(&request.node, *id));
-    let connection = connection.filter(|connection| request.sees(connection));
+    let connection = publisher
+        .and_then(|(id, _)| views::connection(&request.node, *id))
+        .filter(|connection| request.sees(connection));
     UnroutableMessage {
         at: sample.at,
         routing_key: text(&sample.key),

@@ -71,10 +71,9 @@ impl Collections {
 
     /// Waits until these collections have everything that was acknowledged so far, or fails with 503.
     pub(super) async fn catch_up(&self, names: &[CollectionName]) -> Result<(), ApiError> {
-        let wait = self
-            .ingest
-            .caught_up(&self.change.shard, |name| names.contains(name));
-        wait.await
+        self.ingest
+            .caught_up(&self.change.shard, |name| names.contains(name))
+            .await
             .map_err(|lag| ApiError::lagging(lag.messages, &lag))
     }
 

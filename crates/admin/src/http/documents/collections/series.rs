@@ -158,8 +158,11 @@ pub(crate) async fn metrics(request: Request) -> Reply {
                         .clone()
                         .and("field", &one.field)
                         .and("topic", &one.topic);
-                    let levels = found.rules.levels(&one.topic).into_iter();
-                    let labels = levels.fold(labels, |all, (name, value)| all.and(name, value));
+                    let labels = found
+                        .rules
+                        .levels(&one.topic)
+                        .into_iter()
+                        .fold(labels, |all, (name, value)| all.and(name, value));
                     writer.push(&format!("{name}{{{labels}}} {}", value(one)))
                 })
             };
@@ -365,8 +368,10 @@ impl Request {
 
 impl Found<'_> {
     fn level(&self, topic: &str, name: &str) -> Option<String> {
-        let mut levels = self.rules.levels(topic).into_iter();
-        levels.find_map(|(own, value)| (own == name).then(|| value.to_owned()))
+        self.rules
+            .levels(topic)
+            .into_iter()
+            .find_map(|(own, value)| (own == name).then(|| value.to_owned()))
     }
 }
 

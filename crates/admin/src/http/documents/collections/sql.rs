@@ -58,9 +58,9 @@ pub(crate) async fn run(
             }
             may_read
         };
-        let result = sink.sql(&query, &may_read);
-        let result =
-            result.map_err(|error| backend_error.take().unwrap_or_else(|| error.into()))?;
+        let result = sink
+            .sql(&query, &may_read)
+            .map_err(|error| backend_error.take().unwrap_or_else(|| error.into()))?;
         let names = names.lock().clone();
         Handle::current().block_on(check_access(&collections, &names))?;
         ok(&SqlRows {

@@ -102,8 +102,7 @@ impl Turn {
                 _shared: shared.acquire().await.ok()?,
             })
         };
-        let turn = timeout(WAIT_MAX, both).await.ok().flatten();
-        turn.ok_or_else(|| {
+        timeout(WAIT_MAX, both).await.ok().flatten().ok_or_else(|| {
             ApiError::unavailable(format_args!("too many {kind} are running; try again later"))
         })
     }

@@ -45,8 +45,8 @@ impl MqttMessage {
             .get(..payload_bytes_max)
             .unwrap_or(&copy.payload);
         let properties =
-            Properties::parse(notes.properties, Place::PublishFromServer, TextPolicy::Any);
-        let properties = properties.unwrap_or_default();
+            Properties::parse(notes.properties, Place::PublishFromServer, TextPolicy::Any)
+                .unwrap_or_default();
         let pairs = properties.user().map(|(name, value)| UserProperty {
             name: text_of(name),
             value: text_of(value),

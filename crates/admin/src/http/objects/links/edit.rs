@@ -55,8 +55,11 @@ pub(crate) async fn edit(
     })?;
     let key = [vhost, component.to_owned(), name.to_owned()];
     let catalog = node.catalog.read();
-    let stored = catalog.parameters.get(key.each_ref()).cloned();
-    let stored = stored.ok_or_else(|| missing(&format!("there is no {component} {name:?}")))?;
+    let stored = catalog
+        .parameters
+        .get(key.each_ref())
+        .cloned()
+        .ok_or_else(|| missing(&format!("there is no {component} {name:?}")))?;
     let creator = catalog.creator(key.each_ref()).map(str::to_owned);
     let mut readable = stored.clone();
     if caller.administrator().is_ok() || creator == Some(caller.name()) {
@@ -116,8 +119,10 @@ fn merged(definition: Value, changes: Value) -> Result<Value, ApiError> {
 
 /// The stored definition with the tuning keys of `edited`, which must otherwise equal `masked`.
 fn tuned(stored: &Value, masked: &Value, edited: &Value) -> Result<Value, ApiError> {
-    let names = [masked, edited].into_iter().filter_map(Value::as_object);
-    let mut names = names.flat_map(serde_json::Map::keys);
+    let mut names = [masked, edited]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flat_map(serde_json::Map::keys);
     let is_changed = |name: &&String| masked.get(name) != edited.get(name);
     if let Some(name) = names.find(|name| is_changed(name) && !TUNING_KEYS.contains(&name.as_str()))
     {

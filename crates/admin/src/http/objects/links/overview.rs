@@ -101,8 +101,10 @@ impl LinkRow {
     /// `members` has the worst link first.
     fn new(summary: LinkSummary, members: &[&Member]) -> Self {
         let all = || members.iter().map(|(_, status)| status);
-        let errors = all().filter_map(|status| status.last_error.clone());
-        let (last_error, error_ms) = errors.max_by_key(|(_, at_ms)| *at_ms).unzip();
+        let (last_error, error_ms) = all()
+            .filter_map(|status| status.last_error.clone())
+            .max_by_key(|(_, at_ms)| *at_ms)
+            .unzip();
         let worst = all().next();
         Self {
             from_settings: false,
@@ -129,8 +131,11 @@ impl LinkRow {
 
 /// The links of a virtual host, the worst first.
 fn members(all: &[Arc<Link>], vhost: &Name) -> Vec<Member> {
-    let own = all.iter().filter(|link| link.key.vhost == *vhost);
-    let mut members: Vec<_> = own.map(|link| (Arc::clone(link), link.status())).collect();
+    let mut members: Vec<_> = all
+        .iter()
+        .filter(|link| link.key.vhost == *vhost)
+        .map(|link| (Arc::clone(link), link.status()))
+        .collect();
     members.sort_by_cached_key(|(link, status)| LinkSummary::of(link, status).state);
     members
 }
@@ -170,8 +175,11 @@ fn upstream_row<'m>(
     let (kind, upstreams) = match component.as_str() {
         UPSTREAM => (LinkType::Upstream, vec![name.clone()]),
         UPSTREAM_SET => {
-            let all = value.as_array().into_iter().flatten();
-            let names = all.filter_map(|one| one.get("upstream")?.as_str());
+            let names = value
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|one| one.get("upstream")?.as_str());
             (LinkType::UpstreamSet, names.map(str::to_owned).collect())
         }
         _ => return None,
@@ -247,13 +255,14 @@ pub(crate) async fn show(
         .answer(move |request, _| {
             let vhost = &request.shard()?.name;
             let members = members(&admin.links.list(), vhost);
-            let mut rows = rows(request, vhost, &members).into_iter();
-            let found = rows.find(|(row, _)| row.summary.id == id);
-            let (row, own) = found.ok_or_else(|| {
-                missing(&format!(
-                    "there is no link {id:?}; /api/links lists their ids"
-                ))
-            })?;
+            let (row, own) = rows(request, vhost, &members)
+                .into_iter()
+                .find(|(row, _)| row.summary.id == id)
+                .ok_or_else(|| {
+                    missing(&format!(
+                        "there is no link {id:?}; /api/links lists their ids"
+                    ))
+                })?;
             ok(&details(request, vhost, row, &own)?)
         })
         .await
@@ -266,9 +275,9 @@ fn details(
     members: &[&Member],
 ) -> Result<LinkDetails, ApiError> {
     let catalog = request.node.catalog.read();
-    let key = parameter_of(&link.summary.id).filter(|_| may_define(&request.caller, vhost));
-    let key =
-        key.map(|(component, name)| [vhost.as_bytes(), component.as_bytes(), name.as_bytes()]);
+    let key = parameter_of(&link.summary.id)
+        .filter(|_| may_define(&request.caller, vhost))
+        .map(|(component, name)| [vhost.as_bytes(), component.as_bytes(), name.as_bytes()]);
     let mut definition = key.and_then(|key| catalog.parameters.get(key)).cloned();
     definition.iter_mut().for_each(mask);
     let created_by = key.and_then(|key| catalog.creator(key)).map(str::to_owned);
@@ -320,12 +329,16 @@ fn samples(
             "step must be at least 1, and age at most {SAMPLES_MAX} times step"
         )));
     }
-    let keys = members.iter().map(|(link, _)| Key::Link(link.key.number()));
-    let keys: Vec<_> = keys.collect();
+    let keys: Vec<_> = members
+        .iter()
+        .map(|(link, _)| Key::Link(link.key.number()))
+        .collect();
     let [forwarded, lags, known] = [Reading::MESSAGES_IN, Reading::LAG, Reading::LAG_KNOWN]
         .map(|figure| history.samples(&keys, figure, (age, step)));
-    let periods = forwarded.iter().zip(forwarded.iter().skip(1));
-    let samples = periods.zip(lags.iter().zip(&known));
+    let samples = forwarded
+        .iter()
+        .zip(forwarded.iter().skip(1))
+        .zip(lags.iter().zip(&known));
     let samples = samples.map(|((later, earlier), ((_, lag), (_, known)))| LinkSample {
         timestamp: later.0 * 1000,
         rate: slope(*earlier, *later).max(0.0),

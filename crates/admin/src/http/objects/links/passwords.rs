@@ -42,8 +42,10 @@ pub(super) fn restore(value: &mut Value, stored: &Value) {
     let is_aligned = uris.len() == stored.len();
     for (index, uri) in uris.iter_mut().enumerate() {
         let Value::String(uri) = uri else { continue };
-        let aligned = stored.get(index).and_then(Value::as_str);
-        let aligned = aligned.filter(|_| is_aligned);
+        let aligned = stored
+            .get(index)
+            .and_then(Value::as_str)
+            .filter(|_| is_aligned);
         let mut candidates = aligned
             .into_iter()
             .chain(stored.iter().filter_map(Value::as_str));

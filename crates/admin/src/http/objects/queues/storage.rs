@@ -32,8 +32,9 @@ impl StorageCounter {
         let mut persistent = Some((0, 0));
         let mut in_memory = Some((0, 0, 0));
         if all.0 > 0 {
-            let storage = shard.inspect(|shard| shard.view_queue_storage(name, self.may_be_paged));
-            let storage = storage.unwrap_or_default();
+            let storage = shard
+                .inspect(|shard| shard.view_queue_storage(name, self.may_be_paged))
+                .unwrap_or_default();
             persistent = storage.persistent.map(|one| (one.count, one.bytes));
             in_memory = storage
                 .in_memory

@@ -221,8 +221,10 @@ fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
 }
 
 fn publishers(connection: &ConnectionView, stream: Option<&Name>) -> Vec<Value> {
-    let all = view(connection).0.into_iter();
-    let all = all.filter(|one| stream.is_none_or(|name| *name == one.stream));
+    let all = view(connection)
+        .0
+        .into_iter()
+        .filter(|one| stream.is_none_or(|name| *name == one.stream));
     let publisher = |one: PublisherView| StreamPublisher {
         owner: client(connection, &one.stream),
         publisher_id: one.number,
@@ -292,9 +294,10 @@ pub(crate) fn as_consumers(
         let found = shard.inspect(|shard| shard.view_stream(name));
         found.map(|stream| stream.readers).unwrap_or_default()
     } else {
-        let all =
-            views::connections(node).filter(|one| is_stream(one) && one.shard.name == shard.name);
-        all.flat_map(|connection| view(&connection).1).collect()
+        views::connections(node)
+            .filter(|one| is_stream(one) && one.shard.name == shard.name)
+            .flat_map(|connection| view(&connection).1)
+            .collect()
     };
     let mut progress = ConsumerProgress::default();
     progress.no_ack = true;

@@ -106,8 +106,9 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
     let stream_id = identity(change, name)?;
     let is_search = search.count > 0 && !filter.is_empty();
     let scanned_max = if is_search { SCANNED_MAX } else { search.count };
-    let found = stream_messages(&change.node, shard, name.name(), search.start, scanned_max);
-    let (mut next_offset, all) = found.ok_or_else(|| no_stream(shard, name))?;
+    let (mut next_offset, all) =
+        stream_messages(&change.node, shard, name.name(), search.start, scanned_max)
+            .ok_or_else(|| no_stream(shard, name))?;
     let mut messages = Vec::new();
     let mut scanned = 0;
     let mut found_bytes = 0;

@@ -163,10 +163,13 @@ pub(crate) async fn reset(
     let start = body.start()?;
     let is_dry_run = query.condition("dry_run")?;
     let done = commit(&change, |batch, touched| {
-        let id = batch.shard().stream_id(name.as_bytes());
-        let id = id.ok_or_else(|| no_stream(&change.shard, &name))?;
-        let stream_id = batch.stream_identity(name.as_bytes(), touched);
-        let stream_id = stream_id.ok_or_else(ApiError::not_found)?;
+        let id = batch
+            .shard()
+            .stream_id(name.as_bytes())
+            .ok_or_else(|| no_stream(&change.shard, &name))?;
+        let stream_id = batch
+            .stream_identity(name.as_bytes(), touched)
+            .ok_or_else(ApiError::not_found)?;
         if body.stream_id.as_ref().is_some_and(|id| *id != stream_id) {
             return Err(ApiError::bad_request(
                 "stream_id: the stream has been replaced, so nothing was reset; choose the position again",

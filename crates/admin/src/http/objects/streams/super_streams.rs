@@ -53,12 +53,15 @@ pub(crate) async fn create(
         .iter()
         .map(|key| [name.as_bytes(), b"-", key.as_bytes()].concat())
         .collect();
-    let texts = body.arguments.values().map(|value| {
-        value
-            .as_str()
-            .map_or_else(|| value.to_string(), str::to_owned)
-    });
-    let texts: Vec<_> = texts.collect();
+    let texts: Vec<_> = body
+        .arguments
+        .values()
+        .map(|value| {
+            value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned)
+        })
+        .collect();
     let names = body
         .arguments
         .keys()

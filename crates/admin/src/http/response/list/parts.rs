@@ -46,8 +46,10 @@ pub(super) fn reply(
     (total_count, filtered_count): (usize, usize),
     rows: &mut dyn Iterator<Item = (Vec<Value>, Value)>,
 ) -> Reply {
-    let rows = rows.map(|(keys, item)| to_raw_value(&item).map(|item| (keys, item)));
-    let rows = rows.collect::<Result<_, _>>().map_err(ApiError::internal)?;
+    let rows = rows
+        .map(|(keys, item)| to_raw_value(&item).map(|item| (keys, item)))
+        .collect::<Result<_, _>>()
+        .map_err(ApiError::internal)?;
     ok(&Rows {
         total_count,
         filtered_count,
@@ -72,8 +74,13 @@ impl Query {
             all.rows.sort_by(|(a, _), (b, _)| by_keys(order, a, b));
         }
         let wanted = self.wanted()?;
-        let shown = all.rows.iter().take(wanted.end).skip(wanted.start);
-        let shown: Vec<&RawValue> = shown.map(|(_, item)| &**item).collect();
+        let shown: Vec<&RawValue> = all
+            .rows
+            .iter()
+            .take(wanted.end)
+            .skip(wanted.start)
+            .map(|(_, item)| &**item)
+            .collect();
         self.reply((all.total_count, all.filtered_count), shown.len(), &shown)
     }
 }

@@ -116,8 +116,11 @@ pub(super) fn unknown(entry: &Entry) -> ConfigError {
         }
         .error("write the key, a space and the value");
     }
-    let keys = KEYS.iter().flat_map(|(_, keys)| keys.iter());
-    let nearest = keys.map(|key| (distance(key, &entry.key), key)).min();
+    let nearest = KEYS
+        .iter()
+        .flat_map(|(_, keys)| keys.iter())
+        .map(|key| (distance(key, &entry.key), key))
+        .min();
     match nearest.filter(|(distance, _)| *distance <= 2) {
         Some((_, key)) => entry.error(format_args!("unknown key; did you mean {key}?")),
         None => entry.error("mosquitto.conf has no such key: correct or remove it"),

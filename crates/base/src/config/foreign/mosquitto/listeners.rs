@@ -370,9 +370,11 @@ fn take_tls(
     if let Some(required) = &required
         && required.boolean()?
     {
-        let ca = entries.take("cafile").or_else(|| entries.take("capath"));
-        let ca = ca.filter(|_| entries.get("certfile").is_some());
-        let ca = ca.ok_or_else(|| required.error("set cafile, certfile and keyfile too"))?;
+        let ca = entries
+            .take("cafile")
+            .or_else(|| entries.take("capath"))
+            .filter(|_| entries.get("certfile").is_some())
+            .ok_or_else(|| required.error("set cafile, certfile and keyfile too"))?;
         tls.insert("client_ca".into(), ca.path().into());
         tls.extend(
             entries

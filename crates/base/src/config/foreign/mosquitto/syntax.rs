@@ -42,9 +42,8 @@ pub(super) fn read_all(
             file.add(entry, out)?;
             continue;
         }
-        let listed = files_in(Path::new(&entry.path()), ".conf");
-        let mut included =
-            listed.map_err(|error| entry.error(format!("cannot list {}: {error}", entry.value)))?;
+        let mut included = files_in(Path::new(&entry.path()), ".conf")
+            .map_err(|error| entry.error(format!("cannot list {}: {error}", entry.value)))?;
         included.sort_by_key(|path| path.to_string_lossy().to_lowercase());
         for path in included {
             for entry in entries(&path, &Text::decode(&read(&path)?))? {
@@ -129,8 +128,10 @@ impl File {
 
     /// The options of the listener that is being read.
     fn listener(&mut self) -> &mut Entries {
-        let last = self.listeners.last_mut().filter(|_| self.is_in_listener);
-        last.unwrap_or(&mut self.default_listener)
+        self.listeners
+            .last_mut()
+            .filter(|_| self.is_in_listener)
+            .unwrap_or(&mut self.default_listener)
     }
 
     fn add_plugin_file(

@@ -31,8 +31,9 @@ fn client_id_field(entries: &mut Entries, out: &mut Translation) -> Result<(), C
         "distinguished_name" => entry.word().to_owned(),
         "subject_alternative_name" => {
             let kind = entries.take("mqtt.ssl_cert_login_san_type");
-            let index = entries.take("mqtt.ssl_cert_login_san_index");
-            let index = index.map_or(Ok(0), |index| index.number())?;
+            let index = entries
+                .take("mqtt.ssl_cert_login_san_index")
+                .map_or(Ok(0), |index| index.number())?;
             format!("{}:{index}", kind.as_ref().map_or("dns", Entry::word))
         }
         _ => return Err(entry.invalid("distinguished_name or subject_alternative_name")),
@@ -124,8 +125,9 @@ fn definitions_url(
         Some("http" | "https") => {}
         _ => return Err(backend.invalid("local_filesystem or https")),
     }
-    let url = entries.take("definitions.https.url");
-    let url = url.ok_or_else(|| backend.error("set definitions.https.url too"))?;
+    let url = entries
+        .take("definitions.https.url")
+        .ok_or_else(|| backend.error("set definitions.https.url too"))?;
     if !url.value.starts_with("https://") && !url.value.starts_with("http://") {
         return Err(url.error("write a URL such as https://HOST/PATH"));
     }
@@ -240,13 +242,16 @@ fn anonymous(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigE
         return out.set("mqtt_anonymous", "never", &entry);
     }
     let text = |key| out.table.get(key).and_then(|value| value.as_str());
-    let password = entries.get("mqtt.default_pass");
-    let password = password.or_else(|| entries.get("anonymous_login_pass"));
-    let password = password.map_or(GUEST, |entry| &entry.value);
+    let password = entries
+        .get("mqtt.default_pass")
+        .or_else(|| entries.get("anonymous_login_pass"))
+        .map_or(GUEST, |entry| &entry.value);
     let is_created = text("default_user").unwrap_or(GUEST) == user
         && text("default_pass").unwrap_or(GUEST) == password;
-    let loopback = out.table.get("loopback_users");
-    let loopback = loopback.or_else(|| out.fallback.get("loopback_users"));
+    let loopback = out
+        .table
+        .get("loopback_users")
+        .or_else(|| out.fallback.get("loopback_users"));
     let is_local = loopback
         .and_then(|names| names.as_array())
         .map_or(user == GUEST, |names| names.contains(&user.into()));

@@ -148,9 +148,11 @@ fn order(
     let mut positions = BTreeMap::<u64, [Option<&str>; 2]>::new();
     for (name, entry) in listed {
         let (position, role) = name.split_once('.').unwrap_or((name, ""));
-        let position = position.parse().ok();
-        let position = position.filter(|_| matches!(role, "" | "authn" | "authz"));
-        let position = position.ok_or_else(|| entry.error("write auth_backends.NUMBER"))?;
+        let position = position
+            .parse()
+            .ok()
+            .filter(|_| matches!(role, "" | "authn" | "authz"))
+            .ok_or_else(|| entry.error("write auth_backends.NUMBER"))?;
         let [authn, authz] = positions.entry(position).or_default();
         let [both, cached_authn, cached_authz] = cached;
         for (slot, other, cached) in [
@@ -187,15 +189,19 @@ fn backend(entry: &Entry, cached: Option<&Entry>) -> Result<&'static str, Config
 }
 
 fn values(entries: &mut Entries, prefix: &str) -> Vec<String> {
-    let listed = entries.take_under(prefix).into_iter();
-    listed.map(|(_, entry)| entry.value).collect()
+    entries
+        .take_under(prefix)
+        .into_iter()
+        .map(|(_, entry)| entry.value)
+        .collect()
 }
 
 fn ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let is_tls = entries.take_boolean("auth_ldap.use_ssl")? == Some(true);
     let scheme = if is_tls { "ldaps" } else { "ldap" };
-    let port = entries.take("auth_ldap.port");
-    let port = port.map_or(Ok(389), |entry| entry.port(&entry.value))?;
+    let port = entries
+        .take("auth_ldap.port")
+        .map_or(Ok(389), |entry| entry.port(&entry.value))?;
     let url = |host: &String| format!("{scheme}://{}", address(host, port));
     let servers = values(entries, "auth_ldap.servers");
     out.set_in(
@@ -213,8 +219,9 @@ fn ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError>
     out.set_in("ldap", "scopes", everything);
     let attribute = entries.take("auth_ldap.dn_lookup_attribute");
     if let Some(attribute) = attribute.filter(|entry| entry.value != "none") {
-        let base = entries.take("auth_ldap.dn_lookup_base");
-        let base = base.ok_or_else(|| attribute.error("set auth_ldap.dn_lookup_base too"))?;
+        let base = entries
+            .take("auth_ldap.dn_lookup_base")
+            .ok_or_else(|| attribute.error("set auth_ldap.dn_lookup_base too"))?;
         out.set_in("ldap", "dn_lookup_attribute", attribute.value);
         out.set_in("ldap", "dn_lookup_base", base.value);
     }
@@ -243,8 +250,9 @@ fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
     let logins = Logins::read(entries, out)?;
     let mut others = Table::new();
     for (name, prefix) in groups(entries, "auth_oauth2.resource_servers") {
-        let id = entries.take(&format!("{prefix}.id"));
-        let id = id.map_or(name, |entry| entry.value);
+        let id = entries
+            .take(&format!("{prefix}.id"))
+            .map_or(name, |entry| entry.value);
         let provider = entries.take(&format!("{prefix}.oauth_provider_id"));
         let mut table = named_provider(provider, &default_provider)?;
         table.extend(common.clone());
@@ -284,8 +292,8 @@ fn provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Table
     }
     let algorithms: Vec<_> = algorithms.into_iter().map(|(_, one)| one.value).collect();
     table.insert("algorithms".into(), algorithms.into());
-    let keys = entries.take_under(&format!("{prefix}.signing_keys"));
-    let keys = keys
+    let keys = entries
+        .take_under(&format!("{prefix}.signing_keys"))
         .into_iter()
         .map(|(id, entry)| (id, entry.path().into()));
     table.insert("signing_keys".into(), keys.collect::<Table>().into());
@@ -293,8 +301,10 @@ fn provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Table
     let parameters = entries.take_under(&format!("{prefix}.discovery_endpoint_params"));
     let issuer = table.get("issuer").and_then(Value::as_str);
     if let Some(issuer) = issuer.filter(|_| path.is_some() || !parameters.is_empty()) {
-        let path = path.as_ref().map(|one| one.value.trim_start_matches('/'));
-        let path = path.unwrap_or(".well-known/openid-configuration");
+        let path = path
+            .as_ref()
+            .map(|one| one.value.trim_start_matches('/'))
+            .unwrap_or(".well-known/openid-configuration");
         let pairs = parameters.iter().map(|(name, entry)| {
             let [name, value] = [name, &entry.value].map(|one| utf8_percent_encode(one, RESERVED));
             format!("{name}={value}")
@@ -369,9 +379,11 @@ impl Logins {
 fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<Table, ConfigError> {
     let mut table = texts(entries, prefix, LOGIN_TEXTS);
     for kind in ["authorization", "token"] {
-        let given = entries.take_under(&format!("{prefix}.oauth_{kind}_endpoint_params"));
-        let given = given.into_iter().map(|(key, one)| (key, one.value.into()));
-        let given: Table = given.collect();
+        let given: Table = entries
+            .take_under(&format!("{prefix}.oauth_{kind}_endpoint_params"))
+            .into_iter()
+            .map(|(key, one)| (key, one.value.into()))
+            .collect();
         if !given.is_empty() {
             table.insert(format!("{kind}_params"), given.into());
         }
@@ -416,18 +428,19 @@ fn finish_login(table: &mut Table, id: &str) {
 /// The names in the keys `PREFIX.NAME.KEY`, each with its `PREFIX.NAME`.
 fn groups(entries: &Entries, prefix: &str) -> BTreeMap<String, String> {
     let keys = entries.clone().take_under(prefix);
-    let names = keys.iter().filter_map(|(key, _)| key.split_once('.'));
-    names
+    keys.iter()
+        .filter_map(|(key, _)| key.split_once('.'))
         .map(|(name, _)| (name.to_owned(), format!("{prefix}.{name}")))
         .collect()
 }
 
 fn texts(entries: &mut Entries, prefix: &str, keys: &[(&str, &str)]) -> Table {
-    let taken = keys.iter().filter_map(|(key, setting)| {
-        let entry = entries.take(&format!("{prefix}.{key}"))?;
-        (entry.value != "none").then(|| ((*setting).to_owned(), entry.value.into()))
-    });
-    taken.collect()
+    keys.iter()
+        .filter_map(|(key, setting)| {
+            let entry = entries.take(&format!("{prefix}.{key}"))?;
+            (entry.value != "none").then(|| ((*setting).to_owned(), entry.value.into()))
+        })
+        .collect()
 }
 
 /// Reads `scope_aliases.ALIAS = SCOPES`, and `scope_aliases.N.alias` with `scope_aliases.N.scope`.

@@ -62,8 +62,10 @@ fn code<'a>(text: &'a Text<'_>) -> impl Iterator<Item = (u64, String)> + 'a {
             in_string ^= *one == '"';
             in_string || *one != '%'
         };
-        let code = line.chars().take_while(is_code);
-        code.filter(|one| !one.is_whitespace()).collect()
+        line.chars()
+            .take_while(is_code)
+            .filter(|one| !one.is_whitespace())
+            .collect()
     };
     (1..).zip(text.lossy().lines().map(without_comment))
 }

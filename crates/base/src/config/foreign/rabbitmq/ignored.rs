@@ -137,12 +137,14 @@ const SENSITIVE: [&str; 9] = ["auth", "ssl", "tls", "listen", "loopback", "pass"
 fn known() -> impl Iterator<Item = &'static str> {
     let ignored = IGNORED.iter().flat_map(|(starts, _)| starts.iter());
     let refused = REFUSED.iter().map(|(start, _)| start);
-    let groups = TRANSLATED
+    TRANSLATED
         .iter()
         .chain(GUARDED)
         .chain(COMPLETE)
-        .chain(&PLUGINS);
-    groups.chain(refused).chain(ignored).copied()
+        .chain(&PLUGINS)
+        .chain(refused)
+        .chain(ignored)
+        .copied()
 }
 
 /// Whether RabbitMQ has such a key.

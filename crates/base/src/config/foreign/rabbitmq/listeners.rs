@@ -271,8 +271,9 @@ impl Tls {
         let key = |name: &str| format!("{prefix}.{name}");
         let missing = |name| listener.error(format!("TLS needs a file: set {}", key(name)));
         let mut options = Table::new();
-        let certificate = entries.take(&key("certfile"));
-        let certificate = certificate.ok_or_else(|| missing("certfile"))?;
+        let certificate = entries
+            .take(&key("certfile"))
+            .ok_or_else(|| missing("certfile"))?;
         let private = entries.take(&key("keyfile"));
         let private = private.as_ref().unwrap_or(&certificate);
         options.insert("certificate".into(), certificate.path().into());

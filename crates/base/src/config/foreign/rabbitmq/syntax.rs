@@ -114,8 +114,11 @@ impl Parser<'_> {
         if let Some(file) = name.strip_prefix('<') {
             return super::variables::read_value(file.trim());
         }
-        let value = self.environment.get(name).map(str::to_owned);
-        let value = value.or_else(|| Some(self.entries.get(name)?.value.clone()));
+        let value = self
+            .environment
+            .get(name)
+            .map(str::to_owned)
+            .or_else(|| Some(self.entries.get(name)?.value.clone()));
         value.ok_or_else(|| format!("the variable {name:?} is not set: set it, or write the value"))
     }
 }

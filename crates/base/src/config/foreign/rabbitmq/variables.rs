@@ -105,8 +105,11 @@ pub(super) fn read(
     let port = get("NODE_PORT");
     if host.is_some() || port.is_some() {
         let port = port.map_or(Ok(5672), |entry| entry.port(&entry.value))?;
-        let host = host.as_ref().map(|entry| entry.value.as_str());
-        let host = host.filter(|host| *host != "auto").unwrap_or("*");
+        let host = host
+            .as_ref()
+            .map(|entry| entry.value.as_str())
+            .filter(|host| *host != "auto")
+            .unwrap_or("*");
         out.fallback
             .insert("amqp".into(), address(host, port).into());
     }
@@ -157,8 +160,9 @@ fn log_file(file: Option<Entry>, directory: Option<Entry>, entries: &mut Entries
 /// The content of a file that holds one value, such as a secret.
 pub(super) fn read_value(file: &str) -> Result<String, String> {
     let bytes = std::fs::read(file).map_err(|error| format!("cannot read {file}: {error}"))?;
-    let text = Text::decode(&bytes).strict();
-    let text = text.map_err(|error| format!("{file}:{}: {error}", error.line))?;
+    let text = Text::decode(&bytes)
+        .strict()
+        .map_err(|error| format!("{file}:{}: {error}", error.line))?;
     Ok(text.trim_end_matches('\n').to_owned())
 }
 

@@ -95,8 +95,11 @@ impl Shard {
         let mut refusals = std::mem::take(&mut self.lockout.users.refusals);
         refusals.times.insert(user, now);
         if refusals.times.len() > refusals.kept + NEW_USERS_MAX {
-            let users = self.lockout.users.all().flat_map(|(_, users)| users.iter());
-            let readers: BTreeSet<_> = users
+            let readers: BTreeSet<_> = self
+                .lockout
+                .users
+                .all()
+                .flat_map(|(_, users)| users.iter())
                 .filter(|user| user.is_reader)
                 .map(|user| &user.name)
                 .collect();

@@ -198,8 +198,10 @@ impl Recorder {
         refused_by: QueueId,
         message: &Arc<Message>,
     ) {
-        let mut refused = self.refused.iter();
-        let found = refused.find(|(other, _)| other.as_ptr() == Arc::as_ptr(message));
+        let found = self
+            .refused
+            .iter()
+            .find(|(other, _)| other.as_ptr() == Arc::as_ptr(message));
         if let Some(story) = found.map(|(_, story)| *story) {
             let place = self.place(queues, story, refused_by, None);
             let step = (StepKind::DeadLettered, Detail::Reason("maxlen"));

@@ -12,11 +12,11 @@ fn explain_postgres(server: &Postgres, database: &str, sql: &str) -> Explained {
     let settings = "SET search_path = menzil; SET enable_seqscan = off";
     let explain = format!("{settings}; EXPLAIN (ANALYZE, COSTS OFF) {sql}");
     let plan = server.psql(database, &explain);
-    let counts = ["rows=", "Filter: "]
+    let rows = ["rows=", "Filter: "]
         .iter()
-        .flat_map(|label| plan.split(label).skip(1));
-    let counts = counts.filter_map(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-    let rows = counts.sum();
+        .flat_map(|label| plan.split(label).skip(1))
+        .filter_map(|rest| rest.split_whitespace().next()?.parse::<u64>().ok())
+        .sum();
     (plan, rows)
 }
 

@@ -124,8 +124,9 @@ impl Session for LeaderSession {
             }
         }
         let record = driver.batch_with(now_ms, |shard, now, log, effects| {
-            let each = commands.into_iter();
-            each.filter_map(|one| execute(shard, now, one, client, log, effects))
+            commands
+                .into_iter()
+                .filter_map(|one| execute(shard, now, one, client, log, effects))
                 .max()
         });
         Ok(record.flatten())
