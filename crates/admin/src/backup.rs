@@ -10,9 +10,9 @@ use menzil_base::log;
 use menzil_ingest::Ingest;
 use menzil_journal::backup::{BackupError, Next};
 use menzil_model::text_of;
-use menzil_node::access::Identity;
+use menzil_node::auth::access::Identity;
+use menzil_node::auth::users::Tag;
 use menzil_node::driver::Node;
-use menzil_node::users::Tag;
 use tokio::sync::{Semaphore, mpsc};
 
 /// The backups under way.

@@ -11,7 +11,7 @@ mod survey;
 use menzil_base::host;
 use menzil_cluster::{GroupId, NodeId};
 use menzil_model::text_of;
-use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::cluster::state::{Cluster, Unavailable};
 use menzil_node::driver::Node;
 use serde::Serialize;
 

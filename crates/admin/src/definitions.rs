@@ -27,10 +27,10 @@ use std::fmt;
 
 use menzil_core::Refusal;
 use menzil_model::Escaped;
-use menzil_node::changes::ChangeError;
-use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::metadata::changes::ChangeError;
+use menzil_node::storage::commit_log::NotLeader;
 
 use ignored::Ignored;
 use syntax::{Place, read};

@@ -39,7 +39,7 @@ use menzil_links::Links;
 use menzil_model::{Map, QueueId, ShardId};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -18,8 +18,8 @@ use menzil_base::text_file::{NotText, Text};
 use menzil_core::{QueueDeclare, Shard, ShardSettings, VIEW_PAGE_SLOTS};
 use menzil_model::{Name, Table};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::null_log::NullLog;
-use menzil_node::null_log::new_shard;
+use menzil_node::storage::null_log::NullLog;
+use menzil_node::storage::null_log::new_shard;
 use serde::{Deserialize, Serialize};
 
 use crate::definitions::{self, Plan};

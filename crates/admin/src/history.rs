@@ -18,7 +18,7 @@ use menzil_links::Links;
 use menzil_model::Map;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 use parking_lot::RwLock;
 
 pub(crate) use reading::{Group, Key, Lengths, Reading};

@@ -5,9 +5,9 @@ use menzil_base::log;
 use menzil_core::{PolicyError, Refusal};
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, text_of};
-use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
+use menzil_node::storage::commit_log::NotLeader;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -19,7 +19,7 @@ use menzil_journal::LostShard;
 use menzil_model::fact::{Content, Origin, Published, read_chunk};
 use menzil_model::wire::Reader;
 use menzil_model::{Fact, Name, QueueId, Sequence, ShardId, text_of};
-use menzil_node::users::GUEST;
+use menzil_node::auth::users::GUEST;
 use serde_json::{Value, json};
 
 use crate::http::messaging::properties;

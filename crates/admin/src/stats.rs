@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::config::Protocol;
 use menzil_model::text_of;
-use menzil_node::alarms::Alarm;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::resources::alarms::Alarm;
 use serde_json::{Value, json};
 
 pub(crate) fn all(node: &Node, shards: &[Arc<ShardDriver>]) -> Value {

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 
 use menzil_ingest::Ingest;
 use menzil_journal::OsDisk;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::operations::catch_up;
+use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
-use menzil_node::operations::catch_up;
 
 use crate::archive::Archive;
 use crate::error::Error;

@@ -7,7 +7,7 @@ use menzil_documents::document::description::Flaw;
 use menzil_documents::sink::Cursor;
 use menzil_model::{QueueId, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::peek::{self, Peeked};
+use menzil_node::inspection::peek::{self, Peeked};
 
 use crate::Ingest;
 use crate::cluster::not_leader;

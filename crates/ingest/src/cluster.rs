@@ -21,10 +21,10 @@ use menzil_core::{BacklogView, Shard};
 use menzil_documents::Error;
 use menzil_documents::sink::{Copies, Fence, Generation, Sink};
 use menzil_model::{CollectionName, QueueId, text_of};
-use menzil_node::cluster::Cluster;
-use menzil_node::commit_log::CommitMarks;
+use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::storage::commit_log::CommitMarks;
 use parking_lot::{Condvar, Mutex};
 
 use crate::Ingest;

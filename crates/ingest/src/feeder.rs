@@ -12,7 +12,7 @@ use menzil_core::{BacklogView, Shard};
 use menzil_documents::Error;
 use menzil_model::{Map, Name, QueueId, text_of};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::{changes, ingest_rules};
+use menzil_node::metadata::{changes, ingest_rules};
 use parking_lot::{Condvar, Mutex};
 
 use crate::Ingest;

@@ -9,7 +9,7 @@ use menzil_documents::Error;
 use menzil_documents::document::Row;
 use menzil_documents::series::{Resolution, Series, Settings, Skipped, State};
 use menzil_documents::sink::{Cursor, Retention};
-use menzil_node::ingest_rules::supports_readings;
+use menzil_node::metadata::ingest_rules::supports_readings;
 
 use crate::writer::Target;
 

@@ -36,7 +36,7 @@ pub(crate) enum End {
 #[derive(Clone)]
 pub(crate) struct Opener {
     pub(crate) node: Arc<Node>,
-    /// See [`menzil_node::catalog::link::LinkState::creator`].
+    /// See [`menzil_node::metadata::catalog::link::LinkState::creator`].
     pub(crate) creator: Option<Name>,
     /// The name of remote connections.
     pub(crate) title: String,

@@ -37,7 +37,7 @@ mod upstream;
 mod uri;
 mod window;
 
-use menzil_node::catalog::link::{SHOVEL, UPSTREAM};
+use menzil_node::metadata::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::Value;
 
 pub use endpoints::{Endpoint, Endpoints};
@@ -50,7 +50,7 @@ pub use status::{Family, Key, Kind, Link, REFUSED_SUBSCRIPTION, State, Status};
 pub use supervisor::Links;
 pub use upstream::upstream_uri;
 
-/// Checks the value of a parameter for which [`menzil_node::catalog::link::is_link`] holds.
+/// Checks the value of a parameter for which [`menzil_node::metadata::catalog::link::is_link`] holds.
 pub fn check([vhost, component, name]: [&str; 3], value: &Value) -> Result<(), String> {
     match component {
         SHOVEL => shovel::read(value, &shovel::Origin::default()).map(drop),

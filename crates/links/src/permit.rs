@@ -4,10 +4,10 @@
 use menzil_base::config::Settings;
 use menzil_core::{Right, Subject};
 use menzil_model::Name;
-use menzil_node::access::{Denial, Owner};
-use menzil_node::catalog::link::{SHOVEL, UPSTREAM};
+use menzil_node::auth::access::{Denial, Owner};
+use menzil_node::auth::users::Tag;
 use menzil_node::driver::Node;
-use menzil_node::users::Tag;
+use menzil_node::metadata::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::{Map, Value};
 
 use crate::keys::boolean;

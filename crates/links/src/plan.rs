@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use menzil_core::{Applied, Pattern, Shard};
 use menzil_model::{Name, Value as Field, text_of};
-use menzil_node::access::Owner;
-use menzil_node::catalog::link::{
-    BRIDGE, LinkState, SHOVEL, STATIC_SHOVEL, UPSTREAM, UPSTREAM_SET,
-};
-use menzil_node::catalog::{CLUSTER_NAME, Catalog};
+use menzil_node::auth::access::Owner;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::metadata::catalog::link::{
+    BRIDGE, LinkState, SHOVEL, STATIC_SHOVEL, UPSTREAM, UPSTREAM_SET,
+};
+use menzil_node::metadata::catalog::{CLUSTER_NAME, Catalog};
+use menzil_node::monitoring::views;
 use serde_json::{Map, Value, json};
 
 use crate::bridge::Bridge;
@@ -97,7 +97,7 @@ impl Planner<'_> {
         for one in configured.iter().filter(|one| one.vhost == self.shard.name) {
             if one.is_bridge {
                 let state = self.state(BRIDGE, &one.name);
-                let host = menzil_node::sessions::bridges::host_name(self.node);
+                let host = menzil_node::auth::sessions::bridges::host_name(self.node);
                 let bridge = Bridge::read(&one.definition, &text_of(one.name.as_bytes()), host);
                 let plan = Plan {
                     work: bridge.map(|bridge| Work::Bridge(Arc::new(bridge))),
@@ -191,10 +191,11 @@ impl Planner<'_> {
     }
 
     fn rights(&self, user: &[u8], spec: Option<&Spec>) -> String {
-        let tags = self
-            .node
-            .users
-            .look(|users| users.account(user).map(menzil_node::users::Account::tags));
+        let tags = self.node.users.look(|users| {
+            users
+                .account(user)
+                .map(menzil_node::auth::users::Account::tags)
+        });
         // A restart returns messages to the source, whose delivery limit could discard them.
         // The only local end of such a shovel reads the permissions again for each batch.
         if spec.is_some_and(Spec::imports_from_remote_source) {

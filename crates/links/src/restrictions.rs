@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use menzil_base::config::Settings;
 use menzil_base::host::REMOTE_LOOPBACK;
-use menzil_node::users::GUEST;
+use menzil_node::auth::users::GUEST;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 

@@ -2,7 +2,7 @@
 
 use menzil_base::config::Settings;
 use menzil_model::{Name, text_of};
-use menzil_node::catalog::link::{BRIDGE, SHOVEL};
+use menzil_node::metadata::catalog::link::{BRIDGE, SHOVEL};
 use serde_json::{Map, Value};
 
 use crate::bridge::Bridge;

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use menzil_core::{Right, Subject};
 use menzil_model::{Name, text_of};
-use menzil_node::access::Owner;
-use menzil_node::catalog::Catalog;
-use menzil_node::catalog::link::{SHOVEL, STATIC_SHOVEL, UPSTREAM};
+use menzil_node::auth::access::Owner;
 use menzil_node::driver::{LinkSources, Node};
+use menzil_node::metadata::catalog::Catalog;
+use menzil_node::metadata::catalog::link::{SHOVEL, STATIC_SHOVEL, UPSTREAM};
 use serde_json::Value;
 
 use self::report::Reports;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use menzil_base::{clock, log};
 use menzil_model::{Name, text_of};
-use menzil_node::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL};
+use menzil_node::metadata::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::Notify;

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use menzil_model::Name;
 use menzil_model::fact::PolicyDefinition;
-use menzil_node::catalog::link::{BRIDGE, CAPTURE, INGEST_RULE, SHOVEL};
-use menzil_node::catalog::{CLUSTER_NAME, Catalog};
+use menzil_node::auth::sessions::TopicRules;
+use menzil_node::auth::users::UserTable;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::sessions::TopicRules;
-use menzil_node::users::UserTable;
+use menzil_node::metadata::catalog::link::{BRIDGE, CAPTURE, INGEST_RULE, SHOVEL};
+use menzil_node::metadata::catalog::{CLUSTER_NAME, Catalog};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use menzil_base::log;
 use menzil_core::Request;
 use menzil_model::{Name, text_of};
-use menzil_node::catalog::link::{SHOVEL, STATIC_SHOVEL};
-use menzil_node::changes;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::metadata::catalog::link::{SHOVEL, STATIC_SHOVEL};
+use menzil_node::metadata::changes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 

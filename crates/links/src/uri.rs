@@ -8,7 +8,7 @@ use menzil_base::tls::LinkTls;
 use menzil_client::ConnectOptions;
 use menzil_client::raw::Restrictions as _;
 use menzil_model::Name;
-use menzil_node::users::GUEST;
+use menzil_node::auth::users::GUEST;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::restrictions::Restrictions;

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::commit_log::{NotLeader, Turn};
+use crate::storage::commit_log::{NotLeader, Turn};
 use bytes::Bytes;
 use menzil_amqp::Violation;
 use menzil_core::{
@@ -30,11 +30,11 @@ use menzil_core::{
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name};
 use tokio::sync::mpsc;
 
-use crate::access::{Identity, PermissionCache, Subject};
+use crate::auth::access::{Identity, PermissionCache, Subject};
+use crate::auth::users::Tag;
 use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, FlushList, ShardDriver};
-use crate::reader::Reader;
-use crate::users::Tag;
+use crate::inspection::reader::Reader;
 
 pub use audit::Attribution;
 #[doc(hidden)]

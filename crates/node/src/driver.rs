@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::meters::Metrics;
+use crate::monitoring::meters::Metrics;
 use menzil_base::clock::{Clock, Round};
 use menzil_base::config::Settings;
 use menzil_base::tls::Tls;
@@ -37,10 +37,10 @@ use menzil_model::ConnectionId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use crate::alarms::{Alarm, Alarms};
-use crate::backends::Backends;
-use crate::events::Events;
-use crate::users::Users;
+use crate::auth::backends::Backends;
+use crate::auth::users::Users;
+use crate::monitoring::events::Events;
+use crate::resources::alarms::{Alarm, Alarms};
 use fetcher::FetchQueue;
 use link::ConnectionHandle;
 use shard_driver::FlushList;
@@ -84,16 +84,16 @@ pub struct Node {
     pub clock: Clock,
     /// Notified to request a graceful shutdown, as SIGTERM does.
     pub stop_requested: Notify,
-    pub maintenance: crate::maintenance::Maintenance,
+    pub maintenance: crate::connections::maintenance::Maintenance,
     /// Limits the log lines about AMQP clients that are refused a virtual host or an object.
     pub refusal_log_limiter: menzil_base::rate_limit::RateLimiter,
     pub users: Arc<Users>,
-    pub catalog: Arc<crate::catalog::Store>,
-    pub logins: crate::access::Logins,
-    pub(crate) connection_counts: crate::connection_counts::ConnectionCounts,
-    pub log: crate::commit_log::CommitLog,
+    pub catalog: Arc<crate::metadata::catalog::Store>,
+    pub logins: crate::auth::access::Logins,
+    pub(crate) connection_counts: crate::connections::counts::ConnectionCounts,
+    pub log: crate::storage::commit_log::CommitLog,
     /// `None` on a single node.
-    pub cluster: Option<crate::cluster::Cluster>,
+    pub cluster: Option<crate::cluster::state::Cluster>,
     /// For reading, disk space, checkpoints and statistics. Appends go through `log`.
     pub journal: Arc<Journal<OsDisk>>,
     pub(crate) pause: pause::ReservePause,
@@ -101,7 +101,7 @@ pub struct Node {
     pub shards: shards::Shards,
     pub moves: move_state::Moves,
     pub(crate) fetches: FetchQueue,
-    pub pager: Arc<crate::pager::Pager>,
+    pub pager: Arc<crate::storage::pager::Pager>,
     pub connections: Mutex<HashMap<ConnectionId, Arc<ConnectionHandle>>>,
     /// Has a receiver for each HTTP connection that may still send a response. A stop waits for them.
     pub http_connections: watch::Sender<()>,
@@ -120,17 +120,17 @@ pub struct Node {
     pub(crate) publisher_paused: Notify,
     pub alarms: Alarms,
     pub events: Events,
-    pub(crate) audit: crate::audit_state::AuditState,
-    pub discards: crate::discards::Discards,
+    pub(crate) audit: crate::audit::state::AuditState,
+    pub discards: crate::monitoring::discards::Discards,
     /// The current MQTT topic rules, for readers that are not MQTT connections.
-    pub topic_rules: Arc<Mutex<Option<Arc<crate::topic_rules::TopicRules>>>>,
+    pub topic_rules: Arc<Mutex<Option<Arc<crate::auth::topic_rules::TopicRules>>>>,
     /// Ingest rules, leaderships or placements changed, or a virtual host was deleted.
     pub ingest_changed: Notify,
     /// A change to the catalog has taken effect.
     pub catalog_changed: Notify,
     /// The queues that defined links read, also in virtual hosts that other nodes lead.
     pub link_sources: Mutex<LinkSources>,
-    pub(crate) subscriber_memory: crate::subscriber_memory::SubscriberMemory,
+    pub(crate) subscriber_memory: crate::resources::subscriber_memory::SubscriberMemory,
     pub metrics: Metrics,
     /// The listeners that accept connections.
     pub listening: Mutex<Vec<Endpoint>>,
@@ -389,10 +389,12 @@ impl Node {
 
     /// Enters a maintenance stage, and wakes each connection's task to act on it. If connections
     /// survive a change of leader, none is closed until the leaderships have moved.
-    pub fn enter_maintenance(&self, stage: crate::maintenance::Stage) {
+    pub fn enter_maintenance(&self, stage: crate::connections::maintenance::Stage) {
         let closes = stage.closes_connections();
         let defers = closes && self.keeps_connections() && !self.maintenance.closes_connections();
-        if matches!(stage, crate::maintenance::Stage::Closing) && !self.keeps_connections() {
+        if matches!(stage, crate::connections::maintenance::Stage::Closing)
+            && !self.keeps_connections()
+        {
             self.interrupt_clients();
         }
         if let Some(cluster) = &self.cluster {

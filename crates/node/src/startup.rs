@@ -26,22 +26,24 @@ pub use refounding::Refounding;
 pub use reset::reset;
 pub use threads::Threads;
 
-use crate::alarms::Alarms;
-use crate::backends::Backends;
-use crate::catalog::Catalog;
-use crate::commit_log::CommitLog;
-use crate::connection_counts::ConnectionCounts;
+use crate::auth::access;
+use crate::auth::backends::Backends;
+use crate::auth::sessions::{TopicRules, anonymous, review};
+use crate::auth::users::Users;
+use crate::connections::counts::ConnectionCounts;
 use crate::driver::move_state::Moves;
 use crate::driver::pause::ReservePause;
 use crate::driver::recovery::{Recovered, Recovery};
 use crate::driver::{Node, fetcher};
-use crate::events::Events;
-use crate::meters::Metrics;
-use crate::pager::Pager;
-use crate::sessions::{TopicRules, anonymous, review};
-use crate::subscriber_memory::SubscriberMemory;
-use crate::users::Users;
-use crate::{access, monitor, stored_clock};
+use crate::metadata::catalog::Catalog;
+use crate::monitoring::events::Events;
+use crate::monitoring::meters::Metrics;
+use crate::resources::alarms::Alarms;
+use crate::resources::monitor;
+use crate::resources::subscriber_memory::SubscriberMemory;
+use crate::storage::commit_log::CommitLog;
+use crate::storage::pager::Pager;
+use crate::storage::stored_clock;
 
 /// The parts of a node that come from its settings. Making them does not touch the data directory.
 pub struct Startup {
@@ -118,7 +120,7 @@ impl Startup {
             stored_clock::resume(&mut clock, &mut recovery, journal.report().last_seconds);
             users.catalog.recovered(recovery.catalog.clone());
             let check = |recovered: &[Recovered]| check(&settings, &users, recovered);
-            let rule_checker = crate::ingest_rules::Checker {
+            let rule_checker = crate::metadata::ingest_rules::Checker {
                 settings: &settings,
                 users: &users,
                 has_topic_rules: users.topics.has_rules(),
@@ -136,7 +138,7 @@ impl Startup {
             clock,
             stop_requested: tokio::sync::Notify::new(),
             refusal_log_limiter: menzil_base::rate_limit::RateLimiter::default(),
-            maintenance: crate::maintenance::Maintenance::new(settings.mqtt_redirect),
+            maintenance: crate::connections::maintenance::Maintenance::new(settings.mqtt_redirect),
             catalog: Arc::clone(&users.catalog),
             topic_rules: Arc::clone(&users.topics.rules),
             logins: access::Logins::default(),
@@ -161,8 +163,8 @@ impl Startup {
             log,
             alarms: Alarms::new(&settings),
             events: Events::new(&settings),
-            audit: crate::audit_state::AuditState::default(),
-            discards: crate::discards::Discards::default(),
+            audit: crate::audit::state::AuditState::default(),
+            discards: crate::monitoring::discards::Discards::default(),
             ingest_changed: tokio::sync::Notify::new(),
             catalog_changed: tokio::sync::Notify::new(),
             link_sources: parking_lot::Mutex::default(),

@@ -18,7 +18,8 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
-use crate::{monitor, stored_clock};
+use crate::resources::monitor;
+use crate::storage::stored_clock;
 
 /// Starts all background tasks.
 pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
@@ -31,14 +32,14 @@ pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         tokio::spawn(stored_clock::renew_loop(own())),
         tokio::spawn(events::announce_loop(own())),
         tokio::spawn(events::log::publish_loop(own())),
-        tokio::spawn(crate::audit::collect_loop(own())),
+        tokio::spawn(crate::audit::collector::collect_loop(own())),
         tokio::spawn(object_counts::watch(own())),
         tokio::spawn(idle::compact_loop(own())),
         tokio::spawn(log_discards(own())),
         tokio::spawn(watch_tls(own())),
         tokio::spawn(tunnels::watch(own())),
         tokio::spawn(drain::run(own())),
-        tokio::spawn(crate::traces::maintain(own())),
+        tokio::spawn(crate::monitoring::traces::maintain(own())),
     ]
 }
 

@@ -38,11 +38,11 @@ use menzil_base::log;
 use menzil_base::login::LoginRefused;
 use menzil_base::websocket::WebSocket;
 use menzil_core::resume::Relay;
-use menzil_node::access::PermissionCache;
-use menzil_node::cluster::DeferredStep;
+use menzil_node::auth::access::PermissionCache;
+use menzil_node::cluster::state::DeferredStep;
 
+use menzil_node::cluster::moves::Exported;
 use menzil_node::driver::link::Refused;
-use menzil_node::moves::Exported;
 use tokio::time::{Instant, Sleep};
 
 use self::closing::Closing;
@@ -224,7 +224,7 @@ impl<'a> ServerClose<'a> {
     pub(crate) fn text(self) -> &'a str {
         match self {
             Self::Shutdown => "broker forced connection closure with reason 'shutdown'",
-            Self::Maintenance => menzil_node::maintenance::CLOSE_TEXT,
+            Self::Maintenance => menzil_node::connections::maintenance::CLOSE_TEXT,
             Self::Operator(reason) | Self::Transfer(reason) => reason,
         }
     }
@@ -593,7 +593,7 @@ impl<H: Handler> Drop for Task<H> {
         self.0.leave();
         let ConnectionState { node, link, .. } = self.0.state();
         if !link.protocol.is_mqtt() {
-            menzil_node::sessions::cleared_passwords::after_disconnect(node, link, None);
+            menzil_node::auth::sessions::cleared_passwords::after_disconnect(node, link, None);
         }
     }
 }

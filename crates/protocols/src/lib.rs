@@ -25,8 +25,8 @@ mod tunnels;
 use std::sync::Arc;
 
 use menzil_base::config::{Listener, Protocol};
+use menzil_node::auth::sessions::TopicRules;
 use menzil_node::driver::Node;
-use menzil_node::sessions::TopicRules;
 
 pub use connection::Arrival;
 pub use service::{Incoming, Service};

@@ -6,5 +6,5 @@ mod framing;
 pub(crate) mod login;
 mod service;
 
-pub(crate) use menzil_node::sessions::authorization::Authorization;
+pub(crate) use menzil_node::auth::sessions::authorization::Authorization;
 pub(crate) use service::Service;

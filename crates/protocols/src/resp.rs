@@ -9,8 +9,8 @@ mod names;
 use std::sync::Arc;
 
 use menzil_base::config::{Protocol, Settings};
+use menzil_node::auth::sessions::TopicRules;
 use menzil_node::driver::outbound::Outbound;
-use menzil_node::sessions::TopicRules;
 
 use self::connection::Connection;
 use crate::mqtt;

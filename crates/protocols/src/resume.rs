@@ -18,13 +18,13 @@ use menzil_base::config::Protocol;
 use menzil_base::trunk::Substream;
 use menzil_core::resume::{ClientId, Progress};
 use menzil_model::ConnectionId;
-use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::auth::sessions::cleared_passwords;
+use menzil_node::auth::voucher;
+use menzil_node::cluster::moves::{MovedClient, Promotion, on_promotion};
+use menzil_node::cluster::state::{Cluster, Unavailable};
+use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::moves::{MovedClient, Promotion, on_promotion};
-use menzil_node::sessions::cleared_passwords;
-use menzil_node::tunnel_message::TunnelMessage;
-use menzil_node::voucher;
 use tokio::time::timeout;
 
 use self::former_leaders::FormerLeaders;

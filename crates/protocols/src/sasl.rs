@@ -8,10 +8,10 @@ use menzil_base::Secret;
 use menzil_base::config::Settings;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Escaped, Name};
-use menzil_node::access::{Identity, PermissionCheck};
+use menzil_node::auth::access::{Identity, PermissionCheck};
+use menzil_node::auth::login::{login, login_certified, login_proved};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
-use menzil_node::login::{login, login_certified, login_proved};
 
 use crate::connection::{Handler, await_login};
 

@@ -8,10 +8,10 @@ use menzil_base::config::{Protocol, Settings, pairs};
 use menzil_base::log;
 use menzil_base::transport::Stream;
 use menzil_model::ConnectionId;
+use menzil_node::auth::sessions::TopicRules;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::{ConnectionHandle, TunnelOrigin};
 use menzil_node::driver::outbound::Outbound;
-use menzil_node::sessions::TopicRules;
 
 use crate::connection::{Arrival, ConnectionState};
 

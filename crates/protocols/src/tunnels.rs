@@ -9,10 +9,10 @@ use menzil_base::config::LoginField;
 use menzil_base::transport::Stream;
 use menzil_base::trunk::Substream;
 use menzil_core::resume::ClientId;
-use menzil_node::cluster::{Cluster, Offer, Unavailable};
+use menzil_node::cluster::state::{Cluster, Offer, Unavailable};
+use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Resumption;
-use menzil_node::tunnel_message::TunnelMessage;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::timeout;
 

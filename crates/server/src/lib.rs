@@ -21,11 +21,11 @@ pub use menzil_base::Secret;
 pub use menzil_base::fatal::EXIT_STORAGE;
 pub use menzil_base::login::LoginRefused;
 pub use menzil_base::password::{Hashing, PasswordHash, ScramKeys};
-#[doc(hidden)]
-pub use menzil_node::changes::check_defaults;
+pub use menzil_node::auth::users::Users;
 pub use menzil_node::driver::recovery::inventory::Census;
+#[doc(hidden)]
+pub use menzil_node::metadata::changes::check_defaults;
 pub use menzil_node::startup::format_advice;
-pub use menzil_node::users::Users;
 pub use server::{Ready, Server, StartError};
 #[doc(hidden)]
 pub use signals::exit_on_early_signal;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use menzil_base::config::{self, Settings, Sources};
 use menzil_base::log;
+use menzil_node::auth::sessions::{TopicRules, review};
 use menzil_node::driver::Node;
-use menzil_node::sessions::{TopicRules, review};
 
 use toml::{Table, Value};
 

@@ -15,8 +15,8 @@ use menzil_base::log;
 use menzil_base::systemd::notify;
 use menzil_ingest::Ingest;
 use menzil_links::Links;
+use menzil_node::cluster::moves;
 use menzil_node::driver::Node;
-use menzil_node::moves;
 use menzil_node::startup::{self, Startup, Threads};
 use menzil_node::tasks::spawn_tasks;
 use tokio::runtime::Runtime;
@@ -187,7 +187,7 @@ impl Server {
         if let Some(record) = promotion
             && node.is_auditing()
         {
-            menzil_node::audit::append(&node, None, &record);
+            menzil_node::audit::collector::append(&node, None, &record);
         }
         Ok(Self {
             ingest: Ingest::new(&node, store),
@@ -297,7 +297,7 @@ impl Server {
         ingest.stop();
         threads.stop(&node);
         node.discards.flush();
-        menzil_node::audit::discard_deferred(&node);
+        menzil_node::audit::collector::discard_deferred(&node);
         log::info("stopped", &[("uptime_ms", &node.clock.uptime_ms())]);
         crate::log::flush();
         Ok(())
@@ -403,7 +403,7 @@ const OTHER_FILES: u64 = 128;
 /// Hands the leaderships over and closes the connections, each within a time limit.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
-    menzil_node::traces::review_before_stop(node).await;
+    menzil_node::monitoring::traces::review_before_stop(node).await;
     if node.keeps_connections() {
         moves::interrupt_in_process_clients(node);
         admin.links.stop().await;

@@ -11,7 +11,7 @@ use menzil_backup::{Archive, Restored, Standby, is_promoted, time_text};
 use menzil_base::config::{Listener, Protocol, Settings};
 use menzil_base::log;
 use menzil_base::systemd::notify;
-use menzil_node::catalog::audit::Record;
+use menzil_node::metadata::catalog::audit::Record;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 

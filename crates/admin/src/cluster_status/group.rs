@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use menzil_cluster::{GroupId, Members, NodeId};
-use menzil_node::catalog::Catalog;
-use menzil_node::catalog::cluster::Group;
-use menzil_node::cluster::{Cluster, View};
+use menzil_node::cluster::state::{Cluster, View};
 use menzil_node::driver::Node;
+use menzil_node::metadata::catalog::Catalog;
+use menzil_node::metadata::catalog::cluster::Group;
 use serde::Serialize;
 
 use super::Reports;

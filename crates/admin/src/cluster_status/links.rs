@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_cluster::GroupId;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
 
 const SERVICE: &str = "configured-links";

@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use menzil_cluster::GroupId;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::operations::catch_up::check_start;
+use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
-use menzil_node::operations::catch_up::check_start;
 
 use super::{Report, Reports};
 

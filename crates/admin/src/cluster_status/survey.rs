@@ -10,7 +10,7 @@ use menzil_backup::Monitor;
 use menzil_base::config::Protocol;
 use menzil_base::host;
 use menzil_cluster::NodeId;
-use menzil_node::cluster::{Cluster, Outage};
+use menzil_node::cluster::state::{Cluster, Outage};
 use menzil_node::driver::Node;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use menzil_base::Secret;
 use menzil_base::password::{Hashing, StoredPassword};
-use menzil_node::catalog::link;
-use menzil_node::catalog::{self, Limits, TagList};
-use menzil_node::changes::{CatalogDraft, ChangeError, Description, VHOST_LIMITS};
+use menzil_node::metadata::catalog::link;
+use menzil_node::metadata::catalog::{self, Limits, TagList};
+use menzil_node::metadata::changes::{CatalogDraft, ChangeError, Description, VHOST_LIMITS};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -9,12 +9,12 @@ use base64ct::{Base64, Encoding as _};
 use menzil_base::config::{Settings, pairs};
 use menzil_base::{http_client, log};
 use menzil_model::Name;
-use menzil_node::catalog::audit::Actor;
-use menzil_node::catalog::{CLUSTER_NAME, Catalog};
-use menzil_node::changes::{CatalogDraft, CatalogLock, ChangeError, change};
+use menzil_node::auth::users::Users;
 use menzil_node::driver::Node;
 use menzil_node::driver::recovery::Recovered;
-use menzil_node::users::Users;
+use menzil_node::metadata::catalog::audit::Actor;
+use menzil_node::metadata::catalog::{CLUSTER_NAME, Catalog};
+use menzil_node::metadata::changes::{CatalogDraft, CatalogLock, ChangeError, change};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 

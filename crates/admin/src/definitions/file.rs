@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use menzil_base::config::IngestRule;
-use menzil_node::changes::Description;
+use menzil_node::metadata::changes::Description;
 use serde::de::{self, Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 use super::access::{Access, VirtualHost};

@@ -9,11 +9,11 @@
 use menzil_base::log;
 use menzil_core::{Definition, Refusal, Shard, ShardSettings};
 use menzil_model::Name;
-use menzil_node::catalog::audit::{Actor, Record};
-use menzil_node::changes::{CatalogDraft, CatalogLock, unknown_vhost};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
-use menzil_node::null_log::{NullLog, new_shard};
+use menzil_node::metadata::catalog::audit::{Actor, Record};
+use menzil_node::metadata::changes::{CatalogDraft, CatalogLock, unknown_vhost};
+use menzil_node::storage::null_log::{NullLog, new_shard};
 use serde::Serialize;
 
 use super::access::CatalogEntry;

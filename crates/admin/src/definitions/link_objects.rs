@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use menzil_core::Outline;
 use menzil_model::{Name, text_of};
-use menzil_node::catalog::{CLUSTER_NAME, Catalog};
+use menzil_node::metadata::catalog::{CLUSTER_NAME, Catalog};
 
 /// Removes them, and so their bindings. Those of other brokers' links stay.
 pub(super) fn omit(outline: &mut Outline, catalog: &Catalog) {

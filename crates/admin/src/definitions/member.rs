@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_node::catalog::audit::Actor;
-use menzil_node::changes::CatalogLock;
 use menzil_node::driver::Node;
+use menzil_node::metadata::catalog::audit::Actor;
+use menzil_node::metadata::changes::CatalogLock;
 
 use super::import::finish_last;
 use super::{ImportError, Parsed, at_start, import, leaders};

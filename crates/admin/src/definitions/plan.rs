@@ -10,7 +10,7 @@ use menzil_core::{
 };
 use menzil_model::fact::PolicyDefinition;
 use menzil_model::{Name, Table, Value};
-use menzil_node::ingest_rules;
+use menzil_node::metadata::ingest_rules;
 use serde_json::Value as Json;
 
 use super::access::Access;

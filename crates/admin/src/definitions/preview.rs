@@ -2,9 +2,9 @@
 
 use menzil_core::{Definition, Shard};
 use menzil_model::{Name, text_of};
-use menzil_node::changes::CatalogLock;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::metadata::changes::CatalogLock;
 use serde::{Deserialize, Serialize};
 
 use super::ignored::Ignored;

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use menzil_base::config::Settings;
 use menzil_core::{Effective, Object, Shard, ShardSettings};
 use menzil_model::Name;
-use menzil_node::changes::{CatalogDraft, unknown_vhost};
-use menzil_node::null_log::{NullLog, new_shard};
-use menzil_node::users::Users;
+use menzil_node::auth::users::Users;
+use menzil_node::metadata::changes::{CatalogDraft, unknown_vhost};
+use menzil_node::storage::null_log::{NullLog, new_shard};
 use serde_json::{Map, Value, json};
 
 use super::at_start::draft;

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 
 use menzil_core::QueueView;
 use menzil_model::{Map, Name};
-use menzil_node::alarms::{Alarm, Reading};
 use menzil_node::driver::Node;
-use menzil_node::views;
+use menzil_node::monitoring::views;
+use menzil_node::resources::alarms::{Alarm, Reading};
 
 use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};

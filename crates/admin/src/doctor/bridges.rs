@@ -1,7 +1,7 @@
 //! Messages that wait in the local session of an MQTT bridge that no longer uses it.
 
 use menzil_model::text_of;
-use menzil_node::sessions::bridges::Bridges;
+use menzil_node::auth::sessions::bridges::Bridges;
 
 use super::Host;
 use super::finding::{Finding, Kind};

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use menzil_core::{ConsumerProgress, ConsumerView, QueueView};
 use menzil_model::{Map, Name, Set};
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::Host;
 use super::finding::{Finding, Kind};

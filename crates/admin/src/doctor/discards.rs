@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use menzil_core::{DiscardReason as Reason, DiscardSource as Source};
 use menzil_model::text_of;
-use menzil_node::discards::{self, Key};
 use menzil_node::driver::Node;
+use menzil_node::monitoring::discards::{self, Key};
 
 use super::episode::Episode;
 use super::finding::{Finding, Kind, ObjectType};

@@ -3,7 +3,7 @@
 use menzil_core::{CAPTURE_PREFIX, ExchangeView, RoutingCost, Shard};
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Value};
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::episode::{Episode, Recent, increase};
 use super::finding::{Finding, Kind};

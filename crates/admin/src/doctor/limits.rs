@@ -2,10 +2,10 @@
 
 use menzil_core::Shard;
 use menzil_model::{Map, Name, Set};
-use menzil_node::catalog::Limits as Named;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::metadata::catalog::Limits as Named;
+use menzil_node::monitoring::views;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 

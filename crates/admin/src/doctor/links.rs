@@ -2,7 +2,7 @@
 
 use menzil_links::{Family, Links, REFUSED_SUBSCRIPTION, SUSPENDED, State};
 use menzil_model::{Name, Value, text_of};
-use menzil_node::catalog::link::{UPSTREAM, UPSTREAM_SET};
+use menzil_node::metadata::catalog::link::{UPSTREAM, UPSTREAM_SET};
 
 use super::Host;
 use super::finding::{Finding, Kind};

@@ -1,7 +1,7 @@
 //! Ingest rules and captures whose creators have lost the right to them.
 
 use menzil_model::text_of;
-use menzil_node::owners::{capture_name, denied_captures, rule_checker};
+use menzil_node::auth::owners::{capture_name, denied_captures, rule_checker};
 
 use super::Host;
 use super::finding::{Finding, Kind};

@@ -1,4 +1,4 @@
-//! Runs a route that reads messages within the readers' budget ([`menzil_node::reader`]).
+//! Runs a route that reads messages within the readers' budget ([`menzil_node::inspection::reader`]).
 //!
 //! Invariant: the handler starts in a turn, and its response is charged until it is sent or dropped.
 
@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::body::HttpBody as _;
 use axum::extract::Request;
 use axum::response::{IntoResponse as _, Response};
-use menzil_node::reader::{Reader, Stopping};
+use menzil_node::inspection::reader::{Reader, Stopping};
 use tokio::time::timeout;
 
 use self::charged::Charged;

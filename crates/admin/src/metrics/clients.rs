@@ -10,7 +10,7 @@ use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
 
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::page::{Family, Labels, Page};
 use super::traffic::{DELIVERIES, PUBLISHES};

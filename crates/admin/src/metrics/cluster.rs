@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use menzil_cluster::Counters;
-use menzil_node::cluster::Relays;
+use menzil_node::cluster::state::Relays;
 use menzil_node::driver::Node;
 use menzil_node::driver::move_state::MoveCounters;
 

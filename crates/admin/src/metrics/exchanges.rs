@@ -6,7 +6,7 @@ use std::sync::Arc;
 use menzil_core::{Bindings, Object, Publishes, RoutingCost, Traffic};
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::page::{Family, Labels, Page, ratio};
 use super::traffic::PUBLISHES;

@@ -2,8 +2,8 @@
 
 use menzil_journal::{BATCH_RECORDS_BOUNDS, COMMIT_BOUNDS_US, Counters};
 use menzil_node::driver::Node;
-use menzil_node::meters::histogram::Scale;
-use menzil_node::pager::Usage;
+use menzil_node::monitoring::meters::histogram::Scale;
+use menzil_node::storage::pager::Usage;
 
 use super::page::{Family, Labels, Page, UNLABELLED};
 

@@ -4,7 +4,7 @@
 use std::fmt::{Display, Write as _};
 
 use menzil_model::{Name, text_of};
-use menzil_node::meters::histogram::Scale;
+use menzil_node::monitoring::meters::histogram::Scale;
 
 /// What is asked for.
 pub(crate) enum Scope {

@@ -4,8 +4,8 @@ use std::sync::atomic::Ordering;
 
 use menzil_base::host;
 use menzil_mqtt::codec::{PacketType, ReasonCode};
-use menzil_node::alarms::Alarm;
 use menzil_node::driver::Node;
+use menzil_node::resources::alarms::Alarm;
 use rustix::process::{Resource, getrlimit};
 
 use super::page::{Family, Labels, Page, ratio};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use menzil_core::{QueueView, Traffic};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::page::{Family, Labels, Page};
 use super::traffic::DELIVERIES;

@@ -3,8 +3,8 @@
 use menzil_base::config::Protocol;
 use menzil_core::{Shard, Summary};
 use menzil_node::driver::Node;
-use menzil_node::meters::histogram::{BYTES, MICROSECONDS, Scale};
-use menzil_node::meters::{PublishCounters, Totals};
+use menzil_node::monitoring::meters::histogram::{BYTES, MICROSECONDS, Scale};
+use menzil_node::monitoring::meters::{PublishCounters, Totals};
 
 use super::page::{Family, Labels, Page, UNLABELLED, ratio};
 

@@ -7,10 +7,14 @@ use std::sync::Arc;
 use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, SeenKey, Why};
 use menzil_model::{Fact, Name, QueueId, Sequence, StorePurpose};
 
-use super::policy::PolicyRefresh;
+use super::declare::auto_delete;
+use super::declare::policy::PolicyRefresh;
+use super::monitoring::MonitoringState;
+use super::queues::age;
+use super::replication::resume;
 use super::session::Sessions;
-use super::watch::MonitoringState;
-use super::{Queues, Shard, ShardSettings, age, auto_delete, deleted_users, resume};
+use super::session::deleted_users;
+use super::{Queues, Shard, ShardSettings};
 use crate::memory::SlotIndex;
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
@@ -45,7 +49,7 @@ impl Shard {
         self.queues.is_replicated = is_replicated;
     }
 
-    pub(super) fn apply_state_change(&mut self, origin: Origin, fact: Fact) {
+    pub(crate) fn apply_state_change(&mut self, origin: Origin, fact: Fact) {
         match fact {
             Fact::VirtualHostCreated { ref name } => {
                 if resets_virtual_host(&self.name, &fact) {
@@ -251,7 +255,7 @@ impl Shard {
         self.queues.add_queue(queue);
     }
 
-    pub(super) fn apply_queue_deleted(&mut self, id: QueueId) {
+    pub(crate) fn apply_queue_deleted(&mut self, id: QueueId) {
         if let Some((slot, queue)) = self.queues.by_id.get_with_slot(&id) {
             self.watch
                 .deleted_totals_for_slot(slot)
@@ -299,14 +303,14 @@ impl Queues {
 
     /// Removes one unacknowledged entry that a client has settled. The change is applied
     /// immediately, and written to the journal in a batch before the next fact.
-    pub(super) fn settle(&mut self, at: (QueueId, SlotIndex), sequence: Sequence, why: Why) {
+    pub(crate) fn settle(&mut self, at: (QueueId, SlotIndex), sequence: Sequence, why: Why) {
         if self.settle_entry(at, sequence, why) {
             self.settle_batch.add(at.0, sequence, why);
         }
     }
 
     /// Settles one entry that is delivered in automatic acknowledgement mode.
-    pub(super) fn settle_auto_acked_entry(&mut self, at: (QueueId, SlotIndex), sequence: Sequence) {
+    pub(crate) fn settle_auto_acked_entry(&mut self, at: (QueueId, SlotIndex), sequence: Sequence) {
         if self.settle_entry(at, sequence, Why::Acknowledged) {
             self.settle_batch.add_auto_ack(at.0, sequence);
         }
@@ -544,7 +548,7 @@ impl Queues {
 }
 
 /// Whether applying this journal fact clears all state of the virtual host named `current`.
-pub(super) fn resets_virtual_host(current: &Name, fact: &Fact) -> bool {
+pub(crate) fn resets_virtual_host(current: &Name, fact: &Fact) -> bool {
     // A journal repair may have lost the record of a virtual host's deletion. A new virtual host
     // with another name must not inherit the old state.
     let is_other = |name: &Name| !current.is_empty() && current != name;

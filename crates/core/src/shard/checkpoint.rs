@@ -10,8 +10,10 @@ use menzil_model::fact::{
 };
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
-use super::forwarded::ForwardedIdsSnapshot;
-use super::{Queues, Shard, age, resume};
+use super::publish::forwarded::ForwardedIdsSnapshot;
+use super::queues::age;
+use super::replication::resume;
+use super::{Queues, Shard};
 use crate::api::Log;
 use crate::memory::drop_paged_out_entries;
 use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock, session_checkpoint_bytes};
@@ -28,10 +30,10 @@ pub struct Frozen {
     next_exchange: u64,
     next_queue: u64,
     users_deleted_through: u64,
-    audit: super::audit::AuditOutbox,
+    audit: super::operator::audit::AuditOutbox,
     transiently_bound: Vec<ExchangeId>,
     on_hold: Vec<Fact>,
-    queue_users: super::lockout::users::QueueUsers,
+    queue_users: super::clients::lockout::users::QueueUsers,
     interrupted_sessions: std::collections::BTreeSet<QueueId>,
     policies: Vec<PolicyDefinition>,
     exchanges: ExchangesSnapshot,
@@ -79,7 +81,7 @@ impl Frozen {
             queue: self.next_queue,
         });
         if self.users_deleted_through > 0 {
-            sink(&super::deleted_users::user_deletion_marker(
+            sink(&super::session::deleted_users::user_deletion_marker(
                 self.users_deleted_through,
             ));
         }
@@ -95,7 +97,9 @@ impl Frozen {
             sink(&Fact::ExchangeDeclared((*exchange).clone()));
         }
         for exchange in self.transiently_bound {
-            sink(&super::auto_delete::transient_binding_marker(exchange));
+            sink(&super::declare::auto_delete::transient_binding_marker(
+                exchange,
+            ));
         }
         let mut queues: Vec<_> = self.queues.into_iter().flatten().collect();
         queues.sort_unstable_by_key(|queue| queue.definition.id);
@@ -459,7 +463,7 @@ impl Shard {
 
     /// Records exactly how far a queue has delivered. Normally the journal's delivery watermarks
     /// run ahead of the deliveries, and a restart flags every entry below them as redelivered.
-    pub(super) fn journal_delivery_watermarks(&mut self, id: QueueId, log: &mut dyn Log) {
+    pub(crate) fn journal_delivery_watermarks(&mut self, id: QueueId, log: &mut dyn Log) {
         let queue = self
             .queues
             .by_id
@@ -487,7 +491,7 @@ impl Queues {
         true
     }
 
-    pub(super) fn durable_queues(&self) -> Vec<QueueId> {
+    pub(crate) fn durable_queues(&self) -> Vec<QueueId> {
         let mut queues: Vec<_> = self
             .by_id
             .iter()
@@ -512,7 +516,7 @@ const DEDUPLICATION_KEY_BYTES: u64 = 20;
 const PENDING_DEAD_LETTER_BYTES: u64 = 16;
 
 /// A sort key for bindings. It depends on creation order only where that order affects routing.
-pub(super) fn binding_sort_key<'a>(
+pub(crate) fn binding_sort_key<'a>(
     (rank, binding): &(u64, &'a Binding),
 ) -> (ExchangeId, Destination, u64, &'a [u8], &'a [u8]) {
     (

@@ -14,9 +14,9 @@ use std::sync::Arc;
 use menzil_model::fact::Ranges;
 use menzil_model::{Fact, Message, QueueId};
 
+use super::operator::reroute::republished_properties;
+use super::publish::route::{Router, has_atomic_routing};
 use super::publish::{AdmissionResult, PendingEntries};
-use super::reroute::republished_properties;
-use super::route::{Router, has_atomic_routing};
 use super::{DiscardReason, Shard};
 use crate::api::Context;
 use crate::delivery::RoutedPublish;
@@ -32,7 +32,7 @@ use crate::topology::Targets;
 use pending::RETRY_DELAY_MS;
 use state::RefusedPublish;
 
-pub(super) use state::DeadLetterState;
+pub(crate) use state::DeadLetterState;
 
 /// The result of routing a dead letter.
 enum DeadLetterRoute {
@@ -56,7 +56,7 @@ enum DeadLetterResult {
 impl Shard {
     /// Moves the queue's pending dead letters to their target queues, as far as possible now.
     /// Returns true if the queue must be processed again.
-    pub(super) fn move_dead_letters(
+    pub(crate) fn move_dead_letters(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -137,7 +137,7 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
             return DeadLetterResult::Done;
         };
-        let annotated = super::requeue::with_annotations(queue, sequence, message);
+        let annotated = super::deliver::requeue::with_annotations(queue, sequence, message);
         let message = annotated.as_ref().unwrap_or(message);
         let is_durable = queue.index.is_unacked_and_durable(sequence);
         // A large body is not copied: the dead letter refers to the same chunks in the journal.
@@ -226,7 +226,7 @@ impl Shard {
     /// Makes room in the target queues of a dead letter or delayed message: delivers entries that
     /// were enqueued or requeued in this call, and removes those that have expired or exceed the
     /// limit.
-    pub(super) fn make_room_in_target_queues(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
+    pub(crate) fn make_room_in_target_queues(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
         for id in targets {
             let Some(slot) = self.queues.by_id.slot_of(id) else {
                 continue;
@@ -250,7 +250,7 @@ impl Shard {
     }
 
     /// Dead-letters one refused publish. Returns false if there is none or the work limit is hit.
-    pub(super) fn dead_letter_refused_publish(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(crate) fn dead_letter_refused_publish(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.dead_letter_state.has_work_budget() {
             return false;
         }
@@ -331,7 +331,7 @@ impl Shard {
 
 impl Router<'_> {
     /// The dead letter that a message would become if it expired in queue `id` now, if it has a route.
-    pub(super) fn route_on_expiry(
+    pub(crate) fn route_on_expiry(
         &self,
         cx: &Context<'_>,
         id: QueueId,

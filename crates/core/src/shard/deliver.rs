@@ -1,13 +1,20 @@
 //! Delivery of ready entries to consumers.
 
+pub(crate) mod ack_timeout;
+pub(crate) mod consume;
+pub(crate) mod fairness;
+pub(crate) mod get;
+pub(crate) mod message_groups;
+pub(crate) mod requeue;
 mod run;
+pub(crate) mod settle;
 
 use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
-use super::requeue::properties_for_delivery;
-use super::watch::MonitoringState;
+use self::requeue::properties_for_delivery;
+use super::monitoring::MonitoringState;
 use super::{Clients, Connection, Queues, Shard, ShardSettings};
 use crate::api::forwarding::SYNC_PERIOD;
 use crate::api::{ChannelKey, Context, Delivering, DeliveryContent, credit_bytes};
@@ -17,16 +24,16 @@ use crate::queue::{MessageGroupKey, MessageLoadState, Queue, QueueItem, SettleCo
 use crate::statistics::Counters;
 
 /// The consumers, channels and connections needed to choose the recipient of a delivery.
-pub(super) struct ConsumerLookup<'a, 'b> {
-    pub(super) consumers: &'a SlotMap<ConsumerId, Consumer>,
-    pub(super) connections: &'b SlotMap<ConnectionId, Connection>,
-    pub(super) channels: &'b SlotMap<ChannelKey, Channel>,
+pub(crate) struct ConsumerLookup<'a, 'b> {
+    pub(crate) consumers: &'a SlotMap<ConsumerId, Consumer>,
+    pub(crate) connections: &'b SlotMap<ConnectionId, Connection>,
+    pub(crate) channels: &'b SlotMap<ChannelKey, Channel>,
 }
 
 impl<'a> ConsumerLookup<'a, '_> {
     /// Returns the queue's first consumer with capacity, and its position in the round-robin order.
     #[inline]
-    pub(super) fn find_available_consumer(
+    pub(crate) fn find_available_consumer(
         &self,
         queue: &Queue,
     ) -> Option<(usize, ConsumerRef, &'a Consumer)> {
@@ -47,7 +54,7 @@ impl<'a> ConsumerLookup<'a, '_> {
     /// Whether the consumer's prefetch, its channel's prefetch and its connection's credit allow
     /// another delivery.
     #[inline]
-    pub(super) fn can_accept_delivery(&self, consumer: &Consumer) -> bool {
+    pub(crate) fn can_accept_delivery(&self, consumer: &Consumer) -> bool {
         let key = consumer.channel;
         let connection = consumer.connection_slot;
         let connection = self.connections.get_by_slot(connection, key.connection);
@@ -239,16 +246,16 @@ impl<'a> DeliveryTarget<'a> {
 
 /// The parts of a shard that deliver messages to consumers. It cannot call
 /// `Shard::journal_and_apply`, which journals and applies changes.
-pub(super) struct Dispatcher<'a> {
-    pub(super) queues: &'a mut Queues,
-    pub(super) clients: &'a mut Clients,
-    pub(super) watch: &'a mut MonitoringState,
-    pub(super) settings: &'a ShardSettings,
+pub(crate) struct Dispatcher<'a> {
+    pub(crate) queues: &'a mut Queues,
+    pub(crate) clients: &'a mut Clients,
+    pub(crate) watch: &'a mut MonitoringState,
+    pub(crate) settings: &'a ShardSettings,
 }
 
 impl Shard {
     /// Delivers until the queue is empty, no consumer has capacity, or the head is not in memory.
-    pub(super) fn dispatch(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
+    pub(crate) fn dispatch(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
         if self.queues.over_limit.is_suspended(id) {
             return;
         }
@@ -279,7 +286,7 @@ impl Shard {
     /// Takes the entry `which`, or else the head, from the queue, after recording in the journal
     /// that it may have been delivered. Returns the entry, the journal index that its delivery must
     /// wait for, and its message if the entry no longer holds it.
-    pub(super) fn take_for_delivery(
+    pub(crate) fn take_for_delivery(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -312,7 +319,7 @@ impl Shard {
 
     /// Advances the queue's delivery watermark when `sequence` comes close to it. After a crash,
     /// entries below the watermark are flagged as redelivered.
-    pub(super) fn advance_delivery_watermark(
+    pub(crate) fn advance_delivery_watermark(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -332,7 +339,7 @@ impl Shard {
     }
 
     #[inline]
-    pub(super) fn dispatcher(&mut self) -> Dispatcher<'_> {
+    pub(crate) fn dispatcher(&mut self) -> Dispatcher<'_> {
         Dispatcher {
             queues: &mut self.queues,
             clients: &mut self.clients,
@@ -423,7 +430,7 @@ impl Dispatcher<'_> {
     }
 
     /// Delivers an in-memory entry of a message group to a consumer. Returns false on failure.
-    pub(super) fn deliver_message_of_group(
+    pub(crate) fn deliver_message_of_group(
         &mut self,
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
@@ -466,11 +473,11 @@ impl Dispatcher<'_> {
 
 impl Clients {
     /// Whether the consumer has capacity for another delivery.
-    pub(super) fn can_accept_delivery(&self, consumer: &Consumer) -> bool {
+    pub(crate) fn can_accept_delivery(&self, consumer: &Consumer) -> bool {
         self.consumer_lookup().can_accept_delivery(consumer)
     }
 
-    pub(super) fn consumer_lookup(&self) -> ConsumerLookup<'_, '_> {
+    pub(crate) fn consumer_lookup(&self) -> ConsumerLookup<'_, '_> {
         ConsumerLookup {
             consumers: &self.consumers,
             connections: &self.connections,
@@ -479,7 +486,7 @@ impl Clients {
     }
 
     /// Deducts a message's size from the connection's flow-control credit.
-    pub(super) fn charge_flow_credit(&mut self, connection: ConnectionId, message: &Message) {
+    pub(crate) fn charge_flow_credit(&mut self, connection: ConnectionId, message: &Message) {
         if let Some(connection) = self.connections.get_mut(&connection) {
             connection.spend_flow_credit(credit_bytes(message));
         }
@@ -497,7 +504,7 @@ impl Clients {
     }
 
     /// Registers a delivery as unacknowledged by its consumer.
-    pub(super) fn track_unacked_delivery(
+    pub(crate) fn track_unacked_delivery(
         &mut self,
         queues: &mut Queues,
         now: u64,

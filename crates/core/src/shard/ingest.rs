@@ -101,7 +101,7 @@ impl Receipt {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct DatabaseIngestState {
+pub(crate) struct DatabaseIngestState {
     rules: Vec<CollectionRules>,
     backlogs: BTreeMap<QueueId, DatabaseIngestQueue>,
     topics: SubscriptionTree,
@@ -120,14 +120,14 @@ struct DatabaseIngestQueue {
 
 impl DatabaseIngestState {
     #[inline]
-    pub(super) fn has_topic_rules(&self) -> bool {
+    pub(crate) fn has_topic_rules(&self) -> bool {
         !self.topics.is_empty()
     }
 
     /// Adds to `queues`, once each, the database ingest queues whose rules match the MQTT `topic`.
     /// Returns true if any matches.
     #[inline]
-    pub(super) fn find_ingest_queues_by_topic(
+    pub(crate) fn find_ingest_queues_by_topic(
         &self,
         topic: &[u8],
         scratch: &mut TrieScratch,
@@ -145,7 +145,7 @@ impl DatabaseIngestState {
         any
     }
 
-    pub(super) fn register_ingest_queue(&mut self, queue: &QueueDefinition) {
+    pub(crate) fn register_ingest_queue(&mut self, queue: &QueueDefinition) {
         if let Ok(collection) = queue.name.to_string().parse() {
             let backlog = DatabaseIngestQueue {
                 collection,
@@ -156,7 +156,7 @@ impl DatabaseIngestState {
         }
     }
 
-    pub(super) fn unregister_ingest_queue(&mut self, id: QueueId) {
+    pub(crate) fn unregister_ingest_queue(&mut self, id: QueueId) {
         self.backlogs.remove(&id);
     }
 
@@ -166,7 +166,7 @@ impl DatabaseIngestState {
             .find_map(|(id, backlog)| (backlog.collection == *collection).then_some(*id))
     }
 
-    pub(super) fn ingest_rules_of_queue(&self, id: QueueId) -> Option<&CollectionRules> {
+    pub(crate) fn ingest_rules_of_queue(&self, id: QueueId) -> Option<&CollectionRules> {
         self.rules.get(self.backlogs.get(&id)?.rules?)
     }
 }
@@ -227,7 +227,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn start_database_ingest(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn start_database_ingest(&mut self, cx: &mut Context<'_>) {
         self.ingest.is_started = true;
         for (id, backlog) in &mut self.ingest.backlogs {
             let next = self
@@ -390,7 +390,7 @@ impl Shard {
 impl AdmissionChecker<'_> {
     /// Checks whether a database ingest queue accepts a message of `bytes` bytes in the journal.
     #[inline(never)]
-    pub(super) fn check_ingest_queue_accepts(
+    pub(crate) fn check_ingest_queue_accepts(
         &mut self,
         cx: &Context<'_>,
         id: QueueId,
@@ -443,7 +443,7 @@ impl AdmissionChecker<'_> {
 impl AdmissionResult {
     /// Removes a refused publish from the database ingest queues. The publisher will retry, so this
     /// attempt must not reach the database.
-    pub(super) fn remove_ingest_queue_entries(&mut self) {
+    pub(crate) fn remove_ingest_queue_entries(&mut self) {
         self.entries.retain(|entry| !entry.queue.is_backlog());
     }
 }

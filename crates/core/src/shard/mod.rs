@@ -8,67 +8,23 @@
 //! Invariant: between commands no queue has both a ready entry and a consumer with capacity, unless
 //! the entry's message is being read from disk.
 
-mod ack_timeout;
-mod age;
 mod apply;
-mod audit;
-mod auto_delete;
 mod checkpoint;
 mod clients;
-mod close;
-mod consume;
 mod dead_letter;
-mod deduplicate;
-mod define;
-mod delays;
-mod deleted_users;
+mod declare;
 mod deliver;
-mod destination;
-mod due;
-mod effective;
-mod exchange;
-mod expire;
-mod fairness;
-mod fast_path;
-mod fetch;
-mod follow;
-mod forwarded;
-mod get;
-mod groups;
-mod handoff;
-mod import;
+mod exchange_store;
 mod ingest;
-mod limit;
-mod link;
-mod lockout;
-mod method;
-mod object_limits;
-mod outline;
-mod peek;
-mod permit;
-mod policy;
+mod monitoring;
+mod operator;
 mod publish;
-mod queue;
 mod queues;
-mod replay;
-mod replicated;
-mod reply;
-mod requeue;
-mod reroute;
-mod resume;
-mod route;
-mod rules;
+mod replication;
 mod session;
-mod settle;
-mod store;
+mod settings;
 mod stream;
-mod summary;
-mod terms;
-mod transaction;
-mod transfer;
-mod view;
-mod viewers;
-mod watch;
+mod timers;
 
 use std::collections::BTreeSet;
 use std::hint::black_box;
@@ -76,9 +32,9 @@ use std::sync::Arc;
 
 use menzil_model::{DeliveryTag, ExchangeId, Fact, Name, QueueId};
 
+use self::clients::method_ids::{ACK, PUBLISH, amqp_method_id_of};
 use self::clients::{Clients, Connection};
-use self::fairness::saturating_i64;
-use self::method::{ACK, PUBLISH, amqp_method_id_of};
+use self::deliver::fairness::saturating_i64;
 use self::queues::Queues;
 use crate::api::{
     ChannelKey, Command, Context, Effects, LinkOutput, Log, Output, PublishRef, Refusal, Reply,
@@ -94,39 +50,39 @@ use crate::routing::RouteCache;
 use crate::stream::Streams;
 use crate::topology::{Targets, Topology};
 
-pub use age::OldestView;
 pub use checkpoint::{Draft, Frozen, QUEUES_PER_SCAN};
-pub use define::{Definition, Definitions};
-pub use delays::{Delay, DelaySummary, UnroutableDelayed};
-pub use destination::{ActionStep, DryRunTotals, FullTargets, TransferTarget};
-pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
-pub use handoff::{Export, Handoff};
-pub use import::{ImportTarget, ImportedLine};
+pub use clients::lockout::users::QueueUser;
+pub use declare::definitions::{Definition, Definitions};
+pub use declare::effective_settings::{Effective, Setting, SettingOrigin, SettingValue};
+pub use declare::export::Outline;
+pub use exchange_store::delays::{Delay, DelaySummary, UnroutableDelayed};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
-pub use lockout::users::QueueUser;
-pub use object_limits::{ObjectLimit, ObjectLimits};
-pub use outline::Outline;
-pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
-pub use reroute::{MoveError, ReplayError, ReplayOptions, ReplayTarget, ReplayedMessage};
-pub use resume::{batch_split_fact, is_resume_fact};
-pub use rules::{ShardRules, Stamp, Stamps};
+pub use monitoring::summary::{QUEUES_COUNTED, QueueSummary, Summary};
+pub use monitoring::view::{ChannelView, ConsumerView, QueueView};
+pub use monitoring::{
+    CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
+    UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,
+};
+pub use monitoring::{
+    ConsumerProgress, Discard, DiscardReason, DiscardSource, Notice, NoticeKind, RoutingCost,
+};
+pub use operator::destination::{ActionStep, DryRunTotals, FullTargets, TransferTarget};
+pub use operator::import::{ImportTarget, ImportedLine};
+pub use operator::peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
+pub use operator::reroute::{MoveError, ReplayError, ReplayOptions, ReplayTarget, ReplayedMessage};
+pub use queues::age::OldestView;
+pub use replication::handoff::{Export, Handoff};
+pub use replication::resume::{batch_split_fact, is_resume_fact};
 pub use session::ReceiveLimits;
 pub use session::{Permitted, ResumedSessionClient, SessionClient};
 pub use session::{
     RetainedLevel, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats,
     SessionSummary, SharedStrategy,
 };
+pub use settings::object_limits::{ObjectLimit, ObjectLimits};
+pub use settings::server::{ShardRules, Stamp, Stamps};
+pub use settings::vhost::VirtualHostOptions;
 pub use stream::StreamOutcome;
-pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
-pub use terms::VirtualHostOptions;
-pub use view::{ChannelView, ConsumerView, QueueView};
-pub use watch::{
-    CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,
-    UnroutableExchange, UnroutableFate, UnroutableKey, UnroutableSample,
-};
-pub use watch::{
-    ConsumerProgress, Discard, DiscardReason, DiscardSource, Notice, NoticeKind, RoutingCost,
-};
 
 /// The configuration of a shard.
 #[derive(Clone, Debug)]
@@ -196,7 +152,7 @@ pub struct Shard {
     settings: ShardSettings,
     name: Name,
     terms: VirtualHostOptions,
-    counted: Option<object_limits::CountedObjects>,
+    counted: Option<settings::object_limits::CountedObjects>,
     topology: Topology,
     queues: Queues,
     clients: Clients,
@@ -204,12 +160,12 @@ pub struct Shard {
     next_queue: u64,
     next_route: u64,
     route_cache: RouteCache,
-    replays: replay::Replays,
-    delays: delays::DelayedMessageState,
+    replays: exchange_store::replay::Replays,
+    delays: exchange_store::delays::DelayedMessageState,
 
     policies: Policies,
-    sweep: policy::PolicyRefresh,
-    watch: watch::MonitoringState,
+    sweep: declare::policy::PolicyRefresh,
+    watch: monitoring::MonitoringState,
     dead_letter_state: dead_letter::DeadLetterState,
     /// The journal index of the last topology change. Replies that reveal topology wait for its
     /// commit.
@@ -221,16 +177,16 @@ pub struct Shard {
     streams: Streams,
     /// The CPU time budget of the current batch of commands.
     budget: CpuBudget,
-    links: link::Amqp1Links,
-    forwarded: forwarded::ForwardedIds,
-    actions: destination::Actions,
+    links: clients::amqp1_link::Amqp1Links,
+    forwarded: publish::forwarded::ForwardedIds,
+    actions: operator::destination::Actions,
     /// The number of the last user deletion whose MQTT sessions this shard has ended.
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
     transiently_bound: BTreeSet<ExchangeId>,
-    lockout: lockout::Lockout,
-    resume: resume::Resumption,
-    audit: audit::AuditOutbox,
+    lockout: clients::lockout::Lockout,
+    resume: replication::resume::Resumption,
+    audit: operator::audit::AuditOutbox,
 }
 
 impl Shard {
@@ -248,12 +204,12 @@ impl Shard {
             next_queue: 1,
             next_route: 0,
             route_cache: RouteCache::default(),
-            replays: replay::Replays::default(),
-            delays: delays::DelayedMessageState::default(),
+            replays: exchange_store::replay::Replays::default(),
+            delays: exchange_store::delays::DelayedMessageState::default(),
 
             policies: Policies::default(),
-            sweep: policy::PolicyRefresh::default(),
-            watch: watch::MonitoringState::default(),
+            sweep: declare::policy::PolicyRefresh::default(),
+            watch: monitoring::MonitoringState::default(),
             dead_letter_state: dead_letter::DeadLetterState::default(),
             topology_index: 0,
             targets: Targets::default(),
@@ -262,14 +218,14 @@ impl Shard {
             ingest: ingest::DatabaseIngestState::default(),
             streams: Streams::default(),
             budget: CpuBudget::default(),
-            links: link::Amqp1Links::default(),
-            forwarded: forwarded::ForwardedIds::default(),
-            actions: destination::Actions::default(),
+            links: clients::amqp1_link::Amqp1Links::default(),
+            forwarded: publish::forwarded::ForwardedIds::default(),
+            actions: operator::destination::Actions::default(),
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
-            lockout: lockout::Lockout::default(),
-            resume: resume::Resumption::default(),
-            audit: audit::AuditOutbox::default(),
+            lockout: clients::lockout::Lockout::default(),
+            resume: replication::resume::Resumption::default(),
+            audit: operator::audit::AuditOutbox::default(),
         }
     }
 

@@ -2,7 +2,11 @@
 
 mod admission;
 mod chunks;
+pub(crate) mod deduplicate;
+pub(crate) mod fast_path;
+pub(crate) mod forwarded;
 mod overflow;
+pub(crate) mod route;
 
 use std::sync::Arc;
 
@@ -18,11 +22,11 @@ use crate::memory::SlotIndex;
 use crate::publish_rules as rules;
 use crate::routing::Route;
 
-pub(super) use admission::{AdmissionChecker, AdmissionResult, PendingEntries};
-pub(super) use chunks::write_or_reuse_body_chunks;
+pub(crate) use admission::{AdmissionChecker, AdmissionResult, PendingEntries};
+pub(crate) use chunks::write_or_reuse_body_chunks;
 
 impl Shard {
-    pub(super) fn publish(
+    pub(crate) fn publish(
         &mut self,
         cx: &mut Context<'_>,
         channel: (ChannelKey, SlotIndex),
@@ -271,7 +275,7 @@ impl Shard {
     /// Enqueues the message in all accepting queues with one record. The record also holds the
     /// entries that length limits drop, and the facts in `also`. Returns the journal index to wait
     /// for.
-    pub(super) fn enqueue_message(
+    pub(crate) fn enqueue_message(
         &mut self,
         cx: &mut Context<'_>,
         message: Arc<Message>,
@@ -357,7 +361,7 @@ impl Shard {
 
 impl Queues {
     #[inline]
-    pub(super) fn send_confirm(
+    pub(crate) fn send_confirm(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -375,7 +379,7 @@ impl Queues {
     }
 
     /// Whether durable queues write the message to the journal.
-    pub(super) fn is_persistent(&self, held: &RoutedPublish) -> bool {
+    pub(crate) fn is_persistent(&self, held: &RoutedPublish) -> bool {
         let mut queues = held.targets.iter().filter_map(|id| self.by_id.get(id));
         rules::is_persistent(held.persistent, || {
             queues.any(|queue| queue.settings.persists_all_messages())
@@ -422,7 +426,7 @@ fn combine_into_atomic_record(mut facts: Vec<Fact>) -> Option<Fact> {
 }
 
 /// Builds the message as queues store it, with the `BCC` header moved to its internal metadata.
-pub(super) fn build_queued_message(
+pub(crate) fn build_queued_message(
     settings: &ShardSettings,
     publish: &PublishRef<'_>,
     route: &Route,

@@ -1,49 +1,53 @@
 //! All queues of a shard, with the memory of their messages and the work that is pending on them.
 
+pub(crate) mod age;
+pub(crate) mod fetch;
+pub(crate) mod length_limit;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use menzil_model::{Message, QueueId};
 
+use self::length_limit::OverLimitQueues;
 use super::ShardSettings;
-use super::limit::OverLimitQueues;
 use crate::delivery::SettleBatch;
 use crate::memory::{IndexMemoryBudget, MessagePool, SlotIndex};
 use crate::queue::{JournalReferencesToRelease, MessageMemory, QueueItem, QueueTable};
 use crate::statistics::Counters;
 
 #[derive(Debug)]
-pub(super) struct Queues {
-    pub(super) by_id: QueueTable,
-    pub(super) content: MessageMemory,
-    pub(super) releases: JournalReferencesToRelease,
-    pub(super) page_budget: Arc<IndexMemoryBudget>,
-    pub(super) pool: MessagePool,
-    pub(super) settle_batch: SettleBatch,
+pub(crate) struct Queues {
+    pub(crate) by_id: QueueTable,
+    pub(crate) content: MessageMemory,
+    pub(crate) releases: JournalReferencesToRelease,
+    pub(crate) page_budget: Arc<IndexMemoryBudget>,
+    pub(crate) pool: MessagePool,
+    pub(crate) settle_batch: SettleBatch,
     /// Queues to process because their entries, consumers or deadlines changed in this call.
-    pub(super) scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
+    pub(crate) scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
     /// Streams, and exchanges' queues of retained or delayed messages, that grew since the last
     /// `Shard::finish`, which enforces their limits.
-    pub(super) grown: Vec<QueueId>,
+    pub(crate) grown: Vec<QueueId>,
     /// Messages that exchanges newly retained while a replay to a new binding was in progress.
-    pub(super) arrived: Vec<(QueueId, QueueItem, Arc<Message>)>,
-    pub(super) timers: BTreeSet<(u64, QueueId)>,
-    pub(super) over_limit: OverLimitQueues,
-    pub(super) counters: Counters,
+    pub(crate) arrived: Vec<(QueueId, QueueItem, Arc<Message>)>,
+    pub(crate) timers: BTreeSet<(u64, QueueId)>,
+    pub(crate) over_limit: OverLimitQueues,
+    pub(crate) counters: Counters,
     /// Whether the shard is the leader of its cluster replicas; see `Shard::set_replicated`.
-    pub(super) is_replicated: bool,
+    pub(crate) is_replicated: bool,
     /// See `Shard::set_quorum_priorities`.
-    pub(super) has_quorum_priorities: bool,
+    pub(crate) has_quorum_priorities: bool,
     /// Whether a message has been queued that the next leader would lack. Exact only if replicated.
-    pub(super) has_transient_messages: bool,
+    pub(crate) has_transient_messages: bool,
     /// The previous leader may have delivered the current publish, unless it is stored.
-    pub(super) is_resending: bool,
+    pub(crate) is_resending: bool,
     /// See `Shard::set_arrival_time`; in seconds.
-    pub(super) arrival_second: u32,
+    pub(crate) arrival_second: u32,
 }
 
 impl Queues {
-    pub(super) fn new(settings: &ShardSettings) -> Self {
+    pub(crate) fn new(settings: &ShardSettings) -> Self {
         let content = MessageMemory::new(settings.content_bytes_max);
         let page_budget =
             IndexMemoryBudget::new(settings.scratch.clone(), settings.index_bytes_max);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use menzil_core::{BacklogView, Shard};
 use menzil_model::{CollectionName, Name, QueueId, text_of};
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::state::Cluster;
 
 use crate::Ingest;
 

@@ -11,8 +11,8 @@ use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::{Error, query};
 use menzil_journal::OsDisk;
 use menzil_model::{CollectionName, Name, QueueId, ShardId, text_of};
-use menzil_node::changes;
 use menzil_node::driver::Node;
+use menzil_node::metadata::changes;
 
 use super::backlogs::{Backlog, Backlogs};
 use super::frame::{Frame, Snapshot};

@@ -11,7 +11,7 @@ use menzil_documents::Error;
 use menzil_documents::document::description::element;
 use menzil_documents::series::{Position, Series};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
-use menzil_node::ingest_rules;
+use menzil_node::metadata::ingest_rules;
 
 use super::copies::{PATIENCE, POLL_EVERY};
 use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot};

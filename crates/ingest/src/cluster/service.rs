@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use menzil_documents::Error;
 use menzil_model::text_of;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::state::Cluster;
 use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
 
 use super::cluster_id;

@@ -12,9 +12,9 @@ use menzil_cluster::GroupId;
 use menzil_documents::Error;
 use menzil_documents::sink::Store;
 use menzil_model::{Name, text_of};
-use menzil_node::changes;
-use menzil_node::cluster::Cluster;
-use menzil_node::commit_log::CommitMarks;
+use menzil_node::cluster::state::Cluster;
+use menzil_node::metadata::changes;
+use menzil_node::storage::commit_log::CommitMarks;
 
 use super::{cluster_id, fence};
 use crate::Ingest;

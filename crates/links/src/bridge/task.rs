@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_node::auth::sessions::bridges::Bridges;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::sessions::bridges::Bridges;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use menzil_core::forwarding::{Identify, MessageId, is_transient};
 use menzil_core::{Output, Publish, Reply, Request};
 use menzil_model::{Message, Name};
-use menzil_node::access::{self, Identity, PermissionCheck};
+use menzil_node::auth::access::{self, Identity, PermissionCheck};
+use menzil_node::auth::users::Tag;
 use menzil_node::client::{Client, Failure};
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::slot::lost_leader_text;
-use menzil_node::users::Tag;
 
 use super::{CANCELLED, Event, Fault, Opener};
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use menzil_core::{Publish, Request};
 use menzil_model::Name;
 use menzil_node::client::UNCONFIRMED_MAX;
-use menzil_node::cluster::Unavailable;
+use menzil_node::cluster::state::Unavailable;
 
 use super::{Event, Fault, Opener};
 pub(crate) use leader::serve;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use menzil_model::ConnectionId;
 
 use super::Client;
-use crate::catalog::audit::Actor;
 use crate::driver::Node;
+use crate::metadata::catalog::audit::Actor;
 
 /// Ends the attribution when it is dropped.
 pub struct Attribution(Arc<Node>, ConnectionId);

@@ -15,9 +15,9 @@ use menzil_model::{Message, Name, Sequence};
 
 use super::transfer::WAITS_MAX;
 use super::{Client, Failure, STOPPING};
-use crate::access::Identity;
-use crate::reader::spawn_blocking;
-use crate::selection::{Run, Selected, Selection};
+use crate::auth::access::Identity;
+use crate::inspection::reader::spawn_blocking;
+use crate::inspection::selection::{Run, Selected, Selection};
 
 /// A replay stops after this many messages that it did not move.
 const STAYING_MAX: u64 = 100_000;

@@ -14,9 +14,9 @@ use menzil_model::{ConnectionId, Name};
 use tokio::sync::mpsc;
 
 use super::{DELETED, Failure, MAINTENANCE, RETRY_AFTER, STOPPING, next_connection};
-use crate::commit_log::Turn;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
+use crate::storage::commit_log::Turn;
 
 pub struct Session {
     node: Arc<Node>,

@@ -13,8 +13,8 @@ use menzil_model::{Message, Name, Sequence};
 use super::replay::{Missed, as_publish};
 use super::{Client, Failure, RETRY_AFTER, STOPPING};
 use crate::driver::shard_driver::{Batch, FlushList};
-use crate::reader::{Reader, spawn_blocking};
-use crate::selection::{Run, Selected, Selection};
+use crate::inspection::reader::{Reader, spawn_blocking};
+use crate::inspection::selection::{Run, Selected, Selection};
 
 /// How long one call works before it returns its position.
 const WORK_TIME_MAX: Duration = Duration::from_millis(500);

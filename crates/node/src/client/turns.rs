@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Client, Failure, STOPPING};
-use crate::reader::Reader;
+use crate::inspection::reader::Reader;
 
 impl Client {
     /// Makes transfers and replays take a turn of this reader for each read.

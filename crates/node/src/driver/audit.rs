@@ -5,7 +5,7 @@ use menzil_model::{ConnectionId, text_of};
 
 use super::Node;
 use super::dispatch::EffectDispatcher;
-use crate::catalog::audit::{Actor, Record};
+use crate::metadata::catalog::audit::{Actor, Record};
 
 impl Node {
     /// Whether actions are recorded in the audit trail.

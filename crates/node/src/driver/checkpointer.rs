@@ -18,7 +18,7 @@ use menzil_model::{Fact, ShardId};
 
 use super::Node;
 use super::shard_driver::ShardDriver;
-use crate::alarms::Alarm;
+use crate::resources::alarms::Alarm;
 
 /// A request that wakes the checkpointer before its next periodic check.
 pub(crate) enum CheckpointRequest {

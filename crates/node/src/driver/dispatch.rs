@@ -115,7 +115,7 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn defer_audit_record(&mut self, record: &[u8]) {
-        if let Some(record) = crate::catalog::audit::Record::decode(record) {
+        if let Some(record) = crate::metadata::catalog::audit::Record::decode(record) {
             self.node.defer_audit_record(record);
         }
     }

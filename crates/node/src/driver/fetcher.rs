@@ -22,8 +22,8 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::Node;
 use super::chunks::{SharedChunks, move_out_of_heap};
 use super::shard_driver::{FlushList, ShardDriver};
-use crate::commit_log::FactReader;
-use crate::pager::{ReadRecord, shared_bytes};
+use crate::storage::commit_log::FactReader;
+use crate::storage::pager::{ReadRecord, shared_bytes};
 
 /// The queue of pending message reads. Shards limit how much they request.
 #[derive(Default)]

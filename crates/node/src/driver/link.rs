@@ -32,9 +32,9 @@ use super::move_request::MoveRequest;
 use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
 use super::websocket::Frames;
-use crate::access::Identity;
-use crate::alarms::Flow;
+use crate::auth::access::Identity;
 use crate::driver::connection_view::ConnectionInfo;
+use crate::resources::alarms::Flow;
 
 /// The sending side of a connection.
 pub struct ConnectionHandle {

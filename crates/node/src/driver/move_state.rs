@@ -1,4 +1,4 @@
-//! A node's state for planned changes of leader. [`crate::moves`] acts on it.
+//! A node's state for planned changes of leader. [`crate::cluster::moves`] acts on it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use menzil_model::fact::Content;
 use menzil_model::wire::Reader;
 use menzil_model::{Class, Fact, Name, Position, ShardId};
 
-use crate::catalog::Catalog;
+use crate::metadata::catalog::Catalog;
 use inventory::Census;
 
 /// The state of the shards and the catalog while the journal is replayed.

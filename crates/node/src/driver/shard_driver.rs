@@ -40,9 +40,9 @@ pub use self::viewer::Viewer;
 use super::Node;
 use super::dispatch::{EffectDispatcher, LockedOutbounds, stop_if_panicking};
 use super::link::{ConnectionHandle, OutboundGuard};
-use crate::commit_log::{CommitMarks, ShardLog};
-use crate::meters::histogram::BYTES;
-use crate::meters::{Latencies, Meters};
+use crate::monitoring::meters::histogram::BYTES;
+use crate::monitoring::meters::{Latencies, Meters};
+use crate::storage::commit_log::{CommitMarks, ShardLog};
 
 /// A virtual host's state behind its mutex, and the connections and tasks that use it.
 pub struct ShardDriver {
@@ -69,12 +69,12 @@ pub struct ShardDriver {
         Mutex<Map<ConnectionId, mpsc::UnboundedSender<(u64, menzil_core::SessionOutput)>>>,
     /// Empty unless this is the `event_virtual_host`.
     #[doc(hidden)]
-    pub recent_events: Mutex<crate::events::recent::RecentEvents>,
+    pub recent_events: Mutex<crate::monitoring::events::recent::RecentEvents>,
     /// Traffic received from MQTT clients.
     pub mqtt_received: Mutex<Traffic>,
     /// Traffic sent to MQTT clients.
     pub mqtt_sent: Mutex<Traffic>,
-    pub(crate) subscriber_share: crate::subscriber_memory::ShardShare,
+    pub(crate) subscriber_share: crate::resources::subscriber_memory::ShardShare,
     /// How far the shard's body cache limit is reduced below `body_cache_bytes`.
     pub(crate) cache_cut_bytes: AtomicU64,
     stories: stories::StoryState,
@@ -91,7 +91,7 @@ struct State {
     timer_deadline: u64,
     meters: Meters,
     /// Replaces the journal once the virtual host is deleted.
-    null_log: Option<crate::null_log::NullLog>,
+    null_log: Option<crate::storage::null_log::NullLog>,
 }
 
 impl ShardDriver {
@@ -123,7 +123,7 @@ impl ShardDriver {
             recent_events: Mutex::default(),
             mqtt_received: Mutex::default(),
             mqtt_sent: Mutex::default(),
-            subscriber_share: crate::subscriber_memory::ShardShare::default(),
+            subscriber_share: crate::resources::subscriber_memory::ShardShare::default(),
             cache_cut_bytes: AtomicU64::new(0),
             stories: stories::StoryState::default(),
         }

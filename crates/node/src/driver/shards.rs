@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 
 use super::Node;
 use super::shard_driver::{ShardDriver, ShardExport};
-use crate::catalog::VirtualHost;
-use crate::meters::Totals;
+use crate::metadata::catalog::VirtualHost;
+use crate::monitoring::meters::Totals;
 
 /// The shards, sorted by name. Readers take a snapshot of the list and never block a writer.
 /// Writers hold the lock for catalog changes.

@@ -7,11 +7,11 @@ use menzil_base::config::Settings;
 use menzil_base::log;
 use menzil_model::{Fact, Name};
 
-use crate::catalog::{Catalog, Expression, Permission};
-use crate::changes::{CatalogDraft, ChangeError, check_defaults, has_defaults};
-use crate::commit_log::CommitLog;
+use crate::auth::users::{GUEST, Users};
 use crate::driver::recovery::Recovery;
-use crate::users::{GUEST, Users};
+use crate::metadata::catalog::{Catalog, Expression, Permission};
+use crate::metadata::changes::{CatalogDraft, ChangeError, check_defaults, has_defaults};
+use crate::storage::commit_log::CommitLog;
 
 /// The catalog that an empty data directory starts with; `None` if that is the empty one.
 pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option<Catalog>, String> {

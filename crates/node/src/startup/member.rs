@@ -13,11 +13,11 @@ use menzil_peers::{Peer, Peers};
 use tokio::runtime::Handle;
 
 use super::data_dir;
-use crate::catalog::cluster::{ClusterEntry, Group};
-use crate::catalog::{Catalog, Store};
-use crate::changes::{ChangeError, change};
-use crate::cluster::{Cluster, Inbox, request_step};
+use crate::cluster::state::{Cluster, Inbox, request_step};
 use crate::driver::Node;
+use crate::metadata::catalog::cluster::{ClusterEntry, Group};
+use crate::metadata::catalog::{Catalog, Store};
+use crate::metadata::changes::{ChangeError, change};
 
 /// The size at which a Raft entry is ended.
 const ENTRY_BYTES: usize = 1 << 20;

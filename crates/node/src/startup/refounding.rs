@@ -8,7 +8,7 @@ use menzil_model::{Fact, Name};
 use menzil_peers::Peer;
 
 use super::data_dir;
-use crate::catalog::Catalog;
+use crate::metadata::catalog::Catalog;
 
 /// An open journal, which holds the data directory's lock.
 pub struct Refounding {

@@ -8,10 +8,10 @@ use menzil_core::Shard;
 use menzil_model::Name;
 
 use super::default_user::add_first_entries;
-use crate::catalog::Catalog;
-use crate::catalog::audit::Actor;
-use crate::changes::{CatalogDraft, CatalogLock, ChangeError};
 use crate::driver::Node;
+use crate::metadata::catalog::Catalog;
+use crate::metadata::catalog::audit::Actor;
+use crate::metadata::changes::{CatalogDraft, CatalogLock, ChangeError};
 
 /// Deletes all virtual hosts, users and parameters, and creates the defaults again. Only a forced
 /// reset deletes protected virtual hosts. Blocks the thread.
@@ -47,7 +47,7 @@ pub fn reset(node: &Node, by: &Actor, is_forced: bool) -> Result<(), ChangeError
     }
     turn.commit(fresh)?;
     for shard in node.shards.all() {
-        crate::owners::set_ingest_rules(node, &shard);
+        crate::auth::owners::set_ingest_rules(node, &shard);
     }
     Ok(())
 }

@@ -9,14 +9,15 @@ use menzil_core::{ObjectLimit, ObjectLimits, ShardRules, ShardSettings, Stamp, S
 use menzil_journal::{Journal, OsDisk};
 use menzil_model::Name;
 
-use crate::commit_log::CommitLog;
+use crate::auth::sessions::session_settings;
 use crate::driver::recovery::{Recovered, Recovery};
 use crate::driver::shard_driver::ShardDriver;
 use crate::driver::shards::Shards;
-use crate::pager::Pager;
-use crate::pager::scratch::ScratchFile;
-use crate::sessions::session_settings;
-use crate::{events, ingest_rules};
+use crate::metadata::ingest_rules;
+use crate::monitoring::events;
+use crate::storage::commit_log::CommitLog;
+use crate::storage::pager::Pager;
+use crate::storage::pager::scratch::ScratchFile;
 
 /// Starts the recovered shards and logs what was recovered.
 pub(super) fn start_shards(
@@ -39,7 +40,7 @@ pub(super) fn start_shards(
     let recovered = recovery.finish(&configured);
     for (text, name) in settings.virtual_hosts.iter().zip(&configured) {
         if recovered.iter().any(|one| one.is_new && one.name == *name) {
-            crate::changes::check_new_name("virtual_hosts", text)?;
+            crate::metadata::changes::check_new_name("virtual_hosts", text)?;
         }
     }
     for one in &recovered {
@@ -172,7 +173,7 @@ pub(super) fn shard_settings(
         consumers_per_channel_max: settings.consumers_per_channel_max,
         rules: ShardRules {
             consumer_timeout_ms: Some(settings.consumer_timeout_ms).filter(|ms| *ms > 0),
-            first_policies: crate::changes::first_policies(settings)?,
+            first_policies: crate::metadata::changes::first_policies(settings)?,
             disabled: settings.disabled_features.clone(),
             stamps: stamps(&settings.message_stamps),
             stamps_deliveries: settings.message_stamps.iter().any(|one| one == "sent_time"),
@@ -182,7 +183,7 @@ pub(super) fn shard_settings(
             batch_bytes_max: Some(settings.stream_batch_bytes_max.as_u32()),
             log_virtual_host: Name::new(settings.log_virtual_host.as_bytes())
                 .filter(|name| !name.is_empty()),
-            disposer: Some(crate::disposal::drop_in_background),
+            disposer: Some(crate::resources::disposal::drop_in_background),
         },
         ..ShardSettings::default()
     })

@@ -39,7 +39,7 @@ impl Threads {
             fetchers: (0..node.settings.read_threads)
                 .map(|_| spawn("reader", Box::new(|node| fetcher::fetch_loop(&node))))
                 .collect::<io::Result<_>>()?,
-            replication: crate::replication::start(node, &spawn)?,
+            replication: crate::cluster::replication::start(node, &spawn)?,
             pager: spawn("pager", Box::new(|node| node.write_paged()))?,
             checkpointer: spawn(
                 "checkpoint",
@@ -66,7 +66,7 @@ impl Threads {
         }
         checkpointer::checkpoint_all(node);
         if let Some(cluster) = &node.cluster {
-            crate::replication::stop(cluster);
+            crate::cluster::replication::stop(cluster);
         }
         self.replication.into_iter().for_each(join);
         node.journal.close();

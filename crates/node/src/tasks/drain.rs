@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use menzil_model::ConnectionId;
 
-use crate::cluster::{Cluster, Listener};
+use crate::cluster::state::{Cluster, Listener};
 use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
 

@@ -8,10 +8,10 @@ use menzil_base::password::StoredPassword;
 use menzil_base::{Secret, log};
 use menzil_model::Name;
 
-use crate::catalog::User;
-use crate::changes::{self, ChangeError};
+use crate::auth::users::PasswordFingerprint;
 use crate::driver::Node;
-use crate::users::PasswordFingerprint;
+use crate::metadata::catalog::User;
+use crate::metadata::changes::{self, ChangeError};
 
 /// Runs until the server stops.
 pub(crate) async fn rehash_loop(node: Arc<Node>) {

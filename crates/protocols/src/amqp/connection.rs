@@ -14,10 +14,10 @@ use menzil_base::log;
 use menzil_core::Command;
 use menzil_core::resume::Relay;
 use menzil_model::{Name, text_of};
-use menzil_node::access::PermissionCache;
+use menzil_node::auth::access::PermissionCache;
+use menzil_node::cluster::moves::Exported;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Refused;
-use menzil_node::moves::Exported;
 
 use self::resumption::Rejoining;
 use crate::amqp::executor::{AuthRequest, Executor};

@@ -6,9 +6,9 @@ use menzil_amqp::{Action, CloseReason, Code, Outgoing, Sink, Violation};
 use menzil_base::Secret;
 use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
 use menzil_model::{DeliveryTag, Name};
-use menzil_node::access::PermissionCache;
+use menzil_node::auth::access::PermissionCache;
+use menzil_node::connections::slot::ConnectionSlot;
 use menzil_node::driver::shard_driver::Batch;
-use menzil_node::slot::ConnectionSlot;
 
 use crate::connection::{LazyBatch, log_denial};
 use crate::sasl::Response;

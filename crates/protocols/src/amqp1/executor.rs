@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use menzil_amqp1::{Action, Endpoint, Fault, Transfer, condition, split_frame};
 use menzil_base::Secret;
 use menzil_core::{ChannelKey, Command, Publish, Refusal, Request, Shard, Subject};
-use menzil_node::access::PermissionCache;
-use menzil_node::slot::ConnectionSlot;
+use menzil_node::auth::access::PermissionCache;
+use menzil_node::connections::slot::ConnectionSlot;
 
 use super::connection::Work;
 use super::opening::AuthRequest;

@@ -6,10 +6,10 @@ use menzil_base::login::LoginRefused;
 use menzil_base::{Secret, host, log};
 use menzil_core::{Command, Refusal};
 use menzil_model::{Name, text_of};
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
 use menzil_node::driver::link::ConnectionHandle;
-use menzil_node::slot::lost_leader_text;
 
 use super::connection::{Connection, Stage};
 use crate::connection::{NotOpened, ServerClose, Wait, await_catalog, why_not_opened};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_core::{ChannelKey, Refusal, Request, Shard, Subject};
-use menzil_node::access::PermissionCache;
+use menzil_node::auth::access::PermissionCache;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::driver::outbound::Outbound;

@@ -10,9 +10,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use menzil_base::log;
+use menzil_node::connections::slot::takes_last_places;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
-use menzil_node::slot::takes_last_places;
 use rustix::net::sockopt;
 use tokio::io::{Interest, Ready};
 

@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_node::slot::lost_leader_text;
-use menzil_node::tunnel_message::TunnelMessage;
+use menzil_node::cluster::tunnel_message::TunnelMessage;
+use menzil_node::connections::slot::lost_leader_text;
 use tokio::time::timeout;
 
 use super::{

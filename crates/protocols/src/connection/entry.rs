@@ -22,10 +22,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use menzil_base::websocket::{GOING_AWAY, NORMAL};
-use menzil_node::cluster::Registration;
+use menzil_node::auth::voucher;
+use menzil_node::cluster::state::Registration;
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
-use menzil_node::slot::lost_leader_text;
-use menzil_node::voucher;
 use tokio::time::{Sleep, sleep, timeout};
 
 use self::downstream::Downstream;

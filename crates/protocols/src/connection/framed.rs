@@ -5,7 +5,7 @@
 //! or the end of an alarm stops the reading, and is then executed again.
 
 use menzil_core::Command;
-use menzil_node::access::PermissionCache;
+use menzil_node::auth::access::PermissionCache;
 
 use super::{
     Boundary, ConnectionState, End, Handler, Permissions, Revocation, ServerClose, catch_up,

@@ -3,9 +3,9 @@
 //! Connections with an MQTT session use [`crate::mqtt::Authorization`] instead.
 
 use menzil_base::log;
-use menzil_node::access::PermissionCache;
-use menzil_node::slot::close_reason;
-use menzil_node::users::Tag;
+use menzil_node::auth::access::PermissionCache;
+use menzil_node::auth::users::Tag;
+use menzil_node::connections::slot::close_reason;
 
 use super::ConnectionState;
 

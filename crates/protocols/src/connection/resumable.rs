@@ -10,8 +10,8 @@
 use std::net::IpAddr;
 
 use menzil_core::resume::{ClientId, Relay};
+use menzil_node::auth::voucher;
 use menzil_node::driver::link::TunnelOrigin;
-use menzil_node::voucher;
 
 use super::{ConnectionState, Handler};
 use crate::handover::{Handover, TICKET_BYTES_MAX, Ticket};

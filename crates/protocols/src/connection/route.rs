@@ -6,13 +6,13 @@ use std::time::Duration;
 use menzil_base::transport::Stream;
 use menzil_base::trunk::Substream;
 use menzil_model::{Name, text_of};
-use menzil_node::cluster::{Cluster, Registration, Unavailable};
+use menzil_node::cluster::replication::check_commits;
+use menzil_node::cluster::state::{Cluster, Registration, Unavailable};
+use menzil_node::cluster::tunnel_message::TunnelMessage;
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::{ConnectionHandle, TunnelOrigin};
 use menzil_node::driver::shard_driver::Admission;
-use menzil_node::replication::check_commits;
-use menzil_node::slot::lost_leader_text;
-use menzil_node::tunnel_message::TunnelMessage;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::{Instant, timeout};
 

@@ -12,12 +12,12 @@ use menzil_base::tls::READ_BYTES;
 use menzil_base::transport::Reader;
 use menzil_core::Command;
 use menzil_model::Name;
-use menzil_node::alarms::Alarm;
+use menzil_node::connections::slot::ConnectionSlot;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{ConnectionInfo, Handshake};
 use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::driver::shard_driver::FlushList;
-use menzil_node::slot::ConnectionSlot;
+use menzil_node::resources::alarms::Alarm;
 
 use super::blocked::{self, BlockedState, CloseCause};
 #[cfg(test)]
@@ -64,7 +64,7 @@ impl<R> ConnectionState<R> {
     ) -> Self {
         let link = Arc::new(link);
         node.add_connection(&link);
-        menzil_node::monitor::make_room_for_connection(node);
+        menzil_node::resources::monitor::make_room_for_connection(node);
         if link.tunnel_origin.is_some() {
             // The entry node may have been lost before the link was registered.
             link.wake.notify_one();

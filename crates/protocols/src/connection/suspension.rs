@@ -15,10 +15,10 @@ use std::time::Duration;
 use menzil_base::entropy::entropy;
 use menzil_base::trunk::Substream;
 use menzil_core::resume::ClientId;
+use menzil_node::cluster::moves::{Exported, MoveRequest};
+use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
-use menzil_node::moves::{Exported, MoveRequest};
-use menzil_node::tunnel_message::TunnelMessage;
 use tokio::time::{timeout, timeout_at};
 
 use super::entry::MovedClient;

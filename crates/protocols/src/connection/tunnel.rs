@@ -14,10 +14,10 @@ use std::time::Duration;
 use menzil_base::tls::READ_BYTES;
 use menzil_base::transport::{Reader, Writer};
 use menzil_model::Name;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::state::Cluster;
+use menzil_node::cluster::tunnel_message::TunnelMessage;
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::link::ConnectionHandle;
-use menzil_node::slot::lost_leader_text;
-use menzil_node::tunnel_message::TunnelMessage;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::boundary::Boundary;

@@ -4,9 +4,9 @@ use menzil_amqp::OpenError;
 use menzil_base::log;
 use menzil_core::Refusal;
 use menzil_model::{Name, text_of};
-use menzil_node::access::PermissionCheck;
+use menzil_node::auth::access::PermissionCheck;
+use menzil_node::connections::slot::{ConnectionSlot, is_led_elsewhere};
 use menzil_node::driver::link::ConnectionHandle;
-use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
 
 use super::{ConnectionState, Route};
 

@@ -29,7 +29,7 @@ pub(crate) struct Ticket {
     pub(crate) handover: Handover,
     /// The client's address for access checks.
     pub(crate) address: IpAddr,
-    /// See [`menzil_node::voucher`].
+    /// See [`menzil_node::auth::voucher`].
     pub(crate) voucher: Vec<u8>,
     /// In the protocol's own format.
     pub(crate) parameters: Vec<u8>,

@@ -14,12 +14,12 @@ use menzil_core::resume::Relay;
 use menzil_core::{ClientInFlight, Command, EndReason};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{CloseReason, CompactInbound, Inbound, Login, MqttRelay};
-use menzil_node::access::PermissionCache;
+use menzil_node::auth::access::PermissionCache;
+use menzil_node::auth::sessions::cleared_passwords;
+use menzil_node::cluster::moves::Exported;
+use menzil_node::cluster::tunnel_message::TunnelMessage;
+use menzil_node::connections::slot::takes_last_places;
 use menzil_node::driver::link::Refused;
-use menzil_node::moves::Exported;
-use menzil_node::sessions::cleared_passwords;
-use menzil_node::slot::takes_last_places;
-use menzil_node::tunnel_message::TunnelMessage;
 
 use super::Authorization;
 use super::Service;

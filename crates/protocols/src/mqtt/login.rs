@@ -13,11 +13,11 @@ use menzil_base::tls::Certificate;
 use menzil_model::Name;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{AuthStep, Login, SCRAM_SHA_256, ScramExchange, ScramFirst};
-use menzil_node::access::{self, Identity};
+use menzil_node::auth::access::{self, Identity};
+use menzil_node::auth::login::{PendingLogin, Session, login_certified, login_to};
+use menzil_node::auth::sessions::anonymous;
+use menzil_node::auth::users::{PasswordFingerprint, Users};
 use menzil_node::driver::Node;
-use menzil_node::login::{PendingLogin, Session, login_certified, login_to};
-use menzil_node::sessions::anonymous;
-use menzil_node::users::{PasswordFingerprint, Users};
 
 use super::Service;
 use super::service::UnknownUser;

@@ -12,12 +12,12 @@ use menzil_base::websocket;
 use menzil_model::Name;
 use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
 use menzil_mqtt::{CompactOutbound, MqttConfig, Rate};
-use menzil_node::access::Identity;
+use menzil_node::auth::access::Identity;
+use menzil_node::auth::sessions::authorization::{AccessContext, Authorization};
+use menzil_node::auth::sessions::{TopicRules, other_exchange};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::driver::outbound::Outbound;
-use menzil_node::sessions::authorization::{AccessContext, Authorization};
-use menzil_node::sessions::{TopicRules, other_exchange};
 use parking_lot::Mutex;
 
 use super::connection::Connection;

@@ -10,10 +10,12 @@ use menzil_core::{Command, SessionOpen, SessionRequest};
 use menzil_model::{TableBuilder, Value};
 use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Login, Secret};
-use menzil_node::access::{Identity, PermissionCheck};
+use menzil_node::auth::access::{Identity, PermissionCheck};
+use menzil_node::auth::sessions::anonymous;
+use menzil_node::connections::slot::{
+    ConnectionSlot, failover_reason, is_led_elsewhere, lost_leader_text,
+};
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
-use menzil_node::sessions::anonymous;
-use menzil_node::slot::{ConnectionSlot, failover_reason, is_led_elsewhere, lost_leader_text};
 use menzil_resp::shown;
 
 use super::connection::{Connection, NOAUTH};

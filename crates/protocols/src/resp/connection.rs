@@ -10,7 +10,7 @@ use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_core::{Command, SessionRequest};
 use menzil_mqtt::Secret;
-use menzil_node::access::PermissionCache;
+use menzil_node::auth::access::PermissionCache;
 use menzil_node::driver::link::Refused;
 use menzil_resp::{Framer, Reply, Transaction};
 

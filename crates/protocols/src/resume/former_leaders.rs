@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_node::cluster::{Cluster, View};
+use menzil_node::cluster::state::{Cluster, View};
 use menzil_node::driver::shard_driver::ShardDriver;
 use parking_lot::Mutex;
 

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use menzil_amqp::{Code, Violation};
 use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
 use menzil_model::{ChannelId, DeliveryTag, Table, text_of};
-use menzil_node::access::PermissionCache;
+use menzil_node::auth::access::PermissionCache;
 use menzil_stomp::{Broker, Fault, Outbound, Stop};
 
 use crate::connection::{LazyBatch, log_denial};

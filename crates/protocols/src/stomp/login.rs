@@ -14,11 +14,11 @@ use menzil_base::websocket::{Credentials, WebSocket};
 use menzil_base::{Secret, log};
 use menzil_core::{ChannelKey, Command};
 use menzil_model::{Name, TableBuilder, Value};
-use menzil_node::access::Identity;
+use menzil_node::auth::access::Identity;
+use menzil_node::auth::login::{login, login_certified, login_proved};
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{ChannelHandshake, ClientInfo, Handshake};
-use menzil_node::login::{login, login_certified, login_proved};
-use menzil_node::slot::lost_leader_text;
 use menzil_stomp::{Connect, Fault, Version};
 
 use super::connection::{Connection, Stage};

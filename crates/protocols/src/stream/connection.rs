@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use menzil_base::log;
-use menzil_node::slot::lost_leader_text;
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_stream::{Code, FrameError, Outgoing, StreamsInUse};
 
 use super::executor::{Executor, PART_BYTES, Stop};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use menzil_base::log;
 use menzil_core::{StreamAction, StreamError, StreamOutcome, StreamPublish};
 use menzil_model::text_of;
-use menzil_node::access::PermissionCache;
+use menzil_node::auth::access::PermissionCache;
 use menzil_node::driver::shard_driver::{Batch, FlushList};
 use menzil_stream::{Code, Command, FrameError, Outgoing, Publishes, Tag, split_frame};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use menzil_base::config::Settings;
 use menzil_base::log;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
 use menzil_node::startup::lock_directory;
 use menzil_peers::{Credentials, Formed, Token};

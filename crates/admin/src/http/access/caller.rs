@@ -11,13 +11,13 @@ use menzil_base::Secret;
 use menzil_base::config::Protocol;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Name, text_of};
-use menzil_node::access::{Identity, PermissionCheck};
-use menzil_node::catalog::audit::{Actor, HTTP, LOCAL_SOCKET, SystemUser};
-use menzil_node::cluster::Unavailable;
+use menzil_node::auth::access::{Identity, PermissionCheck};
+use menzil_node::auth::users::Tag;
+use menzil_node::cluster::state::Unavailable;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::users::Tag;
+use menzil_node::metadata::catalog::audit::{Actor, HTTP, LOCAL_SOCKET, SystemUser};
 
 use super::sessions;
 use crate::http::Admin;
@@ -179,7 +179,7 @@ impl Caller {
             from,
             protocol: Protocol::Http,
         };
-        let refused = match menzil_node::login::login(node, attempt).await {
+        let refused = match menzil_node::auth::login::login(node, attempt).await {
             Ok(identity) => return Self::of(node, identity).await,
             Err(refused) => refused,
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use menzil_model::{Name, text_of};
-use menzil_node::users::Directory;
+use menzil_node::auth::users::Directory;
 
 use crate::http::prelude::*;
 use crate::http::request::catalog::change;

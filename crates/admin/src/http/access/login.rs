@@ -3,7 +3,7 @@
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use menzil_base::Secret;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::state::Cluster;
 
 use super::caller::credentials;
 use crate::http::prelude::*;
@@ -36,7 +36,7 @@ pub(crate) async fn methods(State(node): State<Arc<Node>>) -> Reply {
     };
     ok(&LoginMethods {
         options: super::oauth2::SignOnOptions::of(&node),
-        oauth2: menzil_node::login::authorization_server(&node).is_some(),
+        oauth2: menzil_node::auth::login::authorization_server(&node).is_some(),
         access_token: backends.any(|entry| entry.starts_with("oauth2")),
     })
 }

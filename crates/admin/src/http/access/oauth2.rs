@@ -10,7 +10,7 @@ use axum::http::Uri;
 use axum::response::{IntoResponse as _, Redirect};
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use menzil_base::{Secret, log};
-use menzil_node::login::{AuthorizationServer, Grant, TokenError};
+use menzil_node::auth::login::{AuthorizationServer, Grant, TokenError};
 use sha2::{Digest as _, Sha256};
 
 use super::login::{LOGIN_BYTES_MAX, LoginSession, open_session};
@@ -226,14 +226,14 @@ pub(crate) async fn add_signing_key(
     Body(body): Body<SigningKey>,
 ) -> Reply {
     require_socket(&peer, SOCKET_ONLY)?;
-    menzil_node::login::add_signing_key(&node, &id, &body.key)
+    menzil_node::auth::login::add_signing_key(&node, &id, &body.key)
         .map_err(|why| ApiError::bad_request(format_args!("the key is not added: {why}")))?;
     log::warn("signing key added", &[("kid", &id)]);
     no_content()
 }
 
 fn server<'n>(node: &'n Node, id: Option<&str>) -> Result<&'n AuthorizationServer, ApiError> {
-    menzil_node::login::authorization_servers(node)
+    menzil_node::auth::login::authorization_servers(node)
         .iter()
         .find(|one| id.is_none() || one.settings.resource_server_id.as_deref() == id)
         .ok_or_else(|| {

@@ -1,7 +1,7 @@
 //! `/api/permissions` and `/api/topic-permissions`.
 
-use menzil_node::catalog::{Expression, Permission, TopicPermission};
-use menzil_node::changes::ChangeError;
+use menzil_node::metadata::catalog::{Expression, Permission, TopicPermission};
+use menzil_node::metadata::changes::ChangeError;
 
 use crate::definitions::export;
 use crate::http::prelude::*;

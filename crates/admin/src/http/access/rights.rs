@@ -2,8 +2,8 @@
 
 use menzil_base::login::LoginRefused;
 use menzil_model::Name;
-use menzil_node::access::{Identity, PermissionCheck, Right, Subject};
-use menzil_node::users::Tag;
+use menzil_node::auth::access::{Identity, PermissionCheck, Right, Subject};
+use menzil_node::auth::users::Tag;
 
 use crate::http::prelude::*;
 

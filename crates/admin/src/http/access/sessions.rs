@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use menzil_cluster::NodeId;
-use menzil_node::access::Identity;
+use menzil_node::auth::access::Identity;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 

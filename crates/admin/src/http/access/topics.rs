@@ -2,7 +2,7 @@
 
 use menzil_core::{Right, Subject};
 use menzil_model::fact::ExchangeKind;
-use menzil_node::access::{Denial, Owner};
+use menzil_node::auth::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
 
 /// Whether the user's topic permissions allow a routing key. It blocks.

@@ -4,8 +4,8 @@ use axum::http::HeaderMap;
 use axum::http::header::IF_NONE_MATCH;
 use menzil_base::Secret;
 use menzil_base::password::{Hashing, StoredPassword};
-use menzil_node::catalog::{Limits, TagList};
-use menzil_node::changes::{CatalogDraft, ChangeError};
+use menzil_node::metadata::catalog::{Limits, TagList};
+use menzil_node::metadata::changes::{CatalogDraft, ChangeError};
 
 use crate::definitions::export;
 use crate::http::prelude::*;

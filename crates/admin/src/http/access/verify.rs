@@ -30,9 +30,11 @@ pub(crate) async fn verify(State(node): State<Arc<Node>>, Body(asked): Body<Veri
             Protocol::Amqp
         },
     };
-    ok(&match menzil_node::login::login(&node, attempt).await {
-        Ok(_) => json!({"authenticated": true}),
-        Err(refused) if refused.is_temporary() => return Err(refused.into()),
-        Err(refused) => json!({"authenticated": false, "reason": refused.advice()}),
-    })
+    ok(
+        &match menzil_node::auth::login::login(&node, attempt).await {
+            Ok(_) => json!({"authenticated": true}),
+            Err(refused) if refused.is_temporary() => return Err(refused.into()),
+            Err(refused) => json!({"authenticated": false, "reason": refused.advice()}),
+        },
+    )
 }

@@ -7,9 +7,9 @@
 //! Without `begin`, `finish` writes the record once.
 
 use menzil_base::log;
-use menzil_node::audit;
-use menzil_node::catalog::audit::{Record, Revision, Stage};
+use menzil_node::audit::collector;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::metadata::catalog::audit::{Record, Revision, Stage};
 
 use crate::http::prelude::*;
 use crate::http::routes::effect::Recording;
@@ -105,9 +105,9 @@ impl PendingRecord {
     async fn write(&mut self, record: Record) {
         let shard = self.shard.as_deref();
         if self.is_deferred || self.recording == Recording::Appended {
-            audit::append(&self.node, shard, &record);
+            collector::append(&self.node, shard, &record);
         } else {
-            self.is_deferred = !audit::commit(&self.node, shard, record).await;
+            self.is_deferred = !collector::commit(&self.node, shard, record).await;
         }
     }
 }

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use menzil_base::clock::system_ms;
 use menzil_base::log::timestamp;
 use menzil_documents::time;
-use menzil_node::catalog::audit::{Category, Record};
+use menzil_node::metadata::catalog::audit::{Category, Record};
 
 use crate::http::prelude::*;
 use crate::http::response::list::Listed;
@@ -94,7 +94,7 @@ impl Listed for Found<'_> {
 pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     let since = time_of(&query, "since")?.unwrap_or(0);
     let times = since..time_of(&query, "until")?.unwrap_or(u64::MAX);
-    menzil_node::audit::collect(&node).await;
+    menzil_node::audit::collector::collect(&node).await;
     blocking(move || {
         let catalog = node.catalog.read();
         let mut found: Vec<_> = catalog
@@ -168,7 +168,7 @@ struct AuditCategory {
 #[cfg_attr(test, utoipa::path(get, path = "/api/audit/status", tag = "users",
     responses((status = 200, body = AuditStatus))))]
 pub(crate) async fn status(State(node): State<Arc<Node>>) -> Reply {
-    menzil_node::audit::collect(&node).await;
+    menzil_node::audit::collector::collect(&node).await;
     let catalog = node.catalog.read();
     let categories = Category::ALL.map(|category| {
         let counts = catalog.audit.counts(category);

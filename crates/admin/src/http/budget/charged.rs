@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
-use menzil_node::reader::Reader;
+use menzil_node::inspection::reader::Reader;
 use parking_lot::Mutex;
 
 use crate::http::response::answer::PIECE_BYTES;

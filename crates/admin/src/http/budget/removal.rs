@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::http::request::Parts;
 use menzil_model::QueueId;
-use menzil_node::reader::Reader;
+use menzil_node::inspection::reader::Reader;
 use serde::de::IgnoredAny;
 
 use crate::http::prelude::*;

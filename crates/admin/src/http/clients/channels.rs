@@ -6,7 +6,7 @@ use menzil_base::host;
 use menzil_core::ChannelView;
 use menzil_model::{ConnectionId, Map};
 use menzil_node::driver::connection_view::ConnectionView;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::{connections, consumers};
 use crate::history::Reading;

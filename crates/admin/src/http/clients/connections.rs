@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use axum::http::HeaderMap;
 use menzil_base::{host, log, tls};
 use menzil_model::text_of;
+use menzil_node::auth::users::Tag;
 use menzil_node::driver::connection_view::{ClientInfo, ConnectionView};
-use menzil_node::users::Tag;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use crate::definitions::json_of;
 use crate::history::Reading;

@@ -7,7 +7,7 @@ use menzil_base::host;
 use menzil_core::{ConsumerProgress, ConsumerView};
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::connections;
 use crate::definitions::json_of;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_node::cluster::Cluster;
-use menzil_node::operations::rebalance::{self, Balance, Step};
-use menzil_node::operations::recovery;
-use menzil_node::operations::removal::{self, Progress};
+use menzil_node::cluster::operations::rebalance::{self, Balance, Step};
+use menzil_node::cluster::operations::recovery;
+use menzil_node::cluster::operations::removal::{self, Progress};
+use menzil_node::cluster::state::Cluster;
 
 use crate::cluster_status::vhost_status;
 use crate::http::prelude::*;

@@ -9,9 +9,9 @@ use std::pin::Pin;
 
 use menzil_cluster::NodeId;
 use menzil_model::Name;
-use menzil_node::access::{self, Authority, Identity, PermissionCheck, Right, Subject};
-use menzil_node::catalog::audit::SystemUser;
-use menzil_node::cluster::Cluster;
+use menzil_node::auth::access::{self, Authority, Identity, PermissionCheck, Right, Subject};
+use menzil_node::cluster::state::Cluster;
+use menzil_node::metadata::catalog::audit::SystemUser;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 

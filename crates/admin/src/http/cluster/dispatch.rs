@@ -24,9 +24,9 @@ use axum::http::Uri;
 use axum::http::request::Parts;
 use axum::response::Response;
 use menzil_model::Name;
-use menzil_node::cluster::{Cluster, Unavailable};
-use menzil_node::commit_log::NotLeader;
-use menzil_node::users::Tag;
+use menzil_node::auth::users::Tag;
+use menzil_node::cluster::state::{Cluster, Unavailable};
+use menzil_node::storage::commit_log::NotLeader;
 use tokio::time::{Instant, sleep};
 use tower_service::Service as _;
 

@@ -32,7 +32,8 @@ pub(crate) async fn create_join_token(State(node): State<Arc<Node>>, caller: Cal
             .cluster
             .as_ref()
             .ok_or_else(|| ApiError::bad_request(NO_MEMBER))?;
-        let token = menzil_node::replication::new_token(&node, cluster, &caller.identity.name)?;
+        let token =
+            menzil_node::cluster::replication::new_token(&node, cluster, &caller.identity.name)?;
         ok(&JoinToken {
             token: token.to_string(),
         })

@@ -1,7 +1,7 @@
 //! The Raft state of a virtual host's replicas, in the columns of `rabbitmq-queues quorum_status`.
 
 use menzil_cluster::GroupId;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::state::Cluster;
 
 use crate::cluster_status::{ask, vhost_status};
 use crate::http::node::nodes;

@@ -1,8 +1,8 @@
 //! `/api/doctor`: the problems that the node has found (a Menzil extension).
 
 use menzil_core::Right;
-use menzil_node::access::Owner;
-use menzil_node::users::Tag;
+use menzil_node::auth::access::Owner;
+use menzil_node::auth::users::Tag;
 
 #[cfg(test)]
 use crate::doctor::Diagnosis;

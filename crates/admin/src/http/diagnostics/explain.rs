@@ -2,8 +2,8 @@
 
 use menzil_core::{Right, Subject};
 use menzil_links::Link;
-use menzil_node::access::Owner;
-use menzil_node::users::Tag;
+use menzil_node::auth::access::Owner;
+use menzil_node::auth::users::Tag;
 
 use crate::definitions::CONTENT_BYTES_MAX;
 use crate::explain::{Explained, Question, Surroundings, of_server};

@@ -3,7 +3,7 @@
 use menzil_base::host::{self, RABBITMQ_VERSION};
 use menzil_core::Shard;
 use menzil_model::fact::ExchangeKind;
-use menzil_node::users::Tag;
+use menzil_node::auth::users::Tag;
 
 use crate::cluster_status::{Report, Reports};
 use crate::definitions::at_start::{CLUSTER_TAGS, tags_of};

@@ -7,10 +7,10 @@ use menzil_core::{
     CAPTURE_PREFIX, Right, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange,
 };
 use menzil_model::{Name, Set};
-use menzil_node::access::Owner;
+use menzil_node::auth::access::Owner;
+use menzil_node::auth::users::Tag;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::users::Tag;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 use serde::Serialize;
 
 use crate::http::access::topics::may_use_key;

@@ -3,9 +3,9 @@
 use menzil_base::config::IngestRule;
 use menzil_core::{Right, Subject};
 use menzil_model::text_of;
+use menzil_node::auth::owners::rule_checker;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::ingest_rules;
-use menzil_node::owners::rule_checker;
+use menzil_node::metadata::ingest_rules;
 
 use crate::http::access::caller::allowed;
 use crate::http::prelude::*;

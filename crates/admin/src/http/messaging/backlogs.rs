@@ -6,9 +6,9 @@
 use menzil_base::log::timestamp;
 use menzil_core::{EntryState, PeekedEntry, Right, Subject, TopicNotes};
 use menzil_model::{Escaped, Message, QueueId, Sequence, StorePurpose, text_of};
-use menzil_node::access::Owner;
-use menzil_node::peek::Cursor;
-use menzil_node::users::Tag;
+use menzil_node::auth::access::Owner;
+use menzil_node::auth::users::Tag;
+use menzil_node::inspection::peek::Cursor;
 
 use super::message_filter::Filter;
 use super::payload::{Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};

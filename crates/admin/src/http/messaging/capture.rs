@@ -6,12 +6,12 @@
 
 use menzil_core::{CAPTURE_PREFIX, ExchangeDeclare, QueueBind, QueueDeclare, Request, Shard};
 use menzil_model::{Name, Table, TableBuilder, Value as Field};
-use menzil_node::access::Owner;
-use menzil_node::catalog::link::CAPTURE;
+use menzil_node::auth::access::Owner;
+pub(crate) use menzil_node::auth::owners::capture_name;
+use menzil_node::auth::owners::check_capture;
 use menzil_node::client::Client;
 use menzil_node::driver::shard_driver::ShardDriver;
-pub(crate) use menzil_node::owners::capture_name;
-use menzil_node::owners::check_capture;
+use menzil_node::metadata::catalog::link::CAPTURE;
 use serde::Serialize;
 
 use crate::definitions::PolicyParts;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use menzil_base::log::timestamp;
 use menzil_core::{LastDeath, QueueHead};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::peek::{self, Cursor};
+use menzil_node::inspection::peek::{self, Cursor};
 use serde::Serialize;
 
 use super::cause::DeadLetterCause;

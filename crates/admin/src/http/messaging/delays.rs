@@ -7,9 +7,9 @@ use menzil_base::log::{self, timestamp};
 use menzil_core::{Delay, DelaySummary, EntryState, Right, Subject};
 use menzil_model::fact::{ExchangeKind, read_routing_key};
 use menzil_model::{Name, QueueId, Sequence, Set, StorePurpose};
-use menzil_node::access::Owner;
+use menzil_node::auth::access::Owner;
+use menzil_node::auth::users::Tag;
 use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
-use menzil_node::users::Tag;
 use serde::Serialize;
 
 use super::backlogs::cursor_of;

@@ -13,8 +13,8 @@ use hyper::body::Frame;
 use menzil_base::log;
 use menzil_base::message_line::MessageLine;
 use menzil_model::{Message, Properties};
-use menzil_node::reader::{Reader, spawn_blocking};
-use menzil_node::selection::{Run, Selection};
+use menzil_node::inspection::reader::{Reader, spawn_blocking};
+use menzil_node::inspection::selection::{Run, Selection};
 use serde::ser::{SerializeMap as _, Serializer};
 
 use super::message_filter::Filter;

@@ -9,7 +9,7 @@ use menzil_core::import::{LINES_REMEMBERED, LineId};
 use menzil_core::{ActionStep, ImportTarget, Publish, Right, Subject};
 use menzil_model::{Name, QueueId};
 use menzil_node::client::{Client, ImportError};
-use menzil_node::moment::Moment;
+use menzil_node::inspection::moment::Moment;
 
 use self::position::Position;
 use self::result::{ImportStop, MessagesImported};

@@ -6,7 +6,7 @@ use menzil_base::log::timestamp;
 use menzil_core::{EntryState, PeekedEntry};
 use menzil_model::{Message, Sequence};
 use menzil_node::driver::connection_view::connection;
-use menzil_node::peek::Cursor;
+use menzil_node::inspection::peek::Cursor;
 use serde::Serialize;
 
 use super::message_filter::Filter;

@@ -13,8 +13,8 @@ use menzil_core::{DryRunTotals, FullTargets, QueueView};
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::moment::Moment;
-use menzil_node::selection::Selection;
+use menzil_node::inspection::moment::Moment;
+use menzil_node::inspection::selection::Selection;
 
 use crate::http::prelude::*;
 

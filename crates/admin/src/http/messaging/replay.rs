@@ -6,7 +6,7 @@ use axum::response::IntoResponse as _;
 use menzil_core::{QueueView, ReplayOptions, ReplayTarget, Right, Subject};
 use menzil_model::QueueId;
 use menzil_node::client::{Client, Missed, ReplayKind, ReplayWork, Replayed};
-use menzil_node::selection::Selection;
+use menzil_node::inspection::selection::Selection;
 use serde::Serialize;
 
 use self::refusal::{RefusedReplay, describe};

@@ -2,9 +2,9 @@
 
 use menzil_core::{EntryState, PeekedEntry, Right, Subject};
 use menzil_model::{Escaped, Message, Sequence};
-use menzil_node::commit_log::CommitMarks;
 use menzil_node::driver::connection_view::connection;
-use menzil_node::peek::Cursor;
+use menzil_node::inspection::peek::Cursor;
+use menzil_node::storage::commit_log::CommitMarks;
 
 use crate::http::budget;
 use crate::http::objects::queues;

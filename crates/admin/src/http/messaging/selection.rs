@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use menzil_core::{EntryState, QueueView, Right, Subject};
 use menzil_model::{Escaped, Message, QueueId, Sequence};
-use menzil_node::moment::Moment;
-use menzil_node::peek::Cursor;
-use menzil_node::selection::Selection;
+use menzil_node::inspection::moment::Moment;
+use menzil_node::inspection::peek::Cursor;
+use menzil_node::inspection::selection::Selection;
 
 use super::cause::DeadLetterCause;
 use super::message_filter::Filter;

@@ -9,12 +9,13 @@ use menzil_core::story::{MESSAGES_PER_SECOND_MAX, RETENTION_MS, Trace, TraceKind
 use menzil_core::{Shard, Subject};
 use menzil_model::{Escaped, Name};
 use menzil_mqtt::codec::{TextPolicy, TopicFilter};
-use menzil_node::access::Owner;
-use menzil_node::catalog::MessageTrace;
-use menzil_node::changes;
+use menzil_node::auth::access::Owner;
+use menzil_node::auth::owners;
+use menzil_node::auth::users::Tag;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::users::Tag;
-use menzil_node::{owners, traces};
+use menzil_node::metadata::catalog::MessageTrace;
+use menzil_node::metadata::changes;
+use menzil_node::monitoring::traces;
 
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing, missing_object};

@@ -10,10 +10,10 @@ use menzil_core::{SessionOutput, TopicRights};
 use menzil_model::{Name, text_of};
 use menzil_mqtt::Permission;
 use menzil_mqtt::codec::{TextPolicy, is_bridge_state};
-use menzil_node::access::{PermissionCheck, Right};
+use menzil_node::auth::access::{PermissionCheck, Right};
+use menzil_node::auth::sessions::anonymous;
+use menzil_node::auth::sessions::authorization::{AccessContext, Authorization};
 use menzil_node::client::Session;
-use menzil_node::sessions::anonymous;
-use menzil_node::sessions::authorization::{AccessContext, Authorization};
 
 use crate::http::access::caller::allowed;
 use crate::http::access::sessions::random_text;

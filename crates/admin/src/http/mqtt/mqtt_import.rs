@@ -1,8 +1,8 @@
 //! `/api/mqtt/import`: imports sessions and retained messages from another broker.
 
 use menzil_base::log;
-use menzil_node::access::Owner;
-use menzil_node::sessions::import::{self, ImportError};
+use menzil_node::auth::access::Owner;
+use menzil_node::auth::sessions::import::{self, ImportError};
 
 use crate::definitions::CONTENT_BYTES_MAX;
 use crate::http::prelude::*;

@@ -6,7 +6,7 @@ use menzil_core::RetainedView;
 use menzil_model::{Name, text_of};
 use menzil_mqtt::codec::{TextPolicy, TopicFilter};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::mqtt_sessions::DeletedCount;
 use super::retained_payloads::{self, RetainedContent};

@@ -9,11 +9,11 @@ use menzil_base::log;
 use menzil_core::{Options, SessionOwner, SessionSummary, Shard};
 use menzil_model::fact::Subscription;
 use menzil_model::{Name, text_of};
-use menzil_node::commit_log::NotLeader;
+use menzil_node::auth::users::Tag;
 use menzil_node::driver::connection_view::connection;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::users::Tag;
-use menzil_node::views;
+use menzil_node::monitoring::views;
+use menzil_node::storage::commit_log::NotLeader;
 
 use crate::ages::MessageAges;
 use crate::http::prelude::*;
@@ -146,7 +146,7 @@ fn end(
 pub(crate) fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> bool {
     let has_all = caller.has(tag);
     let name = &caller.identity.name;
-    let is_ambiguous = menzil_node::sessions::anonymous::is_anonymous_name(node, name);
+    let is_ambiguous = menzil_node::auth::sessions::anonymous::is_anonymous_name(node, name);
     move |session| {
         has_all
             || match SessionOwner::decode(&session.user) {

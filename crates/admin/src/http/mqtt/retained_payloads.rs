@@ -3,8 +3,8 @@
 use base64ct::{Base64, Encoding as _};
 use menzil_core::{RetainedView, Subject};
 use menzil_model::Message;
-use menzil_node::access::{Denial, Owner};
-use menzil_node::peek;
+use menzil_node::auth::access::{Denial, Owner};
+use menzil_node::inspection::peek;
 
 use crate::http::messaging::payload::{PayloadEncoding, body_start};
 use crate::http::prelude::*;

@@ -9,7 +9,7 @@ use crate::http::response::reply::streamed;
 /// With `collections=true`, includes the SQLite collections.
 #[cfg_attr(test, utoipa::path(get, path = "/api/backup", tag = "service"))]
 pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
-    let caught_up = menzil_node::operations::catch_up::catch_up(&admin.node).await;
+    let caught_up = menzil_node::cluster::operations::catch_up::catch_up(&admin.node).await;
     caught_up.map_err(ApiError::unavailable)?;
     let mut pieces = backup::start_with(
         admin.node,

@@ -2,8 +2,8 @@
 
 use axum::Extension;
 use menzil_base::log;
-use menzil_node::maintenance::Stage;
-use menzil_node::operations::quorum;
+use menzil_node::cluster::operations::quorum;
+use menzil_node::connections::maintenance::Stage;
 
 use super::process::{SOCKET_ONLY, require_socket};
 use crate::definitions::at_start;
@@ -88,7 +88,7 @@ pub(crate) async fn reset(
 ) -> Reply {
     require_socket(&peer, SOCKET_ONLY)?;
     let is_forced = query.flag("force");
-    menzil_node::audit::collect(&node).await;
+    menzil_node::audit::collector::collect(&node).await;
     blocking(move || {
         let definitions = at_start::read(&node.settings, &node.users)
             .map_err(|why| ApiError::bad_request(format_args!("nothing was deleted: {why}")))?;

@@ -4,7 +4,7 @@
 use menzil_base::host;
 use menzil_cluster::NodeId;
 use menzil_core::Shard;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::state::Cluster;
 use rustix::process::{Resource, getrlimit};
 
 use crate::backup_status::BackupStatus;
@@ -140,7 +140,7 @@ fn figures(admin: &Admin, rates: &Rates<'_>) -> Value {
         "fd_total": getrlimit(Resource::Nofile).current,
         "sockets_total": node.settings.connections_max,
         "mem_limit": limits.memory_limit,
-        "mem_alarm": node.alarms.is_raised(menzil_node::alarms::Alarm::Memory),
+        "mem_alarm": node.alarms.is_raised(menzil_node::resources::alarms::Alarm::Memory),
         "disk_free_limit": limits.disk_free_limit,
         "disk_free_alarm": node.alarms.is_disk_raised(),
         "run_queue": tokio::runtime::Handle::current().metrics().global_queue_depth(),

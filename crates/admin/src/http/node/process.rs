@@ -23,7 +23,7 @@ pub(crate) async fn stop(
         "the server can only be stopped through its data directory; run `menzil ctl --data-dir DIR stop`",
     )?;
     if !query.flag("force") {
-        menzil_node::operations::quorum::check_stop(&node).map_err(quorum_critical)?;
+        menzil_node::cluster::operations::quorum::check_stop(&node).map_err(quorum_critical)?;
     }
     node.stop_requested.notify_one();
     no_content()

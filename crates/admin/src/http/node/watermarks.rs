@@ -1,8 +1,8 @@
 //! `/api/watermarks`: the limits set by `set_vm_memory_high_watermark` and `set_disk_free_limit`.
 
 use menzil_base::config::Watermark;
-use menzil_node::alarms::Alarm;
-use menzil_node::monitor::watermarks;
+use menzil_node::resources::alarms::Alarm;
+use menzil_node::resources::monitor::watermarks;
 
 use crate::http::prelude::*;
 

@@ -4,7 +4,7 @@ use menzil_core::{BindingView, Bindings, Request, RoutingKeys, Shard};
 use menzil_model::{Name, Properties, Table};
 use menzil_node::client::Client;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::bindings::{end_of, request};
 use super::exchanges;

@@ -8,7 +8,7 @@ use base64ct::{Base64UrlUnpadded, Encoding as _};
 use menzil_core::{BindingView, Bindings, ExchangeBind, Object, QueueBind, Request};
 use menzil_model::{Name, Table};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 use sha2::{Digest as _, Sha256};
 
 use super::{exchanges, queues};

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use menzil_core::{ExchangeDeclare, ExchangeView, PoliciesView, Request, Shard};
 use menzil_model::Name;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use crate::definitions::json_of;
 use crate::history::Reading;

@@ -7,7 +7,7 @@ pub(super) mod passwords;
 use menzil_base::{host, log};
 use menzil_links::{Family, Link, State as LinkState, Status};
 use menzil_model::text_of;
-use menzil_node::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL, is_link};
+use menzil_node::metadata::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL, is_link};
 
 use crate::http::prelude::*;
 use crate::http::request::catalog::{change, creator, removed, vhost_not_found};

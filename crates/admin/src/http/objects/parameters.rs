@@ -1,8 +1,8 @@
 //! `/api/parameters`, `/api/global-parameters` and `/api/cluster-name`.
 
-use menzil_node::catalog::CLUSTER_NAME;
-use menzil_node::catalog::link::is_link;
-use menzil_node::changes::VHOST_LIMITS;
+use menzil_node::metadata::catalog::CLUSTER_NAME;
+use menzil_node::metadata::catalog::link::is_link;
+use menzil_node::metadata::changes::VHOST_LIMITS;
 
 use crate::definitions::{OPERATOR_POLICY, export};
 use crate::http::prelude::*;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use menzil_core::{PolicyError, PolicyReach, Right, Shard, Subject};
 use menzil_model::Name;
 use menzil_model::fact::{ApplyTo, PolicyDefinition};
-use menzil_node::access::{Denial, Owner};
+use menzil_node::auth::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::policy_usage;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use menzil_model::Name;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::queue_snapshot::QueueSnapshot;
 use crate::policies::Usage;

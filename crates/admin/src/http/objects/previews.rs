@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use menzil_core::{PolicyOutcome, QueueView, Right, Shard};
 use menzil_model::Name;
 use menzil_model::fact::PolicyDefinition;
-use menzil_node::catalog::Permission;
-use menzil_node::views;
+use menzil_node::metadata::catalog::Permission;
+use menzil_node::monitoring::views;
 
 use super::policies::{NewPolicy, invalid_in_plain_words};
 use crate::definitions::policy_of;

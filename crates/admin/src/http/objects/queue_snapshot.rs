@@ -11,7 +11,7 @@ use std::time::Instant;
 use menzil_core::{PoliciesView, QueueView, Shard};
 use menzil_model::{Map, ShardId, text_of};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 use parking_lot::Mutex;
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ use menzil_base::host;
 use menzil_core::{ConsumerView, PoliciesView, QueueDeclare, QueueView, Request, Shard};
 use menzil_model::{Table, TableBuilder};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use self::storage::StorageCounter;
 use super::streams;

@@ -11,7 +11,7 @@ use menzil_base::log::{self, timestamp};
 use menzil_core::{ReaderKind, ReaderView, Right, StreamView, Subject};
 use menzil_model::{Escaped, Name};
 use menzil_node::driver::shard_driver::{Batch, FlushList, ShardDriver};
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing, missing_object};

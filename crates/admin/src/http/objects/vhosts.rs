@@ -2,9 +2,9 @@
 
 use menzil_base::host;
 use menzil_model::{Name, text_of};
-use menzil_node::catalog::{Permission, TagList};
-use menzil_node::changes::{self, CatalogDraft, ChangeError, Description};
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::metadata::catalog::{Permission, TagList};
+use menzil_node::metadata::changes::{self, CatalogDraft, ChangeError, Description};
 
 use crate::definitions::export;
 use crate::http::cluster::dispatch::PATIENCE;
@@ -188,7 +188,7 @@ pub(crate) async fn delete(
     Path(vhost): Path<String>,
 ) -> Reply {
     // Audit records that are still in the virtual host would be deleted with it.
-    menzil_node::audit::collect(&node).await;
+    menzil_node::audit::collector::collect(&node).await;
     blocking(move || Ok(changes::delete_vhost(&node, &caller.actor(), &vhost)?)).await?;
     no_content()
 }

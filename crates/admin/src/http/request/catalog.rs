@@ -1,8 +1,8 @@
 //! Helpers for handlers that change the catalog: users, virtual hosts, permissions and parameters.
 
 use menzil_base::login::LoginRefused;
-use menzil_node::access::{Denial, Owner};
-use menzil_node::changes::{self, CatalogDraft, ChangeError};
+use menzil_node::auth::access::{Denial, Owner};
+use menzil_node::metadata::changes::{self, CatalogDraft, ChangeError};
 
 use super::change::missing;
 use crate::http::prelude::*;

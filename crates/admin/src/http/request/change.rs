@@ -7,11 +7,11 @@ use menzil_amqp::Code;
 use menzil_base::login::LoginRefused;
 use menzil_core::{Request, Subject};
 use menzil_model::{Escaped, text_of};
-use menzil_node::access::PermissionCheck;
-use menzil_node::changes::unknown_vhost;
+use menzil_node::auth::access::PermissionCheck;
 use menzil_node::client::{Client, Failure};
-use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::metadata::changes::unknown_vhost;
+use menzil_node::storage::commit_log::NotLeader;
 
 use super::read_request::{found, vhost_of};
 use crate::http::prelude::*;

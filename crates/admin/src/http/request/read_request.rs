@@ -4,9 +4,9 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use menzil_core::Applied;
 use menzil_model::{Name, text_of};
+use menzil_node::auth::users::Tag;
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::users::Tag;
 use tokio::sync::Semaphore;
 
 use crate::history::Lengths;
@@ -86,7 +86,7 @@ impl ReadRequest {
     pub(crate) fn lengths(&self, shard: &ShardDriver) -> Lengths {
         match &self.watched {
             Some(watched) => watched.snapshot(shard).lengths,
-            None => Lengths::of(menzil_node::views::queues(shard)),
+            None => Lengths::of(menzil_node::monitoring::views::queues(shard)),
         }
     }
 

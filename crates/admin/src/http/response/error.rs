@@ -6,7 +6,7 @@ use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use menzil_base::login::LoginRefused;
-use menzil_node::cluster::Unavailable;
+use menzil_node::cluster::state::Unavailable;
 use serde::Serialize;
 
 /// Why a request was not carried out.

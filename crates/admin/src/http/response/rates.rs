@@ -4,7 +4,7 @@
 use std::cell::Cell;
 
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 use serde_json::Map;
 
 use crate::history::History;

@@ -11,7 +11,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use hyper::body::Frame;
-use menzil_node::reader::spawn_blocking;
+use menzil_node::inspection::reader::spawn_blocking;
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 

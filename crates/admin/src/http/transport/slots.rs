@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use menzil_node::users::lane_of;
+use menzil_node::auth::users::lane_of;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

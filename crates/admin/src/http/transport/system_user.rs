@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use menzil_node::catalog::audit::SystemUser;
+use menzil_node::metadata::catalog::audit::SystemUser;
 use tokio::net::UnixStream;
 
 /// The login UID of a process that no login has started.

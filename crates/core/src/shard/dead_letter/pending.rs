@@ -9,7 +9,7 @@ use crate::delivery::sequences_to_ranges;
 use crate::headers::DeadLetterReason;
 use crate::memory::SlotIndex;
 use crate::queue::{DeadLetterAttempt, DiskReadLimits, PendingDeadLetters};
-use crate::shard::watch::MonitoringState;
+use crate::shard::monitoring::MonitoringState;
 use crate::shard::{DiscardReason, Queues};
 
 /// The maximum number of messages in one disk read.
@@ -20,7 +20,7 @@ const READ_MESSAGES_MAX: usize = 512;
 pub(super) const RETRY_DELAY_MS: u64 = 1000;
 
 impl Queues {
-    pub(in crate::shard) fn mark_for_dead_letter(
+    pub(crate) fn mark_for_dead_letter(
         &mut self,
         (id, slot): (QueueId, SlotIndex),
         sequence: Sequence,
@@ -39,7 +39,7 @@ impl Queues {
 
     /// Marks ready entries for dead-lettering. The caller respects the limit on pending dead
     /// letters.
-    pub(in crate::shard) fn mark_ready_entries_as_dead(
+    pub(crate) fn mark_ready_entries_as_dead(
         &mut self,
         id: QueueId,
         mut sequences: Vec<Sequence>,
@@ -61,12 +61,7 @@ impl Queues {
     }
 
     /// Applies the journal record that marks entries as waiting to be dead-lettered.
-    pub(in crate::shard) fn apply_pending_dead_letters(
-        &mut self,
-        id: QueueId,
-        why: Why,
-        ranges: &[Range],
-    ) {
+    pub(crate) fn apply_pending_dead_letters(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
         let (Some(queue), Some(reason)) = (
             self.by_id.get_mut(&id),
             DeadLetterReason::from_removal_reason(why),
@@ -84,7 +79,7 @@ impl Queues {
     }
 
     /// Records in the journal, once per entry, which dead letters could not be moved immediately.
-    pub(in crate::shard) fn journal_blocked_dead_letters(&mut self, id: QueueId, slot: SlotIndex) {
+    pub(crate) fn journal_blocked_dead_letters(&mut self, id: QueueId, slot: SlotIndex) {
         let queue = self.by_id.get_by_slot_mut(slot, id);
         if let Some(queue) = queue
             && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
@@ -99,7 +94,7 @@ impl Queues {
     }
 
     /// Records all pending dead letters before a clean shutdown, so that they are not redelivered.
-    pub(in crate::shard) fn journal_all_dead_letters(&mut self) {
+    pub(crate) fn journal_all_dead_letters(&mut self) {
         for id in self.durable_queues() {
             if let Some(queue) = self.by_id.get_mut(&id)
                 && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
@@ -116,11 +111,7 @@ impl Queues {
 
     /// Marks entries at the head of a queue for dead-lettering while the queue exceeds its length
     /// limit. Returns true if any were marked, so that the head has changed.
-    pub(in crate::shard) fn dead_letter_excess_entries(
-        &mut self,
-        id: QueueId,
-        slot: SlotIndex,
-    ) -> bool {
+    pub(crate) fn dead_letter_excess_entries(&mut self, id: QueueId, slot: SlotIndex) -> bool {
         let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return false;
         };

@@ -7,8 +7,8 @@ use menzil_model::{ConnectionId, Message, QueueId, Set};
 
 use crate::api::{ChannelKey, Context};
 use crate::delivery::RoutedPublish;
+use crate::shard::monitoring::MonitoringState;
 use crate::shard::publish::AdmissionResult;
-use crate::shard::watch::MonitoringState;
 use crate::shard::{Clients, DiscardReason, Queues};
 
 /// The maximum number of dead letters moved in one call into the shard.
@@ -28,7 +28,7 @@ const BLOCKED_SOURCES_MAX: usize = 1024;
 
 /// Pending dead-lettering work, and how much of it the current call into the shard may still do.
 #[derive(Debug, Default)]
-pub(in crate::shard) struct DeadLetterState {
+pub(crate) struct DeadLetterState {
     /// The number of messages that the current call may still dead-letter.
     moves: u32,
     bytes: u64,
@@ -76,12 +76,12 @@ struct DeferredPublisherNack {
 
 impl DeadLetterState {
     /// Drops the deferred publisher nacks of a closed channel.
-    pub(in crate::shard) fn drop_deferred_nacks(&mut self, channel: ChannelKey) {
+    pub(crate) fn drop_deferred_nacks(&mut self, channel: ChannelKey) {
         self.held_nacks.retain(|_, held| held.channel != channel);
     }
 
     /// Whether a nack for the connection waits for dead-letter copies.
-    pub(in crate::shard) fn holds_nack_of(&self, connection: ConnectionId) -> bool {
+    pub(crate) fn holds_nack_of(&self, connection: ConnectionId) -> bool {
         self.held_nacks
             .values()
             .any(|held| held.channel.connection == connection)
@@ -89,21 +89,19 @@ impl DeadLetterState {
 
     /// Iterates over the refused publishes that wait to be dead-lettered, each with the queue that
     /// refused it and whether it was on disk.
-    pub(in crate::shard) fn refused_publishes(
-        &self,
-    ) -> impl Iterator<Item = (QueueId, &Arc<Message>, bool)> {
+    pub(crate) fn refused_publishes(&self) -> impl Iterator<Item = (QueueId, &Arc<Message>, bool)> {
         self.refused
             .iter()
             .map(|one| (one.by, &one.message, one.was_durable))
     }
 
     /// Whether any queue or refused publish has work left for the next call into the shard.
-    pub(in crate::shard) fn has_pending_work(&self) -> bool {
+    pub(crate) fn has_pending_work(&self) -> bool {
         !self.unfinished.is_empty() || !self.refused.is_empty()
     }
 
     /// Whether the queue has dead-lettering work left for the next call into the shard.
-    pub(in crate::shard) fn has_unfinished_work(&self, id: QueueId) -> bool {
+    pub(crate) fn has_unfinished_work(&self, id: QueueId) -> bool {
         self.unfinished.contains(&id)
     }
 
@@ -117,25 +115,20 @@ impl DeadLetterState {
     }
 
     /// Resets how many messages and bytes may be dead-lettered, for a new call into the shard.
-    pub(in crate::shard) fn reset_work_budget(&mut self) {
+    pub(crate) fn reset_work_budget(&mut self) {
         self.moves = DEAD_LETTERS_PER_CALL;
         self.bytes = DEAD_LETTER_BYTES_PER_CALL;
     }
 
     /// Schedules the queue's remaining dead-lettering for the next call into the shard.
-    pub(in crate::shard) fn defer_queue_work(&mut self, id: QueueId) {
+    pub(crate) fn defer_queue_work(&mut self, id: QueueId) {
         if !self.unfinished.contains(&id) {
             self.unfinished.push(id);
         }
     }
 
     /// Makes `source` retry its refused messages when the queue `by` has room for `weight` bytes.
-    pub(in crate::shard) fn wait_for_target_capacity(
-        &mut self,
-        by: QueueId,
-        source: QueueId,
-        weight: u64,
-    ) {
+    pub(crate) fn wait_for_target_capacity(&mut self, by: QueueId, source: QueueId, weight: u64) {
         let waiting = &mut self.waiting;
         let is_known = waiting
             .iter()
@@ -146,11 +139,7 @@ impl DeadLetterState {
     }
 
     /// If the queue has room now, wakes the source queues whose messages it refused.
-    pub(in crate::shard) fn wake_blocked_source_queues(
-        &mut self,
-        queues: &mut Queues,
-        id: QueueId,
-    ) {
+    pub(crate) fn wake_blocked_source_queues(&mut self, queues: &mut Queues, id: QueueId) {
         let queue = queues.by_id.get(&id);
         let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_length_limit(1, bytes));
         let woken: Vec<QueueId> = self
@@ -173,7 +162,7 @@ impl DeadLetterState {
     }
 
     /// Whether any source queue waits for room in a queue that refused its messages.
-    pub(in crate::shard) fn has_blocked_source_queues(&self) -> bool {
+    pub(crate) fn has_blocked_source_queues(&self) -> bool {
         !self.waiting.is_empty()
     }
 
@@ -201,7 +190,7 @@ impl DeadLetterState {
     }
 
     /// Checks the invariants of dead-lettering; for tests.
-    pub(in crate::shard) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
+    pub(crate) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
         let bytes: u64 = self
             .refused
             .iter()
@@ -271,7 +260,7 @@ impl DeadLetterState {
     }
 
     /// Schedules dead-lettering of a dead letter or delayed message that target queues refused.
-    pub(in crate::shard) fn schedule_refused_republish(
+    pub(crate) fn schedule_refused_republish(
         &mut self,
         queues: &mut Queues,
         watch: &mut MonitoringState,
@@ -291,7 +280,7 @@ impl DeadLetterState {
 
     /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The deferred
     /// publisher nack `nack_id`, if any, waits for these dead letters.
-    pub(in crate::shard) fn schedule_dead_letter_copies(
+    pub(crate) fn schedule_dead_letter_copies(
         &mut self,
         queues: &mut Queues,
         watch: &mut MonitoringState,
@@ -322,7 +311,7 @@ impl DeadLetterState {
 
     /// Schedules dead-lettering of a publish that the queues in `by` refused. In confirm mode, the
     /// nack is sent once the journal index `after` and all copies are committed.
-    pub(in crate::shard) fn schedule_refused_publish(
+    pub(crate) fn schedule_refused_publish(
         &mut self,
         cx: &mut Context<'_>,
         queues: &mut Queues,
@@ -349,7 +338,7 @@ impl DeadLetterState {
     }
 
     /// Takes the queues whose dead-lettering the previous call into the shard left unfinished.
-    pub(in crate::shard) fn take_unfinished_queues(&mut self) -> Vec<QueueId> {
+    pub(crate) fn take_unfinished_queues(&mut self) -> Vec<QueueId> {
         std::mem::take(&mut self.unfinished)
     }
 }

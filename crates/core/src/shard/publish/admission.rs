@@ -11,28 +11,28 @@ use crate::api::Context;
 use crate::delivery::RoutedPublish;
 use crate::publish_rules as rules;
 use crate::queue::Overflow;
-use crate::shard::deduplicate::{
+use crate::shard::ingest::DatabaseIngestState;
+use crate::shard::monitoring::MonitoringState;
+use crate::shard::publish::deduplicate::{
     PendingDeduplicationKeys, QueuesWithDuplicate, deduplication_keys_of,
 };
-use crate::shard::ingest::DatabaseIngestState;
 use crate::shard::session::Sessions;
-use crate::shard::watch::MonitoringState;
 use crate::shard::{Clients, Queues, Shard, ShardSettings};
 
 /// Queue entries of a publish or a transaction that are accepted but not yet enqueued.
 #[derive(Debug, Default)]
-pub(in crate::shard) struct PendingEntries {
+pub(crate) struct PendingEntries {
     /// A transaction accepts several messages before enqueueing any, so `by_queue` lists all its
     /// entries, to give later ones the right sequences. For a single publish it lists only the
     /// entries for queues with a length limit.
     is_transaction: bool,
     /// The bytes of the messages that must be written to the journal.
-    pub(in crate::shard) durable_bytes: u64,
+    pub(crate) durable_bytes: u64,
     by_queue: Map<QueueId, PendingQueueEntries>,
     pub(super) order: SmallVec<[QueueId; 2]>,
     keys: PendingDeduplicationKeys,
     /// The journal records that already hold the chunks of the message's large body, if any.
-    pub(in crate::shard) chunks: Chunks,
+    pub(crate) chunks: Chunks,
 }
 
 /// The pending entries of one queue.
@@ -44,7 +44,7 @@ struct PendingQueueEntries {
 }
 
 impl PendingEntries {
-    pub(in crate::shard) fn for_transaction() -> Self {
+    pub(crate) fn for_transaction() -> Self {
         Self {
             is_transaction: true,
             ..Self::default()
@@ -58,18 +58,12 @@ impl PendingEntries {
     }
 
     /// Returns the number and total size of a queue's pending entries.
-    pub(in crate::shard) fn count_and_size_of(&self, queue: QueueId) -> (u64, u64) {
+    pub(crate) fn count_and_size_of(&self, queue: QueueId) -> (u64, u64) {
         let added = self.by_queue.get(&queue);
         added.map_or((0, 0), |added| (added.entries.len() as u64, added.weight))
     }
 
-    pub(in crate::shard) fn add(
-        &mut self,
-        queue: QueueId,
-        sequence: Sequence,
-        weight: u64,
-        durable: bool,
-    ) {
+    pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, weight: u64, durable: bool) {
         let added = self.by_queue.entry(queue).or_default();
         if added.entries.is_empty() {
             self.order.push(queue);
@@ -81,53 +75,53 @@ impl PendingEntries {
 
 /// The result of checking one message against its target queues.
 #[derive(Default)]
-pub(in crate::shard) struct AdmissionResult {
+pub(crate) struct AdmissionResult {
     /// The entries to create in the queues that accept the message.
-    pub(in crate::shard) entries: Entries,
+    pub(crate) entries: Entries,
     /// The message's deduplication keys in the queues that accept it.
-    pub(in crate::shard) keys: Option<Box<Keys>>,
+    pub(crate) keys: Option<Box<Keys>>,
     /// The queues that refused the message.
-    pub(in crate::shard) refused_by: Vec<QueueId>,
+    pub(crate) refused_by: Vec<QueueId>,
     /// The refusing queues that dead-letter the message.
-    pub(in crate::shard) dead_letters: Vec<QueueId>,
+    pub(crate) dead_letters: Vec<QueueId>,
     /// Whether a refusal was caused by a full disk instead of a queue limit.
-    pub(in crate::shard) is_disk_full: bool,
+    pub(crate) is_disk_full: bool,
     /// The queues in which the message is a duplicate.
-    pub(in crate::shard) duplicates: QueuesWithDuplicate,
+    pub(crate) duplicates: QueuesWithDuplicate,
     /// Other state changes written in the message's journal record, such as its MQTT retained state
     /// or packet identifier.
-    pub(in crate::shard) companions: Vec<Fact>,
+    pub(crate) companions: Vec<Fact>,
     /// Whether the message should have become an MQTT retained message but there was no room.
-    pub(in crate::shard) is_not_retained: bool,
+    pub(crate) is_not_retained: bool,
     /// Whether viewers get a copy. Like subscribers, they get none if an atomic publish is refused.
-    pub(in crate::shard) is_viewed: bool,
+    pub(crate) is_viewed: bool,
 }
 
 impl AdmissionResult {
     /// Whether the publisher gets a nack.
-    pub(in crate::shard) fn is_refused(&self) -> bool {
+    pub(crate) fn is_refused(&self) -> bool {
         !self.refused_by.is_empty() || self.is_not_retained
     }
 
     /// Whether the message, or a state change that accompanies it, must be written to the journal.
-    pub(in crate::shard) fn needs_journal_record(&self) -> bool {
+    pub(crate) fn needs_journal_record(&self) -> bool {
         self.has_durable_entry() || !self.companions.is_empty()
     }
 
     /// Whether any entry is durable, so that the entries can read the message from the journal.
-    pub(in crate::shard) fn has_durable_entry(&self) -> bool {
+    pub(crate) fn has_durable_entry(&self) -> bool {
         rules::is_stored(&self.entries)
     }
 
     /// Whether the publish changes anything: it creates a queue entry or changes MQTT state.
-    pub(in crate::shard) fn is_accepted(&self) -> bool {
+    pub(crate) fn is_accepted(&self) -> bool {
         !self.entries.is_empty() || !self.companions.is_empty()
     }
 
     /// Builds the journal fact for the published message, which will be at position `part` in its
     /// record, and returns it with the accompanying facts. `chunks` are the existing records of a
     /// large body; if empty, they are written now.
-    pub(in crate::shard) fn into_journal_records(
+    pub(crate) fn into_journal_records(
         mut self,
         cx: &mut Context<'_>,
         message: Arc<Message>,
@@ -162,25 +156,25 @@ impl AdmissionResult {
 
     /// Whether a queue accepts the message or already has it, not counting exchanges that retain or
     /// delay it.
-    pub(in crate::shard) fn reaches_a_queue(&self) -> bool {
+    pub(crate) fn reaches_a_queue(&self) -> bool {
         let mut entries = self.entries.iter();
         !self.duplicates.is_empty() || entries.any(|entry| !entry.queue.is_store())
     }
 }
 
 /// The parts of a shard that decide which recipients accept a message.
-pub(in crate::shard) struct AdmissionChecker<'a> {
-    pub(in crate::shard) queues: &'a mut Queues,
-    pub(in crate::shard) sessions: &'a mut Sessions,
-    pub(in crate::shard) watch: &'a mut MonitoringState,
-    pub(in crate::shard) clients: &'a Clients,
-    pub(in crate::shard) ingest: &'a DatabaseIngestState,
-    pub(in crate::shard) settings: &'a ShardSettings,
+pub(crate) struct AdmissionChecker<'a> {
+    pub(crate) queues: &'a mut Queues,
+    pub(crate) sessions: &'a mut Sessions,
+    pub(crate) watch: &'a mut MonitoringState,
+    pub(crate) clients: &'a Clients,
+    pub(crate) ingest: &'a DatabaseIngestState,
+    pub(crate) settings: &'a ShardSettings,
 }
 
 impl Shard {
     #[inline]
-    pub(in crate::shard) fn admission_checker(&mut self) -> AdmissionChecker<'_> {
+    pub(crate) fn admission_checker(&mut self) -> AdmissionChecker<'_> {
         AdmissionChecker {
             queues: &mut self.queues,
             sessions: &mut self.sessions,
@@ -194,7 +188,7 @@ impl Shard {
 
 impl AdmissionChecker<'_> {
     /// Checks which targets accept the message. No entry is enqueued yet.
-    pub(in crate::shard) fn check_admission(
+    pub(crate) fn check_admission(
         &mut self,
         cx: &mut Context<'_>,
         held: &RoutedPublish,

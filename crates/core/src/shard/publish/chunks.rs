@@ -32,7 +32,7 @@ fn write_body_chunks(cx: &mut Context<'_>, message: &Message, references: usize)
 
 /// Returns the sizes and chunk locations for a message's journal record. Reuses the existing
 /// `chunks` of a large body, if any, and otherwise writes them.
-pub(in crate::shard) fn write_or_reuse_body_chunks(
+pub(crate) fn write_or_reuse_body_chunks(
     cx: &mut Context<'_>,
     message: &Message,
     chunks: Chunks,

@@ -7,12 +7,12 @@ use super::admission::PendingEntries;
 use crate::delivery::{ConsumerRef, sequences_to_ranges};
 use crate::publish_rules as rules;
 use crate::queue::Overflow;
-use crate::shard::policy::DROPPED_PER_CALL;
+use crate::shard::declare::policy::DROPPED_PER_CALL;
 use crate::shard::{Clients, Queues};
 
 impl Queues {
     /// Whether the message would exceed the queue's limit and no consumer can take it immediately.
-    pub(in crate::shard) fn is_queue_full(
+    pub(crate) fn is_queue_full(
         &self,
         clients: &Clients,
         id: QueueId,
@@ -29,7 +29,7 @@ impl Queues {
 
     /// Builds the journal facts that drop the oldest entries to make room for the `pending` ones,
     /// each with whether it is durable.
-    pub(in crate::shard) fn build_overflow_drop_records(
+    pub(crate) fn build_overflow_drop_records(
         &self,
         clients: &Clients,
         pending: &PendingEntries,
@@ -50,7 +50,7 @@ impl Queues {
     /// durable. They are dropped in delivery order, so a priority queue drops its highest
     /// priorities first, as in RabbitMQ. Since a policy may lower a limit by a lot, at most
     /// `at_once` plus the number of pending entries are dropped.
-    pub(in crate::shard) fn find_overflow_entries(
+    pub(crate) fn find_overflow_entries(
         &self,
         clients: &Clients,
         id: QueueId,
@@ -104,11 +104,7 @@ impl Queues {
     }
 
     /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
-    pub(in crate::shard) fn immediate_consumer_capacity(
-        &self,
-        clients: &Clients,
-        id: QueueId,
-    ) -> u64 {
+    pub(crate) fn immediate_consumer_capacity(&self, clients: &Clients, id: QueueId) -> u64 {
         let Some(queue) = self.by_id.get(&id).filter(|q| q.index.ready_count() == 0) else {
             return 0;
         };

@@ -17,7 +17,7 @@ use crate::queue::{Overflow, Queue, QueueItem, Settings};
 use crate::topology::Topology;
 
 impl Shard {
-    pub(in super::super) fn apply_session_change(
+    pub(crate) fn apply_session_change(
         &mut self,
         origin: Origin,
         id: QueueId,
@@ -138,7 +138,7 @@ impl Shard {
 }
 
 impl Sessions {
-    pub(in super::super) fn apply_retained_message(
+    pub(crate) fn apply_retained_message(
         &mut self,
         queues: &mut Queues,
         origin: Origin,

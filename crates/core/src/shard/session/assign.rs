@@ -52,7 +52,7 @@ type AssignmentsByMember = BTreeMap<QueueId, Vec<MemberAssignment>>;
 impl Shard {
     /// Assigns a shared subscription's entries to its members, until its queue is empty or no
     /// member can accept more.
-    pub(in super::super) fn dispatch_shared_subscription(
+    pub(crate) fn dispatch_shared_subscription(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,

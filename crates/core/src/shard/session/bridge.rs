@@ -19,7 +19,7 @@ use crate::mqtt::{
     TopicPublish, TopicRoute, as_valid_mqtt_string, from_amqp, to_amqp,
 };
 use crate::routing::Route;
-use crate::shard::route::Router;
+use crate::shard::publish::route::Router;
 use crate::topology::{RouteDependency, RoutingKeys, Targets, TrieScratch};
 
 /// Reusable buffers for routing MQTT publishes through the exchange.
@@ -37,21 +37,21 @@ impl ExchangeRoutingBuffers {
 
 /// The MQTT recipients of an AMQP message.
 #[derive(Debug, Default)]
-pub(in super::super) struct Subscribers {
-    pub(in super::super) sessions: Vec<SessionTarget>,
-    pub(in super::super) groups: Vec<(QueueId, SlotIndex)>,
+pub(crate) struct Subscribers {
+    pub(crate) sessions: Vec<SessionTarget>,
+    pub(crate) groups: Vec<(QueueId, SlotIndex)>,
     /// The database ingest queues whose rules match the message's topic.
-    pub(in super::super) backlogs: Vec<QueueId>,
+    pub(crate) backlogs: Vec<QueueId>,
     /// The message's MQTT metadata, as encoded `TopicNotes`; empty if its routing key is not a
     /// valid topic or has no recipient.
-    pub(in super::super) notes: Vec<u8>,
-    pub(in super::super) retains: bool,
+    pub(crate) notes: Vec<u8>,
+    pub(crate) retains: bool,
     /// The CPU time spent on matching Redis clients' glob patterns, in steps of [`crate::budget`].
     pattern_steps: u64,
 }
 
 impl Subscribers {
-    pub(in super::super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.sessions.is_empty() && self.groups.is_empty() && self.backlogs.is_empty()
     }
 }
@@ -100,7 +100,7 @@ impl Shard {
     }
 
     /// Adds the MQTT recipients of an AMQP message to its route.
-    pub(in super::super) fn add_mqtt_recipients_to_route(
+    pub(crate) fn add_mqtt_recipients_to_route(
         &mut self,
         targets: &Targets,
         routed_by: (&RoutingKeys<'_>, &Properties<'_>),
@@ -130,7 +130,7 @@ impl Shard {
 
 impl Router<'_> {
     /// Returns the MQTT recipients of an AMQP message that was routed to `targets`.
-    pub(in super::super) fn mqtt_recipients(
+    pub(crate) fn mqtt_recipients(
         &self,
         targets: &Targets,
         (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
@@ -300,7 +300,7 @@ pub(super) fn to_amqp_properties(
 }
 
 /// Sets the MQTT metadata (encoded `TopicNotes`) of a message, and keeps its other metadata.
-pub(in super::super) fn with_mqtt_metadata(message: Message, notes: &[u8]) -> Message {
+pub(crate) fn with_mqtt_metadata(message: Message, notes: &[u8]) -> Message {
     let Some(of_topic) = TopicNotes::read(notes) else {
         return message;
     };
@@ -315,11 +315,11 @@ pub(in super::super) fn with_mqtt_metadata(message: Message, notes: &[u8]) -> Me
 }
 
 /// Whether AMQP clients may publish to the topic. `$SYS` is reserved for the broker.
-pub(in super::super) fn may_amqp_publish_to_topic(topic: &[u8]) -> bool {
+pub(crate) fn may_amqp_publish_to_topic(topic: &[u8]) -> bool {
     as_valid_mqtt_string(topic).is_some() && topic != b"$SYS" && !topic.starts_with(b"$SYS/")
 }
 
-pub(in super::super) fn has_retain_header(properties: &Properties<'_>) -> bool {
+pub(crate) fn has_retain_header(properties: &Properties<'_>) -> bool {
     let mut headers = properties.header_fields();
     headers.any(|(name, value)| name == RETAIN_HEADER && matches!(value, Value::Bool(true)))
 }

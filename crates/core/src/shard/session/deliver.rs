@@ -7,7 +7,6 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::super::clients::{Clients, Connection};
 use super::super::queues::Queues;
-use super::super::watch::MonitoringState;
 use super::super::{DiscardReason, Shard};
 use super::Sessions;
 use super::qos0::is_droppable_qos0;
@@ -17,6 +16,7 @@ use crate::mqtt::{
     Copy, CopyContent, DeliveryFlags, SessionConnection, SessionOutput, SubscriptionIds, TopicNotes,
 };
 use crate::queue::{MessageLoadState, Queue, QueueItem, SettleContext};
+use crate::shard::monitoring::MonitoringState;
 
 /// Why the first entry (the head) of a session's queue cannot be delivered right away.
 pub(super) enum SessionStopReason {
@@ -39,12 +39,7 @@ pub(super) enum SessionStopReason {
 impl Shard {
     /// Delivers from a session's queue until it is empty, the client cannot accept more, or the
     /// next message is not in memory.
-    pub(in super::super) fn dispatch_session(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: QueueId,
-        slot: SlotIndex,
-    ) {
+    pub(crate) fn dispatch_session(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
         let Some(client) = self
             .queues
             .session((id, slot))

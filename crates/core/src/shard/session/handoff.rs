@@ -10,10 +10,10 @@ use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, InFlightWindow, Session, SharedSubscriptionGroup};
 use crate::queue::{MovedEntry, Placement};
 use crate::shard::Shard;
-use crate::shard::handoff::{MovedSession, MovedSessionClient};
+use crate::shard::replication::handoff::{MovedSession, MovedSessionClient};
 
 impl MovedSession {
-    pub(in crate::shard) fn of(session: &Session) -> Self {
+    pub(crate) fn of(session: &Session) -> Self {
         let Session {
             rights,
             revoked_below,
@@ -72,7 +72,7 @@ impl MovedSession {
 
     /// Returns the entries in flight, without those that only reserve a packet identifier. `None`
     /// if two have the same identifier.
-    pub(in crate::shard) fn sent_entries(&self) -> Option<Vec<Sequence>> {
+    pub(crate) fn sent_entries(&self) -> Option<Vec<Sequence>> {
         let mut window = InFlightWindow::default();
         let mut used = Set::default();
         window.set_packet_id_offsets(self.shifts.clone(), 0);
@@ -89,7 +89,7 @@ impl MovedSession {
 
 impl Sessions {
     /// Returns the filter of each shared subscription, and its members in round-robin order.
-    pub(in crate::shard) fn shared_rotations(&self) -> Vec<(Bytes, Vec<QueueId>)> {
+    pub(crate) fn shared_rotations(&self) -> Vec<(Bytes, Vec<QueueId>)> {
         let rotations = self.groups.iter().map(|(filter, group)| {
             let members = group.connected_members().map(|(id, _)| id);
             (filter.clone(), members.collect())
@@ -101,7 +101,7 @@ impl Sessions {
 impl Shard {
     /// Restores a session whose entries, and those of its shared subscriptions, are imported.
     /// Without an `owner` the session is offline, and the entries that were in flight are ready.
-    pub(in crate::shard) fn import_session(
+    pub(crate) fn import_session(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -148,10 +148,7 @@ impl Shard {
     }
 
     /// Restores the result of [`Sessions::shared_rotations`], for the members that are attached.
-    pub(in crate::shard) fn import_shared_rotations(
-        &mut self,
-        rotations: Vec<(Bytes, Vec<QueueId>)>,
-    ) {
+    pub(crate) fn import_shared_rotations(&mut self, rotations: Vec<(Bytes, Vec<QueueId>)>) {
         for (filter, members) in rotations {
             for id in members {
                 let is_member = self.queues.session_by_id(id).is_some_and(|session| {
@@ -165,7 +162,7 @@ impl Shard {
     }
 
     /// Counts the QoS 0 messages among a queue's imported entries against their memory limit.
-    pub(in crate::shard) fn count_imported_qos0(
+    pub(crate) fn count_imported_qos0(
         &mut self,
         id: QueueId,
         entries: &[MovedEntry],

@@ -5,7 +5,6 @@ use menzil_model::fact::{Kept, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
-use super::super::peek::PeekedEntry;
 use super::super::queues::Queues;
 use super::Sessions;
 use super::apply::item_for_retained_message;
@@ -13,6 +12,7 @@ use super::open::session_expires_at;
 use crate::api::Context;
 use crate::mqtt::{EndReason, RetainedSearchBudget, RetainedSearchResult, SessionOutput};
 use crate::queue::Queue;
+use crate::shard::operator::peek::PeekedEntry;
 use crate::topology::VIEW_PAGE_SLOTS;
 use crate::{Effects, Log};
 

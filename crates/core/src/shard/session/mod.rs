@@ -6,6 +6,7 @@
 mod apply;
 mod assign;
 mod bridge;
+pub(crate) mod deleted_users;
 mod deliver;
 mod fast_path;
 mod handoff;
@@ -46,11 +47,11 @@ use crate::mqtt::{
 use crate::topology::TrieScratch;
 
 pub use assign::SharedStrategy;
-pub(super) use bridge::{
+pub(crate) use bridge::{
     Subscribers, has_retain_header, may_amqp_publish_to_topic, with_mqtt_metadata,
 };
 pub use manage::{RetainedLevel, RetainedSlice, RetainedView, SessionSummary};
-pub(super) use publish::message_with_amqp_fields;
+pub(crate) use publish::message_with_amqp_fields;
 pub use replay::ReceiveLimits;
 pub use restrict::{Permitted, SessionClient};
 pub use resume::ResumedSessionClient;
@@ -114,7 +115,7 @@ impl Default for SessionSettings {
 
 /// The MQTT state of a shard that is not specific to one session.
 #[derive(Debug, Default)]
-pub(super) struct Sessions {
+pub(crate) struct Sessions {
     /// Sessions by client identifier.
     clients: Map<Bytes, QueueId>,
     /// At most one entry for each session, and none for a client without limits.
@@ -128,7 +129,7 @@ pub(super) struct Sessions {
     retained: RetainedTopics,
     searches: retain::RetainedSearchLimiter,
     /// The total size of the retained messages.
-    pub(super) retained_bytes: u64,
+    pub(crate) retained_bytes: u64,
     /// The expiry time and topic of each retained message that expires.
     retained_expiry: BTreeSet<(u64, Bytes)>,
     /// The last value of each topic under `$SYS/`.
@@ -145,7 +146,7 @@ pub(super) struct Sessions {
     has_patterns: bool,
     /// Whether any session has had per-topic permissions since startup.
     has_rules: bool,
-    pub(super) qos0: qos0::Qos0Backlogs,
+    pub(crate) qos0: qos0::Qos0Backlogs,
     /// The slot of the session whose client last connected, subscribed or left.
     last_changed: Option<SlotIndex>,
     /// The resumed connections whose entry nodes have yet to send some input again.
@@ -154,7 +155,7 @@ pub(super) struct Sessions {
 
 impl Shard {
     /// Handles a request from a session's client.
-    pub(super) fn handle_session_request(
+    pub(crate) fn handle_session_request(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
@@ -242,7 +243,7 @@ impl Queues {
 impl Sessions {
     /// Asserts that in-flight entries are unacknowledged in their queue, that packet identifiers
     /// are unique, and that the subscription tree holds all subscriptions.
-    pub(super) fn check_invariants(
+    pub(crate) fn check_invariants(
         &self,
         queues: &Queues,
         clients: &Clients,

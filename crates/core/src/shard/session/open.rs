@@ -290,7 +290,7 @@ impl Shard {
     }
 
     /// Handles a session's timer: expires the session or publishes its delayed will.
-    pub(in super::super) fn handle_session_timer(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(crate) fn handle_session_timer(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
@@ -336,7 +336,7 @@ impl Shard {
     }
 
     /// Marks the sessions as offline after recovery, except those whose clients may continue.
-    pub(in super::super) fn recover_sessions(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn recover_sessions(&mut self, cx: &mut Context<'_>) {
         let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         ids.sort_unstable();
         for id in ids {
@@ -358,7 +358,7 @@ impl Shard {
     }
 
     /// Starts the timers of a session whose connection ended with an earlier process or leader.
-    pub(in super::super) fn mark_session_offline(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(crate) fn mark_session_offline(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let state = self
             .queues
             .session_by_id(id)

@@ -9,10 +9,10 @@ use menzil_model::ConnectionId;
 use menzil_model::mqtt::channel_of_topic;
 
 use super::super::queues::Queues;
-use super::super::watch::MonitoringState;
 use super::super::{DiscardReason, Shard};
 use crate::budget::CpuBudget;
 use crate::mqtt::{Glob, SessionTarget, TopicPublish, TopicRoute};
+use crate::shard::monitoring::MonitoringState;
 
 /// The CPU time, in steps of [`crate::budget`], that one session's Redis glob patterns may always
 /// use for a message. It is about the cost of a delivery.

@@ -337,7 +337,7 @@ impl Shard {
     }
 
     /// Closes the connections of sessions that exceeded a limit.
-    pub(in super::super) fn disconnect_sessions_over_limit(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn disconnect_sessions_over_limit(&mut self, cx: &mut Context<'_>) {
         for connection in std::mem::take(&mut self.sessions.pending_disconnects) {
             if self.clients.session_of(connection).is_some() {
                 let output = SessionOutput::Ended(EndReason::LimitReached);
@@ -352,7 +352,7 @@ impl AdmissionChecker<'_> {
     /// Decides which sessions and shared subscriptions accept a message; call it after deciding for
     /// the AMQP queues. The message is written to the journal if a queue stores it, or if it is
     /// persistent and a session or shared subscription is durable.
-    pub(in super::super) fn admit_to_sessions(
+    pub(crate) fn admit_to_sessions(
         &mut self,
         cx: &Context<'_>,
         outgoing: &RoutedPublish,
@@ -551,7 +551,7 @@ pub(super) fn build_stored_message(
 }
 
 /// Builds the message with its AMQP exchange, routing key and properties.
-pub(in super::super) fn message_with_amqp_fields(
+pub(crate) fn message_with_amqp_fields(
     queues: &Queues,
     settings: &ShardSettings,
     publisher: QueueId,

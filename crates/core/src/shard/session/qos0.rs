@@ -15,7 +15,7 @@ use super::super::queues::Queues;
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, SharedSubscriptionGroup};
 use crate::queue::{Queue, QueueItem, sequence_range_ignoring_flags};
-use crate::shard::fairness::saturating_i64;
+use crate::shard::deliver::fairness::saturating_i64;
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.
@@ -36,7 +36,7 @@ const NEW_BACKLOG_BYTES_MAX: u64 = 512 << 10;
 
 /// The queued QoS 0 messages of a shard.
 #[derive(Debug, Default)]
-pub(in super::super) struct Qos0Backlogs {
+pub(crate) struct Qos0Backlogs {
     by_queue: BTreeMap<QueueId, Qos0Backlog>,
     /// The total size of the QoS 0 backlogs of all queues.
     bytes: u64,
@@ -52,7 +52,7 @@ pub(in super::super) struct Qos0Backlogs {
     spared_bytes: u64,
     /// True while messages are dropped for the QoS 0 memory limit, so that the discard is reported
     /// with that reason.
-    pub(in super::super) is_dropping: bool,
+    pub(crate) is_dropping: bool,
     /// Bytes subtracted from every MQTT connection's flow-control credit, to keep its send buffer
     /// smaller.
     reserved_credit: u64,
@@ -178,7 +178,7 @@ impl Shard {
 
     /// Drops QoS 0 messages if they exceed their limit.
     #[inline]
-    pub(in super::super) fn enforce_qos0_memory_limit(&mut self, log: &mut dyn Log) {
+    pub(crate) fn enforce_qos0_memory_limit(&mut self, log: &mut dyn Log) {
         let backlogs = &mut self.sessions.qos0;
         if std::mem::take(&mut backlogs.has_batch_added) {
             backlogs.batch += 1;

@@ -11,7 +11,7 @@ use crate::mqtt::{SharedSubscriptionGroup, TopicNotes};
 use crate::publish_rules as rules;
 use crate::queue::Queue;
 use crate::shard::Shard;
-use crate::shard::destination::{Requirements, Verdict, expires_at_once};
+use crate::shard::operator::destination::{Requirements, Verdict, expires_at_once};
 
 /// The largest Remaining Length of a packet (MQTT 5.0 §2.1.4).
 const PACKET_BYTES_MAX: u32 = (1 << 28) - 1;
@@ -46,7 +46,7 @@ impl Shard {
 
     /// What a session or shared subscription does with the message. `room` is the result of
     /// checking its limits.
-    pub(in crate::shard) fn subscriber_verdict(
+    pub(crate) fn subscriber_verdict(
         &self,
         queue: &Queue,
         qos_max: u8,

@@ -22,7 +22,7 @@ use crate::mqtt::{
 };
 use crate::publish_rules as rules;
 use crate::queue::{for_each_journal_record_of, mqtt_session_sequence};
-use crate::shard::watch::MonitoringState;
+use crate::shard::monitoring::MonitoringState;
 
 /// The size of a retained message in a checkpoint, without its topic.
 const RETAINED_OVERHEAD_BYTES: u64 = 40;
@@ -74,7 +74,7 @@ impl Shard {
     }
 
     /// Enqueues more retained messages if the session's queue has room.
-    pub(in super::super) fn enqueue_more_retained_messages(
+    pub(crate) fn enqueue_more_retained_messages(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
@@ -171,7 +171,7 @@ impl Shard {
     }
 
     /// Resumes, in turn, the searches for retained messages that the rate limit paused.
-    pub(in super::super) fn resume_retained_searches(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn resume_retained_searches(&mut self, cx: &mut Context<'_>) {
         self.sessions.searches.spent = (cx.now, 0);
         while self.sessions.searches.index_lookups_left(cx.now) > 0
             && let Some(session) = self.sessions.searches.take_next_waiting_session()
@@ -183,7 +183,7 @@ impl Shard {
     }
 
     /// Deletes expired retained messages.
-    pub(in super::super) fn expire_retained(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn expire_retained(&mut self, cx: &mut Context<'_>) {
         for _ in 0..EXPIRE_BATCH_MAX {
             let Some((at, topic)) = self.sessions.retained_expiry.first().cloned() else {
                 return;
@@ -199,7 +199,7 @@ impl Shard {
 impl Sessions {
     /// Decides whether to retain a message, which needs `bytes` of journal space. An empty payload
     /// deletes the topic's retained message (MQTT-3.3.1-6).
-    pub(in super::super) fn admit_retained_message(
+    pub(crate) fn admit_retained_message(
         &mut self,
         watch: &mut MonitoringState,
         settings: &SessionSettings,
@@ -244,12 +244,12 @@ impl Sessions {
     }
 
     /// Returns a snapshot of all retained messages.
-    pub(in super::super) fn snapshot_retained(&self) -> Vec<SortedTopicBlock> {
+    pub(crate) fn snapshot_retained(&self) -> Vec<SortedTopicBlock> {
         self.retained.snapshot()
     }
 
     /// Calls `each` for the journal records that retained messages reference.
-    pub(in super::super) fn for_each_retained_record(&self, each: &mut dyn FnMut(u64, u64)) {
+    pub(crate) fn for_each_retained_record(&self, each: &mut dyn FnMut(u64, u64)) {
         for piece in self.retained.snapshot() {
             for (_, kept) in RetainedTopics::topics_in_block(&piece) {
                 for_each_journal_record_of(
@@ -263,13 +263,13 @@ impl Sessions {
     }
 
     /// Estimates the size of the retained messages in a checkpoint.
-    pub(in super::super) fn retained_checkpoint_bytes(&self) -> u64 {
+    pub(crate) fn retained_checkpoint_bytes(&self) -> u64 {
         let retained = &self.retained;
         RETAINED_OVERHEAD_BYTES * retained.len() as u64 + retained.topic_name_bytes()
     }
 
     /// Returns when the next retained message expires, or 0 if a search is waiting to resume.
-    pub(in super::super) fn retained_deadline(&self) -> Option<u64> {
+    pub(crate) fn retained_deadline(&self) -> Option<u64> {
         if !self.searches.waiting.is_empty() {
             return Some(0);
         }

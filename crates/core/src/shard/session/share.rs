@@ -257,7 +257,7 @@ impl Shard {
 }
 
 impl Sessions {
-    pub(in super::super) fn apply_shared_queue_declared(
+    pub(crate) fn apply_shared_queue_declared(
         &mut self,
         queues: &mut Queues,
         topology: &mut Topology,
@@ -276,7 +276,7 @@ impl Sessions {
         topology.invalidate_routes();
     }
 
-    pub(in super::super) fn apply_shared_queue_deleted(
+    pub(crate) fn apply_shared_queue_deleted(
         &mut self,
         topology: &mut Topology,
         definition: &QueueDefinition,
@@ -291,29 +291,25 @@ impl Sessions {
     }
 
     /// Whether the queue belongs to a shared subscription that has members.
-    pub(in super::super) fn shared_queue_has_members(
-        &self,
-        queues: &Queues,
-        queue: QueueId,
-    ) -> bool {
+    pub(crate) fn shared_queue_has_members(&self, queues: &Queues, queue: QueueId) -> bool {
         self.shared_subscription_of(queues, queue)
             .is_some_and(SharedSubscriptionGroup::has_members)
     }
 
     /// Returns the number of shared subscriptions whose queues are in the subscription tree.
-    pub(in super::super) fn shared_subscription_count(&self) -> usize {
+    pub(crate) fn shared_subscription_count(&self) -> usize {
         self.groups.count()
     }
 
     /// Looks up a shared subscription's queue by name.
-    pub(in super::super) fn shared_queue_by_name(&self, name: &[u8]) -> Option<QueueId> {
+    pub(crate) fn shared_queue_by_name(&self, name: &[u8]) -> Option<QueueId> {
         self.groups.queue_by_name(name)
     }
 }
 
 impl Queues {
     /// Returns the number of entries that shared subscriptions have assigned to sessions.
-    pub(in super::super) fn assigned_shared_entry_count(&self) -> u64 {
+    pub(crate) fn assigned_shared_entry_count(&self) -> u64 {
         let links = self
             .by_id
             .values()
@@ -328,7 +324,7 @@ impl Queues {
 impl SessionSettings {
     /// Returns the arguments of a shared subscription's queue. They always hold the current session
     /// limits, not those from when the queue was created.
-    pub(in super::super) fn shared_queue_arguments(&self, filter: &[u8]) -> Table {
+    pub(crate) fn shared_queue_arguments(&self, filter: &[u8]) -> Table {
         let rules = self;
         let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
         let overflow: &[u8] = match rules.limit {
@@ -534,12 +530,7 @@ impl Queues {
     }
 
     /// Removes an entry that a session has settled from its shared subscription's queue too.
-    pub(in super::super) fn settle_shared_entry(
-        &mut self,
-        id: QueueId,
-        sequence: Sequence,
-        why: Why,
-    ) {
+    pub(crate) fn settle_shared_entry(&mut self, id: QueueId, sequence: Sequence, why: Why) {
         let assignment = self
             .by_id
             .get_mut(&id)
@@ -551,11 +542,7 @@ impl Queues {
 
     /// Settles a member's message in its shared subscription's queue. This needs its own journal
     /// record only if the assignment was not journaled; otherwise the session's record implies it.
-    pub(in super::super) fn settle_in_shared_queue(
-        &mut self,
-        assignment: SharedMessageAssignment,
-        why: Why,
-    ) {
+    pub(crate) fn settle_in_shared_queue(&mut self, assignment: SharedMessageAssignment, why: Why) {
         let Some(queue) = self.by_id.get_mut(&assignment.group) else {
             return;
         };

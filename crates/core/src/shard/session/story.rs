@@ -4,10 +4,10 @@ use menzil_model::{ConnectionId, QueueId, Sequence};
 
 use super::super::Shard;
 use super::super::queues::Queues;
-use super::super::watch::{Candidate, RECORDING_STEPS, Recipient};
 use super::bridge::to_amqp_properties;
 use crate::api::story::Detail;
 use crate::mqtt::{DeliveryFlags, Session, SessionOwner, TopicPublish, TopicRoute, Verdict};
+use crate::shard::monitoring::{Candidate, RECORDING_STEPS, Recipient};
 
 impl Shard {
     /// Starts the story of a PUBLISH, or of a will if there is no connection. Returns false if no

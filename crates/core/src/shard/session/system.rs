@@ -9,7 +9,6 @@ use menzil_model::QueueId;
 
 use super::super::Shard;
 use super::super::publish::{AdmissionResult, PendingEntries};
-use super::super::summary::QUEUES_COUNTED;
 use super::Sessions;
 use super::publish::build_stored_message;
 use crate::api::{Body, Context, Effects, Log};
@@ -17,6 +16,7 @@ use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{Options, SessionTarget, Subscriptions, TopicPublish, TopicRoute, matches};
 use crate::publish_rules as rules;
+use crate::shard::monitoring::summary::QUEUES_COUNTED;
 
 /// Statistics of all sessions of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -176,7 +176,7 @@ impl Shard {
 
 impl Sessions {
     /// Returns the last value of each topic under `$SYS/`.
-    pub(in super::super) fn system_topics(&self) -> impl Iterator<Item = TopicPublish<'_>> {
+    pub(crate) fn system_topics(&self) -> impl Iterator<Item = TopicPublish<'_>> {
         self.system
             .iter()
             .map(|(topic, value)| system_publish(topic, value))

@@ -14,7 +14,7 @@ use crate::stream::{ConsumerOffsetTracker, ReaderProtocol};
 
 impl Shard {
     /// Stores the offsets that a transaction has advanced. Returns the index that its reply waits for.
-    pub(in crate::shard) fn commit_offsets(
+    pub(crate) fn commit_offsets(
         &mut self,
         log: &mut dyn Log,
         settlements: &[UncommittedSettlement],
@@ -27,7 +27,7 @@ impl Shard {
     }
 
     /// Stores a consumer's offset now. Returns an index that covers it, if the consumer has a name.
-    pub(in crate::shard) fn commit_offset(
+    pub(crate) fn commit_offset(
         &mut self,
         log: &mut dyn Log,
         stream: QueueId,
@@ -45,7 +45,7 @@ impl Shard {
 
     /// Stores a first offset for each named consumer that the channel's commit or settlement
     /// concerns, because only that offset needs room. Returns an index that covers them.
-    pub(in crate::shard) fn store_first_offsets(
+    pub(crate) fn store_first_offsets(
         &mut self,
         log: &mut dyn Log,
         key: ChannelKey,

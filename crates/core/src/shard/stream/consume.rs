@@ -59,7 +59,7 @@ impl Queues {
     }
 
     /// Checks a `basic.consume` for a stream.
-    pub(in crate::shard) fn check_stream_consumer(
+    pub(crate) fn check_stream_consumer(
         &self,
         topology: &Topology,
         settings: &ShardSettings,
@@ -87,7 +87,7 @@ impl Queues {
 
 impl Streams {
     /// Starts a consumer after its stored offset, or else where its arguments say.
-    pub(in crate::shard) fn add_stream_consumer(
+    pub(crate) fn add_stream_consumer(
         &mut self,
         queues: &Queues,
         settings: &ShardSettings,
@@ -129,7 +129,7 @@ impl Streams {
 
     /// Cancels a stream consumer. A named consumer keeps its reader until its deliveries are
     /// settled, so that late acknowledgements still advance its stored offset.
-    pub(in crate::shard) fn cancel_stream_consumer(&mut self, stream: QueueId, id: ConsumerId) {
+    pub(crate) fn cancel_stream_consumer(&mut self, stream: QueueId, id: ConsumerId) {
         let Some(reader) = self.get_and_schedule_reader(stream, id) else {
             return;
         };
@@ -150,7 +150,7 @@ impl Streams {
 
     /// If the channel belongs to a shovel that reads this stream, returns the number of messages
     /// not yet delivered to the shovel.
-    pub(in crate::shard) fn shovel_stream_backlog(
+    pub(crate) fn shovel_stream_backlog(
         &self,
         queues: &Queues,
         clients: &Clients,
@@ -171,7 +171,7 @@ impl Streams {
     /// Settles a stream delivery, which removes and redelivers nothing. Returns false if the queue
     /// is not a stream.
     #[inline]
-    pub(in crate::shard) fn settle_in_stream(
+    pub(crate) fn settle_in_stream(
         &mut self,
         queues: &mut Queues,
         delivery: &Delivery,

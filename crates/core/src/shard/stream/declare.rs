@@ -9,8 +9,10 @@ use menzil_model::{
 
 use super::Shard;
 use crate::api::{Context, QueueDeclare};
-use crate::shard::exchange::{DeletedObject, cascade_deleted_exchanges};
-use crate::shard::queue::{build_queue_definition, check_equivalent_settings, check_new_queue};
+use crate::shard::declare::exchange::{DeletedObject, cascade_deleted_exchanges};
+use crate::shard::declare::queue::{
+    build_queue_definition, check_equivalent_settings, check_new_queue,
+};
 use crate::shard::queues::Queues;
 use crate::stream::{Pairs, StreamError, to_queue_arguments};
 use crate::topology::{RoutingKeys, Targets, Topology};

@@ -16,8 +16,8 @@ use crate::api::{Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent};
 use crate::budget::CpuBudget;
 use crate::delivery::{ConsumerId, ConsumerRef, Delivery};
 use crate::shard::clients::Clients;
+use crate::shard::monitoring::{MonitoringState, Recipient};
 use crate::shard::queues::Queues;
-use crate::shard::watch::{MonitoringState, Recipient};
 use crate::shard::{DiscardReason, ShardSettings};
 use crate::stream::{
     BatchMetadata, Chunk, Cursor, EntryAtCursor, Reader, ReaderProtocol, ReaderRoundRobin,

@@ -30,7 +30,7 @@ impl Shard {
 
     /// Returns the tag `x-menzil-stream-id:IDENTITY:START:END:RANDOM` if a new consumer asks for
     /// it, and the journal index that covers the end.
-    pub(in crate::shard) fn position_tag(
+    pub(crate) fn position_tag(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,

@@ -11,7 +11,7 @@ use crate::stream::{ActiveConsumerState, ReaderProtocol, Streams};
 impl Streams {
     /// Asserts that readers, round-robin lists and stream protocol clients agree with each other
     /// and with the queues, connections and consumers that they refer to.
-    pub(in crate::shard) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
+    pub(crate) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
         for queue in queues.by_id.values() {
             if let Some(stream) = queue.role.stream() {
                 assert!(

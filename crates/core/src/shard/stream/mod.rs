@@ -92,7 +92,7 @@ impl Shard {
     }
 
     /// Delivers to a stream's readers and schedules retention, after the stream has changed.
-    pub(super) fn process_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(crate) fn process_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.deliver_to_stream_readers(cx, id);
         self.defragment_stream_entries(cx, id);
         let is_over = self
@@ -109,7 +109,7 @@ impl Shard {
 
     /// Drops a batch of a stream's oldest entries if it exceeds its size limit. Returns whether it
     /// still does.
-    pub(super) fn enforce_stream_size_limit(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
+    pub(crate) fn enforce_stream_size_limit(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
         let over =
             |this: &Self, count| last_entry_to_drop_for_size(this.queues.by_id.get(&id)?, count);
         if let Some(last) = over(self, DROP_BATCH_MAX) {
@@ -119,7 +119,7 @@ impl Shard {
     }
 
     /// Drops the entries of a stream that are older than its age limit.
-    pub(super) fn enforce_stream_age_limit(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(crate) fn enforce_stream_age_limit(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let last = self.queues.by_id.get(&id).and_then(|queue| {
             let oldest = cx.now.checked_sub(queue.settings.stream?.age_max?)?;
             queue.index.last_entry_before_time(oldest + 1)
@@ -164,7 +164,7 @@ impl Shard {
 impl Streams {
     /// Appends an entry to a stream. Its message stays in memory only for the readers that are
     /// near the end of the stream.
-    pub(super) fn apply_stream_append(
+    pub(crate) fn apply_stream_append(
         &mut self,
         queues: &mut Queues,
         settings: &ShardSettings,
@@ -197,7 +197,7 @@ impl Streams {
 }
 
 impl Queues {
-    pub(super) fn apply_stream_change(&mut self, index: u64, id: QueueId, change: StreamChange) {
+    pub(crate) fn apply_stream_change(&mut self, index: u64, id: QueueId, change: StreamChange) {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
@@ -223,7 +223,7 @@ impl Queues {
 }
 
 impl Queues {
-    pub(in crate::shard) fn stream_id(&self, topology: &Topology, name: &[u8]) -> Option<QueueId> {
+    pub(crate) fn stream_id(&self, topology: &Topology, name: &[u8]) -> Option<QueueId> {
         topology.queue(name).filter(|id| self.stream(*id).is_some())
     }
 

@@ -12,8 +12,8 @@ use crate::api::forwarding::is_link_name;
 use crate::api::{ChannelKey, Log, Refusal, Warning};
 use crate::delivery::ConsumerRef;
 use crate::shard::clients::Clients;
+use crate::shard::monitoring::MonitoringState;
 use crate::shard::queues::Queues;
-use crate::shard::watch::MonitoringState;
 use crate::stream::{
     NAMES_MAX, Stream, offset_owner_hash, parse_offset_owner_key, set_offset_owner_change,
 };
@@ -108,7 +108,7 @@ impl Shard {
 impl Queues {
     /// Whether the stream's stored offset for a shovel or federation link belongs to a user other
     /// than the channel's.
-    pub(in crate::shard) fn is_offset_of_other_user(
+    pub(crate) fn is_offset_of_other_user(
         &self,
         clients: &Clients,
         topology: &Topology,

@@ -9,9 +9,9 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId, Sequence};
 use super::Shard;
 use crate::api::{Context, Effects, Log};
 use crate::publish_rules as rules;
+use crate::shard::monitoring::MonitoringState;
 use crate::shard::publish::write_or_reuse_body_chunks;
 use crate::shard::queues::Queues;
-use crate::shard::watch::MonitoringState;
 use crate::stream::{
     BatchBuilder, NAMES_MAX, RefusedIds, StreamError, StreamOutput, StreamPublish, StreamPublisher,
     Streams,

@@ -15,7 +15,7 @@ use crate::stream::{Cursor, LoadedEntry, SharedEntries, Streams};
 impl Shard {
     /// Passes messages that were read from disk to a stream's readers, and drops the entries whose
     /// records are damaged.
-    pub(in crate::shard) fn handle_stream_read_result(
+    pub(crate) fn handle_stream_read_result(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,

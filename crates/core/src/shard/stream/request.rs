@@ -279,7 +279,7 @@ impl Shard {
 impl Streams {
     /// Ends a connection's publishers and subscriptions on the streams for which it has lost a
     /// permission that it needs.
-    pub(in crate::shard) fn recheck_stream_permissions(
+    pub(crate) fn recheck_stream_permissions(
         &mut self,
         topology_index: u64,
         cx: &mut Context<'_>,
@@ -307,7 +307,7 @@ impl Streams {
     }
 
     /// Tells the clients of a stream that it is deleted.
-    pub(in crate::shard) fn notify_stream_deleted(
+    pub(crate) fn notify_stream_deleted(
         &mut self,
         topology_index: u64,
         cx: &mut Context<'_>,
@@ -323,11 +323,7 @@ impl Streams {
         }
     }
 
-    pub(in crate::shard) fn close_stream_client(
-        &mut self,
-        cx: &mut Context<'_>,
-        connection: ConnectionId,
-    ) {
+    pub(crate) fn close_stream_client(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         while let Some(client) = self.clients.get(&connection)
             && let Some(number) = client.subscriptions.keys().next()
         {

@@ -7,7 +7,7 @@ use menzil_model::{ConnectionId, QueueId, Sequence};
 use super::Shard;
 use crate::api::story::Detail;
 use crate::api::stream::StreamPublish;
-use crate::shard::watch::{Candidate, RECORDING_STEPS};
+use crate::shard::monitoring::{Candidate, RECORDING_STEPS};
 
 impl Shard {
     /// Records the publishes of one batch, which were stored at the stream's end or else refused.

@@ -21,7 +21,7 @@ use crate::topology::Topology;
 impl Streams {
     /// Schedules delivery to a connection's subscriptions when the connection has credit again. A
     /// different subscription goes first each time.
-    pub(in crate::shard) fn schedule_stream_subscriptions(
+    pub(crate) fn schedule_stream_subscriptions(
         &mut self,
         queues: &mut Queues,
         connection: ConnectionId,

@@ -107,7 +107,7 @@ impl Shard {
 
 impl Streams {
     /// Returns a stream's statistics; `None` if the queue is not a stream.
-    pub(in crate::shard) fn stream_summary(
+    pub(crate) fn stream_summary(
         &self,
         settings: &ShardSettings,
         queue: &Queue,
@@ -129,7 +129,7 @@ impl Streams {
     }
 
     /// Counts a queue's consumers, including subscriptions of the stream protocol.
-    pub(in crate::shard) fn consumer_count(&self, queue: &Queue) -> u64 {
+    pub(crate) fn consumer_count(&self, queue: &Queue) -> u64 {
         let subscriptions = queue
             .role
             .stream()
@@ -140,7 +140,7 @@ impl Streams {
 
 impl Streams {
     /// Returns the number of messages that wait for a consumer.
-    pub(in crate::shard) fn backlog_of(&self, queue: &Queue, consumer: ConsumerId) -> u64 {
+    pub(crate) fn backlog_of(&self, queue: &Queue, consumer: ConsumerId) -> u64 {
         let reader = self
             .readers
             .get(&queue.definition.id)

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_core::Publish;
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::Node;
-use menzil_node::slot::lost_leader_text;
 use tokio::time::{sleep, timeout};
 
 use super::pipe::Pipe;

@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Buf as _, BytesMut};
-use menzil_node::cluster::{Cluster, View};
+use menzil_node::cluster::state::{Cluster, View};
 use menzil_peers::PeerStream;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::watch;

@@ -9,7 +9,7 @@ use menzil_core::{QUEUES_PER_SCAN, Shard};
 use parking_lot::MutexGuard;
 
 use super::CHECKPOINT_FAILED;
-use crate::cluster::Cluster;
+use crate::cluster::state::Cluster;
 use crate::driver::Node;
 
 pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {

@@ -13,7 +13,7 @@ use menzil_model::{Message, RecordIndex};
 use menzil_peers::{PeerStream, Peers, read_frame, write_frame};
 
 use super::{Fetch, Read, Source};
-use crate::cluster::Cluster;
+use crate::cluster::state::Cluster;
 use crate::driver::Node;
 
 const SERVICE: &str = "record";

@@ -14,10 +14,10 @@ use menzil_core::resume::{ChannelProgress, ClientId, Progress};
 use parking_lot::Mutex;
 
 use super::ConnectionHandle;
+use crate::cluster::tunnel_message::TunnelMessage;
 use crate::driver::Node;
 use crate::driver::outbound::Outbound;
 use crate::driver::shard_driver::ShardDriver;
-use crate::tunnel_message::TunnelMessage;
 
 /// The leader's state for a client that its entry node can resume.
 pub struct Resumption {

@@ -6,10 +6,10 @@ use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Shard, Subjec
 use menzil_model::{ConnectionId, Fact, Name, QueueId, ShardId};
 
 use super::{Batch, FlushList, ShardDriver, State};
-use crate::catalog::VirtualHost;
 use crate::driver::Node;
-use crate::meters::Totals;
-use crate::null_log::NullLog;
+use crate::metadata::catalog::VirtualHost;
+use crate::monitoring::meters::Totals;
+use crate::storage::null_log::NullLog;
 
 impl ShardDriver {
     /// Identifies this virtual host among all that have used, or will use, the same shard.

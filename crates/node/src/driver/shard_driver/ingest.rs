@@ -5,7 +5,7 @@ use menzil_model::{CollectionName, QueueId, Sequence};
 
 use super::ShardDriver;
 use crate::driver::Node;
-use crate::ingest_rules::InEffect;
+use crate::metadata::ingest_rules::InEffect;
 
 impl ShardDriver {
     /// See [`menzil_core::Shard::set_ingest_rules`].

@@ -13,7 +13,7 @@ use super::ShardDriver;
 use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
 use crate::driver::move_request::{MoveRequest, Quiesced, RelaySeed};
-use crate::meters::Totals;
+use crate::monitoring::meters::Totals;
 
 /// Held while a new client or a request is on its way into a shard. A move waits briefly for it.
 pub struct Admission {

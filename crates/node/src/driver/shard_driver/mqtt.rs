@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use crate::commit_log::NotLeader;
+use crate::storage::commit_log::NotLeader;
 use bytes::Bytes;
 use menzil_core::mqtt_import::{Refusal, Step};
 use menzil_core::{
@@ -15,7 +15,7 @@ use menzil_model::{ConnectionId, Name, QueueId};
 use super::{Batch, FlushList, ShardDriver};
 use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
-use crate::meters::histogram::BYTES;
+use crate::monitoring::meters::histogram::BYTES;
 
 /// The number of sessions changed each time the shard is locked.
 const SESSIONS_PER_BATCH: usize = 16;

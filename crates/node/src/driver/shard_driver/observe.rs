@@ -8,13 +8,13 @@ use menzil_core::{Command, LinkRequest, Notice, Request};
 use menzil_model::ConnectionId;
 
 use super::{Batch, FlushList, ShardDriver, State};
-use crate::commit_log::{Appended, Turn};
 use crate::driver::Node;
 use crate::driver::connection_view::ConnectionView;
 use crate::driver::connection_view::with_node_and_user;
 use crate::driver::link::ConnectionHandle;
-use crate::meters::histogram::BYTES;
-use crate::meters::{PendingLatency, PublishCounters, ReplyKind, Totals};
+use crate::monitoring::meters::histogram::BYTES;
+use crate::monitoring::meters::{PendingLatency, PublishCounters, ReplyKind, Totals};
+use crate::storage::commit_log::{Appended, Turn};
 
 /// Measurements of a batch of commands from one connection.
 pub(super) struct BatchMetrics<'a> {

@@ -3,7 +3,7 @@
 use menzil_core::{ChannelKey, PublishRef};
 
 use super::{Batch, FlushList};
-use crate::meters::histogram::BYTES;
+use crate::monitoring::meters::histogram::BYTES;
 
 impl Batch<'_> {
     /// As [`Batch::publish`], for a SEND frame.

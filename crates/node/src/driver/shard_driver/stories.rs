@@ -9,9 +9,9 @@ use menzil_core::story::{CommitTime, Exported, Peer};
 use parking_lot::Mutex;
 
 use super::{Batch, ShardDriver};
-use crate::catalog::MessageTrace;
 use crate::driver::Node;
 use crate::driver::connection_view::ConnectionView;
+use crate::metadata::catalog::MessageTrace;
 
 /// The most batches with traced confirms that may wait for their commit.
 const COMMITS_MAX: usize = 16_384;

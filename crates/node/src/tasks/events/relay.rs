@@ -16,7 +16,7 @@ use menzil_model::{Name, Table, TableBuilder, Value, text_of};
 use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::Cluster;
+use crate::cluster::state::Cluster;
 use crate::driver::Node;
 use crate::driver::shard_driver::Admission;
 
@@ -129,7 +129,7 @@ impl Relay {
 }
 
 async fn receive(node: &Node, mut stream: PeerStream, announce: Announce) -> Option<()> {
-    let vhost = crate::events::virtual_host(&node.settings)?;
+    let vhost = crate::monitoring::events::virtual_host(&node.settings)?;
     loop {
         let frame = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
         let admission = admit(node, &vhost);

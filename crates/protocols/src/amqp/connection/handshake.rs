@@ -4,8 +4,8 @@ use menzil_amqp::{Action, AuthError, Negotiated, OpenError};
 use menzil_base::log;
 use menzil_base::login::LoginRefused;
 use menzil_model::Name;
+use menzil_node::connections::slot::lost_leader_text;
 use menzil_node::driver::connection_view::{ChannelHandshake, ClientInfo, Handshake};
-use menzil_node::slot::lost_leader_text;
 
 use super::Connection;
 use crate::connection::{ConnectionState, NotOpened, ServerClose, await_catalog};

@@ -6,8 +6,8 @@ use menzil_amqp::{AmqpRelay, SuspendedSession};
 use menzil_base::config::Protocol;
 use menzil_core::resume::{ClientState, Relay};
 use menzil_model::wire::Reader;
+use menzil_node::cluster::moves::Exported;
 use menzil_node::driver::outbound::Outbound;
-use menzil_node::moves::Exported;
 
 use super::handshake::handshake;
 use super::{Connection, Listener};

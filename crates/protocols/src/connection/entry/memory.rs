@@ -6,9 +6,9 @@
 //! grows beyond 1 MiB is closed.
 
 use menzil_base::log;
-use menzil_node::alarms::Alarm;
-use menzil_node::cluster::Registration;
+use menzil_node::cluster::state::Registration;
 use menzil_node::driver::Node;
+use menzil_node::resources::alarms::Alarm;
 
 use super::End;
 

@@ -11,9 +11,9 @@ use menzil_base::trunk::Substream;
 use menzil_base::websocket::WebSocket;
 use menzil_core::resume::{ClientId, Relay};
 use menzil_model::Name;
-use menzil_node::cluster::{Cluster, Offer, Registration};
+use menzil_node::cluster::state::{Cluster, Offer, Registration};
+use menzil_node::cluster::tunnel_message::TunnelMessage;
 use menzil_node::driver::Node;
-use menzil_node::tunnel_message::TunnelMessage;
 use tokio::time::timeout;
 
 use super::ResumableTunnel;

@@ -5,8 +5,8 @@ use std::task::{Context, Waker};
 
 use menzil_base::trunk::{Ending, Substream, Trunk};
 use menzil_core::resume::{ChannelProgress, Progress, Relay, RelayOutput};
-use menzil_node::cluster::Offer;
-use menzil_node::tunnel_message::TunnelMessage;
+use menzil_node::cluster::state::Offer;
+use menzil_node::cluster::tunnel_message::TunnelMessage;
 
 use super::End;
 use super::upstream::{Stage, Upstream};

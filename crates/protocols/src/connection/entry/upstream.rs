@@ -14,8 +14,8 @@ use std::task::{Context, Poll, Waker};
 
 use menzil_base::trunk::{Ending, Substream};
 use menzil_core::resume::{Progress, Relay, RelayOutput};
-use menzil_node::cluster::Offer;
-use menzil_node::tunnel_message::TunnelMessage;
+use menzil_node::cluster::state::Offer;
+use menzil_node::cluster::tunnel_message::TunnelMessage;
 
 use super::End;
 use super::queue::Queue;

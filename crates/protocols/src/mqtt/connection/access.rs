@@ -7,11 +7,11 @@ use menzil_core::{SessionClient, SessionOwner, Shard, plain_filter};
 use menzil_model::Name;
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Inbound, Login};
-use menzil_node::access::{Identity, PermissionCache, PermissionCheck, Right};
-use menzil_node::sessions::anonymous;
-use menzil_node::sessions::permissions::Permissions;
-use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
-use menzil_node::users::Account;
+use menzil_node::auth::access::{Identity, PermissionCache, PermissionCheck, Right};
+use menzil_node::auth::sessions::anonymous;
+use menzil_node::auth::sessions::permissions::Permissions;
+use menzil_node::auth::users::Account;
+use menzil_node::connections::slot::{ConnectionSlot, is_led_elsewhere};
 
 use super::super::login::Refused;
 use super::Connection;

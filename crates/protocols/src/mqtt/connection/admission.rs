@@ -9,12 +9,12 @@ use menzil_base::log;
 use menzil_model::{Escaped, Name};
 use menzil_mqtt::codec::{ReasonCode, Version};
 use menzil_mqtt::{Admission, Login};
-use menzil_node::access::{Identity, Right};
+use menzil_node::auth::access::{Identity, Right};
+use menzil_node::auth::login::Session;
+use menzil_node::auth::sessions::anonymous::offline_session;
+use menzil_node::connections::slot::{failover_reason, is_led_elsewhere, lost_leader_text};
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::login::Session;
-use menzil_node::sessions::anonymous::offline_session;
-use menzil_node::slot::{failover_reason, is_led_elsewhere, lost_leader_text};
 
 use super::super::login::{self, Progress, Refused};
 use super::super::service::Reloadable;

@@ -7,10 +7,10 @@ use menzil_core::resume::Relay;
 use menzil_mqtt::{
     CompactInbound, CompactOutbound, Inbound, MqttRelay, Outgoing, Parameters, SuspendedState,
 };
+use menzil_node::auth::sessions::anonymous;
+use menzil_node::cluster::moves::Exported;
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::driver::outbound::Outbound;
-use menzil_node::moves::Exported;
-use menzil_node::sessions::anonymous;
 
 use super::super::{Service, login};
 use super::Connection;

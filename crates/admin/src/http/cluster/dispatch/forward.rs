@@ -20,7 +20,7 @@ use hyper::{client, server};
 use hyper_util::rt::TokioIo;
 use menzil_cluster::NodeId;
 use menzil_model::Name;
-use menzil_node::cluster::Cluster;
+use menzil_node::cluster::state::Cluster;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::timeout;
 

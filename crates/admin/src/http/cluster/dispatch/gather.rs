@@ -13,7 +13,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use menzil_cluster::NodeId;
 use menzil_model::Name;
-use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::cluster::state::{Cluster, Unavailable};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

@@ -10,8 +10,8 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse as _, Response};
 use menzil_model::Name;
-use menzil_node::commit_log::CommitMarks;
 use menzil_node::driver::shard_driver::{Admission, ShardDriver};
+use menzil_node::storage::commit_log::CommitMarks;
 use tokio::time::timeout;
 
 use super::rule::{Merge, Rule, classify};

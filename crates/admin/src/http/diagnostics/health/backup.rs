@@ -1,6 +1,6 @@
 //! The health check of the continuous backup. No other check depends on the backup.
 
-use menzil_node::users::Tag;
+use menzil_node::auth::users::Tag;
 
 use super::{failed, passed};
 use crate::backup_status::{BackupState, BackupStatus};

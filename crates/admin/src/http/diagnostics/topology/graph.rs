@@ -3,7 +3,7 @@
 use menzil_core::{Bindings, Object, QueueFlow, VIEW_PAGE_SLOTS};
 use menzil_model::{Map, Name};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 use serde::Serialize;
 
 use crate::history::{History, Key, Reading};

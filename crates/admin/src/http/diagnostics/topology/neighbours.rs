@@ -2,10 +2,10 @@
 
 use menzil_core::Shard;
 use menzil_model::Name;
+use menzil_node::auth::owners::rule_checker;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::ingest_rules;
-use menzil_node::owners::rule_checker;
+use menzil_node::metadata::ingest_rules;
 
 use super::graph::{Graph, LinkKind, Point, Role};
 use crate::explain::Surroundings;

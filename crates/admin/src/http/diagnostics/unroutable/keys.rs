@@ -5,7 +5,7 @@ use menzil_core::{Bindings, CAPTURE_PREFIX, Object, UnroutableExchange};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Map, Name, Table};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 use serde::Serialize;
 
 use crate::explain::ExplainedBinding;

@@ -4,9 +4,9 @@ use base64ct::{Base64, Encoding as _};
 use menzil_core::{Right, Subject, UnroutableFate, UnroutableSample, strip_bcc};
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{Value as Field, text_of};
-use menzil_node::access::PermissionCheck;
+use menzil_node::auth::access::PermissionCheck;
 use menzil_node::driver::connection_view::{ClientInfo, ConnectionView};
-use menzil_node::views;
+use menzil_node::monitoring::views;
 use serde::Serialize;
 
 use crate::http::messaging::properties;

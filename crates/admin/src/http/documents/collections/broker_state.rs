@@ -11,7 +11,8 @@ use menzil_core::{BindingView, Bindings, Object, Options, Right, Shard, Subject,
 use menzil_model::{Message, Name, QueueId, text_of};
 use menzil_node::driver::connection_view::connection;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::{peek, views};
+use menzil_node::inspection::peek;
+use menzil_node::monitoring::views;
 
 use crate::definitions::json_of;
 use crate::http::messaging::payload::body_start;

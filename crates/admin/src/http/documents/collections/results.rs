@@ -14,7 +14,7 @@ use axum::http::header;
 use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use hyper::body::Frame;
-use menzil_node::reader::{ChunkCharge, Reader};
+use menzil_node::inspection::reader::{ChunkCharge, Reader};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 

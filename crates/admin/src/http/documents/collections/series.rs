@@ -13,7 +13,7 @@ use menzil_documents::series::{self, Latest, Range, Series, Step};
 use menzil_documents::time;
 use menzil_ingest::rules::Rules;
 use menzil_model::CollectionName;
-use menzil_node::ingest_rules;
+use menzil_node::metadata::ingest_rules;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 

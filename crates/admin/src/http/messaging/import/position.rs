@@ -2,7 +2,7 @@
 //!
 //! `menzil migrate` compares the second number of its text to detect a restart or a new leader.
 
-use menzil_node::moment::Moment;
+use menzil_node::inspection::moment::Moment;
 
 use crate::http::prelude::*;
 

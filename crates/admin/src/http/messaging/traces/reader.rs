@@ -3,10 +3,10 @@
 use menzil_core::story::{Binding, Bindings, Detail, Place, PlaceKind, Story, TraceKind};
 use menzil_core::{Object, Right, Subject};
 use menzil_model::{ConnectionId, Name};
-use menzil_node::access::Denial;
+use menzil_node::auth::access::Denial;
+use menzil_node::auth::owners;
 use menzil_node::driver::connection_view::connection;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::owners;
 
 use crate::http::mqtt::retained_payloads::{TopicReader, is_allowed};
 use crate::http::prelude::*;

@@ -4,7 +4,7 @@ use menzil_base::log::timestamp;
 use menzil_core::Object;
 use menzil_core::story::{Binding, Detail, Envelope, Step, StepKind, Story};
 use menzil_model::{Properties, Table, text_of};
-use menzil_node::traces::text::{describe, kind_name, place_names, time};
+use menzil_node::monitoring::traces::text::{describe, kind_name, place_names, time};
 
 use crate::definitions::json_of;
 use crate::http::prelude::*;

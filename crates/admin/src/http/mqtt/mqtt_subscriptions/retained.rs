@@ -4,7 +4,7 @@ use menzil_base::clock::system_ms;
 use menzil_core::PeekedEntry;
 use menzil_core::viewer::{ViewedMessage, ViewerOptions};
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::peek::{self, Peeked};
+use menzil_node::inspection::peek::{self, Peeked};
 
 use crate::http::prelude::*;
 

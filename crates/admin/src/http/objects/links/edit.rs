@@ -3,8 +3,8 @@
 //! Invariant: a user who cannot read a stored password can neither obtain it nor change what it is
 //! used for.
 
-use menzil_node::catalog::link::is_link;
-use menzil_node::changes::{CatalogDraft, ChangeError};
+use menzil_node::metadata::catalog::link::is_link;
+use menzil_node::metadata::changes::{CatalogDraft, ChangeError};
 
 use super::passwords::{has_placeholder, mask, restore};
 use crate::http::prelude::*;

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use menzil_base::log::timestamp;
 use menzil_links::{Kind, Link, Status};
 use menzil_model::Name;
-use menzil_node::catalog::Catalog;
-use menzil_node::catalog::link::{UPSTREAM, UPSTREAM_SET, is_paused};
+use menzil_node::metadata::catalog::Catalog;
+use menzil_node::metadata::catalog::link::{UPSTREAM, UPSTREAM_SET, is_paused};
 
 use super::edit::parameter_of;
 use super::passwords::mask;

@@ -11,7 +11,7 @@ use menzil_core::{
 use menzil_model::{ChannelId, Name};
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
-use menzil_node::views;
+use menzil_node::monitoring::views;
 
 use super::subscription_tag;
 use crate::definitions::json_of;

@@ -3,7 +3,7 @@
 use menzil_base::log::timestamp;
 use menzil_core::{Right, StartOffset};
 use menzil_node::driver::shard_driver::FlushList;
-use menzil_node::peek::stream_messages;
+use menzil_node::inspection::peek::stream_messages;
 
 use super::offsets::named_start;
 use super::{check, no_stream};

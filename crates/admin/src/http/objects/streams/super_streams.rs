@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use menzil_core::{StreamAction, StreamError, StreamOutcome, Subject};
 use menzil_model::{ConnectionId, text_of};
-use menzil_node::access::PermissionCache;
+use menzil_node::auth::access::PermissionCache;
 
 use super::commit;
 use crate::http::prelude::*;

@@ -1,0 +1,563 @@
+//! Channels that are AMQP 1.0 links: their queues, their credit, and the outcomes of their
+//! publishes.
+//!
+//! Invariant: a link whose queue is deleted is closed with an error in the same call.
+
+use std::collections::BTreeSet;
+
+use menzil_amqp1_codec::Selector;
+use menzil_model::{Map, Name, QueueId, Table};
+
+use super::method_ids::NO_METHOD;
+use crate::api::{
+    ChannelKey, Consume, Context, DIRECT_REPLY_TO, LinkOutput, LinkRequest, Object, QueueDeclare,
+    QueueInfo, Refusal, Terminus,
+};
+use crate::delivery::{Amqp1LinkState, Channel, ChannelMode};
+use crate::queue::Queue;
+use crate::shard::dead_letter::DeadLetterState;
+use crate::shard::publish::AdmissionResult;
+use crate::shard::{Clients, Queues, Shard};
+use crate::stream::{ReaderProtocol, Streams};
+use crate::topology::{Bindings, Topology, VIEW_PAGE_SLOTS};
+
+/// The AMQP 1.0 links attached to each queue. No set is empty.
+#[derive(Debug, Default)]
+pub(crate) struct Amqp1Links {
+    attached: Map<QueueId, BTreeSet<ChannelKey>>,
+    /// The links that may need a notification when their queue changes.
+    waiting: Map<QueueId, BTreeSet<ChannelKey>>,
+    /// Exclusive queues that links have declared as durable. They are not stored, but management
+    /// responses report them as declared.
+    declared_durable: BTreeSet<QueueId>,
+}
+
+impl Amqp1Links {
+    #[inline]
+    pub(crate) fn has_waiting_links(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Schedules a notification for the AMQP 1.0 links of a queue that is being deleted. Returns
+    /// whether there are any.
+    pub(crate) fn on_queue_deleted(&mut self, id: QueueId) -> bool {
+        self.declared_durable.remove(&id);
+        self.attached
+            .remove(&id)
+            .map(|links| self.waiting.insert(id, links))
+            .is_some()
+    }
+
+    /// Detaches the link on channel `key` from its queue.
+    pub(crate) fn detach_link(&mut self, id: QueueId, key: ChannelKey) {
+        for links in [&mut self.attached, &mut self.waiting] {
+            if links
+                .get_mut(&id)
+                .is_some_and(|keys| keys.remove(&key) && keys.is_empty())
+            {
+                links.remove(&id);
+            }
+        }
+    }
+}
+
+impl Shard {
+    /// Prepares an AMQP 1.0 link for an incoming transfer. With a delivery number, the publish is
+    /// confirmed with that number plus one as its sequence; without one it is not confirmed.
+    #[inline]
+    pub fn expect_transfer(&mut self, key: ChannelKey, delivery: Option<u32>) {
+        if let Some(channel) = self.clients.channel_mut(key) {
+            channel.mode = delivery.map_or(ChannelMode::Plain, |number| ChannelMode::Confirm {
+                last: number.into(),
+            });
+        }
+    }
+
+    pub(crate) fn handle_link_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        request: LinkRequest,
+    ) -> Result<(), Refusal> {
+        let (after, output) = match request {
+            LinkRequest::Attach {
+                terminus,
+                is_temporary,
+            } => {
+                let attached = self.attach_link(cx, key, *terminus, is_temporary)?;
+                (self.topology_index, attached)
+            }
+            LinkRequest::DeclareAndAttach {
+                terminus,
+                queue,
+                is_durable,
+            } => {
+                self.declare_link_queue(cx, key, &queue, is_durable)?;
+                let attached = self.attach_link(cx, key, *terminus, false)?;
+                (self.topology_index, attached)
+            }
+            LinkRequest::AttachAndBind { terminus, bind } => {
+                let attached = self.attach_link(cx, key, *terminus, true)?;
+                self.bind_queue(cx, key, &bind)?;
+                (self.topology_index, attached)
+            }
+            LinkRequest::Credit {
+                credit,
+                drains,
+                echoes,
+            } => {
+                self.set_link_credit(cx, key, credit, drains, echoes);
+                return Ok(());
+            }
+            LinkRequest::Annotate {
+                delivery_tag,
+                headers,
+            } => return self.annotate_delivery(cx, key, delivery_tag, &headers),
+            LinkRequest::CheckTarget(_) => return Ok(()),
+            LinkRequest::Release => {
+                if let Some(link) = self.clients.link_mut(key) {
+                    link.releases = true;
+                }
+                return Ok(());
+            }
+            LinkRequest::Hold => {
+                self.hold_queues_of_channel(key, cx.log);
+                return Ok(());
+            }
+            LinkRequest::Sync => {
+                let index = self.store_first_offsets(cx.log, key)?;
+                self.queues.settle_batch.write_to_journal(cx.log);
+                (
+                    self.queues.settle_batch.written.max(index),
+                    LinkOutput::Synced,
+                )
+            }
+            LinkRequest::DeclareQueue(declare) => {
+                let info = self.declare_and_describe_queue(cx, key, *declare)?;
+                (self.topology_index, LinkOutput::Queue(Box::new(info)))
+            }
+            LinkRequest::ListBindings {
+                source,
+                destination,
+                key,
+            } => (
+                self.topology_index,
+                LinkOutput::Bindings(arguments_of_matching_bindings(
+                    &self.topology,
+                    &source,
+                    destination,
+                    &key,
+                )),
+            ),
+        };
+        cx.send_to_amqp1_link(key, after, output);
+        Ok(())
+    }
+
+    /// Creates the queue of a link that is about to be attached, unless it exists.
+    fn declare_link_queue(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        name: &Name,
+        is_durable: bool,
+    ) -> Result<(), Refusal> {
+        // No refusal of a link closes its connection.
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
+            channel.link = Some(Box::default());
+        }
+        if self.queue_id(name.as_bytes()).is_some() || name.as_bytes().starts_with(DIRECT_REPLY_TO)
+        {
+            return Ok(());
+        }
+        if name.as_bytes().starts_with(b"amq.") {
+            return Err(Refusal::ReservedPrefix(Object::Queue(name.clone())));
+        }
+        let declare = QueueDeclare {
+            durable: is_durable,
+            exclusive: false,
+            ..temporary_queue_declaration(name)
+        };
+        self.create_queue(cx, key, &declare).map(drop)
+    }
+
+    fn attach_link(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        terminus: Terminus,
+        is_temporary: bool,
+    ) -> Result<LinkOutput, Refusal> {
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
+            channel.link = Some(Box::new(Amqp1LinkState {
+                is_temporary,
+                ..Amqp1LinkState::default()
+            }));
+        }
+        let mut is_stream = false;
+        match terminus {
+            Terminus::Unbound => {}
+            Terminus::Exchange(name) => match self.topology.exchange(name.as_bytes()) {
+                None => return Err(Refusal::NotFound(Object::Exchange(name))),
+                Some(exchange) if exchange.internal => return Err(Refusal::InternalExchange(name)),
+                Some(_) => {}
+            },
+            Terminus::Queue(name) if self.clients.has_reply_consumer(&name) => {}
+            Terminus::Queue(name) => {
+                is_stream = self
+                    .attach_to_queue(cx, key, &name, is_temporary)?
+                    .is_some_and(|queue| queue.role.is_stream());
+                if self.topology.queue(name.as_bytes()).is_none() {
+                    return Err(Refusal::NotFound(Object::Queue(name)));
+                }
+            }
+            Terminus::Source(consume, selector) => {
+                let queue = self.attach_to_queue(cx, key, &consume.queue, is_temporary)?;
+                is_stream = queue.is_some_and(|queue| queue.role.is_stream());
+                if queue.is_some() && !is_stream && !selector.is_empty() {
+                    let object = Object::Queue(consume.queue);
+                    let argument = Name::from("filter");
+                    return Err(Refusal::InvalidArgument {
+                        object,
+                        argument,
+                        reason: "filter expressions need a stream".to_owned(),
+                    });
+                }
+                self.attach_consumer(cx, key, consume, selector)?;
+            }
+        }
+        let replies = self
+            .clients
+            .channels
+            .get(&key)
+            .and_then(|channel| channel.replies.as_ref());
+        Ok(LinkOutput::Attached {
+            reply_name: replies.map(|replies| replies.name.clone()),
+            is_stream,
+        })
+    }
+
+    /// Attaches the link to the named queue and returns the queue, if it exists.
+    fn attach_to_queue(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        name: &Name,
+        is_temporary: bool,
+    ) -> Result<Option<&Queue>, Refusal> {
+        let found = if is_temporary {
+            Some(self.create_queue(cx, key, &temporary_queue_declaration(name))?)
+        } else {
+            self.queue_id(name.as_bytes())
+        };
+        let Some((id, link)) = found.zip(self.clients.link_mut(key)) else {
+            return Ok(None);
+        };
+        link.queue = Some((id, name.clone()));
+        self.links.attached.entry(id).or_default().insert(key);
+        Ok(self.queues.by_id.get(&id))
+    }
+
+    fn attach_consumer(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        consume: Consume,
+        selector: Selector,
+    ) -> Result<(), Refusal> {
+        self.handle_basic_consume(cx, key, consume)?;
+        let id = self
+            .clients
+            .channels
+            .get(&key)
+            .and_then(|channel| channel.consumers.values().next());
+        let reader = id.and_then(|id| {
+            self.streams
+                .get_and_schedule_reader(self.clients.consumers.get(id)?.queue, *id)
+        });
+        if let Some(ReaderProtocol::Consumer {
+            selector: current, ..
+        }) = reader.map(|reader| &mut reader.role)
+        {
+            *current = selector;
+        }
+        Ok(())
+    }
+
+    fn set_link_credit(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        credit: u32,
+        drains: bool,
+        echoes: bool,
+    ) {
+        let Some(Channel {
+            link: Some(link),
+            last_tag,
+            ..
+        }) = self.clients.channel_mut(key)
+        else {
+            return;
+        };
+        link.tag_max = *last_tag + u64::from(credit);
+        link.drains = drains;
+        link.echoes |= echoes;
+        let bytes_max = cx.effects.link_message_bytes_max(key);
+        link.message_bytes_max = bytes_max.filter(|bytes| *bytes < u64::MAX);
+        let Some((id, _)) = link.queue else {
+            self.clients.send_flow_state(
+                cx,
+                &self.queues,
+                &self.streams,
+                &self.dead_letter_state,
+                key,
+            );
+            return;
+        };
+        if drains
+            || echoes
+            || self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(|queue| queue.consumers.is_single_active_consumer())
+        {
+            self.links.waiting.entry(id).or_default().insert(key);
+        }
+        self.queues.schedule_queue(id);
+    }
+
+    /// Notifies the AMQP 1.0 links that wait on a queue, after it has delivered or been deleted.
+    #[inline(never)]
+    pub(crate) fn notify_waiting_links(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(mut keys) = self.links.waiting.remove(&id) else {
+            return;
+        };
+        keys.retain(|key| {
+            if self.queues.by_id.contains_key(&id) {
+                return self.clients.send_flow_state(
+                    cx,
+                    &self.queues,
+                    &self.streams,
+                    &self.dead_letter_state,
+                    *key,
+                );
+            }
+            if let Some((_, name)) = self
+                .clients
+                .link_mut(*key)
+                .and_then(|link| link.queue.take())
+            {
+                self.refuse_request(cx, *key, Refusal::NotFound(Object::Queue(name)), NO_METHOD);
+            }
+            false
+        });
+        if !keys.is_empty() {
+            self.links.waiting.insert(id, keys);
+        }
+    }
+
+    fn declare_and_describe_queue(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        declare: QueueDeclare,
+    ) -> Result<QueueInfo, Refusal> {
+        let name = declare.queue.clone();
+        let is_new = self.queue_id(name.as_bytes()).is_none();
+        let is_declared_durable = is_new && declare.durable && declare.exclusive;
+        if !declare.passive {
+            self.declare_queue(cx, key, declare)?;
+        }
+        let id = self.queue_id(name.as_bytes());
+        let declared_durable = &mut self.links.declared_durable;
+        declared_durable.extend(id.filter(|_| is_declared_durable));
+        let is_declared_durable = id.is_some_and(|id| declared_durable.contains(&id));
+        let view = self.view_queue(name.as_bytes());
+        if view.is_none() && !self.clients.has_reply_consumer(&name) {
+            return Err(Refusal::NotFound(Object::Queue(name)));
+        }
+        let view = view.as_ref();
+        Ok(QueueInfo {
+            name,
+            kind: view.map_or("volatile", |view| view.kind),
+            is_new: is_new && view.is_some(),
+            is_durable: is_declared_durable || view.is_some_and(|view| view.definition.durable),
+            is_exclusive: view.is_none_or(|view| view.definition.exclusive),
+            is_auto_delete: view.is_none_or(|view| view.definition.auto_delete),
+            arguments: view.map_or_else(Table::empty, |view| view.definition.arguments.clone()),
+            messages: view.map_or(0, |view| view.ready),
+            consumers: view.map_or(1, |view| view.consumers),
+        })
+    }
+}
+
+impl Clients {
+    pub(crate) fn is_amqp1_link(&self, key: ChannelKey) -> bool {
+        self.channels
+            .get(&key)
+            .is_some_and(|channel| channel.link.is_some())
+    }
+
+    fn link_mut(&mut self, key: ChannelKey) -> Option<&mut Amqp1LinkState> {
+        self.channel_mut(key)?.link.as_deref_mut()
+    }
+
+    /// Sends a link its flow state if needed. Returns whether the link still waits for changes.
+    fn send_flow_state(
+        &mut self,
+        cx: &mut Context<'_>,
+        queues: &Queues,
+        streams: &Streams,
+        dead_letter_state: &DeadLetterState,
+        key: ChannelKey,
+    ) -> bool {
+        let supply = self
+            .messages_available_to_link(queues, streams, dead_letter_state, key)
+            .unwrap_or_default();
+        let Some(Channel {
+            link: Some(link),
+            last_tag,
+            ..
+        }) = self.channel_mut(key)
+        else {
+            return false;
+        };
+        let is_drained = link.drains && (!supply.has_more || link.tag_max <= *last_tag);
+        if is_drained {
+            link.tag_max = *last_tag;
+            link.drains = false;
+        }
+        let is_active = supply
+            .is_active
+            .filter(|is_active| link.is_active.replace(*is_active) != Some(*is_active));
+        let echoes = std::mem::take(&mut link.echoes) && !link.drains;
+        if is_drained || echoes || is_active.is_some() {
+            cx.send_to_amqp1_link(
+                key,
+                0,
+                LinkOutput::Flow {
+                    available: supply.available,
+                    is_drained,
+                    is_active,
+                },
+            );
+        }
+        link.drains || supply.is_active.is_some()
+    }
+
+    fn messages_available_to_link(
+        &self,
+        queues: &Queues,
+        streams: &Streams,
+        dead_letter_state: &DeadLetterState,
+        key: ChannelKey,
+    ) -> Option<AvailableMessages> {
+        let id = *self.channels.get(&key)?.consumers.values().next()?;
+        let consumer = self.consumers.get(&id)?;
+        let queue = queues.by_id.get(&consumer.queue)?;
+        let readers = streams.readers.get(&consumer.queue);
+        if let Some(reader) = readers.and_then(|readers| readers.get(&id)) {
+            let available = queue.stream_end_offset().saturating_sub(reader.cursor.next);
+            return Some(AvailableMessages {
+                available,
+                has_more: available > 0,
+                is_active: None,
+            });
+        }
+        let is_first = queue
+            .consumers
+            .eligible_consumers()
+            .front()
+            .is_some_and(|recipient| recipient.consumer == id);
+        let is_active = queue
+            .consumers
+            .is_single_active_consumer()
+            .then_some(is_first);
+        let available = if is_active == Some(false) {
+            0
+        } else {
+            queue.message_count()
+        };
+        // Ready messages in message groups that are assigned to other consumers are not available
+        // to this one.
+        let is_held = queue.groups.is_some()
+            && self.can_accept_delivery(consumer)
+            && !(queue.index.is_reading_from_disk()
+                || queues.over_limit.is_suspended(consumer.queue)
+                || dead_letter_state.has_unfinished_work(consumer.queue));
+        Some(AvailableMessages {
+            available,
+            has_more: available > 0 && !is_held,
+            is_active,
+        })
+    }
+
+    /// Sends a link the reason for the negative confirm that its publish is about to get.
+    pub(crate) fn send_rejection_reason(
+        &self,
+        cx: &mut Context<'_>,
+        queues: &Queues,
+        key: ChannelKey,
+        confirm: Option<u64>,
+        admission: &AdmissionResult,
+    ) {
+        if let Some(sequence) = confirm.filter(|_| self.is_amqp1_link(key)) {
+            let first = admission
+                .refused_by
+                .first()
+                .and_then(|id| queues.by_id.get(id));
+            let queue = first.map_or_else(Name::empty, |queue| queue.definition.name.clone());
+            cx.send_to_amqp1_link(
+                key,
+                0,
+                LinkOutput::Rejected {
+                    sequence,
+                    queue,
+                    is_disk_full: admission.is_disk_full,
+                },
+            );
+        }
+    }
+}
+
+/// The messages that a queue has available for one consumer.
+#[derive(Default)]
+struct AvailableMessages {
+    available: u64,
+    /// Whether the consumer would get a message after a disk read or once its socket drains.
+    has_more: bool,
+    /// `None` unless the queue has a single active consumer.
+    is_active: Option<bool>,
+}
+
+fn temporary_queue_declaration(name: &Name) -> QueueDeclare {
+    QueueDeclare {
+        queue: name.clone(),
+        passive: false,
+        durable: false,
+        exclusive: true,
+        auto_delete: false,
+        nowait: true,
+        arguments: Table::empty(),
+        entropy: 0,
+    }
+}
+
+fn arguments_of_matching_bindings(
+    topology: &Topology,
+    source: &Name,
+    destination: Object,
+    key: &Name,
+) -> Vec<Table> {
+    let which = Bindings::To(destination);
+    let slices = (0..)
+        .step_by(VIEW_PAGE_SLOTS)
+        .map_while(|from| topology.view_bindings(&which, from));
+    slices
+        .flatten()
+        .filter(|binding| binding.source == *source && binding.key == *key)
+        .map(|binding| binding.arguments)
+        .collect()
+}

@@ -1,0 +1,207 @@
+//! Direct reply-to: a channel receives replies without a queue.
+//!
+//! A consumer of the pseudo-queue `amq.rabbitmq.reply-to` gets an unguessable name, which replaces
+//! `reply_to` in the channel's publishes. A publish to that name on the default exchange goes
+//! straight to the channel. Replies are never stored: one that cannot be sent is lost.
+
+use std::sync::Arc;
+
+use menzil_model::{Name, Properties};
+
+use crate::api::{
+    Body, ChannelKey, Consume, Context, DIRECT_REPLY_TO, Delivering, DeliveryContent, PublishRef,
+    Refusal, Reply, generated_name,
+};
+use crate::delivery::DirectReplyConsumer;
+use crate::routing::Route;
+use crate::shard::deliver::Dispatcher;
+use crate::shard::{Clients, DiscardReason, DiscardSource};
+
+/// The prefix of generated reply-to names.
+const PREFIX: &str = "amq.rabbitmq.reply-to.";
+
+/// Whether the name is a direct reply-to name instead of a queue name.
+pub(crate) fn is_direct_reply_name(name: &[u8]) -> bool {
+    name.starts_with(PREFIX.as_bytes())
+}
+
+/// The address that a new consumer of direct replies gets.
+pub(crate) fn reply_address(consume: &Consume) -> Name {
+    generated_name(PREFIX, consume.reply_entropy)
+}
+
+impl Dispatcher<'_> {
+    /// Sends a borrowed publish to the direct reply-to consumers in its route.
+    pub(crate) fn send_direct_replies_on_route(
+        &mut self,
+        cx: &mut Context<'_>,
+        publish: &PublishRef<'_>,
+        route: &Route,
+    ) -> bool {
+        let publish = PublishRef {
+            properties: route
+                .stored_properties
+                .as_deref()
+                .unwrap_or(publish.properties),
+            ..*publish
+        };
+        let message;
+        let content = match publish.body {
+            Body::Whole(_) => DeliveryContent::Passing {
+                publish: &publish,
+                envelope: route.number,
+            },
+            Body::Parts(_) => {
+                message = Arc::new(publish.message(self.settings.chunk_bytes));
+                DeliveryContent::Stored(&message)
+            }
+        };
+        self.send_direct_replies(cx, &route.replies, content)
+    }
+
+    /// Sends a message to the named reply consumers. Returns false if none received it.
+    pub(crate) fn send_direct_replies(
+        &mut self,
+        cx: &mut Context<'_>,
+        names: &[Name],
+        content: DeliveryContent<'_>,
+    ) -> bool {
+        let mut is_sent = false;
+        for name in names {
+            is_sent |= self.send_direct_reply(cx, name, content).is_some();
+        }
+        is_sent
+    }
+
+    fn send_direct_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        name: &Name,
+        content: DeliveryContent<'_>,
+    ) -> Option<()> {
+        let to = *self.clients.reply_consumers.get(name)?;
+        let connection = self.clients.connections.get_mut(&to.connection)?;
+        // Replies have no flow control, so the bytes of unread replies must be limited.
+        let reply_bytes_max = i64::try_from(self.settings.reply_bytes_max).unwrap_or(i64::MAX);
+        let has_no_credit = self
+            .clients
+            .channels
+            .get(&to)
+            .is_some_and(|one| one.link.is_some() && !one.has_prefetch_room());
+        if connection.credit <= -reply_bytes_max || has_no_credit {
+            let source = DiscardSource::Queue(name.clone());
+            self.watch
+                .record_discard_from(source, DiscardReason::ReplyBacklog, 1);
+            return None;
+        }
+        let channel = self.clients.channels.get_mut(&to)?;
+        let delivery_tag = channel.next_delivery_tag();
+        let replies = channel.replies.as_deref()?;
+        let delivering = Delivering {
+            to,
+            after: 0,
+            consumer_tag: &replies.consumer_tag,
+            delivery_tag,
+            redelivered: self.queues.is_resending,
+            properties: None,
+            content,
+        };
+        connection.spend_flow_credit(delivering.credit_bytes());
+        cx.effects.deliver(&delivering);
+        channel.delivery_counters.no_ack += 1;
+        self.queues.counters.manners.no_ack += 1;
+        self.queues.counters.delivered += 1;
+        self.queues.counters.acknowledged += 1;
+        Some(())
+    }
+}
+
+impl Clients {
+    /// Cancels the channel's reply consumer if it has that tag. Returns whether it did.
+    pub(crate) fn cancel_reply_consumer(&mut self, key: ChannelKey, consumer_tag: &Name) -> bool {
+        let Some(channel) = self.channels.get_mut(&key) else {
+            return false;
+        };
+        let replies = &mut channel.replies;
+        match replies.take_if(|replies| replies.consumer_tag == *consumer_tag) {
+            Some(replies) => self.reply_consumers.remove(&replies.name).is_some(),
+            None => false,
+        }
+    }
+
+    pub(crate) fn has_reply_consumer(&self, name: &Name) -> bool {
+        self.reply_consumers.contains_key(name)
+    }
+
+    /// Returns the properties with `reply_to` replaced by the channel's generated name, or `None`
+    /// if the publish does not use direct reply-to.
+    pub(crate) fn rewrite_reply_to_property(
+        &self,
+        key: ChannelKey,
+        properties: &Properties<'_>,
+    ) -> Result<Option<Vec<u8>>, Refusal> {
+        if properties.reply_to != Some(DIRECT_REPLY_TO) {
+            return Ok(None);
+        }
+        let replies = self
+            .channels
+            .get(&key)
+            .and_then(|c| c.replies.as_ref())
+            .ok_or(Refusal::NoReplyConsumer)?;
+        let mut out = Vec::new();
+        let named = Properties {
+            reply_to: Some(replies.name.as_bytes()),
+            ..*properties
+        };
+        named.write(&mut out);
+        Ok(Some(out))
+    }
+
+    /// Adds to the route each routing key that names an existing reply consumer.
+    pub(crate) fn find_reply_consumers<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a [u8]>,
+        route: &mut Route,
+    ) {
+        for key in keys.filter(|key| is_direct_reply_name(key)) {
+            if let Some(name) = Name::new(key).filter(|name| self.has_reply_consumer(name))
+                && !route.replies.contains(&name)
+            {
+                route.replies.push(name);
+            }
+        }
+    }
+
+    /// Handles `basic.consume` of the pseudo-queue. The caller has checked that the tag is unused.
+    pub(crate) fn add_direct_reply_consumer(
+        &mut self,
+        cx: &mut Context<'_>,
+        topology_index: u64,
+        key: ChannelKey,
+        consume: Consume,
+    ) -> Result<(), Refusal> {
+        let Some(channel) = self.channels.get_mut(&key) else {
+            return Ok(());
+        };
+        if !consume.no_ack {
+            return Err(Refusal::ReplyConsumerAcknowledges);
+        }
+        if channel.replies.is_some() {
+            return Err(Refusal::ReplyConsumerExists);
+        }
+        let name = reply_address(&consume);
+        let consumer_tag = if consume.consumer_tag.is_empty() {
+            generated_name("amq.ctag-", consume.entropy)
+        } else {
+            consume.consumer_tag
+        };
+        self.reply_consumers.insert(name.clone(), key);
+        channel.replies = Some(Box::new(DirectReplyConsumer {
+            consumer_tag: consumer_tag.clone(),
+            name,
+        }));
+        let reply = Reply::ConsumeOk { consumer_tag };
+        cx.send_reply(key, consume.nowait, topology_index, reply);
+        Ok(())
+    }
+}

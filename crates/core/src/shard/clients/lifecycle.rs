@@ -1,0 +1,245 @@
+//! Opening and closing connections and channels, and releasing their resources.
+
+use std::collections::BTreeSet;
+
+use menzil_model::{ConnectionId, Name, Table, Value};
+
+use super::method_ids::NO_METHOD;
+use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
+use crate::delivery::{Channel, ChannelMode, Settlement};
+use crate::shard::{Clients, Connection, Shard, ShardSettings};
+
+pub(crate) const NACK_ON_CLOSE: &str = "x-menzil-nack-on-close";
+
+impl Shard {
+    /// Marks a connection as about to be closed by the broker, not by its client. Closing it then
+    /// destroys nothing that a crash would keep: no delivery counts as failed, no durable
+    /// auto-delete queue is deleted, and its MQTT will is stored in durable queues.
+    #[doc(hidden)]
+    pub fn interrupt(&mut self, connection: ConnectionId) {
+        if let Some(connection) = self.clients.connections.get_mut(&connection) {
+            connection.is_interrupted = true;
+        }
+    }
+
+    /// Calls [`Shard::interrupt`] for all connections before a planned shutdown, and records which
+    /// entries were not delivered.
+    #[doc(hidden)]
+    pub fn interrupt_all(&mut self, log: &mut dyn Log) {
+        for connection in self.clients.connections.keys().copied().collect::<Vec<_>>() {
+            self.interrupt(connection);
+        }
+        self.record_undelivered(log);
+    }
+
+    /// Before a change of leader: records which entries were not delivered, so that the next leader
+    /// does not flag them as redelivered. Links cannot follow, so their sources are put on hold.
+    #[doc(hidden)]
+    pub fn record_undelivered(&mut self, log: &mut dyn Log) {
+        self.hold_link_sources(log);
+        for queue in self.queues.durable_queues() {
+            if log.has_room(0) {
+                self.journal_delivery_watermarks(queue, log);
+            }
+        }
+    }
+
+    /// Removes the connection's state and sends `Closed`, even if the connection is unknown.
+    pub(crate) fn close_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
+        let channels = self.clients.connections.get(&connection);
+        for channel in channels.map_or_else(BTreeSet::new, |state| state.channels.clone()) {
+            let key = ChannelKey {
+                connection,
+                channel,
+            };
+            self.flush_blocked_channel_requests(cx, key);
+        }
+        self.drop_connection(cx, connection);
+        cx.send_to_connection(connection, self.topology_index, ConnectionOutput::Closed);
+    }
+
+    /// Executes the requests that are queued on a blocked channel that is being closed. Pending
+    /// `basic.get` requests are dropped, but a replay of retained messages continues.
+    pub(crate) fn flush_blocked_channel_requests(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
+        let Some(parked) = self
+            .clients
+            .channels
+            .get_mut(&key)
+            .and_then(|c| c.blocked.take())
+        else {
+            return;
+        };
+        self.clients.parked.retain(|other| *other != key);
+        self.replays.detach_closed_channel(&parked);
+        // Dropped requests count too, so that the counts stay positions in the channel's input.
+        self.count_request(cx.log, key, NO_METHOD);
+        for request in parked.queued {
+            if matches!(request, Request::Get { .. }) {
+                self.count_request(cx.log, key, NO_METHOD);
+            } else {
+                self.execute_or_defer_request(cx, key, request);
+            }
+        }
+    }
+
+    /// Cancels the connection's consumers, requeues its unacknowledged deliveries and deletes its
+    /// exclusive queues, in that order.
+    pub(crate) fn drop_connection(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
+        self.lockout.outdated_logins.remove(&connection);
+        let Some(state) = self.clients.connections.get(&connection) else {
+            return;
+        };
+        for channel in state.channels.clone() {
+            self.close_channel(
+                cx,
+                ChannelKey {
+                    connection,
+                    channel,
+                },
+            );
+        }
+        let Some(state) = self.clients.connections.remove(&connection) else {
+            return;
+        };
+        self.unregister_client(cx.log, connection);
+        self.streams.close_stream_client(cx, connection);
+        for queue in state.owned {
+            self.delete_queue(cx, queue);
+        }
+    }
+
+    pub(crate) fn open_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
+        self.close_channel(cx, key);
+        let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
+            return;
+        };
+        connection.channels.insert(key.channel);
+        self.queues.counters.channels_opened += 1;
+        self.clients.last_channel = None;
+        self.clients.channels.insert(key, Channel::default());
+        self.clients.count_channel_opening(key);
+        cx.send_reply(key, false, 0, Reply::ChannelOpened);
+        self.watch
+            .emit_channel_event(&self.settings, "channel.created", key);
+    }
+
+    pub(crate) fn close_channel(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
+            return;
+        };
+        let consumers: Vec<_> = channel.consumers.values().copied().collect();
+        self.hold_link_source(key, cx.log);
+        let nacks_on_close = self.clients.nacks_on_close(key);
+        for consumer in consumers {
+            self.remove_consumer(cx, consumer);
+        }
+        if let Some((slot, channel)) = self.clients.channels.get_with_slot(&key) {
+            self.watch
+                .deleted_totals_for_slot(slot)
+                .add_channel_counters(channel);
+        }
+        self.clients.count_channel_closing(key);
+        let Some(channel) = self.clients.channels.remove(&key) else {
+            return;
+        };
+        if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
+            connection.channels.remove(&key.channel);
+        }
+        self.clients.parked.retain(|parked| *parked != key);
+        self.queues.counters.channels_closed += 1;
+        self.dead_letter_state.drop_deferred_nacks(key);
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.record_rollback(key, "the commit was refused, or the channel was closed");
+        }
+        self.watch
+            .emit_channel_event(&self.settings, "channel.closed", key);
+        if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
+            self.clients.channel_timers.remove(&(at, key));
+        }
+        if let Some(replies) = &channel.replies {
+            self.clients.reply_consumers.remove(&replies.name);
+        }
+        if let Some(parked) = &channel.blocked {
+            self.replays.detach_closed_channel(parked);
+        }
+        let releases = self.lockout.channels.remove(&key)
+            || nacks_on_close
+            || channel.link_source.is_some()
+            || channel.link.as_ref().is_some_and(|link| link.releases)
+            || self.clients.is_closed_by_broker(key.connection);
+        let verdict = if releases {
+            Settlement::Requeue
+        } else {
+            Settlement::Fail
+        };
+        for delivery in channel.deliveries.iter() {
+            self.delivery_settler()
+                .apply_settlement(cx, delivery, verdict);
+        }
+        if let Some(source) = channel.link_source.filter(|source| source.is_released) {
+            self.end_link_hold(cx, source);
+        }
+        if let Some(link) = &channel.link
+            && let Some((id, _)) = link.queue
+        {
+            self.links.detach_link(id, key);
+            if link.is_temporary {
+                self.delete_queue(cx, id);
+            }
+        }
+        if let ChannelMode::Transaction(transaction) = channel.mode {
+            for held in transaction.settles {
+                self.delivery_settler()
+                    .apply_settlement(cx, &held.delivery, verdict);
+            }
+        }
+    }
+}
+
+pub(crate) fn has_nack_on_close(arguments: &Table) -> bool {
+    let value = arguments.find(NACK_ON_CLOSE.as_bytes());
+    matches!(value, Some(Value::Bool(true)))
+}
+
+impl Clients {
+    /// Whether a consumer has asked that the end of its channel count as no failed delivery.
+    fn nacks_on_close(&self, key: ChannelKey) -> bool {
+        self.channels
+            .get(&key)
+            .into_iter()
+            .flat_map(|channel| channel.consumers.values())
+            .filter_map(|id| self.consumers.get(id))
+            .any(|consumer| has_nack_on_close(&consumer.arguments))
+    }
+
+    pub(crate) fn is_closed_by_broker(&self, connection: ConnectionId) -> bool {
+        self.connections
+            .get(&connection)
+            .is_some_and(|connection| connection.is_interrupted)
+    }
+
+    pub(crate) fn open_connection(
+        &mut self,
+        settings: &ShardSettings,
+        connection: ConnectionId,
+        user: Name,
+        cancel_notify: bool,
+    ) {
+        let credit = i64::try_from(settings.credit_bytes).unwrap_or(i64::MAX);
+        let state = Connection {
+            user,
+            is_impersonator: false,
+            cancel_notify,
+            is_interrupted: false,
+            node: 0,
+            credit,
+            is_paused: false,
+            dispatch_count: 0,
+            channels: BTreeSet::new(),
+            owned: BTreeSet::new(),
+            session: None,
+            import_queue: None,
+        };
+        self.connections.insert(connection, state);
+    }
+}

@@ -1,0 +1,337 @@
+//! Keeps the queues and MQTT sessions of clients that the broker has locked out (ADR 0043).
+//!
+//! A stop, a drain or a move locks out all clients. A lost permission locks out one, and puts its
+//! durable queues *on hold* until they have a consumer again. Invariant: nothing expires during a
+//! lockout, and a queue on hold or the source of a link is neither expired nor auto-deleted.
+
+mod link_holds;
+mod logins;
+mod sources;
+pub(crate) mod users;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use menzil_model::{ConnectionId, Fact, Name, QueueId};
+
+use crate::api::{ChannelKey, Context, Log, Warning};
+use crate::queue::Queue;
+use crate::shard::Shard;
+use crate::shard::timers::EXPIRED_PER_CALL;
+
+const SECTION: &str = "queue-on-hold";
+
+/// Keeps a very short `x-expires` from occupying the timer while the queue cannot expire.
+const RECHECK_DELAY_MS: u64 = 1000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Lockout {
+    /// Whether the node refuses clients.
+    pub(crate) is_active: bool,
+    /// Whether it redirects MQTT clients temporarily.
+    is_redirecting: bool,
+    /// When it last began to accept clients again.
+    ended_at: u64,
+    /// When it was last seen to accept MQTT clients.
+    accepted_sessions_at: u64,
+    /// The offline sessions whose timers start when the lockout ends.
+    pub(crate) sessions: BTreeSet<QueueId>,
+    /// The sessions that the broker disconnected while it served other clients. Their disconnect
+    /// time is not stored, so the next start or leader begins their timers again, as after a crash.
+    pub(crate) interrupted_sessions: BTreeSet<QueueId>,
+    pub(crate) users: users::QueueUsers,
+    /// See [`Shard::set_link_sources`].
+    link_sources: Arc<BTreeSet<Name>>,
+    link_holds: link_holds::LinkHolds,
+    /// The connections that logged in with a password that is now cleared.
+    pub(crate) outdated_logins: BTreeSet<ConnectionId>,
+    /// See [`Shard::set_link_creators`].
+    link_creators: Arc<BTreeMap<Name, Name>>,
+    /// The auto-delete queues that outlive their last consumer only because of a link.
+    pub(crate) kept_sources: BTreeSet<QueueId>,
+    /// See [`Shard::excuse_deliveries`].
+    pub(crate) channels: BTreeSet<ChannelKey>,
+    /// The queues on hold, and for each whether the journal records that.
+    holds: BTreeMap<QueueId, bool>,
+    journals_holds: bool,
+}
+
+impl Shard {
+    /// Sets whether the node refuses all clients, and whether it redirects MQTT clients temporarily.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_locked_out(&mut self, now: u64, is_active: bool, is_redirecting: bool) {
+        self.lockout.is_redirecting = is_redirecting;
+        if std::mem::replace(&mut self.lockout.is_active, is_active) {
+            self.lockout.ended_at = now;
+        }
+        if !self.lockout.pauses_sessions() {
+            self.lockout.accepted_sessions_at = now;
+        }
+    }
+
+    /// Whether a node of the cluster may run a release from before feature level 3.
+    pub(crate) fn is_below_feature_level_3(&self) -> bool {
+        self.queues.is_replicated && !self.lockout.journals_holds
+    }
+
+    /// Lets holds survive a restart or a failover, which needs feature level 3.
+    #[doc(hidden)]
+    pub fn enable_durable_holds(&mut self) {
+        self.lockout.journals_holds = true;
+    }
+
+    /// Enables durable holds on a shard that already serves, and journals what it has only in memory.
+    #[doc(hidden)]
+    pub fn upgrade_to_durable_holds(&mut self, log: &mut dyn Log) {
+        if std::mem::replace(&mut self.lockout.journals_holds, true) {
+            return;
+        }
+        let holds: Vec<_> = self.lockout.holds.keys().copied().collect();
+        let facts = holds.into_iter().map(|id| hold_fact(id, true));
+        for fact in facts.chain(self.lockout.link_holds.facts(false)) {
+            if log.may_grow(0) {
+                self.journal_without_fsync(log, fact, true);
+            }
+        }
+        // The refresh journals the users of each queue, in batches.
+        self.sweep
+            .list_objects_to_refresh(&self.topology, &self.queues);
+    }
+
+    /// Puts the session and the queues that a connection consumes from on hold.
+    #[doc(hidden)]
+    pub fn hold_queues_of(&mut self, connection: ConnectionId, log: &mut dyn Log) {
+        let consumers = self.clients.consumers_of_connection(connection);
+        let mut queues: Vec<_> = consumers.map(|consumer| consumer.queue).collect();
+        queues.extend(self.session_of_connection(connection));
+        for id in queues {
+            self.hold_queue(id, log);
+        }
+    }
+
+    /// Call it before a channel is closed for lack of a permission or of disk space. The close then
+    /// deletes no durable queue and fails no delivery.
+    pub(crate) fn hold_queues_of_channel(&mut self, key: ChannelKey, log: &mut dyn Log) {
+        self.excuse_deliveries(key);
+        let consumers = self.clients.consumers_of_channel(key);
+        let queues: Vec<_> = consumers.map(|consumer| consumer.queue).collect();
+        for id in queues {
+            self.hold_queue(id, log);
+        }
+    }
+
+    /// Call it before a consumer of the queue is cancelled for lack of a permission.
+    #[doc(hidden)]
+    pub fn hold_queue(&mut self, id: QueueId, log: &mut dyn Log) {
+        if !self.queues.by_id.get(&id).is_some_and(is_at_risk) || self.lockout.is_on_hold(id) {
+            return;
+        }
+        self.warn_of_hold(id);
+        if !self.journal_hold(hold_fact(id, true), log) {
+            self.lockout.holds.insert(id, false);
+        }
+    }
+
+    fn warn_of_hold(&mut self, id: QueueId) {
+        if let Some(queue) = self.queues.by_id.get(&id)
+            && queue.role.session().is_none()
+            && is_at_risk(queue)
+        {
+            let queue = queue.definition.name.clone();
+            self.watch.warnings.add(Warning::QueueOnHold { queue });
+        }
+    }
+
+    /// Returns false if the feature level or a full disk prevents it.
+    fn journal_hold(&mut self, fact: Fact, log: &mut dyn Log) -> bool {
+        if !self.lockout.journals_holds || !log.may_grow(0) {
+            return false;
+        }
+        self.queues.settle_batch.write_to_journal(log);
+        self.topology_index = log.append(&fact, 0);
+        self.apply(self.topology_index, fact);
+        true
+    }
+
+    /// A consumer of the channel has lost its permission, so the channel's close fails no delivery.
+    #[doc(hidden)]
+    pub fn excuse_deliveries(&mut self, key: ChannelKey) {
+        if self.clients.channels.contains_key(&key) {
+            self.lockout.channels.insert(key);
+        }
+    }
+
+    /// The queues and sessions that are on hold, or that links or refusals keep.
+    #[doc(hidden)]
+    pub fn holds(&self) -> Vec<QueueId> {
+        let names = self.lockout.link_sources.iter();
+        let mut kept: BTreeSet<_> = names
+            .filter_map(|name| self.queue_id(name.as_bytes()))
+            .chain(self.lockout.link_holds.queues())
+            .filter_map(|id| self.queues.by_id.get(&id))
+            .filter(|queue| self.lockout.keeps(queue))
+            .map(|queue| queue.definition.id)
+            .collect();
+        kept.extend(self.lockout.holds.keys());
+        kept.extend(self.overdue_queues());
+        kept.into_iter().collect()
+    }
+
+    /// Whether a client's session is on hold.
+    #[doc(hidden)]
+    pub fn is_session_on_hold(&self, client_id: &[u8]) -> bool {
+        self.session_id(client_id)
+            .is_some_and(|id| self.lockout.is_on_hold(id))
+    }
+
+    /// Ends the hold of a session whose connected client may read it again.
+    #[doc(hidden)]
+    pub fn end_session_hold(&mut self, connection: ConnectionId, log: &mut dyn Log) {
+        if !self.clients.is_closed_by_broker(connection)
+            && let Some(id) = self.session_of_connection(connection)
+        {
+            self.end_hold(connection, id, log);
+        }
+    }
+
+    /// The queue has a new consumer, or the session's client has returned. The holds of links stay.
+    pub(crate) fn end_hold(&mut self, connection: ConnectionId, id: QueueId, log: &mut dyn Log) {
+        self.lockout.kept_sources.remove(&id);
+        self.lockout.sessions.remove(&id);
+        self.lockout.interrupted_sessions.remove(&id);
+        if let Some(is_journaled) = self.lockout.holds.get(&id).copied()
+            && !self.lockout.outdated_logins.contains(&connection)
+        {
+            self.journal_without_fsync(log, hold_fact(id, false), is_journaled);
+        }
+    }
+
+    /// Deletes a queue whose `x-expires` has passed, unless its clients were locked out meanwhile.
+    pub(crate) fn expire_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        self.note_link_creator(id, cx.log);
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
+            return;
+        };
+        match self.lockout.unused_since(queue) {
+            Some(since) if since == queue.unused_since => {
+                self.delete_queue(cx, id);
+                return;
+            }
+            Some(since) => {
+                queue.unused_since = since;
+                self.lockout.users.note_renewal(id, since);
+            }
+            None => queue.unused_since = cx.now + RECHECK_DELAY_MS,
+        }
+        self.queues.reset_queue_timer(id);
+    }
+
+    /// After a lockout, starts the timers of a bounded number of sessions.
+    pub(crate) fn restart_session_timers(&mut self, cx: &mut Context<'_>) {
+        if self.lockout.pauses_sessions() {
+            return;
+        }
+        for _ in 0..EXPIRED_PER_CALL {
+            let Some(id) = self.lockout.sessions.pop_first() else {
+                return;
+            };
+            self.mark_session_offline(cx, id);
+        }
+    }
+}
+
+impl Lockout {
+    pub(crate) fn is_on_hold(&self, id: QueueId) -> bool {
+        self.holds.contains_key(&id)
+    }
+
+    /// A lockout does not revive a session that was overdue before it began.
+    pub(crate) fn prevents_expiry(&self, id: QueueId, due_at: u64) -> bool {
+        self.pauses_sessions() && due_at > self.accepted_sessions_at || self.is_on_hold(id)
+    }
+
+    pub(crate) fn pauses_sessions(&self) -> bool {
+        self.is_active || self.is_redirecting
+    }
+
+    /// Since when clients could have used a queue and did not. `None` while they cannot.
+    pub(crate) fn unused_since(&self, queue: &Queue) -> Option<u64> {
+        let refused_at = self.users.refused_at(queue.definition.id);
+        let may_be_source = queue.is_durable() && self.link_sources.contains(&Name::empty());
+        (!self.is_active && !may_be_source && !self.keeps(queue))
+            .then(|| queue.unused_since.max(self.ended_at).max(refused_at))
+    }
+
+    /// Whether the queue is on hold, or would be at risk if it were not the source of a link.
+    pub(crate) fn keeps(&self, queue: &Queue) -> bool {
+        let id = queue.definition.id;
+        let is_idle_source = || {
+            queue.consumers.has_no_consumers() && self.link_sources.contains(&queue.definition.name)
+        };
+        self.is_on_hold(id)
+            || is_at_risk(queue) && (self.link_holds.has_any(id) || is_idle_source())
+    }
+
+    pub(crate) fn has_timers_to_restart(&self) -> bool {
+        !self.sessions.is_empty() && !self.pauses_sessions()
+    }
+
+    /// Applies a metadata fact, if it concerns a hold or the users of a queue.
+    pub(crate) fn apply(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
+        self.users.apply(section, key, value);
+        self.link_holds.apply(section, key, value);
+        if section.as_bytes() != SECTION.as_bytes() {
+            return;
+        }
+        let Some(id) = queue_of_key(key) else {
+            return;
+        };
+        if value.is_some() {
+            self.holds.insert(id, true);
+        } else {
+            self.holds.remove(&id);
+        }
+    }
+
+    pub(crate) fn forget_queue(&mut self, id: QueueId) {
+        self.holds.remove(&id);
+        self.sessions.remove(&id);
+        self.interrupted_sessions.remove(&id);
+        self.link_holds.forget_queue(id);
+        self.kept_sources.remove(&id);
+        self.users.forget_queue(id);
+    }
+
+    /// The holds that belong in a checkpoint.
+    pub(crate) fn journaled_holds(&self) -> Vec<Fact> {
+        self.holds
+            .iter()
+            .filter(|(_, is_journaled)| **is_journaled)
+            .map(|(id, _)| hold_fact(*id, true))
+            .chain(self.link_holds.facts(true))
+            .collect()
+    }
+}
+
+fn hold_fact(id: QueueId, is_on_hold: bool) -> Fact {
+    Fact::Catalogued {
+        section: Name::from(SECTION),
+        key: key_of_queue(id),
+        value: is_on_hold.then(|| "true".into()),
+    }
+}
+
+/// Whether a durable queue or session can expire or be auto-deleted.
+fn is_at_risk(queue: &Queue) -> bool {
+    let may_expire = queue.settings.expires.is_some() || queue.role.session().is_some();
+    queue.is_durable() && (queue.definition.auto_delete || may_expire)
+}
+
+fn key_of_queue(id: QueueId) -> Vec<Name> {
+    vec![Name::cut(id.0.to_string().as_bytes())]
+}
+
+fn queue_of_key(key: &[Name]) -> Option<QueueId> {
+    key.first()?.to_string().parse().ok().map(QueueId)
+}

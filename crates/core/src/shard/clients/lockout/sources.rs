@@ -1,0 +1,163 @@
+//! Keeps the durable queues that shovels and federation links read.
+//!
+//! The node names the sources that it knows from definitions. Any other source is put on hold when
+//! a link consumes from it. Invariant: the end of a link's consumer deletes no durable source,
+//! unless every link that holds it has said that it will not return.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use menzil_model::{Name, QueueId};
+
+use super::link_holds::{FURTHER_LINKS, link_hold_fact};
+use crate::api::forwarding::is_forwarding_object_name;
+use crate::api::{ChannelKey, Context, Effects, Log};
+use crate::delivery::LinkSource;
+use crate::shard::Shard;
+
+impl Shard {
+    /// Sets the names of the queues that defined links read. The durable ones are neither expired
+    /// nor auto-deleted, whatever the state of their links. The empty name stands for sources that
+    /// are not known yet, and keeps every durable queue from expiring.
+    #[doc(hidden)]
+    pub fn set_link_sources(&mut self, names: Arc<BTreeSet<Name>>) {
+        self.lockout.link_sources = names;
+    }
+
+    /// Deletes the auto-delete queues that were kept for links that are no longer defined. One
+    /// that still has messages is put on hold instead.
+    #[doc(hidden)]
+    pub fn release_kept_sources(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
+        let mut cx = Context { now, log, effects };
+        for id in std::mem::take(&mut self.lockout.kept_sources) {
+            self.release_kept_source(&mut cx, id);
+        }
+        self.process_pending_work(&mut cx);
+        self.finish(cx.log);
+    }
+
+    fn release_kept_source(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
+        if self.lockout.keeps(queue) {
+            self.lockout.kept_sources.insert(id);
+        } else if queue.index.len() > 0 {
+            self.hold_queue(id, cx.log);
+        } else {
+            self.delete_queue(cx, id);
+        }
+    }
+
+    /// A link's consumer begins its own hold, so that the journal has it before a crash. Any other
+    /// consumer replaces the disconnected links, which may have been deleted without saying so.
+    pub(crate) fn update_hold_for_consumer(
+        &mut self,
+        key: ChannelKey,
+        id: QueueId,
+        log: &mut dyn Log,
+    ) {
+        if self
+            .link_source(key)
+            .is_some_and(|source| source.queue == id)
+        {
+            self.hold_link_source(key, log);
+        } else if self.lockout.link_holds.has_any(id)
+            && !self.lockout.outdated_logins.contains(&key.connection)
+        {
+            let mut connected = self.connected_links(id);
+            if !connected.is_empty() {
+                connected.insert(FURTHER_LINKS);
+            }
+            for link in self.lockout.link_holds.links_of(id) {
+                if !connected.contains(&link) {
+                    self.remove_link_hold(id, link, log);
+                }
+            }
+        }
+        self.end_hold(key.connection, id, log);
+    }
+
+    /// Also call it before a consumer or a channel ends, because the link's definition may no
+    /// longer keep the source. A source without an expiry is included, since a policy can add one.
+    pub(crate) fn hold_link_source(&mut self, key: ChannelKey, log: &mut dyn Log) {
+        let Some(source) = self.link_source(key) else {
+            return;
+        };
+        let id = source.queue;
+        if !self.needs_link_hold(key, id) {
+            self.remove_link_hold(id, source.link, log);
+            return;
+        }
+        if !self.lockout.link_holds.has_any(id) {
+            self.warn_of_hold(id);
+        }
+        let link = self.lockout.link_holds.holder(id, source.link);
+        if self.lockout.link_holds.is_journaled(id, link) != Some(true)
+            && !self.journal_hold(link_hold_fact(id, link, true), log)
+        {
+            self.lockout.link_holds.insert(id, link, false);
+        }
+    }
+
+    pub(crate) fn hold_link_sources(&mut self, log: &mut dyn Log) {
+        let mut keys: Vec<_> = self.clients.channels.keys().copied().collect();
+        keys.sort_unstable();
+        for key in keys {
+            self.hold_link_source(key, log);
+        }
+    }
+
+    fn connected_links(&self, id: QueueId) -> BTreeSet<u64> {
+        self.clients
+            .channels
+            .keys()
+            .filter_map(|key| self.link_source(*key))
+            .filter(|source| source.queue == id)
+            .map(|source| source.link)
+            .collect()
+    }
+
+    fn link_source(&self, key: ChannelKey) -> Option<LinkSource> {
+        let channel = self.clients.channels.get(&key)?;
+        channel.link_source.filter(|source| !source.is_released)
+    }
+
+    fn needs_link_hold(&self, key: ChannelKey, id: QueueId) -> bool {
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return false;
+        };
+        let name = &queue.definition.name;
+        // An upstream's `expires` exists to delete the link's own queue.
+        let is_own = is_forwarding_object_name(name.as_bytes()) && !queue.definition.auto_delete;
+        let is_defined = key.connection.is_in_process() && self.lockout.link_sources.contains(name);
+        queue.is_durable() && !queue.role.is_stream() && !is_own && !is_defined
+    }
+
+    fn remove_link_hold(&mut self, id: QueueId, link: u64, log: &mut dyn Log) {
+        if let Some(is_journaled) = self.lockout.link_holds.is_journaled(id, link) {
+            self.journal_without_fsync(log, link_hold_fact(id, link, false), is_journaled);
+        }
+    }
+
+    /// A deleted link has closed its channel. If it was the last one, a source with messages stays
+    /// on hold until it has another consumer.
+    pub(crate) fn end_link_hold(&mut self, cx: &mut Context<'_>, source: LinkSource) {
+        let id = source.queue;
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return;
+        };
+        let links = self.lockout.link_holds.links_of(id);
+        if !links.contains(&source.link) || self.connected_links(id).contains(&source.link) {
+            return;
+        }
+        let is_unused = queue.definition.auto_delete && queue.consumers.has_no_consumers();
+        if links.len() == 1 && queue.index.len() > 0 {
+            self.hold_queue(id, cx.log);
+        }
+        self.remove_link_hold(id, source.link, cx.log);
+        if is_unused {
+            self.release_kept_source(cx, id);
+        }
+    }
+}

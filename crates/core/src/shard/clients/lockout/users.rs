@@ -1,0 +1,293 @@
+//! Remembers who has used each durable queue, so that a lost permission can put it on hold.
+//!
+//! ```text
+//! key := queue user...     of a `Catalogued` fact in the section "queue-users"
+//! value := byte...         for each user, the flags `READER` and `CONFIGURED`
+//! ```
+
+mod refusals;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use menzil_model::{Fact, Name, QueueId};
+
+use super::{is_at_risk, key_of_queue, queue_of_key};
+use crate::api::{ChannelKey, Log};
+use crate::shard::Shard;
+
+const SECTION: &str = "queue-users";
+const READER: u8 = 1;
+const CONFIGURED: u8 = 2;
+
+/// A further user replaces the earliest one, preferably one who has not read the queue.
+const USERS_MAX: usize = 8;
+
+/// A user who has declared or read a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueUser {
+    /// The user's name.
+    pub name: Name,
+    /// Whether the user has consumed from the queue or sent `basic.get`.
+    pub is_reader: bool,
+    /// Whether the settings defined the user. Only this tells a removed user from a backend's.
+    pub is_configured: bool,
+}
+
+impl QueueUser {
+    fn flags(&self) -> u8 {
+        u8::from(self.is_reader) * READER + u8::from(self.is_configured) * CONFIGURED
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct QueueUsers {
+    journaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
+    /// These take precedence.
+    unjournaled: BTreeMap<QueueId, Arc<[QueueUser]>>,
+    /// Consecutive queues with the same users share one list.
+    latest: Arc<[QueueUser]>,
+    refusals: refusals::Refusals,
+    configured: Arc<BTreeSet<Name>>,
+}
+
+impl Shard {
+    /// Records that the channel's user declares or reads a queue.
+    #[doc(hidden)]
+    pub fn note_user(&mut self, key: ChannelKey, id: QueueId, is_reader: bool, log: &mut dyn Log) {
+        let queue = self.queues.by_id.get(&id);
+        if !queue.is_some_and(|queue| queue.is_durable() && !queue.definition.exclusive) {
+            return;
+        }
+        let expires = queue.is_some_and(|queue| queue.settings.expires.is_some());
+        if let Some(connection) = self.clients.connections.get(&key.connection) {
+            self.lockout.users.refusals.forget_queue(id);
+            if is_reader && expires {
+                self.lockout
+                    .users
+                    .replace_overdue_queues(id, &connection.user);
+            }
+            self.lockout.users.add(id, &connection.user, is_reader);
+            // After a crash, nothing would tell that this reader cannot log in again.
+            if is_reader
+                && self.lockout.outdated_logins.contains(&key.connection)
+                && let Some(queue) = queue
+                && !self.is_user_replaced(&queue.definition.name, &connection.user)
+            {
+                self.hold_queue(id, log);
+            }
+            self.journal_users(id, log);
+        }
+        self.note_link_creator(id, log);
+    }
+
+    /// Sets, for each source, the creator of a link who may read it. That user counts as a reader,
+    /// so the next leader or start notices a lost permission even if the link has never consumed.
+    #[doc(hidden)]
+    pub fn set_link_creators(&mut self, creators: &Arc<BTreeMap<Name, Name>>, log: &mut dyn Log) {
+        self.lockout.link_creators = Arc::clone(creators);
+        for name in creators.keys() {
+            if let Some(id) = self.queue_id(name.as_bytes()) {
+                self.note_link_creator(id, log);
+            }
+        }
+    }
+
+    pub(super) fn note_link_creator(&mut self, id: QueueId, log: &mut dyn Log) {
+        if let Some(queue) = self.queues.by_id.get(&id)
+            && let Some(creator) = self.lockout.link_creators.get(&queue.definition.name)
+            && queue.is_durable()
+            && !queue.definition.exclusive
+            && !self.lockout.is_on_hold(id)
+        {
+            self.lockout.users.add(id, creator, true);
+            self.journal_users(id, log);
+        }
+    }
+
+    /// Journals the changed users of a queue that can expire or be auto-deleted.
+    pub(crate) fn journal_users(&mut self, id: QueueId, log: &mut dyn Log) {
+        if self.lockout.journals_holds
+            && self.queues.by_id.get(&id).is_some_and(is_at_risk)
+            && let Some(users) = self.lockout.users.unjournaled.get(&id)
+            && log.may_grow(0)
+        {
+            let fact = users_fact(id, users);
+            self.journal_without_fsync(log, fact, true);
+        }
+    }
+
+    /// The selected users of all durable queues, each with the queue's name.
+    #[doc(hidden)]
+    pub fn queue_users(&self, is_selected: impl Fn(&Name) -> bool) -> Vec<(Name, QueueUser)> {
+        let mut found = Vec::new();
+        for (id, users) in self.lockout.users.all() {
+            for user in users.iter().filter(|user| is_selected(&user.name)) {
+                let queue = self.queues.by_id.get(id);
+                found.extend(queue.map(|queue| (queue.definition.name.clone(), user.clone())));
+            }
+        }
+        found
+    }
+
+    /// Puts a queue on hold if this user, who is locked out, has used it. The queue forgets the
+    /// user, so that one revocation causes one hold.
+    #[doc(hidden)]
+    pub fn hold_queue_for(&mut self, queue: &Name, user: &Name, log: &mut dyn Log) {
+        if let Some(id) = self.queue_id(queue.as_bytes())
+            && self.lockout.users.remove(id, user)
+        {
+            self.hold_queue(id, log);
+            self.journal_users(id, log);
+        }
+    }
+
+    /// Removes a user from the users of a queue, without a hold.
+    #[doc(hidden)]
+    pub fn forget_user(&mut self, queue: &Name, user: &Name, log: &mut dyn Log) {
+        if let Some(id) = self.queue_id(queue.as_bytes())
+            && self.lockout.users.remove(id, user)
+        {
+            self.journal_users(id, log);
+        }
+    }
+
+    /// Whether the user has no consumer on the queue, and a user who came later has one.
+    #[doc(hidden)]
+    pub fn is_user_replaced(&self, queue: &Name, user: &Name) -> bool {
+        let id = self.queue_id(queue.as_bytes());
+        let Some(queue) = id.and_then(|id| self.queues.by_id.get(&id)) else {
+            return false;
+        };
+        let consumes = |name: &Name| {
+            queue
+                .consumers
+                .iter_all()
+                .filter_map(|one| self.clients.consumers.get(&one.consumer))
+                .filter_map(|one| self.clients.connections.get(&one.channel.connection))
+                .any(|connection| connection.user == *name)
+        };
+        let users = self.lockout.users.of(queue.definition.id).iter();
+        !consumes(user)
+            && users
+                .skip_while(|one| one.name != *user)
+                .any(|one| consumes(&one.name))
+    }
+
+    /// Sets the users that the settings define, for [`QueueUser::is_configured`].
+    #[doc(hidden)]
+    pub fn set_configured_users(&mut self, names: Arc<BTreeSet<Name>>) {
+        self.lockout.users.configured = names;
+    }
+}
+
+impl QueueUsers {
+    fn of(&self, id: QueueId) -> &[QueueUser] {
+        match self
+            .unjournaled
+            .get(&id)
+            .or_else(|| self.journaled.get(&id))
+        {
+            Some(users) => users,
+            None => &[],
+        }
+    }
+
+    fn all(&self) -> impl Iterator<Item = (&QueueId, &Arc<[QueueUser]>)> {
+        self.journaled
+            .iter()
+            .filter(|(id, _)| !self.unjournaled.contains_key(id))
+            .chain(&self.unjournaled)
+    }
+
+    fn add(&mut self, id: QueueId, name: &Name, is_reader: bool) {
+        let known = self.of(id);
+        let before = known.iter().find(|user| user.name == *name);
+        let user = QueueUser {
+            name: name.clone(),
+            is_reader: is_reader || before.is_some_and(|user| user.is_reader),
+            is_configured: before.is_some_and(|user| user.is_configured)
+                || self.configured.contains(name),
+        };
+        if before == Some(&user) {
+            return;
+        }
+        let mut users = known.to_vec();
+        users.retain(|user| user.name != *name);
+        if users.len() >= USERS_MAX {
+            users.remove(users.iter().position(|user| !user.is_reader).unwrap_or(0));
+        }
+        users.push(user);
+        let users = self.share(users);
+        self.unjournaled.insert(id, users);
+    }
+
+    /// Returns whether the user was known.
+    fn remove(&mut self, id: QueueId, name: &Name) -> bool {
+        let mut users = self.of(id).to_vec();
+        let Some(index) = users.iter().position(|user| user.name == *name) else {
+            return false;
+        };
+        users.remove(index);
+        let users = self.share(users);
+        self.unjournaled.insert(id, users);
+        true
+    }
+
+    fn share(&mut self, users: Vec<QueueUser>) -> Arc<[QueueUser]> {
+        if *self.latest != *users {
+            self.latest = users.into();
+        }
+        Arc::clone(&self.latest)
+    }
+
+    /// Applies a metadata fact, if it lists the users of a queue.
+    pub(super) fn apply(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
+        if section.as_bytes() == SECTION.as_bytes()
+            && let Some(id) = queue_of_key(key)
+        {
+            let users = key
+                .iter()
+                .skip(1)
+                .zip(value.unwrap_or_default())
+                .map(|(name, flag)| QueueUser {
+                    name: name.clone(),
+                    is_reader: flag & READER != 0,
+                    is_configured: flag & CONFIGURED != 0,
+                });
+            let shared = self.share(users.collect());
+            self.journaled.insert(id, shared);
+            self.unjournaled.remove(&id);
+        }
+    }
+
+    pub(super) fn forget_queue(&mut self, id: QueueId) {
+        self.refusals.forget_queue(id);
+        self.journaled.remove(&id);
+        self.unjournaled.remove(&id);
+    }
+
+    /// The part that belongs in a checkpoint.
+    pub(crate) fn snapshot(&self) -> Self {
+        Self {
+            journaled: self.journaled.clone(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn write_to_checkpoint(&self, sink: &mut dyn FnMut(&Fact)) {
+        for (id, users) in &self.journaled {
+            sink(&users_fact(*id, users));
+        }
+    }
+}
+
+fn users_fact(id: QueueId, users: &[QueueUser]) -> Fact {
+    let mut key = key_of_queue(id);
+    key.extend(users.iter().map(|user| user.name.clone()));
+    Fact::Catalogued {
+        section: Name::from(SECTION),
+        key,
+        value: Some(users.iter().map(QueueUser::flags).collect()),
+    }
+}

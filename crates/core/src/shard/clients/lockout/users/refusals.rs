@@ -1,0 +1,129 @@
+//! Remembers when each user was last refused. A queue whose expiry is due looks up its readers
+//! here, so a refusal visits no queue and writes nothing.
+//!
+//! A queue that only refusals keep is *overdue*. Its renewals end when its reader begins to read
+//! another expiring queue, so the queues of an application's past instances do not accumulate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use menzil_model::{ConnectionId, Name, QueueId};
+
+use super::QueueUsers;
+use crate::shard::Shard;
+
+/// After this many new users, those who have read no queue are forgotten.
+const NEW_USERS_MAX: usize = 4096;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Refusals {
+    times: BTreeMap<Name, u64>,
+    /// How many users the last cleanup kept.
+    kept: usize,
+    overdue: BTreeSet<QueueId>,
+    /// The queues that are no longer renewed, each with the time of its last renewal.
+    replaced: BTreeMap<QueueId, u64>,
+}
+
+impl Refusals {
+    /// The queue is used again or deleted.
+    pub(super) fn forget_queue(&mut self, id: QueueId) {
+        self.overdue.remove(&id);
+        self.replaced.remove(&id);
+    }
+}
+
+impl QueueUsers {
+    /// When a refusal of a reader last renewed the queue, or 0.
+    pub(crate) fn refused_at(&self, id: QueueId) -> u64 {
+        if let Some(at) = self.refusals.replaced.get(&id) {
+            return *at;
+        }
+        self.of(id)
+            .iter()
+            .filter(|user| user.is_reader)
+            .filter_map(|user| self.refusals.times.get(&user.name).copied())
+            .max()
+            .unwrap_or(0)
+    }
+
+    /// The queue was due, and its expiry now counts from `since`.
+    pub(crate) fn note_renewal(&mut self, id: QueueId, since: u64) {
+        if since == self.refused_at(id) && !self.refusals.replaced.contains_key(&id) {
+            self.refusals.overdue.insert(id);
+        }
+    }
+
+    /// If the user reads this queue for the first time, ends the renewals that its refusals cause.
+    pub(super) fn replace_overdue_queues(&mut self, new: QueueId, user: &Name) {
+        let Some(at) = self.refusals.times.get(user).copied() else {
+            return;
+        };
+        if self.has_reader(new, user) {
+            return;
+        }
+        for id in self.refusals.overdue.clone() {
+            if self.has_reader(id, user) && self.refused_at(id) == at {
+                self.refusals.overdue.remove(&id);
+                self.refusals.replaced.insert(id, at);
+            }
+        }
+    }
+
+    pub(crate) fn has_reader(&self, id: QueueId, name: &Name) -> bool {
+        self.of(id)
+            .iter()
+            .any(|user| user.is_reader && user.name == *name)
+    }
+}
+
+impl Shard {
+    /// The queues that would have expired without refusals.
+    pub(crate) fn overdue_queues(&self) -> impl Iterator<Item = QueueId> {
+        self.lockout
+            .users
+            .refusals
+            .overdue
+            .iter()
+            .filter_map(|id| self.queues.by_id.get(id))
+            .filter(|queue| queue.settings.expires.is_some())
+            .map(|queue| queue.definition.id)
+    }
+
+    /// Restarts the expiry of the queues that this authenticated user has read.
+    #[doc(hidden)]
+    pub fn renew_queues_of(&mut self, now: u64, user: Name) {
+        let mut refusals = std::mem::take(&mut self.lockout.users.refusals);
+        refusals.times.insert(user, now);
+        if refusals.times.len() > refusals.kept + NEW_USERS_MAX {
+            let readers: BTreeSet<_> = self
+                .lockout
+                .users
+                .all()
+                .flat_map(|(_, users)| users.iter())
+                .filter(|user| user.is_reader)
+                .map(|user| &user.name)
+                .collect();
+            refusals.times.retain(|name, _| readers.contains(name));
+            refusals.kept = refusals.times.len();
+        }
+        self.lockout.users.refusals = refusals;
+    }
+
+    /// A reader that is refused on the queue itself still needs it, so the queue is not replaced.
+    pub(crate) fn resume_renewals(&mut self, connection: ConnectionId, queue: &Name) {
+        if let Some(id) = self.queue_id(queue.as_bytes())
+            && let Some(connection) = self.clients.connections.get(&connection)
+            && self.lockout.users.has_reader(id, &connection.user)
+            && self.lockout.users.refusals.replaced.remove(&id).is_some()
+        {
+            self.lockout.users.refusals.overdue.insert(id);
+        }
+    }
+
+    /// Records that a permission or a limit has refused a request of this connection.
+    pub(crate) fn note_refusal(&mut self, now: u64, connection: ConnectionId) {
+        if let Some(connection) = self.clients.connections.get(&connection) {
+            self.renew_queues_of(now, connection.user.clone());
+        }
+    }
+}

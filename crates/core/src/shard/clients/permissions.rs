@@ -1,0 +1,503 @@
+//! The permissions that each request needs, in the order in which RabbitMQ checks them.
+//!
+//! The driver checks before it executes a request, and skips the check for a user with all
+//! permissions. A request that would fail before RabbitMQ's check needs no permission. A request
+//! queued behind a waiting request on its channel may run against a different topology, so it needs
+//! every permission that it could need.
+
+use menzil_model::fact::ExchangeKind;
+use menzil_model::{ConnectionId, Name, Properties, Table, Value};
+
+use super::method_ids::{PUBLISH, amqp_method_id_of};
+use crate::api::Right::{self, Configure, Read, Write};
+use crate::api::forwarding::{ARGUMENT, is_forwarding_object_name};
+use crate::api::{
+    ChannelKey, DIRECT_REPLY_TO, Effects, ExchangeDeclare, Log, Output, PublishRef, QueueDeclare,
+    Request,
+};
+use crate::api::{Context, LinkRequest, Object, Refusal, Subject, Terminus, import};
+use crate::shard::Shard;
+use crate::shard::declare::queue::generate_name_if_empty;
+use crate::topology::RoutingKeys;
+
+/// Returns whether the user has a permission.
+type PermissionFn<'a> = &'a mut dyn FnMut(Subject<'_>) -> bool;
+
+impl Shard {
+    /// Checks the permissions that a request needs, calling `may` for each.
+    pub fn permit(
+        &self,
+        key: ChannelKey,
+        request: &Request,
+        may: PermissionFn<'_>,
+    ) -> Result<(), Refusal> {
+        PermissionChecker {
+            shard: self,
+            key,
+            is_permitted: may,
+        }
+        .check_request(request)
+    }
+
+    /// Like [`Shard::permit`], for a borrowed publish.
+    pub fn permit_publish(
+        &self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        may: PermissionFn<'_>,
+    ) -> Result<(), Refusal> {
+        PermissionChecker {
+            shard: self,
+            key,
+            is_permitted: may,
+        }
+        .check_publish(publish)
+    }
+
+    /// Refuses a request that is not permitted and closes its channel. `None` stands for a publish.
+    pub fn deny(
+        &mut self,
+        now: u64,
+        (key, request): (ChannelKey, Option<&Request>),
+        refusal: Refusal,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let mut cx = Context { now, log, effects };
+        self.note_refusal(now, key.connection);
+        if let Refusal::Access {
+            object: Object::Queue(queue),
+            ..
+        } = &refusal
+        {
+            self.resume_renewals(key.connection, queue);
+        }
+        self.flush_blocked_channel_requests(&mut cx, key);
+        if self.clients.channels.contains_key(&key) {
+            self.hold_queues_of_channel(key, cx.log);
+            self.refuse_request(
+                &mut cx,
+                key,
+                refusal,
+                request.map_or(PUBLISH, amqp_method_id_of),
+            );
+        }
+        self.process_pending_work(&mut cx);
+    }
+
+    /// Applies changed permissions to a connection. Cancels the consumers of queues that the user
+    /// may no longer read, or closes their channels if the client lacks cancel notifications.
+    pub fn review_connection(
+        &mut self,
+        now: u64,
+        (connection, is_impersonator): (ConnectionId, bool),
+        may: PermissionFn<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let Some(state) = self.clients.connections.get_mut(&connection) else {
+            return;
+        };
+        state.is_impersonator = is_impersonator;
+        let cancel_notify = state.cancel_notify;
+        let mut cx = Context { now, log, effects };
+        let channels = state.channels.clone();
+        let keys = channels.iter().map(|&channel| ChannelKey {
+            connection,
+            channel,
+        });
+        for key in keys.clone() {
+            self.recheck_channel_permissions(&mut cx, key, cancel_notify, may);
+        }
+        // A refusal ends all links of an AMQP 1.0 session.
+        for key in keys {
+            if let Some(channel) = self.clients.channel_mut(key) {
+                channel.stop_ended_link(key, cx.effects);
+            }
+        }
+        self.streams
+            .recheck_stream_permissions(self.topology_index, &mut cx, connection, may);
+        self.process_pending_work(&mut cx);
+    }
+
+    fn recheck_channel_permissions(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        cancel_notify: bool,
+        may: PermissionFn<'_>,
+    ) {
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
+            return;
+        };
+        // Discard the channel's cached route, which includes the result of the `user_id` check.
+        channel.route = None;
+        for (consumer_tag, id) in channel.consumers.clone() {
+            let queue = self
+                .clients
+                .consumers
+                .get(&id)
+                .and_then(|one| self.queues.by_id.get(&one.queue));
+            let mut requester = PermissionChecker {
+                shard: self,
+                key,
+                is_permitted: may,
+            };
+            let Some(Err(refusal)) =
+                queue.map(|queue| requester.check_queue_permission(&queue.definition.name, Read))
+            else {
+                continue;
+            };
+            if let Some(queue_id) = queue.map(|queue| queue.definition.id) {
+                self.hold_queue(queue_id, cx.log);
+            }
+            self.excuse_deliveries(key);
+            if !cancel_notify {
+                self.hold_queues_of_channel(key, cx.log);
+                self.refuse_request(cx, key, refusal, (0, 0));
+                return;
+            }
+            self.remove_consumer(cx, id);
+            cx.send_to_channel(key, self.topology_index, Output::Cancelled { consumer_tag });
+        }
+    }
+}
+
+struct PermissionChecker<'a> {
+    shard: &'a Shard,
+    key: ChannelKey,
+    is_permitted: PermissionFn<'a>,
+}
+
+impl PermissionChecker<'_> {
+    fn check_request(&mut self, request: &Request) -> Result<(), Refusal> {
+        match request {
+            Request::Publish(publish) => self.check_publish(&publish.borrowed()),
+            Request::ExchangeDeclare(declare) => self.check_exchange_declare(declare),
+            Request::ExchangeDelete { exchange, .. } => match exchange.as_bytes() {
+                name if name.is_empty() || name.starts_with(b"amq.") => Ok(()),
+                name => self.check_exchange_permission(name, Configure),
+            },
+            Request::ExchangeBind(bind) | Request::ExchangeUnbind(bind) => {
+                let destination = bind.destination.as_bytes();
+                self.check_exchange_permission(destination, Write)?;
+                if is_forwarding_object_name(destination) {
+                    self.check_exchange_permission(destination, Configure)?;
+                }
+                self.check_binding_source(&bind.source, &bind.routing_key)
+            }
+            Request::QueueDeclare(declare) => self.check_queue_declare(declare),
+            Request::QueueBind(bind) | Request::QueueUnbind(bind) => {
+                let queue = self.resolve_queue_name(&bind.queue)?;
+                self.check_queue_message_access(&queue, Write)?;
+                let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
+                self.check_binding_source(
+                    &bind.exchange,
+                    if names_itself {
+                        &queue
+                    } else {
+                        &bind.routing_key
+                    },
+                )
+            }
+            Request::QueueDelete { queue, .. } => {
+                self.check_queue_permission(&self.resolve_queue_name(queue)?, Configure)
+            }
+            Request::QueuePurge { queue, .. } | Request::Get { queue, .. } => {
+                self.check_queue_message_access(&self.resolve_queue_name(queue)?, Read)
+            }
+            Request::Consume(consume) if consume.queue.as_bytes() != DIRECT_REPLY_TO => self
+                .check_consume(
+                    &self.resolve_queue_name(&consume.queue)?,
+                    &consume.arguments,
+                ),
+            Request::Link(request) => self.check_link_request(request),
+            Request::Consume(_)
+            | Request::Qos { .. }
+            | Request::Cancel { .. }
+            | Request::Ack { .. }
+            | Request::Reject { .. }
+            | Request::Recover { .. }
+            | Request::ConfirmSelect { .. }
+            | Request::Identify(_)
+            | Request::TxSelect
+            | Request::TxCommit
+            | Request::TxRollback => Ok(()),
+        }
+    }
+
+    fn check_link_request(&mut self, request: &LinkRequest) -> Result<(), Refusal> {
+        match request {
+            LinkRequest::Attach {
+                terminus,
+                is_temporary,
+            } => self.check_attach(terminus, *is_temporary),
+            LinkRequest::DeclareAndAttach {
+                terminus, queue, ..
+            } => {
+                self.check_queue_permission(queue, Configure)?;
+                self.check_attach(terminus, false)
+            }
+            LinkRequest::AttachAndBind { terminus, bind } => {
+                self.check_attach(terminus, true)?;
+                self.check_queue_permission(&bind.queue, Write)?;
+                self.check_binding_source(&bind.exchange, &bind.routing_key)
+            }
+            LinkRequest::CheckTarget(exchange) => {
+                self.check_exchange_permission(exchange.as_bytes(), Write)
+            }
+            LinkRequest::DeclareQueue(declare) => self.check_queue_declare(declare),
+            LinkRequest::ListBindings {
+                source,
+                destination,
+                key,
+            } => {
+                match destination {
+                    Object::Queue(name) => self.check_queue_permission(name, Write)?,
+                    Object::Exchange(name) => {
+                        self.check_exchange_permission(name.as_bytes(), Write)?;
+                    }
+                }
+                self.check_binding_source(source, key)
+            }
+            LinkRequest::Credit { .. }
+            | LinkRequest::Annotate { .. }
+            | LinkRequest::Release
+            | LinkRequest::Hold
+            | LinkRequest::Sync => Ok(()),
+        }
+    }
+
+    fn check_attach(&mut self, terminus: &Terminus, is_temporary: bool) -> Result<(), Refusal> {
+        let queue = match terminus {
+            Terminus::Unbound => return Ok(()),
+            Terminus::Exchange(name) => {
+                return self.check_exchange_permission(name.as_bytes(), Write);
+            }
+            Terminus::Queue(queue) => self.check_exchange_permission(b"", Write).map(|()| queue)?,
+            Terminus::Source(consume, _) if consume.queue.as_bytes() == DIRECT_REPLY_TO => {
+                return Ok(());
+            }
+            Terminus::Source(consume, _) => {
+                self.check_consume(&consume.queue, &consume.arguments)?;
+                &consume.queue
+            }
+        };
+        if is_temporary {
+            self.check_queue_permission(queue, Configure)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn check_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
+        if publish.exchange == import::EXCHANGE.as_bytes() {
+            return self.check_import(publish);
+        }
+        self.check_exchange_permission(publish.exchange, Write)?;
+        if !self.needs_topic_permission_check(publish.exchange) {
+            return Ok(());
+        }
+        let properties = Properties::of_stored(publish.properties);
+        let keys = RoutingKeys::new(publish.routing_key, &properties)?;
+        keys.iter()
+            .try_for_each(|key| self.check_topic_permission(publish.exchange, key, Write))
+    }
+
+    fn check_import(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
+        self.check_exchange_permission(b"", Write)?;
+        for (exchange, key) in self.shard.claims_of_import(publish)? {
+            self.check_exchange_permission(exchange.as_bytes(), Write)?;
+            if self.needs_topic_permission_check(exchange.as_bytes()) {
+                self.check_topic_permission(exchange.as_bytes(), &key, Write)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_exchange_declare(&mut self, declare: &ExchangeDeclare) -> Result<(), Refusal> {
+        let name = declare.exchange.as_bytes();
+        if name.is_empty() {
+            return Ok(());
+        }
+        if declare.passive {
+            return check_any_permission(|right| self.check_exchange_permission(name, right));
+        }
+        self.check_exchange_permission(name, Configure)?;
+        if self.is_channel_blocked() || self.shard.topology.exchange(name).is_none() {
+            for alternate in string_values_of_argument(&declare.arguments, b"alternate-exchange") {
+                self.check_exchange_permission(name, Read)?;
+                self.check_exchange_permission(alternate, Write)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_queue_declare(&mut self, declare: &QueueDeclare) -> Result<(), Refusal> {
+        if declare.queue.as_bytes().starts_with(DIRECT_REPLY_TO) {
+            return Ok(());
+        }
+        let name = name_of_declared_queue(declare)?;
+        if declare.passive {
+            return check_any_permission(|right| self.check_queue_permission(&name, right));
+        }
+        self.check_queue_permission(&name, Configure)?;
+        if self.is_channel_blocked() || self.shard.queue_id(name.as_bytes()).is_none() {
+            for exchange in string_values_of_argument(&declare.arguments, b"x-dead-letter-exchange")
+            {
+                self.check_queue_permission(&name, Read)?;
+                self.check_exchange_permission(exchange, Write)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the permissions to consume from a queue. Reading a stream under the name of another
+    /// user's shovel or federation link moves that link's offset, so it also requires the configure
+    /// permission.
+    fn check_consume(&mut self, queue: &Name, arguments: &Table) -> Result<(), Refusal> {
+        self.check_queue_message_access(queue, Read)?;
+        if let Some(Value::LongString(link)) = arguments.find(ARGUMENT.as_bytes())
+            && !self.key.connection.is_in_process()
+            && self.shard.queues.is_offset_of_other_user(
+                &self.shard.clients,
+                &self.shard.topology,
+                self.key,
+                queue,
+                &Name::cut(link),
+            )
+        {
+            self.check_queue_permission(queue, Configure)?;
+        }
+        Ok(())
+    }
+
+    /// Checks access to a queue. A shovel's or federation link's own queue also requires the
+    /// configure permission.
+    fn check_queue_message_access(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
+        self.check_queue_permission(name, right)?;
+        if is_forwarding_object_name(name.as_bytes()) {
+            self.check_queue_permission(name, Configure)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the read permissions for the source exchange of a binding.
+    fn check_binding_source(&mut self, exchange: &Name, binding_key: &Name) -> Result<(), Refusal> {
+        if exchange.is_empty() {
+            return Ok(());
+        }
+        self.check_exchange_permission(exchange.as_bytes(), Read)?;
+        if self.needs_topic_permission_check(exchange.as_bytes()) {
+            self.check_topic_permission(exchange.as_bytes(), binding_key.as_bytes(), Read)?;
+        }
+        Ok(())
+    }
+
+    /// Resolves a queue name as it will be resolved when the request runs.
+    fn resolve_queue_name(&self, name: &Name) -> Result<Name, Refusal> {
+        let parked = self
+            .shard
+            .clients
+            .channels
+            .get(&self.key)
+            .filter(|_| name.is_empty())
+            .and_then(|channel| channel.blocked.as_ref());
+        for request in parked.iter().flat_map(|parked| parked.queued.iter().rev()) {
+            if let Request::QueueDeclare(declare) = request {
+                return name_of_declared_queue(declare);
+            }
+        }
+        self.shard.clients.resolve_queue_name(self.key, name)
+    }
+
+    fn is_channel_blocked(&self) -> bool {
+        self.shard
+            .clients
+            .channels
+            .get(&self.key)
+            .is_some_and(|channel| channel.blocked.is_some())
+    }
+
+    fn needs_topic_permission_check(&self, exchange: &[u8]) -> bool {
+        let found = self.shard.topology.exchange(exchange);
+        found.is_some_and(|found| found.kind == ExchangeKind::Topic)
+            || !exchange.is_empty() && self.is_channel_blocked()
+    }
+
+    fn check_queue_permission(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
+        if (self.is_permitted)(Subject::Queue(name.as_bytes(), right)) {
+            return Ok(());
+        }
+        Err(self.access_refusal(right, Object::Queue(name.clone()), None))
+    }
+
+    fn check_exchange_permission(&mut self, name: &[u8], right: Right) -> Result<(), Refusal> {
+        if (self.is_permitted)(Subject::exchange(name, right)) {
+            return Ok(());
+        }
+        let name = if name.is_empty() {
+            Name::from("amq.default")
+        } else {
+            Name::cut(name)
+        };
+        Err(self.access_refusal(right, Object::Exchange(name), None))
+    }
+
+    fn check_topic_permission(
+        &mut self,
+        exchange: &[u8],
+        key: &[u8],
+        right: Right,
+    ) -> Result<(), Refusal> {
+        if (self.is_permitted)(Subject::Topic {
+            exchange,
+            key,
+            right,
+        }) {
+            return Ok(());
+        }
+        Err(self.access_refusal(
+            right,
+            Object::Exchange(Name::cut(exchange)),
+            Some(Name::cut(key)),
+        ))
+    }
+
+    fn access_refusal(&self, right: Right, object: Object, topic: Option<Name>) -> Refusal {
+        let connection = self.shard.clients.connections.get(&self.key.connection);
+        let user = connection.map_or_else(Name::empty, |one| one.user.clone());
+        Refusal::Access {
+            right,
+            object,
+            topic,
+            user,
+        }
+    }
+}
+
+/// A passive declaration is allowed with any permission on the object.
+fn check_any_permission(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Result<(), Refusal> {
+    ask(Read)
+        .or_else(|_| ask(Write))
+        .or_else(|_| ask(Configure))
+}
+
+fn name_of_declared_queue(declare: &QueueDeclare) -> Result<Name, Refusal> {
+    let mut named = declare.clone();
+    if !declare.passive {
+        generate_name_if_empty(&mut named)?;
+    }
+    Ok(named.queue)
+}
+
+/// Returns every string value of an argument, because a table may repeat a key.
+fn string_values_of_argument<'a>(
+    arguments: &'a Table,
+    wanted: &'a [u8],
+) -> impl Iterator<Item = &'a [u8]> {
+    arguments.fields().filter_map(move |field| match field {
+        (key, Value::LongString(text)) if key == wanted => Some(text),
+        _ => None,
+    })
+}

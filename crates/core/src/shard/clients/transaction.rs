@@ -1,0 +1,347 @@
+//! AMQP transactions: publishes and acknowledgements that take effect together. Unlike RabbitMQ's,
+//! a transaction is atomic: it is one journal record, and if any queue refuses a message, none of
+//! it takes effect.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Chunks, Ranges, Why};
+use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
+
+use crate::api::{ChannelKey, Context, DeliveryContent, Output, Refusal, Reply};
+use crate::delivery::{
+    ChannelMode, RoutedPublish, Settlement, Transaction, UncommittedSettlement, sequences_to_ranges,
+};
+use crate::shard::publish::{AdmissionResult, PendingEntries};
+use crate::shard::{Clients, Queues, Shard, ShardSettings};
+
+/// The estimated journal size in bytes of each queue entry or acknowledgement in a transaction.
+const HELD_ENTRY_BYTES: u64 = 64;
+
+/// The CPU time to commit one message, in steps of [`crate::budget`]. A large commit ends its batch
+/// of commands, so that other clients do not wait for several in a row.
+const COMMIT_STEPS: u64 = 512;
+
+/// An upper bound for the size of a transaction's journal record; `None` if it stores no message,
+/// because acknowledgements are never refused.
+fn max_transaction_record_bytes(
+    transaction: &Transaction,
+    admissions: &[AdmissionResult],
+) -> Option<u64> {
+    let written = transaction
+        .publishes
+        .iter()
+        .zip(admissions)
+        .filter(|(_, admission)| admission.needs_journal_record());
+    let bytes = written.map(|(held, admission)| {
+        let entries = (1 + admission.entries.len() + admission.companions.len()) as u64;
+        held.message.total_bytes() + entries * HELD_ENTRY_BYTES
+    });
+    let settles = transaction.settles.len() as u64 * HELD_ENTRY_BYTES;
+    Some(bytes.reduce(u64::saturating_add)? + settles)
+}
+
+impl Shard {
+    pub(crate) fn commit_transaction(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+    ) -> Result<(), Refusal> {
+        self.store_first_offsets(cx.log, key)?;
+        let transaction = self.clients.take_transaction(key)?;
+        self.budget.spend(transaction.weight * COMMIT_STEPS);
+        let mut pending = PendingEntries::for_transaction();
+        let mut admissions = Vec::new();
+        for held in &transaction.publishes {
+            let admission = self
+                .admission_checker()
+                .check_admission(cx, held, false, &mut pending);
+            if admission.is_refused() {
+                if admission.is_disk_full {
+                    self.hold_queues_of_channel(key, cx.log);
+                }
+                self.queues.counters.refused += 1;
+                self.clients.restore_unacked_deliveries(key, &transaction);
+                return Err(Refusal::TransactionRefused);
+            }
+            admissions.push(admission);
+        }
+        let bytes = max_transaction_record_bytes(&transaction, &admissions);
+        if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
+            self.hold_queues_of_channel(key, cx.log);
+            self.queues.counters.refused += 1;
+            self.clients.restore_unacked_deliveries(key, &transaction);
+            return Err(Refusal::TransactionRefused);
+        }
+        if self.watch.recorder.is_some() {
+            self.record_transaction_commit(key, &transaction, &admissions);
+        }
+        self.queues.is_resending = self.clients.take_resent_commit(key);
+        let index = self.journal_transaction(cx, &transaction, admissions, &pending);
+        for message in &transaction.viewed {
+            self.show_message(cx.now, message);
+        }
+        for held in transaction.publishes.iter().filter(|held| held.unroutable) {
+            self.queues.counters.unroutable_returned += 1;
+            self.clients.count_return(key, false);
+            cx.send_to_channel(
+                key,
+                0,
+                Output::Return {
+                    message: Arc::clone(&held.message),
+                },
+            );
+        }
+        for held in &transaction.publishes {
+            self.dispatcher().send_direct_replies(
+                cx,
+                &held.replies,
+                DeliveryContent::Stored(&held.message),
+            );
+        }
+        self.queues.is_resending = false;
+        for held in &transaction.settles {
+            if let Some(slot) = self.clients.channel_slot(key) {
+                self.clients
+                    .release_prefetch(&mut self.queues, key, slot, &held.delivery);
+            }
+            self.queues.schedule_queue(held.delivery.queue);
+            if !self.queues.is_journaled_with_transaction(held) {
+                self.delivery_settler()
+                    .apply_settlement(cx, &held.delivery, held.verdict);
+            }
+        }
+        let index = index.max(self.commit_offsets(cx.log, &transaction.settles));
+        cx.send_reply(key, false, index, Reply::TxCommitOk);
+        Ok(())
+    }
+
+    /// Applies a transaction's state changes: the durable ones as one journal record, the others
+    /// separately.
+    fn journal_transaction(
+        &mut self,
+        cx: &mut Context<'_>,
+        transaction: &Transaction,
+        admissions: Vec<AdmissionResult>,
+        pending: &PendingEntries,
+    ) -> u64 {
+        let mut durable = Vec::new();
+        let mut volatile = Vec::new();
+        let mut after = 0;
+        for (held, admission) in transaction.publishes.iter().zip(admissions) {
+            self.queues.counters.routed += u64::from(admission.reaches_a_queue());
+            self.queues.count_duplicates(&admission.duplicates);
+            after = after.max(admission.duplicates.after);
+            if !admission.is_accepted() {
+                continue;
+            }
+            for entry in &admission.entries {
+                self.queues.schedule_queue(entry.queue);
+            }
+            self.queues.count_delayed_messages(&admission.entries);
+            let is_written = admission.needs_journal_record();
+            let message = Arc::clone(&held.message);
+            let (fact, companions) =
+                admission.into_journal_records(cx, message, Chunks::default(), durable.len());
+            if is_written {
+                durable.push(fact);
+                durable.extend(companions);
+            } else {
+                volatile.push(fact);
+            }
+        }
+        self.queues
+            .build_settlement_records(transaction, &mut durable, &mut volatile);
+        // Entries dropped by a length limit go in the same record as the messages that displace
+        // them.
+        let mut dropped = Vec::new();
+        for (fact, is_durable) in self
+            .queues
+            .build_overflow_drop_records(&self.clients, pending)
+        {
+            if is_durable {
+                durable.push(fact);
+            } else {
+                dropped.push(fact);
+            }
+        }
+        // Apply the transient changes only now: an entry that is both enqueued and in `pending`
+        // would count twice against a length limit.
+        for fact in volatile {
+            self.journal_and_apply(cx, fact, false);
+        }
+        let mut index = after;
+        if !durable.is_empty() {
+            index = self.journal_and_apply(cx, Fact::Group(durable), true);
+        }
+        for fact in dropped {
+            self.journal_and_apply(cx, fact, false);
+        }
+        index
+    }
+
+    /// Bytes of the messages that the open transactions of a connection hold in memory.
+    pub fn transaction_bytes(&self, connection: ConnectionId) -> u64 {
+        let open = self.clients.connections.get(&connection);
+        let channels = open.into_iter().flat_map(|open| &open.channels);
+        let held = channels.filter_map(|&channel| {
+            let key = ChannelKey {
+                connection,
+                channel,
+            };
+            match &self.clients.channels.get(&key)?.mode {
+                ChannelMode::Transaction(transaction) => Some(transaction.bytes),
+                ChannelMode::Plain | ChannelMode::Confirm { .. } => None,
+            }
+        });
+        held.sum()
+    }
+}
+
+impl Queues {
+    /// Builds the journal facts for the transaction's acknowledgements and rejections, one for each
+    /// queue and reason.
+    fn build_settlement_records(
+        &mut self,
+        transaction: &Transaction,
+        durable: &mut Vec<Fact>,
+        volatile: &mut Vec<Fact>,
+    ) {
+        let mut runs: Map<(QueueId, Settlement, bool), Vec<Sequence>> = Map::default();
+        let mut order = Vec::new();
+        for held in transaction
+            .settles
+            .iter()
+            .filter(|held| self.is_journaled_with_transaction(held))
+        {
+            let delivery = held.delivery;
+            let Some(queue) = self.by_id.get(&delivery.queue) else {
+                continue;
+            };
+            let run = (
+                delivery.queue,
+                held.verdict,
+                queue.index.is_unacked_and_durable(delivery.sequence),
+            );
+            let sequences = runs.entry(run).or_insert_with(|| {
+                order.push(run);
+                Vec::new()
+            });
+            sequences.push(delivery.sequence);
+        }
+        for run in order {
+            let (queue, verdict, is_durable) = run;
+            let why = match verdict {
+                Settlement::Acknowledge => Why::Acknowledged,
+                Settlement::Reject | Settlement::Requeue | Settlement::Fail => Why::Rejected,
+            };
+            let ranges: Ranges = sequences_to_ranges(runs.remove(&run).unwrap_or_default());
+            let fact = Fact::Settled { queue, ranges, why };
+            if is_durable {
+                durable.push(fact);
+            } else {
+                volatile.push(fact);
+            }
+        }
+    }
+
+    /// Whether the acknowledgement or rejection is part of the transaction's journal record.
+    /// Dead-lettering happens later, once the message is in memory; requeues and stream deliveries
+    /// are not journaled here.
+    fn is_journaled_with_transaction(&self, held: &UncommittedSettlement) -> bool {
+        let delivery = &held.delivery;
+        let queue = self.by_id.get_by_slot(delivery.queue_slot, delivery.queue);
+        match held.verdict {
+            _ if queue.is_some_and(|queue| queue.role.is_stream()) => false,
+            Settlement::Acknowledge => true,
+            Settlement::Reject => {
+                !self.has_dead_letter_exchange((delivery.queue, delivery.queue_slot))
+            }
+            Settlement::Requeue | Settlement::Fail => false,
+        }
+    }
+}
+
+impl Clients {
+    pub(crate) fn enable_transactions(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+    ) -> Result<(), Refusal> {
+        let Some(channel) = self.channel(key) else {
+            return Ok(());
+        };
+        match channel.mode {
+            ChannelMode::Confirm { .. } => return Err(Refusal::TransactionOnConfirm),
+            ChannelMode::Transaction(_) => {}
+            ChannelMode::Plain => channel.mode = ChannelMode::Transaction(Transaction::default()),
+        }
+        cx.send_reply(key, false, 0, Reply::TxSelectOk);
+        Ok(())
+    }
+
+    /// Takes the publishes, acknowledgements and rejections that the channel's transaction has
+    /// buffered.
+    fn take_transaction(&mut self, key: ChannelKey) -> Result<Transaction, Refusal> {
+        match self.channel(key).map(|channel| &mut channel.mode) {
+            Some(ChannelMode::Transaction(transaction)) => Ok(std::mem::take(transaction)),
+            _ => Err(Refusal::NotTransactional),
+        }
+    }
+
+    /// Makes the deliveries that the transaction would have settled unacknowledged again.
+    fn restore_unacked_deliveries(&mut self, key: ChannelKey, transaction: &Transaction) {
+        let Some(channel) = self.channels.get_mut(&key) else {
+            return;
+        };
+        for held in &transaction.settles {
+            channel.deliveries.insert(held.delivery);
+        }
+    }
+
+    pub(crate) fn roll_back_transaction(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+    ) -> Result<(), Refusal> {
+        let transaction = self.take_transaction(key)?;
+        self.restore_unacked_deliveries(key, &transaction);
+        cx.send_reply(key, false, 0, Reply::TxRollbackOk);
+        Ok(())
+    }
+
+    /// Buffers a routed publish until the commit.
+    pub(crate) fn buffer_publish_until_commit(
+        &mut self,
+        settings: &ShardSettings,
+        key: ChannelKey,
+        publish: RoutedPublish,
+    ) -> Result<(), Refusal> {
+        let bytes_max = settings.transaction_bytes_max;
+        let Some(ChannelMode::Transaction(transaction)) = self.channel(key).map(|c| &mut c.mode)
+        else {
+            return Ok(());
+        };
+        // Each queue entry that the commit will create takes memory and journal space.
+        let entries = publish.recipient_count() * HELD_ENTRY_BYTES;
+        transaction.bytes += publish.message.total_bytes() + entries;
+        if transaction.bytes > bytes_max {
+            let bytes = transaction.bytes;
+            self.uncount_publish(key);
+            return Err(Refusal::TransactionTooLarge { bytes, bytes_max });
+        }
+        transaction.weight += publish.transaction_weight();
+        if let Some(limit) = settings.rules.transaction_messages_max
+            && transaction.weight > limit
+        {
+            self.uncount_publish(key);
+            let what = "uncommitted messages (each counts once for every 8 queues or sessions \
+                        that it reaches; commit more often, or raise tx_messages_max)";
+            return Err(Refusal::LimitReached { what, limit });
+        }
+        if publish.is_viewed {
+            transaction.viewed.push(Arc::clone(&publish.message));
+        }
+        transaction.publishes.push(publish);
+        Ok(())
+    }
+}

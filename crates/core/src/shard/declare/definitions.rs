@@ -1,0 +1,428 @@
+//! Imports definitions from a file. They are declared without a client, and all are validated
+//! before any is applied.
+//!
+//! As in RabbitMQ, existing exchanges and queues are left unchanged, so the same file can be
+//! imported again.
+
+use menzil_model::fact::{Destination, ExchangeDefinition, PolicyDefinition};
+use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Table};
+
+use super::exchange::{
+    build_exchange_binding, build_exchange_definition, check_equivalent_exchange,
+    check_new_exchange, source_and_destination,
+};
+use super::queue::{build_queue_definition, check_equivalent_settings, check_new_queue};
+use crate::api::{
+    Context, Effects, ExchangeBind, ExchangeDeclare, Log, Object, QueueBind, QueueDeclare, Refusal,
+};
+use crate::policy::{ObjectKind, POLICIES_MAX, Policies};
+use crate::retention::{ReplayRequester, ReplayStart, Retention};
+use crate::shard::{Queues, Shard, VirtualHostOptions};
+use crate::topology::{Topology, check_binding};
+
+/// The definitions of one virtual host. They are applied and numbered in field order, so that each
+/// one's dependencies exist first.
+#[derive(Clone, Debug, Default)]
+pub struct Definitions {
+    /// Validated policies.
+    pub policies: Vec<PolicyDefinition>,
+    /// Exchanges; `passive` and `nowait` are ignored.
+    pub exchanges: Vec<ExchangeDeclare>,
+    /// Named, non-exclusive queues; `passive` and `nowait` are ignored.
+    pub queues: Vec<QueueDeclare>,
+    /// Bindings between exchanges.
+    pub exchange_bindings: Vec<ExchangeBind>,
+    /// Bindings of queues.
+    pub queue_bindings: Vec<QueueBind>,
+}
+
+/// A single definition.
+#[derive(Clone, Copy, Debug)]
+pub enum Definition<'a> {
+    /// A policy.
+    Policy(&'a PolicyDefinition),
+    /// An exchange.
+    Exchange(&'a ExchangeDeclare),
+    /// A queue.
+    Queue(&'a QueueDeclare),
+    /// A binding between exchanges.
+    ExchangeBinding(&'a ExchangeBind),
+    /// A binding of a queue.
+    QueueBinding(&'a QueueBind),
+}
+
+impl<'a> Definition<'a> {
+    /// Returns the declaration if this defines a queue.
+    pub fn queue(&self) -> Option<&'a QueueDeclare> {
+        match self {
+            Self::Queue(declare) => Some(declare),
+            Self::Policy(_)
+            | Self::Exchange(_)
+            | Self::ExchangeBinding(_)
+            | Self::QueueBinding(_) => None,
+        }
+    }
+
+    /// The size of the variable-length fields in the definition's journal record.
+    fn bytes(&self) -> usize {
+        let (name, more, arguments) = match self {
+            Self::Policy(one) => (&one.name, one.pattern.len(), &one.definition),
+            Self::Exchange(one) => (&one.exchange, one.kind.as_bytes().len(), &one.arguments),
+            Self::Queue(one) => (&one.queue, 0, &one.arguments),
+            Self::ExchangeBinding(one) => (&one.routing_key, 0, &one.arguments),
+            Self::QueueBinding(one) => (&one.routing_key, 0, &one.arguments),
+        };
+        name.as_bytes().len() + more + arguments.as_bytes().len()
+    }
+}
+
+impl Definitions {
+    /// Iterates over all definitions in the order in which they are applied.
+    pub fn iter(&self) -> impl Iterator<Item = Definition<'_>> {
+        let policies = self.policies.iter().map(Definition::Policy);
+        let exchanges = self.exchanges.iter().map(Definition::Exchange);
+        let queues = self.queues.iter().map(Definition::Queue);
+        let between = self
+            .exchange_bindings
+            .iter()
+            .map(Definition::ExchangeBinding);
+        let of_queues = self.queue_bindings.iter().map(Definition::QueueBinding);
+        policies
+            .chain(exchanges)
+            .chain(queues)
+            .chain(between)
+            .chain(of_queues)
+    }
+}
+
+/// Checks that the source exchange will retain the messages that the binding wants replayed.
+fn check_replay_arguments(
+    policies: &Policies,
+    source: &ExchangeDefinition,
+    arguments: &Table,
+) -> Result<(), Refusal> {
+    if arguments.as_bytes().is_empty() {
+        return Ok(());
+    }
+    let given = policies.effective_values(ObjectKind::Exchange, source.name.as_bytes());
+    let keeps = Retention::with_policies(source, &given).is_some();
+    ReplayStart::from_arguments(arguments, source, keeps, 0).map(drop)
+}
+
+impl Shard {
+    /// Validates all definitions. On failure, returns the position of the first invalid one and the
+    /// reason. Existing objects must be equivalent, as in a client's redeclaration. Disk space is
+    /// not checked.
+    pub fn check_definitions(
+        &self,
+        definitions: &Definitions,
+    ) -> Result<(), Box<(usize, Refusal)>> {
+        let mut planned = Topology::default();
+        let mut policies = self.policies.clone();
+        for policy in &definitions.policies {
+            policies.set(policy.clone());
+        }
+        let mut planned_queues: Map<&Name, &QueueDeclare> = Map::default();
+        let mut new_policies = [0; 2];
+        for (number, definition) in definitions.iter().enumerate() {
+            let checked = match definition {
+                Definition::Policy(policy) => {
+                    if self
+                        .policies
+                        .find(&policy.name, policy.is_operator)
+                        .is_none()
+                        && let Some(count) = new_policies.get_mut(usize::from(policy.is_operator))
+                    {
+                        *count += 1;
+                    }
+                    check_policy_count(&self.policies, new_policies)
+                }
+                Definition::Exchange(declare) => {
+                    check_imported_exchange(&self.topology, &mut planned, number, declare)
+                }
+                Definition::Queue(declare) => {
+                    let before = planned_queues.insert(&declare.queue, declare);
+                    check_imported_queue(
+                        &self.topology,
+                        &self.queues,
+                        &mut planned,
+                        number,
+                        declare,
+                        before,
+                    )
+                }
+                Definition::ExchangeBinding(bind) => {
+                    let target =
+                        find_existing_or_new_exchange(&self.topology, &planned, &bind.destination);
+                    target.and_then(|target| {
+                        let to = Destination::Exchange(target.id);
+                        let source =
+                            find_existing_or_new_exchange(&self.topology, &planned, &bind.source)?;
+                        check_replay_arguments(&policies, source, &bind.arguments)?;
+                        check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)
+                    })
+                }
+                Definition::QueueBinding(bind) => {
+                    let name = bind.queue.as_bytes();
+                    let queue = planned.queue(name).or_else(|| self.topology.queue(name));
+                    match queue {
+                        None => Err(Refusal::NotFound(Object::Queue(bind.queue.clone()))),
+                        Some(id) => {
+                            let source = find_existing_or_new_exchange(
+                                &self.topology,
+                                &planned,
+                                &bind.exchange,
+                            );
+                            let to = Destination::Queue(id);
+                            let key = bind.routing_key.as_bytes();
+                            source.and_then(|source| {
+                                check_replay_arguments(&policies, source, &bind.arguments)?;
+                                check_binding(source, to, key, &bind.arguments)
+                            })
+                        }
+                    }
+                }
+            };
+            checked
+                .and_then(|()| self.check_features(definition))
+                .map_err(|refusal| Box::new((number, refusal)))?;
+        }
+        Ok(())
+    }
+
+    /// Refuses a new queue or exchange that needs a disabled feature.
+    fn check_features(&self, definition: Definition<'_>) -> Result<(), Refusal> {
+        let rules = &self.settings.rules;
+        match definition {
+            Definition::Queue(declare) if !self.is_defined(definition) => {
+                rules.check_queue(declare)
+            }
+            Definition::Exchange(declare) if !self.is_defined(definition) => {
+                rules.check_exchange(&declare.exchange, declare.kind.as_bytes())
+            }
+            Definition::Policy(_)
+            | Definition::Exchange(_)
+            | Definition::Queue(_)
+            | Definition::ExchangeBinding(_)
+            | Definition::QueueBinding(_) => Ok(()),
+        }
+    }
+
+    /// Checks the definitions against the queue limit in `terms`. Errors are reported as in
+    /// [`Shard::check_definitions`].
+    pub fn check_queue_count(
+        &self,
+        definitions: &Definitions,
+        terms: VirtualHostOptions,
+    ) -> Result<(), Box<(usize, Refusal)>> {
+        if terms.queues_max.is_none() {
+            return Ok(());
+        }
+        let mut new = Set::default();
+        for (number, definition) in definitions.iter().enumerate() {
+            let count = self.queue_count_for_limit() + new.len();
+            if let Some(QueueDeclare { queue, .. }) = definition.queue()
+                && self.topology.queue(queue.as_bytes()).is_none()
+                && new.insert(queue)
+            {
+                terms
+                    .check_queue_limit(count, queue)
+                    .map_err(|refusal| Box::new((number, refusal)))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// For each definition that would add something durable, the bytes of its names and arguments.
+    pub fn durable_additions(&self, definitions: &Definitions) -> Vec<u64> {
+        let queues: Set<&Name> = definitions
+            .queues
+            .iter()
+            .filter(|one| !one.durable)
+            .map(|one| &one.queue)
+            .collect();
+        let exchanges: Set<&Name> = definitions
+            .exchanges
+            .iter()
+            .filter(|one| !one.durable)
+            .map(|one| &one.exchange)
+            .collect();
+        let is_durable = |definition: &Definition<'_>| match definition {
+            Definition::Policy(_) => true,
+            Definition::Exchange(declare) => declare.durable,
+            Definition::Queue(declare) => declare.durable,
+            Definition::ExchangeBinding(bind) => {
+                !exchanges.contains(&bind.source) && !exchanges.contains(&bind.destination)
+            }
+            Definition::QueueBinding(bind) => {
+                !exchanges.contains(&bind.exchange) && !queues.contains(&bind.queue)
+            }
+        };
+        definitions
+            .iter()
+            .filter(is_durable)
+            .filter(|one| !self.is_defined(*one))
+            .map(|one| one.bytes() as u64)
+            .collect()
+    }
+
+    /// Whether the object already exists, so that [`Shard::define`] would change nothing.
+    pub fn is_defined(&self, definition: Definition<'_>) -> bool {
+        let topology = &self.topology;
+        match definition {
+            Definition::Policy(policy) => {
+                self.policies.find(&policy.name, policy.is_operator) == Some(policy)
+            }
+            Definition::Exchange(declare) => {
+                topology.exchange(declare.exchange.as_bytes()).is_some()
+            }
+            Definition::Queue(declare) => topology.queue(declare.queue.as_bytes()).is_some(),
+            Definition::ExchangeBinding(bind) => source_and_destination(&self.topology, bind)
+                .is_ok_and(|[source, destination]| {
+                    topology.has_binding(&build_exchange_binding(source, destination, bind).0)
+                }),
+            Definition::QueueBinding(bind) => topology
+                .queue(bind.queue.as_bytes())
+                .and_then(|id| {
+                    self.queues
+                        .build_queue_binding(&self.topology, bind, (id, bind.queue.clone()))
+                        .ok()
+                })
+                .is_some_and(|(binding, ..)| topology.has_binding(&binding)),
+        }
+    }
+
+    /// Applies one definition. Returns true if it created or changed something.
+    pub fn define(
+        &mut self,
+        now: u64,
+        definition: Definition<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<bool, Refusal> {
+        if let Definition::Policy(policy) = definition {
+            let before = self.topology_index;
+            let index = self.set_policy(now, policy.clone(), log, effects)?;
+            return Ok(index != before);
+        }
+        let mut cx = Context { now, log, effects };
+        let bindings = self.replays.binding_count(&self.topology);
+        let is_new = match definition {
+            Definition::Policy(_) => false,
+            Definition::Exchange(declare) => {
+                let is_new = self
+                    .topology
+                    .exchange(declare.exchange.as_bytes())
+                    .is_none();
+                if is_new {
+                    self.create_exchange(&mut cx, declare)?;
+                }
+                is_new
+            }
+            Definition::Queue(declare) => {
+                let is_new = self.topology.queue(declare.queue.as_bytes()).is_none();
+                if is_new {
+                    self.new_queue(&mut cx, declare)?;
+                }
+                is_new
+            }
+            Definition::ExchangeBinding(bind) => {
+                let [source, destination] = source_and_destination(&self.topology, bind)?;
+                let bound = build_exchange_binding(source, destination, bind);
+                self.add_binding_and_replay(
+                    &mut cx,
+                    bound,
+                    ReplayRequester::without_client_channel(),
+                )?;
+                self.replays.binding_count(&self.topology) > bindings
+            }
+            Definition::QueueBinding(bind) => {
+                let name = bind.queue.clone();
+                let Some(id) = self.topology.queue(name.as_bytes()) else {
+                    return Err(Refusal::NotFound(Object::Queue(name)));
+                };
+                let (binding, _, durable) =
+                    self.queues
+                        .build_queue_binding(&self.topology, bind, (id, name))?;
+                self.add_binding_and_replay(
+                    &mut cx,
+                    (binding, durable),
+                    ReplayRequester::without_client_channel(),
+                )?;
+                self.replays.binding_count(&self.topology) > bindings
+            }
+        };
+        self.process_pending_work(&mut cx);
+        Ok(is_new)
+    }
+}
+
+fn check_imported_exchange(
+    topology: &Topology,
+    planned: &mut Topology,
+    number: usize,
+    declare: &ExchangeDeclare,
+) -> Result<(), Refusal> {
+    let name = declare.exchange.as_bytes();
+    let there = topology.exchange(name);
+    if let Some(current) = there.or_else(|| planned.exchange(name)) {
+        return check_equivalent_exchange(current, declare);
+    }
+    let kind = check_new_exchange(declare)?;
+    let id = ExchangeId(number as u64);
+    planned.declare_exchange(build_exchange_definition(id, kind, declare));
+    Ok(())
+}
+
+fn check_imported_queue(
+    topology: &Topology,
+    queues: &Queues,
+    planned: &mut Topology,
+    number: usize,
+    declare: &QueueDeclare,
+    before: Option<&QueueDeclare>,
+) -> Result<(), Refusal> {
+    let id = topology.queue(declare.queue.as_bytes());
+    if let Some(queue) = id.and_then(|id| queues.by_id.get(&id)) {
+        if queue.owner.is_some() {
+            return Err(Refusal::Locked(declare.queue.clone()));
+        }
+        return check_equivalent_settings(&queue.definition, declare);
+    }
+    check_new_queue(declare)?;
+    let id = QueueId(number as u64);
+    if let Some(before) = before {
+        return check_equivalent_settings(&build_queue_definition(id, before), declare);
+    }
+    planned.declare_queue_name(declare.queue.clone(), id);
+    Ok(())
+}
+
+fn find_existing_or_new_exchange<'a>(
+    topology: &'a Topology,
+    planned: &'a Topology,
+    name: &Name,
+) -> Result<&'a ExchangeDefinition, Refusal> {
+    if name.is_empty() {
+        return Err(Refusal::DefaultExchange);
+    }
+    let there = topology.exchange(name.as_bytes());
+    there
+        .or_else(|| planned.exchange(name.as_bytes()))
+        .ok_or_else(|| Refusal::NotFound(Object::Exchange(name.clone())))
+}
+
+fn check_policy_count(policies: &Policies, added: [usize; 2]) -> Result<(), Refusal> {
+    let counts = [policies.count(false), policies.count(true)];
+    if counts
+        .iter()
+        .zip(added)
+        .any(|(count, added)| count + added > POLICIES_MAX)
+    {
+        return Err(Refusal::LimitReached {
+            what: "policies",
+            limit: POLICIES_MAX as u64,
+        });
+    }
+    Ok(())
+}

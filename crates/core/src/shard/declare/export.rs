@@ -1,0 +1,102 @@
+//! A virtual host's topology for export. Exchanges and bindings come from snapshots, queues are
+//! copied in batches, and sorting happens after the shard's lock is released.
+
+use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition};
+use menzil_model::{Map, Name};
+
+use crate::shard::checkpoint::binding_sort_key;
+use crate::shard::{QUEUES_PER_SCAN, Shard};
+use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
+
+/// Exchanges, queues and bindings as they were declared.
+#[derive(Debug)]
+pub struct Outline {
+    /// All exchanges, including the predeclared ones.
+    pub exchanges: Vec<ExchangeDefinition>,
+    /// The queues, except exclusive queues, those named `amq.…` and those of MQTT sessions.
+    pub queues: Vec<QueueDefinition>,
+    /// The exchanges, until they are copied to `exchanges`.
+    uncopied: Option<ExchangesSnapshot>,
+    bindings: BindingsSnapshot,
+    next_slot: usize,
+}
+
+impl Outline {
+    /// Fills in the exchanges after [`Shard::begin_outline`]. This does not need the shard.
+    #[doc(hidden)]
+    pub fn copy_exchanges(&mut self) {
+        if let Some(snapshot) = self.uncopied.take() {
+            self.exchanges.extend(snapshot.iter().cloned());
+        }
+    }
+
+    /// Calls `each` with the source name, the destination name and every binding between the
+    /// exported objects, sorted by those names.
+    pub fn each_binding(&self, each: &mut dyn FnMut(&Name, &Name, &Binding)) {
+        let sources: Map<_, _> = self.exchanges.iter().map(|one| (one.id, one)).collect();
+        let exchanges = self
+            .exchanges
+            .iter()
+            .map(|one| (Destination::Exchange(one.id), &one.name));
+        let queues = self
+            .queues
+            .iter()
+            .map(|one| (Destination::Queue(one.id), &one.name));
+        let names: Map<_, _> = exchanges.chain(queues).collect();
+        let mut all: Vec<_> = self
+            .bindings
+            .bindings_between_objects(&sources, |_| true)
+            .filter_map(|ranked| {
+                let source = &sources.get(&ranked.1.source)?.name;
+                Some((source, *names.get(&ranked.1.destination)?, ranked))
+            })
+            .collect();
+        all.sort_unstable_by_key(|(source, destination, ranked)| {
+            (*source, *destination, binding_sort_key(ranked))
+        });
+        for (source, destination, (_, binding)) in all {
+            each(source, destination, binding);
+        }
+    }
+}
+
+impl Shard {
+    /// Begins an export. Call [`Shard::outline_queues`] until it returns false.
+    pub fn outline(&self) -> Outline {
+        let mut outline = self.begin_outline();
+        outline.copy_exchanges();
+        outline
+    }
+
+    /// As [`Shard::outline`], but leaves the exchanges to [`Outline::copy_exchanges`].
+    #[doc(hidden)]
+    pub fn begin_outline(&self) -> Outline {
+        Outline {
+            exchanges: Vec::new(),
+            uncopied: Some(self.topology.snapshot_exchanges()),
+            queues: Vec::new(),
+            bindings: self.topology.snapshot_bindings(),
+            next_slot: 0,
+        }
+    }
+
+    /// Adds the next batch of queues to the export. Returns false if none were left.
+    pub fn outline_queues(&self, outline: &mut Outline) -> bool {
+        let Some(some) = self
+            .queues
+            .by_id
+            .values_in_slots(outline.next_slot, QUEUES_PER_SCAN)
+        else {
+            return false;
+        };
+        let shared = some.map(|queue| &queue.definition).filter(|queue| {
+            let name = queue.name.as_bytes();
+            !queue.exclusive
+                && !name.starts_with(b"amq.")
+                && self.topology.queue(name) == Some(queue.id)
+        });
+        outline.queues.extend(shared.cloned());
+        outline.next_slot += QUEUES_PER_SCAN;
+        true
+    }
+}

@@ -1,0 +1,325 @@
+//! Setting and clearing policies, and applying them to exchanges and queues.
+//!
+//! An object's settings are computed when it is declared and when policies change, never per
+//! message. After a change all objects are refreshed in batches, and each keeps its old settings
+//! until then. Only the policies are durable; the settings are recomputed after a restart.
+
+use menzil_model::fact::{Destination, PolicyDefinition};
+use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
+
+use super::exchange::ensure_disk_space;
+use crate::api::{Context, Effects, Log, Refusal};
+use crate::policy::{
+    ObjectKind, POLICIES_MAX, Policies, PoliciesView, effective_queue_settings,
+    queue_settings_with_warnings,
+};
+use crate::queue::Overflow;
+use crate::retention::Retention;
+use crate::shard::monitoring::MonitoringState;
+use crate::shard::publish::PendingEntries;
+use crate::shard::{Queues, Shard, ShardSettings};
+use crate::topology::Topology;
+
+/// The maximum number of queues and exchanges whose settings are recomputed in one call.
+const OBJECTS_PER_CALL: usize = 500;
+
+/// The relative cost of a policy pattern that needs regex backtracking. It can be much slower to
+/// match, so each one reduces how many queues and exchanges get new policies per call.
+const BACKTRACKING_COST: usize = 8;
+const OBJECTS_PER_CALL_MIN: usize = 10;
+
+/// The maximum number of entries that a length limit drops in one call, or for one publish in
+/// addition to the entries that it displaces.
+pub(crate) const DROPPED_PER_CALL: usize = 10_000;
+
+/// The queues and exchanges whose settings have not been recomputed since policies changed.
+#[derive(Debug, Default)]
+pub(crate) struct PolicyRefresh {
+    remaining: Vec<Destination>,
+    /// Whether policies have changed and `remaining` must be rebuilt.
+    is_due: bool,
+}
+
+impl PolicyRefresh {
+    pub(crate) fn is_done(&self) -> bool {
+        self.remaining.is_empty()
+    }
+
+    /// Schedules a refresh of all objects after a policy change.
+    pub(crate) fn start(&mut self) {
+        self.is_due = true;
+    }
+
+    /// Whether the current policies have been applied to every queue and exchange.
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        self.remaining.is_empty() && !self.is_due
+    }
+
+    pub(crate) fn list_objects_to_refresh(&mut self, topology: &Topology, queues: &Queues) {
+        let exchanges = topology
+            .exchanges()
+            .map(|exchange| exchange.id)
+            .map(Destination::Exchange);
+        let queues = queues
+            .by_id
+            .iter()
+            .filter(|(_, queue)| queue.role.is_visible_to_clients())
+            .map(|(id, _)| Destination::Queue(*id));
+        let mut left: Vec<_> = queues.chain(exchanges).collect();
+        // Popping from the end applies the policies to exchanges before queues, oldest first.
+        left.sort_unstable_by(|a, b| b.cmp(a));
+        *self = Self {
+            remaining: left,
+            is_due: false,
+        };
+    }
+}
+
+/// The parts of a shard that apply the policies to exchanges and queues.
+pub(crate) struct PolicyApplier<'a> {
+    queues: &'a mut Queues,
+    topology: &'a mut Topology,
+    sweep: &'a mut PolicyRefresh,
+    watch: &'a mut MonitoringState,
+    policies: &'a Policies,
+    settings: &'a ShardSettings,
+}
+
+impl Shard {
+    #[inline]
+    pub(crate) fn policy_applier(&mut self) -> PolicyApplier<'_> {
+        PolicyApplier {
+            queues: &mut self.queues,
+            topology: &mut self.topology,
+            sweep: &mut self.sweep,
+            watch: &mut self.watch,
+            policies: &self.policies,
+            settings: &self.settings,
+        }
+    }
+
+    /// Sets a policy, replacing any of the same name, and returns the journal index to wait for. It
+    /// applies immediately to new objects and gradually to existing ones; see
+    /// [`Shard::is_applying_policies`].
+    pub fn set_policy(
+        &mut self,
+        now: u64,
+        policy: PolicyDefinition,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<u64, Refusal> {
+        let current = self.policies.find(&policy.name, policy.is_operator);
+        if current == Some(&policy) {
+            return Ok(self.topology_index);
+        }
+        if current.is_none() && self.policies.count(policy.is_operator) >= POLICIES_MAX {
+            return Err(Refusal::LimitReached {
+                what: "policies",
+                limit: POLICIES_MAX as u64,
+            });
+        }
+        let mut cx = Context { now, log, effects };
+        ensure_disk_space(&mut cx, true, &policy.definition)?;
+        let index = self.journal_and_apply(&mut cx, Fact::PolicySet(policy), true);
+        self.sweep
+            .list_objects_to_refresh(&self.topology, &self.queues);
+        Ok(index)
+    }
+
+    /// Clears a policy. Returns the journal index to wait for, or `None` if there is no such
+    /// policy.
+    pub fn clear_policy(
+        &mut self,
+        now: u64,
+        name: &Name,
+        is_operator: bool,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Option<u64> {
+        self.policies.find(name, is_operator)?;
+        let mut cx = Context { now, log, effects };
+        let name = name.clone();
+        let is_operator = is_operator;
+        let index =
+            self.journal_and_apply(&mut cx, Fact::PolicyCleared { name, is_operator }, true);
+        self.sweep
+            .list_objects_to_refresh(&self.topology, &self.queues);
+        Some(index)
+    }
+
+    /// The queue's name, if these policies would lower a length limit that removes its messages.
+    #[doc(hidden)]
+    pub fn name_if_trimmed(&self, id: QueueId, policies: &PoliciesView) -> Option<Name> {
+        let queue = self.queues.by_id.get(&id)?;
+        let settings = effective_queue_settings(&queue.definition, &policies.0);
+        let old = &queue.settings;
+        let is_lower = |new: Option<u64>, current: Option<u64>| {
+            new.is_some_and(|new| {
+                old.overflow != Overflow::DropHead || current.is_none_or(|current| new < current)
+            })
+        };
+        let is_trimmed = settings.overflow == Overflow::DropHead
+            && (is_lower(settings.length_max, old.length_max)
+                || is_lower(settings.bytes_max, old.bytes_max));
+        is_trimmed.then(|| queue.definition.name.clone())
+    }
+
+    /// Whether a policy change is still being applied. If so, [`Shard::expire`] is due and
+    /// continues the work.
+    pub fn is_applying_policies(&self) -> bool {
+        !self.sweep.is_done()
+    }
+
+    /// Returns the regular policies and then the operator policies, each in matching order.
+    pub fn policies(&self) -> impl Iterator<Item = &PolicyDefinition> {
+        self.policies.all()
+    }
+
+    /// Applies the current policies to the next batch of queues and exchanges, and enforces their
+    /// new limits.
+    pub(crate) fn apply_policies(&mut self, cx: &mut Context<'_>) {
+        let mut any = false;
+        if self.sweep.is_done() {
+            return;
+        }
+        for _ in 0..policy_refresh_batch_size(&self.policies) {
+            match self.sweep.remaining.pop() {
+                None => break,
+                Some(Destination::Exchange(id)) => {
+                    self.policy_applier().apply_policies_to_exchange(id);
+                }
+                Some(Destination::Queue(id)) => {
+                    any |= self.queues.apply_policies_to_queue(
+                        &self.policies,
+                        &mut self.watch,
+                        cx.now,
+                        id,
+                    );
+                    self.journal_users(id, cx.log);
+                    self.hold_for_outdated_logins(id, cx.log);
+                    self.drop_overflow(cx, id, DROPPED_PER_CALL);
+                    let excess = self.queues.find_overflow_entries(
+                        &self.clients,
+                        id,
+                        &PendingEntries::default(),
+                        1,
+                    );
+                    if excess.is_some() {
+                        self.sweep.remaining.push(Destination::Queue(id));
+                        break;
+                    }
+                }
+            }
+        }
+        if any {
+            // Cached routes depend on the queues' limits and TTLs.
+            self.topology.invalidate_routes();
+        }
+    }
+}
+
+impl PolicyApplier<'_> {
+    /// Applies the current policies to at most `count` queues and exchanges, without enforcing
+    /// their limits.
+    pub(crate) fn refresh_object_settings(&mut self, now: u64, count: usize) {
+        if self.sweep.is_due {
+            self.sweep
+                .list_objects_to_refresh(self.topology, self.queues);
+        }
+        for _ in 0..count {
+            match self.sweep.remaining.pop() {
+                None => break,
+                Some(Destination::Exchange(id)) => self.apply_policies_to_exchange(id),
+                Some(Destination::Queue(id)) => {
+                    self.queues
+                        .apply_policies_to_queue(self.policies, self.watch, now, id);
+                }
+            }
+        }
+    }
+
+    /// Applies the policies to all queues and exchanges after recovery, before any client is
+    /// served.
+    pub(crate) fn apply_policies_after_recovery(&mut self, now: u64) {
+        self.refresh_object_settings(now, usize::MAX);
+        // Queues may be over their length limits: unacknowledged entries are ready again, and a
+        // crash may have interrupted the enforcement of a limit.
+        let mut left: Vec<_> = self
+            .queues
+            .by_id
+            .iter()
+            .filter(|(_, queue)| {
+                !queue.role.is_delay_or_retention_queue()
+                    && queue.settings.overflow == Overflow::DropHead
+                    && queue.would_exceed_length_limit(0, 0)
+            })
+            .map(|(id, _)| Destination::Queue(*id))
+            .collect();
+        left.sort_unstable_by(|a, b| b.cmp(a));
+        self.sweep.remaining = left;
+    }
+
+    pub(crate) fn apply_policies_to_exchange(&mut self, id: ExchangeId) {
+        let Some(exchange) = self.topology.exchange_by_id(id) else {
+            return;
+        };
+        if exchange.name.is_empty() {
+            return;
+        }
+        let exchange = exchange.clone();
+        let name = exchange.name.as_bytes();
+        let given = self.policies.effective_values_or_warn(
+            ObjectKind::Exchange,
+            name,
+            &mut self.watch.warnings,
+        );
+        let alternate = given
+            .iter()
+            .find(|given| given.key.name == "alternate-exchange");
+        let alternate = match alternate.map(|given| given.value) {
+            Some(Value::LongString(name)) => Name::new(name),
+            _ => None,
+        };
+        let retention = Retention::with_policies(&exchange, &given);
+        self.topology.set_alternate_exchange(id, alternate);
+        let arguments = given
+            .iter()
+            .filter_map(|given| Some((given.key.exchange_argument_name()?, given.value)));
+        self.topology.set_matching_arguments(id, arguments);
+        self.queues
+            .set_retention_limits(self.settings, self.topology, &exchange, retention);
+    }
+}
+
+impl Queues {
+    /// Recomputes a queue's settings. Returns true if they changed.
+    fn apply_policies_to_queue(
+        &mut self,
+        policies: &Policies,
+        watch: &mut MonitoringState,
+        now: u64,
+        id: QueueId,
+    ) -> bool {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return false;
+        };
+        let settings =
+            queue_settings_with_warnings(&queue.definition, policies, &mut watch.warnings);
+        if *queue.settings == settings {
+            return false;
+        }
+        if queue.settings.expires != settings.expires {
+            // The new expiry period starts now, as in RabbitMQ.
+            queue.unused_since = now;
+        }
+        queue.settings = settings.into();
+        self.schedule_queue(id);
+        true
+    }
+}
+
+/// Returns how many queues and exchanges one call applies the policies to.
+pub(crate) fn policy_refresh_batch_size(policies: &Policies) -> usize {
+    let cost = 1 + BACKTRACKING_COST * policies.backtracking_pattern_count();
+    (OBJECTS_PER_CALL / cost).max(OBJECTS_PER_CALL_MIN)
+}

@@ -1,0 +1,362 @@
+//! `basic.consume`, `basic.cancel`, `basic.qos`.
+
+use menzil_model::{Name, QueueId};
+
+use super::settle::DeliverySettler;
+use crate::api::{
+    ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
+    generated_name,
+};
+use crate::arguments::ArgumentTarget;
+use crate::delivery::{AckTimeout, Consumer, ConsumerId, ConsumerRef, LinkSource};
+use crate::queue::ConsumeArguments;
+use crate::shard::clients::direct_reply::reply_address;
+use crate::shard::{Clients, Queues, Shard};
+
+impl Shard {
+    /// Sets the prefetch limit of the channel's later consumers; 0 is none. Unlike `basic.qos`, it
+    /// never raises the limits of running consumers.
+    #[doc(hidden)]
+    pub fn set_next_prefetch(&mut self, key: ChannelKey, prefetch: u64) {
+        if let Some(channel) = self.clients.channel_mut(key) {
+            channel.prefetch_next = prefetch;
+        }
+    }
+
+    pub(crate) fn handle_basic_consume(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        consume: Consume,
+    ) -> Result<(), Refusal> {
+        let Some(channel) = self.clients.channels.get(&key) else {
+            return Ok(());
+        };
+        let queue = self.clients.resolve_queue_name(key, &consume.queue)?;
+        let consumer_tag = &consume.consumer_tag;
+        if !consumer_tag.is_empty() && channel.consumers.contains_key(consumer_tag) {
+            return Err(Refusal::ConsumerTagInUse(consumer_tag.clone()));
+        }
+        if channel.consumers.len() >= self.settings.consumers_per_channel_max {
+            let limit = self.settings.consumers_per_channel_max as u64;
+            return Err(Refusal::ConsumerLimit(limit));
+        }
+        // A crash loses such deliveries on their way, and the client would not notice.
+        self.queues.has_transient_messages |=
+            consume.no_ack && self.client_of(key.connection).is_some();
+        if queue.as_bytes() == DIRECT_REPLY_TO {
+            self.record_channel_extras(cx.log, key, Some(reply_address(&consume)));
+            return self
+                .clients
+                .add_direct_reply_consumer(cx, self.topology_index, key, consume);
+        }
+        if self.clients.has_reply_consumer(&queue) {
+            return Err(Refusal::ReplyQueueConsumer(queue));
+        }
+        self.add_queue_consumer(cx, key, &queue, consume)
+    }
+
+    fn add_queue_consumer(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        queue: &Name,
+        consume: Consume,
+    ) -> Result<(), Refusal> {
+        let Consume {
+            queue: _,
+            consumer_tag,
+            no_ack,
+            exclusive,
+            nowait,
+            arguments,
+            ..
+        } = consume;
+        let Some(channel) = self.clients.channels.get(&key) else {
+            return Ok(());
+        };
+        let (id, name) = self.find_accessible_queue(key, queue)?;
+        let prefetch = channel.prefetch_next;
+        let Some(queue) = self.queues.by_id.get(&id) else {
+            return Ok(());
+        };
+        let asked = ConsumeArguments::parse(&name, &arguments, queue.type_name())?;
+        let reading = queue
+            .role
+            .stream()
+            .map(|_| {
+                self.queues.check_stream_consumer(
+                    &self.topology,
+                    &self.settings,
+                    cx,
+                    channel,
+                    (&name, no_ack),
+                    &arguments,
+                )
+            })
+            .transpose()?;
+        let exclusive = exclusive && !queue.is_single_active_quorum() && reading.is_none();
+        let is_refused =
+            queue.consumers.is_single_active_consumer() || !queue.consumers.has_no_consumers();
+        if queue.exclusive_consumer || (exclusive && is_refused) {
+            return Err(Refusal::ExclusiveUse(name));
+        }
+        let usual = self
+            .settings
+            .rules
+            .consumer_timeout_ms
+            .filter(|_| reading.is_none());
+        let timeout = asked
+            .timeout
+            .or(queue.settings.consumer_timeout)
+            .or(usual)
+            .filter(|timeout| *timeout > 0 && !no_ack);
+        let consumer_id = ConsumerId(self.clients.next_consumer);
+        self.clients.next_consumer += 1;
+        let durable = queue.definition.durable;
+        let head = queue.next_delivery_sequence();
+        let (Some(channel_slot), Some(connection_slot)) = (
+            self.clients.channels.slot_of(&key),
+            self.clients.connections.slot_of(&key.connection),
+        ) else {
+            return Ok(());
+        };
+        self.watch.warn_of_misplaced_arguments(
+            ArgumentTarget::Consumer,
+            &arguments,
+            &Object::Queue(name),
+        );
+        let (tag, tag_index) = if consumer_tag.is_empty() {
+            self.position_tag(cx, id, &arguments, reading.as_ref(), consume.entropy)
+                .unwrap_or_else(|| (generated_name("amq.ctag-", consume.entropy), 0))
+        } else {
+            (consumer_tag, 0)
+        };
+        let link = forwarding::link_of_consumer(&arguments);
+        let reader = reading.as_ref().and_then(|one| one.name.as_ref());
+        let ids = link
+            .is_some()
+            .then(|| Box::new(self.create_message_id_generator(cx, id, reader, consume.entropy)));
+        let consumer = Consumer {
+            channel: key,
+            channel_slot,
+            connection_slot,
+            tag: tag.clone(),
+            queue: id,
+            no_ack,
+            exclusive,
+            priority: asked.priority,
+            prefetch,
+            unsettled: 0,
+            last_served: 0,
+            ack_timeout: timeout.map(|timeout| Box::new(AckTimeout::new(timeout))),
+            ids,
+            arguments,
+        };
+        self.watch
+            .emit_consumer_event(&self.queues, &self.settings, "consumer.created", &consumer);
+        let slot = self.clients.consumers.insert(consumer_id, consumer);
+        let recipient = ConsumerRef {
+            consumer: consumer_id,
+            slot,
+        };
+        if let Some(queue) = self.queues.by_id.get_mut(&id) {
+            queue.consumers.add(recipient, asked.priority);
+            queue.exclusive_consumer = exclusive;
+        }
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
+            channel.consumers.insert(tag.clone(), consumer_id);
+            if let Some(link) = link {
+                channel.link_source = Some(LinkSource::new(id, link));
+            }
+            channel.reads_streams |= reading.is_some();
+        }
+        self.record_queue_consumer(cx.log, id);
+        self.update_hold_for_consumer(key, id, cx.log);
+        self.note_user(key, id, true, cx.log);
+        if let Some(arguments) = reading {
+            self.streams.add_stream_consumer(
+                &self.queues,
+                &self.settings,
+                id,
+                recipient,
+                arguments,
+            );
+        } else if durable {
+            self.advance_delivery_watermark(cx, id, head);
+        }
+        let offset_index = self.commit_offset(cx.log, id, consumer_id).unwrap_or(0);
+        let after = self.topology_index.max(offset_index).max(tag_index);
+        cx.send_reply(key, nowait, after, Reply::ConsumeOk { consumer_tag: tag });
+        self.queues.schedule_queue(id);
+        Ok(())
+    }
+
+    pub(crate) fn handle_basic_cancel(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        consumer_tag: Name,
+        nowait: bool,
+    ) {
+        if consumer_tag.as_bytes() == forwarding::RELEASE_TAG.as_bytes()
+            && let Some(channel) = self.clients.channels.get_mut(&key)
+            && let Some(source) = &mut channel.link_source
+        {
+            source.is_released = true;
+        }
+        let channel = self.clients.channels.get(&key);
+        let consumer = channel.and_then(|c| c.consumers.get(&consumer_tag).copied());
+        if !self.clients.cancel_reply_consumer(key, &consumer_tag)
+            && let Some(consumer) = consumer
+        {
+            self.remove_consumer(cx, consumer);
+        }
+        cx.send_reply(
+            key,
+            nowait,
+            self.topology_index,
+            Reply::CancelOk { consumer_tag },
+        );
+    }
+
+    /// Removes a consumer. An auto-delete queue is deleted with its last consumer.
+    pub(crate) fn remove_consumer(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
+        let Some(consumer) = self.delivery_settler().take_consumer(id) else {
+            return;
+        };
+        if let Some(channel) = self.clients.channels.get_mut(&consumer.channel) {
+            channel.consumers.remove(&consumer.tag);
+        }
+        if !self.lockout.is_on_hold(consumer.queue) {
+            // Other users may have replaced this one since the consumer began.
+            self.note_user(consumer.channel, consumer.queue, true, cx.log);
+        }
+        self.hold_link_source(consumer.channel, cx.log);
+        let is_interrupted = self
+            .clients
+            .is_closed_by_broker(consumer.channel.connection);
+        let Some(queue) = self.queues.by_id.get_mut(&consumer.queue) else {
+            return;
+        };
+        queue.consumers.remove(id);
+        if let Some(groups) = &mut queue.groups {
+            groups.remove_consumer(id);
+        }
+        if consumer.exclusive {
+            queue.exclusive_consumer = false;
+        }
+        if queue.consumers.has_no_consumers() {
+            queue.unused_since = cx.now;
+            let is_kept =
+                is_interrupted && queue.is_durable() || self.lockout.is_on_hold(consumer.queue);
+            if queue.definition.auto_delete && !is_kept {
+                if !self.lockout.keeps(queue) {
+                    self.delete_queue(cx, consumer.queue);
+                    return;
+                }
+                self.lockout.kept_sources.insert(consumer.queue);
+            }
+            if queue.mark.actual_watermarks_if_lower().next().is_some() && cx.log.has_room(0) {
+                self.journal_delivery_watermarks(consumer.queue, cx.log);
+            }
+        }
+        self.queues.schedule_queue(consumer.queue);
+    }
+}
+
+impl DeliverySettler<'_> {
+    /// Removes the consumers of a queue that is about to be deleted. Returns the consumers whose
+    /// connections support `basic.cancel` notifications.
+    pub(crate) fn take_consumers(&mut self, id: QueueId) -> Vec<Consumer> {
+        let queue = self.queues.by_id.get_mut(&id);
+        let mut cancelled = Vec::new();
+        for recipient in queue
+            .map(|queue| queue.consumers.take_all())
+            .unwrap_or_default()
+        {
+            let Some(consumer) = self.take_consumer(recipient.consumer) else {
+                continue;
+            };
+            let key = consumer.channel;
+            let Some(channel) = self.clients.channels.get_mut(&key) else {
+                continue;
+            };
+            channel.consumers.remove(&consumer.tag);
+            if self
+                .clients
+                .connections
+                .get(&key.connection)
+                .is_some_and(|c| c.cancel_notify)
+            {
+                cancelled.push(consumer);
+            }
+        }
+        cancelled
+    }
+}
+
+impl Clients {
+    pub(crate) fn set_qos(
+        &mut self,
+        cx: &mut Context<'_>,
+        queues: &mut Queues,
+        key: ChannelKey,
+        prefetch_size: u32,
+        prefetch_count: u16,
+        global: bool,
+    ) -> Result<(), Refusal> {
+        if prefetch_size != 0 {
+            return Err(Refusal::PrefetchSize(prefetch_size));
+        }
+        let Some(channel) = self.channels.get_mut(&key) else {
+            return Ok(());
+        };
+        if global {
+            channel.prefetch_channel = u64::from(prefetch_count);
+            self.schedule_channel_queues(queues, key);
+        } else {
+            let prefetch = u64::from(prefetch_count);
+            let previous = std::mem::replace(&mut channel.prefetch_next, prefetch);
+            // Only an increase matters: no running consumer has a lower prefetch limit than
+            // `previous`.
+            if is_higher_prefetch(prefetch, previous) {
+                self.raise_prefetch(queues, key, prefetch);
+            }
+        }
+        cx.send_reply(key, false, 0, Reply::QosOk);
+        Ok(())
+    }
+
+    /// Raises the prefetch limits of a channel's running consumers. Celery relies on this to
+    /// receive more tasks while it holds some for later.
+    fn raise_prefetch(&mut self, queues: &mut Queues, key: ChannelKey, prefetch: u64) {
+        let channel = self.channels.get(&key).into_iter();
+        for id in channel.flat_map(|channel| channel.consumers.values()) {
+            if let Some(consumer) = self.consumers.get_mut(id)
+                && is_higher_prefetch(prefetch, consumer.prefetch)
+            {
+                consumer.prefetch = prefetch;
+            }
+        }
+        self.schedule_channel_queues(queues, key);
+    }
+}
+
+/// Compares two prefetch limits, of which 0 means no limit.
+fn is_higher_prefetch(limit: u64, other: u64) -> bool {
+    other != 0 && (limit == 0 || limit > other)
+}
+
+/// Sends `basic.cancel` to the consumers of a deleted queue, once the deletion is committed.
+pub(crate) fn send_cancel_notifications(
+    cx: &mut Context<'_>,
+    topology_index: u64,
+    cancelled: Vec<Consumer>,
+) {
+    for consumer in cancelled {
+        let consumer_tag = consumer.tag;
+        let output = Output::Cancelled { consumer_tag };
+        cx.send_to_channel(consumer.channel, topology_index, output);
+    }
+}

@@ -1,0 +1,237 @@
+//! Fairness among queues whose consumers share a connection's credit or a channel's prefetch limit.
+//!
+//! When an exhausted limit has capacity again, the least recently served queue goes first and may
+//! use all of it. A queue that must read its next message from disk reserves part of the capacity
+//! until the read completes. Otherwise queues with messages in memory would always use it first.
+//!
+//! Invariant: a queue has at most one reservation, and only while a read for it is in progress.
+
+use std::cmp::Reverse;
+
+use menzil_model::{ConnectionId, QueueId};
+use smallvec::SmallVec;
+
+use crate::api::{ChannelKey, Context, DELIVERY_OVERHEAD_BYTES};
+use crate::delivery::{ChannelBlockReason, Consumer, ConsumerRef};
+use crate::shard::{Clients, Queues, Shard};
+
+/// Connection credit and channel prefetch reserved for a queue while its next messages are read
+/// from disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CreditReservation {
+    channel: ChannelKey,
+    /// The bytes reserved from the connection's credit.
+    credit_bytes: u64,
+}
+
+impl Shard {
+    /// Returns flow-control credit to a connection, as when output was written to its socket.
+    pub(crate) fn add_flow_credit(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: i64) {
+        let Some(connection) = self.clients.connections.get_mut(&id) else {
+            return;
+        };
+        let was_blocked = connection.credit <= 0;
+        let credit = connection.credit.saturating_add(bytes);
+        connection.credit = credit.min(saturating_i64(self.settings.credit_bytes));
+        if !was_blocked || connection.credit <= 0 {
+            return;
+        }
+        if let Some((session, slot)) = connection.session {
+            self.queues.schedule_queue_at_slot(session, slot);
+        }
+        self.queues
+            .schedule_queues_in_order(least_recently_served_queues(
+                self.clients.consumers_of_connection(id),
+            ));
+        self.streams
+            .schedule_stream_subscriptions(&mut self.queues, id);
+        self.resume_blocked_channels_if(cx, |key, waiting| {
+            key.connection == id && matches!(waiting, ChannelBlockReason::Get { .. })
+        });
+    }
+
+    /// Stops or resumes all deliveries to a connection. Its messages wait as they do for a slow
+    /// client.
+    #[doc(hidden)]
+    pub fn pause_deliveries(
+        &mut self,
+        now: u64,
+        id: ConnectionId,
+        is_paused: bool,
+        log: &mut dyn crate::Log,
+        effects: &mut dyn crate::Effects,
+    ) {
+        let connection = self.clients.connections.get_mut(&id);
+        let Some(connection) = connection.filter(|one| one.is_paused != is_paused) else {
+            return;
+        };
+        connection.is_paused = is_paused;
+        // Granting the credit again schedules the connection's queues.
+        let credit = std::mem::take(&mut connection.credit);
+        let mut cx = Context { now, log, effects };
+        self.add_flow_credit(&mut cx, id, credit);
+        self.process_pending_work(&mut cx);
+    }
+
+    /// After a disk read, lets the queue deliver with the connection credit that it reserved, and
+    /// returns the unused part to other queues.
+    pub(crate) fn dispatch_with_reserved_credit(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        if !self.queues.by_id.contains_key(&id) {
+            // The queue was deleted during the read, and a `basic.get` may still wait for it.
+            self.resume_blocked_basic_gets(cx, id);
+        }
+        let Some(reservation) = self.clients.reservations.remove(&id) else {
+            return;
+        };
+        let key = reservation.channel;
+        let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
+            return;
+        };
+        // Other queues may have exceeded the connection's credit since, so use only the reserved
+        // part.
+        let rest = std::mem::replace(
+            &mut connection.credit,
+            saturating_i64(reservation.credit_bytes),
+        );
+        let channel = self.clients.channels.get_mut(&key);
+        let was_full = channel.is_some_and(|channel| {
+            let was_full = !channel.has_prefetch_room();
+            channel.reserved.retain(|queue| *queue != id);
+            was_full
+        });
+        if let Some(slot) = self.queues.by_id.slot_of(&id) {
+            self.dispatch(cx, id, slot);
+        }
+        self.resume_blocked_basic_gets(cx, id);
+        if was_full {
+            self.clients.schedule_channel_queues(&mut self.queues, key);
+        }
+        if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
+            let unused = std::mem::replace(&mut connection.credit, rest);
+            self.add_flow_credit(cx, key.connection, unused);
+        }
+    }
+}
+
+impl Queues {
+    /// Schedules the queues ahead of those already scheduled, which would otherwise use up the
+    /// freed credit or prefetch.
+    fn schedule_queues_in_order(&mut self, turns: QueueDispatchOrder) {
+        for (id, _) in turns.into_iter().rev() {
+            if let Some(slot) = self.by_id.slot_of(&id) {
+                self.scheduled_queues.push_front((id, slot));
+            }
+        }
+    }
+}
+
+impl Clients {
+    pub(crate) fn consumers_of_channel(&self, key: ChannelKey) -> impl Iterator<Item = &Consumer> {
+        self.channels
+            .get(&key)
+            .into_iter()
+            .flat_map(|channel| channel.consumers.values())
+            .filter_map(|id| self.consumers.get(id))
+    }
+
+    pub(crate) fn consumers_of_connection(
+        &self,
+        connection: ConnectionId,
+    ) -> impl Iterator<Item = &Consumer> {
+        self.connections
+            .get(&connection)
+            .into_iter()
+            .flat_map(|state| state.channels.iter().copied())
+            .flat_map(move |channel| {
+                self.consumers_of_channel(ChannelKey {
+                    connection,
+                    channel,
+                })
+            })
+    }
+
+    /// Schedules every queue that the channel consumes from, the least recently served first.
+    pub(crate) fn schedule_channel_queues(&self, queues: &mut Queues, key: ChannelKey) {
+        queues
+            .schedule_queues_in_order(least_recently_served_queues(self.consumers_of_channel(key)));
+    }
+
+    /// Reserves connection credit and channel prefetch for a consumer whose next message, of
+    /// `next_bytes`, is being read from disk.
+    pub(crate) fn reserve_credit_for_consumer(
+        &mut self,
+        queues: &Queues,
+        recipient: ConsumerRef,
+        next_bytes: u64,
+    ) {
+        let Some(consumer) = self
+            .consumers
+            .get_by_slot(recipient.slot, recipient.consumer)
+        else {
+            return;
+        };
+        let id = consumer.queue;
+        let key = consumer.channel;
+        if self.reserve_flow_credit(queues, id, key, next_bytes)
+            && let Some(channel) = self.channels.get_mut(&key)
+            && channel.prefetch_channel != 0
+        {
+            channel.reserved.push(id);
+        }
+    }
+
+    /// Reserves connection credit for the messages of one disk read. Returns false if the queue
+    /// already has a reservation, or no other queue competes for the connection.
+    pub(crate) fn reserve_flow_credit(
+        &mut self,
+        queues: &Queues,
+        id: QueueId,
+        key: ChannelKey,
+        next_bytes: u64,
+    ) -> bool {
+        let is_shared = self
+            .consumers_of_connection(key.connection)
+            .any(|one| one.queue != id);
+        if !is_shared || self.reservations.contains_key(&id) {
+            return false;
+        }
+        let connection = self.connections.get_mut(&key.connection);
+        let (Some(connection), Some(queue)) = (connection, queues.by_id.get(&id)) else {
+            return false;
+        };
+        let index = &queue.index;
+        let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
+        let credit_bytes = queues
+            .content
+            .disk_read_batch_bytes()
+            .min(ready_bytes)
+            .min(u64::try_from(connection.credit).unwrap_or(0))
+            .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
+        connection.spend_flow_credit(credit_bytes);
+        let reservation = CreditReservation {
+            channel: key,
+            credit_bytes,
+        };
+        self.reservations.insert(id, reservation);
+        true
+    }
+}
+
+/// Queues, each with a counter that tells when it last delivered on the connection.
+type QueueDispatchOrder = SmallVec<[(QueueId, u64); 8]>;
+
+/// The queues of these consumers, the least recently served first. A queue counts by its most
+/// recently served consumer, because one that never gets a message would keep it first for ever.
+fn least_recently_served_queues<'a>(
+    consumers: impl Iterator<Item = &'a Consumer>,
+) -> QueueDispatchOrder {
+    let mut turns: QueueDispatchOrder = consumers.map(|one| (one.queue, one.last_served)).collect();
+    turns.sort_unstable_by_key(|(queue, turn)| (*queue, Reverse(*turn)));
+    turns.dedup_by_key(|(queue, _)| *queue);
+    turns.sort_unstable_by_key(|(queue, turn)| (*turn, *queue));
+    turns
+}
+
+pub(crate) fn saturating_i64(bytes: u64) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}

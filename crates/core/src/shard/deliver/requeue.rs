@@ -1,0 +1,342 @@
+//! Requeueing in bounded batches, with delivery counts, delivery limits, retry delays, and the
+//! headers that report the counts to consumers.
+
+use menzil_amqp1_codec::{delivery_time_ms, with_kept_annotations, write_kept_headers};
+use menzil_model::fact::{Returned, Why};
+use menzil_model::table::write_value;
+use menzil_model::wire::Writer;
+use menzil_model::{DeliveryTag, Fact, Message, Properties, QueueId, Sequence, Table, Value};
+
+use crate::api::{ChannelKey, Context, Refusal};
+use crate::delivery::Delivery;
+use crate::headers::{DeadLetterReason, death};
+use crate::memory::SlotIndex;
+use crate::queue::{DeferredRequeue, DelayedRetry, Queue, QueueItem, RetryKind};
+use crate::shard::monitoring::MonitoringState;
+use crate::shard::{DiscardReason, Queues, Shard};
+
+/// The most entries that become ready after their retry delay in one call into the shard.
+const RETRIES_READY_PER_CALL: usize = 1000;
+
+/// The size limit of the headers that consumers add to one message.
+const ANNOTATION_BYTES_MAX: u64 = 4 << 10;
+/// The same limit for a whole queue. On reaching it, the queue frees the headers of messages that
+/// have left it, and accepts new ones only if that frees half of the limit.
+const QUEUE_ANNOTATION_BYTES_MAX: u64 = 16 << 20;
+
+impl DelayedRetry {
+    /// Returns the retry delay of a requeued entry, which grows with each failure.
+    fn retry_delay_ms(&self, failed: u16, has_failed: bool) -> Option<u64> {
+        let waits = match self.kind {
+            RetryKind::Disabled => false,
+            RetryKind::All => true,
+            RetryKind::Failed => has_failed,
+            RetryKind::Returned => !has_failed,
+        };
+        let grown = self.min.saturating_mul(u64::from(failed.max(1)));
+        waits.then(|| self.max.map_or(grown, |max| grown.min(max)))
+    }
+}
+
+impl Shard {
+    /// Adds headers to an unacknowledged entry. As in RabbitMQ, only quorum queues keep them.
+    pub(crate) fn annotate_delivery(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        tag: DeliveryTag,
+        headers: &Table,
+    ) -> Result<(), Refusal> {
+        let Delivery {
+            queue: id,
+            sequence,
+            ..
+        } = self
+            .clients
+            .channels
+            .get(&key)
+            .and_then(|channel| channel.deliveries.get(tag))
+            .ok_or(Refusal::UnknownDeliveryTag(tag))?;
+        let Some(queue) = self
+            .queues
+            .by_id
+            .get_mut(&id)
+            .filter(|queue| queue.type_name() == "quorum")
+        else {
+            return Ok(());
+        };
+        let before = queue
+            .annotations_of(sequence)
+            .map_or(&[][..], Table::as_bytes);
+        // A replay trusts the history that the broker wrote, so a consumer cannot replace it.
+        let merged = death::merge_tables(headers.as_bytes(), before, Some(death::X_DEATH));
+        if merged.len() as u64 > ANNOTATION_BYTES_MAX {
+            return Err(Refusal::LimitReached {
+                what: "annotation bytes of a message",
+                limit: ANNOTATION_BYTES_MAX,
+            });
+        }
+        if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX {
+            queue.remove_stale_annotations();
+            if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX / 2 {
+                return Err(Refusal::LimitReached {
+                    what: "annotation bytes of a queue",
+                    limit: QUEUE_ANNOTATION_BYTES_MAX / 2,
+                });
+            }
+        }
+        if !cx.log.may_grow(merged.len() as u64) {
+            return Err(Refusal::NoRoom);
+        }
+        let headers = Table::new(merged.into()).unwrap_or_default();
+        self.journal_without_fsync(
+            cx.log,
+            Fact::Annotated {
+                queue: id,
+                sequence,
+                headers,
+            },
+            true,
+        );
+        Ok(())
+    }
+}
+
+impl Queues {
+    /// Makes entries ready whose retry delay has ended.
+    pub(crate) fn end_retry_delays(&mut self, now: u64, id: QueueId, slot: SlotIndex) {
+        if let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
+            && queue.index.has_delayed_retries()
+        {
+            let before = queue.index.ready_count();
+            queue.end_due_retry_delays(now, RETRIES_READY_PER_CALL);
+            // Check the length limit only if a retry delay ended: other new entries are dispatched
+            // before the limit applies.
+            if queue.index.ready_count() > before {
+                self.suspend_if_over_limit(id, slot);
+            }
+        }
+    }
+
+    /// Requeues a delivery, or defers that if the current call into the shard has reached its limit
+    /// of requeues.
+    pub(crate) fn requeue(
+        &mut self,
+        watch: &mut MonitoringState,
+        now: u64,
+        delivery: &Delivery,
+        has_failed: bool,
+    ) {
+        let id = delivery.queue;
+        let slot = delivery.queue_slot;
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+            return;
+        };
+        let one = DeferredRequeue {
+            sequence: delivery.sequence,
+            has_failed,
+        };
+        if queue.requeuing.is_some() {
+            queue.defer_requeue(one, now);
+            return;
+        }
+        if self.over_limit.try_spend_requeue_budget() {
+            self.requeue_entry(watch, now, id, slot, one);
+        } else {
+            queue.defer_requeue(one, now);
+            self.over_limit.suspend_deliveries(id);
+        }
+        self.schedule_queue_at_slot(id, slot);
+    }
+
+    /// Continues a queue's deferred requeues, up to the limit for one call. Returns false if more
+    /// remain.
+    pub(crate) fn continue_deferred_requeues(
+        &mut self,
+        watch: &mut MonitoringState,
+        id: QueueId,
+        slot: SlotIndex,
+    ) -> bool {
+        while let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
+            && queue.requeuing.is_some()
+        {
+            if !self.over_limit.try_spend_requeue_budget() {
+                queue.index.compact_requeued_entries();
+                return false;
+            }
+            if let Some((one, at)) = queue.take_next_deferred_requeue() {
+                self.requeue_entry(watch, at, id, slot, one);
+            }
+        }
+        true
+    }
+
+    /// Completes all deferred requeues of a queue.
+    pub(crate) fn finish_deferred_requeues(&mut self, watch: &mut MonitoringState, id: QueueId) {
+        let Some(slot) = self.by_id.slot_of(&id) else {
+            return;
+        };
+        while let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
+            && let Some((one, at)) = queue.take_next_deferred_requeue()
+        {
+            queue.index.compact_requeued_entries();
+            self.requeue_entry(watch, at, id, slot, one);
+        }
+    }
+
+    fn requeue_entry(
+        &mut self,
+        watch: &mut MonitoringState,
+        now: u64,
+        id: QueueId,
+        slot: SlotIndex,
+        one: DeferredRequeue,
+    ) {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+            return;
+        };
+        let is_back = if queue.settings.counts_requeues {
+            self.requeue_with_delivery_count(watch, now, id, slot, one.sequence, one.has_failed)
+        } else {
+            queue.requeue(one.sequence)
+        };
+        if is_back {
+            if let Some(queue) = self.by_id.get_by_slot_mut(slot, id) {
+                queue.counters.requeued += 1;
+            }
+            self.counters.requeued += 1;
+            self.suspend_if_over_limit(id, slot);
+        }
+    }
+
+    /// Requeues an entry in a queue that counts deliveries. Returns false if the entry was not
+    /// requeued, for example because it exceeded the delivery limit.
+    fn requeue_with_delivery_count(
+        &mut self,
+        watch: &mut MonitoringState,
+        now: u64,
+        id: QueueId,
+        slot: SlotIndex,
+        sequence: Sequence,
+        has_failed: bool,
+    ) -> bool {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+            return false;
+        };
+        let Some(item) = queue.index.unacked_item(sequence) else {
+            return false;
+        };
+        let failed = item.failed.saturating_add(u16::from(has_failed));
+        let limit = queue.settings.delivery_limit;
+        if limit.is_some_and(|limit| u64::from(failed) > limit) {
+            if queue.has_dead_letter_exchange() {
+                self.mark_for_dead_letter((id, slot), sequence, DeadLetterReason::DeliveryLimit);
+            } else {
+                self.settle((id, slot), sequence, Why::DeliveryLimit);
+                watch.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
+                if let Some(recorder) = &mut watch.recorder {
+                    recorder.record_drop(id, sequence.0..=sequence.0, "the delivery limit");
+                }
+            }
+            return false;
+        }
+        let delay = queue
+            .settings
+            .delayed_retry
+            .retry_delay_ms(failed, has_failed);
+        // An annotation from an earlier requeue is in the past, because the entry waited for it.
+        let ready_at = queue
+            .annotations_of(sequence)
+            .and_then(delivery_time_ms)
+            .filter(|at| *at > now)
+            .or_else(|| delay.map(|delay| now.saturating_add(delay)));
+        let returned = Returned {
+            sequence,
+            failed,
+            acquired: item.acquired.saturating_add(1),
+            ready_at,
+            group: match &queue.groups {
+                Some(groups) if ready_at.is_some() => groups.group_of_unacked(sequence),
+                Some(_) | None => None,
+            },
+        };
+        if item.durable {
+            self.settle_batch.add_requeued_entry(id, returned);
+        }
+        queue.apply_requeue(&returned)
+    }
+}
+
+/// Returns the properties with delivery count headers, or `None` if the entry was never requeued or
+/// its queue does not count deliveries.
+#[inline]
+pub(crate) fn properties_with_delivery_count(
+    item: &QueueItem,
+    message: &Message,
+) -> Option<Vec<u8>> {
+    (item.acquired > 0).then(|| with_delivery_count_headers(item, message, None))
+}
+
+/// Returns a delivery's properties, with delivery counts and headers that consumers added.
+#[inline]
+pub(crate) fn properties_for_delivery(
+    queue: &Queue,
+    item: &QueueItem,
+    message: &Message,
+) -> Option<Vec<u8>> {
+    (item.acquired > 0)
+        .then(|| with_delivery_count_headers(item, message, queue.annotations_of(item.sequence)))
+}
+
+/// The message of an entry with the headers that consumers have added, if there are any.
+pub(crate) fn with_annotations(
+    queue: &Queue,
+    sequence: Sequence,
+    message: &Message,
+) -> Option<Message> {
+    let properties = annotated_properties(message, Vec::new(), queue.annotations_of(sequence)?);
+    let changed = || {
+        death::with_routing_and_properties(
+            message,
+            message.exchange(),
+            message.routing_key(),
+            &properties,
+        )
+    };
+    death::fits_in_frame(&properties).then(|| changed().with_notes(message.notes()))
+}
+
+#[cold]
+fn with_delivery_count_headers(
+    item: &QueueItem,
+    message: &Message,
+    annotations: Option<&Table>,
+) -> Vec<u8> {
+    let mut ours = Vec::new();
+    let mut put = |name: &str, count: u16| {
+        ours.put_short_string(name.as_bytes());
+        write_value(&mut ours, Value::I64(count.into()));
+    };
+    put("x-acquired-count", item.acquired);
+    // A count that a client has written must not pass for the queue's.
+    let has_count = || {
+        Properties::of_stored(message.properties())
+            .header_fields()
+            .chain(annotations.into_iter().flat_map(Table::fields))
+            .any(|(name, _)| name == b"x-delivery-count")
+    };
+    if item.failed > 0 || has_count() {
+        put("x-delivery-count", item.failed);
+    }
+    match annotations {
+        Some(annotations) => annotated_properties(message, ours, annotations),
+        None => death::with_headers(message.properties(), &ours),
+    }
+}
+
+/// The properties of a message with more headers, and with the annotations that consumers added.
+fn annotated_properties(message: &Message, mut headers: Vec<u8>, annotations: &Table) -> Vec<u8> {
+    write_kept_headers(annotations, &mut headers);
+    let properties = death::with_headers(message.properties(), &headers);
+    with_kept_annotations(properties, annotations)
+}

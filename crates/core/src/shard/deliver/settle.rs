@@ -1,0 +1,331 @@
+//! Settling deliveries: acknowledge, reject and recover.
+
+use menzil_model::fact::Why;
+use menzil_model::{DeliveryTag, QueueId, Sequence};
+
+use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
+use crate::delivery::{Channel, ChannelMode, Delivery, Settlement, UncommittedSettlement};
+use crate::headers::DeadLetterReason;
+use crate::memory::SlotIndex;
+use crate::queue::{Queue, SettleContext};
+use crate::shard::monitoring::MonitoringState;
+use crate::shard::{Clients, Queues, Shard, ShardSettings};
+use crate::stream::Streams;
+
+/// The parts of a shard that settle deliveries and remove consumers.
+pub(crate) struct DeliverySettler<'a> {
+    pub(crate) queues: &'a mut Queues,
+    pub(crate) clients: &'a mut Clients,
+    pub(crate) streams: &'a mut Streams,
+    pub(crate) watch: &'a mut MonitoringState,
+    pub(crate) settings: &'a ShardSettings,
+}
+
+impl Shard {
+    #[inline]
+    pub(crate) fn delivery_settler(&mut self) -> DeliverySettler<'_> {
+        DeliverySettler {
+            queues: &mut self.queues,
+            clients: &mut self.clients,
+            streams: &mut self.streams,
+            watch: &mut self.watch,
+            settings: &self.settings,
+        }
+    }
+}
+
+impl DeliverySettler<'_> {
+    /// Acknowledges deliveries in order, stopping at the first unknown tag. The queue and consumer
+    /// are usually the same, so they are looked up only when they change. Deliveries that are
+    /// acknowledged in the order of their queue are settled together.
+    pub(crate) fn acknowledge_delivery_tags(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        tags: &[DeliveryTag],
+    ) -> Result<(), Refusal> {
+        let Some(slot) = self.clients.channel_slot(key) else {
+            return Ok(());
+        };
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
+            return Ok(());
+        };
+        if channel.prefetch_channel != 0
+            || channel.reads_streams
+            || matches!(channel.mode, ChannelMode::Transaction(_))
+        {
+            for tag in tags {
+                self.settle_delivery_tags(cx, key, *tag, false, Settlement::Acknowledge)?;
+            }
+            return Ok(());
+        }
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.record_delivery_tags(channel, tags);
+        }
+        let mut rest = tags.iter();
+        let mut next = take_next_delivery(channel, &mut rest)?;
+        while let Some(first) = next {
+            let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
+                return Ok(());
+            };
+            let mut queue = self
+                .queues
+                .by_id
+                .get_by_slot_mut(first.queue_slot, first.queue);
+            let recipient = first.consumer;
+            let mut consumer = recipient.and_then(|recipient| {
+                self.clients
+                    .consumers
+                    .get_by_slot_mut(recipient.slot, recipient.consumer)
+            });
+            let mut settled = SettleContext {
+                releases: &mut self.queues.releases,
+                pool: &mut self.queues.pool,
+                settle_batch: &mut self.queues.settle_batch,
+            };
+            let mut delivery = first;
+            let refusal = loop {
+                channel.acknowledged += 1;
+                if recipient.is_some() {
+                    channel.consumer_unacked -= 1;
+                } else if let Some(gets) = &mut channel.get_timeouts {
+                    gets.record_settlement(delivery.queue, delivery.tag);
+                }
+                if let Some(consumer) = &mut consumer {
+                    consumer.record_settlement(delivery.tag);
+                }
+                if let Some(queue) = &mut queue
+                    && queue.acknowledge(delivery.sequence, &mut settled)
+                {
+                    self.queues.counters.acknowledged += 1;
+                }
+                if let (Some(consumer), Some(queue)) = (&mut consumer, &mut queue)
+                    && let count @ 1.. = channel
+                        .deliveries
+                        .take_run_after(&delivery, rest.as_slice())
+                    && let Some((run, others)) = rest.as_slice().split_at_checked(count)
+                {
+                    rest = others.iter();
+                    channel.acknowledged += count as u64;
+                    channel.consumer_unacked -= count as u64;
+                    consumer.record_settlements(run);
+                    let run = (Sequence(delivery.sequence.0 + 1), count as u64);
+                    self.queues.counters.acknowledged +=
+                        queue.acknowledge_run(run, false, &mut settled);
+                }
+                match take_next_delivery(channel, &mut rest) {
+                    Ok(Some(other)) if first.has_same_queue_and_consumer(&other) => {
+                        delivery = other;
+                    }
+                    Ok(other) => {
+                        next = other;
+                        break None;
+                    }
+                    Err(refusal) => break Some(refusal),
+                }
+            };
+            let frees_group = queue.is_some_and(|queue| queue.groups.is_some());
+            if consumer.is_some() || frees_group {
+                self.queues
+                    .schedule_queue_at_slot(first.queue, first.queue_slot);
+            }
+            if let Some(refusal) = refusal {
+                return Err(refusal);
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn reject_deliveries(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        tag: DeliveryTag,
+        multiple: bool,
+        requeue: bool,
+        method: Rejection,
+    ) -> Result<(), Refusal> {
+        let verdict = match method {
+            _ if !requeue => Settlement::Reject,
+            Rejection::Reject => Settlement::Fail,
+            Rejection::Nack => Settlement::Requeue,
+        };
+        self.settle_delivery_tags(cx, key, tag, multiple, verdict)
+    }
+
+    /// Settles one delivery or, with `multiple`, all deliveries up to `tag`.
+    pub(crate) fn settle_delivery_tags(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        tag: DeliveryTag,
+        multiple: bool,
+        verdict: Settlement,
+    ) -> Result<(), Refusal> {
+        let Some(slot) = self.clients.channel_slot(key) else {
+            return Ok(());
+        };
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
+            return Ok(());
+        };
+        let unknown = Refusal::UnknownDeliveryTag(tag);
+        if !multiple {
+            let delivery = channel.deliveries.take(tag).ok_or(unknown)?;
+            self.settle_or_defer_to_commit(cx, key, slot, &delivery, verdict);
+            return Ok(());
+        }
+        let deliveries = if tag.0 == 0 {
+            channel.deliveries.take_all()
+        } else if channel.deliveries.contains(tag) {
+            channel.deliveries.take_up_to_tag(tag)
+        } else {
+            return Err(unknown);
+        };
+        for delivery in &deliveries {
+            self.settle_or_defer_to_commit(cx, key, slot, delivery, verdict);
+        }
+        Ok(())
+    }
+
+    /// Settles a delivery or, in a transaction, holds the outcome until the commit.
+    fn settle_or_defer_to_commit(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        slot: SlotIndex,
+        delivery: &Delivery,
+        verdict: Settlement,
+    ) {
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
+            return;
+        };
+        channel.acknowledged += u64::from(verdict == Settlement::Acknowledge);
+        if let ChannelMode::Transaction(transaction) = &mut channel.mode {
+            transaction.settles.push(UncommittedSettlement {
+                delivery: *delivery,
+                verdict,
+            });
+            return;
+        }
+        self.clients
+            .release_prefetch(self.queues, key, slot, delivery);
+        self.apply_settlement(cx, delivery, verdict);
+    }
+
+    /// Acknowledges, rejects, dead-letters or requeues the entry according to `verdict`.
+    #[inline]
+    pub(crate) fn apply_settlement(
+        &mut self,
+        cx: &mut Context<'_>,
+        delivery: &Delivery,
+        verdict: Settlement,
+    ) {
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.record_settlement(self.queues, self.clients, delivery, verdict);
+        }
+        if self
+            .streams
+            .settle_in_stream(self.queues, delivery, verdict)
+        {
+            return;
+        }
+        let queue = (delivery.queue, delivery.queue_slot);
+        match verdict {
+            Settlement::Acknowledge => {
+                self.queues
+                    .settle(queue, delivery.sequence, Why::Acknowledged);
+            }
+            Settlement::Reject if self.queues.has_dead_letter_exchange(queue) => {
+                self.queues.mark_for_dead_letter(
+                    queue,
+                    delivery.sequence,
+                    DeadLetterReason::Rejected,
+                );
+            }
+            Settlement::Reject => self.queues.settle(queue, delivery.sequence, Why::Rejected),
+            Settlement::Requeue => self.queues.requeue(self.watch, cx.now, delivery, false),
+            Settlement::Fail => self.queues.requeue(self.watch, cx.now, delivery, true),
+        }
+    }
+
+    pub(crate) fn handle_basic_recover(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        requeue: bool,
+        reply: bool,
+    ) -> Result<(), Refusal> {
+        if !requeue {
+            return Err(Refusal::RecoverWithoutRequeue);
+        }
+        let Some(slot) = self.clients.channel_slot(key) else {
+            return Ok(());
+        };
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
+            return Ok(());
+        };
+        for delivery in channel.deliveries.take_all() {
+            self.clients
+                .release_prefetch(self.queues, key, slot, &delivery);
+            self.apply_settlement(cx, &delivery, Settlement::Requeue);
+        }
+        cx.send_reply(key, !reply, 0, Reply::RecoverOk);
+        Ok(())
+    }
+}
+
+impl Clients {
+    /// Releases the prefetch capacity that the delivery used.
+    #[inline]
+    pub(crate) fn release_prefetch(
+        &mut self,
+        queues: &mut Queues,
+        key: ChannelKey,
+        slot: SlotIndex,
+        delivery: &Delivery,
+    ) {
+        let Some(channel) = self.channels.get_by_slot_mut(slot, key) else {
+            return;
+        };
+        let Some(recipient) = delivery.consumer else {
+            if let Some(gets) = &mut channel.get_timeouts {
+                gets.record_settlement(delivery.queue, delivery.tag);
+            }
+            return;
+        };
+        let was_full = !channel.has_prefetch_room();
+        channel.consumer_unacked -= 1;
+        if was_full {
+            self.schedule_channel_queues(queues, key);
+        }
+        if let Some(consumer) = self
+            .consumers
+            .get_by_slot_mut(recipient.slot, recipient.consumer)
+        {
+            consumer.record_settlement(delivery.tag);
+            queues.schedule_queue_at_slot(delivery.queue, delivery.queue_slot);
+        }
+    }
+}
+
+impl Queues {
+    pub(crate) fn has_dead_letter_exchange(&self, (id, slot): (QueueId, SlotIndex)) -> bool {
+        let queue = self.by_id.get_by_slot(slot, id);
+        queue.is_some_and(Queue::has_dead_letter_exchange)
+    }
+}
+
+/// Takes the delivery of the next tag. Returns `None` after the last tag.
+#[inline]
+fn take_next_delivery(
+    channel: &mut Channel,
+    tags: &mut std::slice::Iter<'_, DeliveryTag>,
+) -> Result<Option<Delivery>, Refusal> {
+    let Some(tag) = tags.next() else {
+        return Ok(None);
+    };
+    match channel.deliveries.take(*tag) {
+        Some(delivery) => Ok(Some(delivery)),
+        None => Err(Refusal::UnknownDeliveryTag(*tag)),
+    }
+}

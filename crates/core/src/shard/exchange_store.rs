@@ -1,0 +1,217 @@
+//! The internal queues (stores) in which exchanges retain or delay messages: their creation and
+//! retention limits.
+
+pub(crate) mod delay_routing;
+pub(crate) mod delays;
+pub(crate) mod replay;
+
+use std::sync::Arc;
+
+use menzil_model::fact::{ExchangeDefinition, Range, Ranges, Why};
+use menzil_model::{Fact, QueueId, Sequence, StorePurpose};
+
+use super::declare::policy::PolicyRefresh;
+use super::{Queues, Shard, ShardSettings};
+use crate::api::Log;
+use crate::queue::{Queue, first_sequence_at_time};
+use crate::retention::Retention;
+use crate::topology::Topology;
+
+/// The most messages retained by an exchange that are dropped in one call into the shard.
+const DROPPED_PER_CALL: usize = 4096;
+
+impl Shard {
+    /// Enforces the retention limits of the streams and exchanges that stored new messages. No
+    /// reply waits for this, so it runs once per batch of commands.
+    pub(crate) fn enforce_retention_limits(&mut self, log: &mut dyn Log) {
+        let mut left = Vec::new();
+        for id in std::mem::take(&mut self.queues.grown) {
+            if self.drop_excess_retained_messages(log, id)
+                || self.enforce_stream_size_limit(log, id)
+            {
+                left.push(id);
+            }
+        }
+        self.queues.grown = left;
+    }
+
+    /// Drops a batch of the messages that exceed an exchange's retention limits. Returns true if
+    /// more remain.
+    fn drop_excess_retained_messages(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
+        let Some(queue) = self
+            .queues
+            .by_id
+            .get(&id)
+            .filter(|queue| !queue.is_being_replayed())
+        else {
+            return false;
+        };
+        let Some(last) = last_sequence_over_limit(queue, DROPPED_PER_CALL) else {
+            return false;
+        };
+        self.drop_entries_up_to(log, id, last, Why::Overflow);
+        let queue = self.queues.by_id.get(&id);
+        queue.is_some_and(|queue| last_sequence_over_limit(queue, 1).is_some())
+    }
+
+    /// Drops the messages that an exchange has retained for longer than its maximum age. Returns
+    /// true if there were any.
+    pub(crate) fn drop_expired_retained_messages(
+        &mut self,
+        log: &mut dyn Log,
+        id: QueueId,
+        now: u64,
+    ) -> bool {
+        let Some(queue) = self
+            .queues
+            .by_id
+            .get(&id)
+            .filter(|queue| !queue.is_being_replayed())
+        else {
+            return false;
+        };
+        let Some(first) = first_sequence_within_max_age(queue, now) else {
+            return false;
+        };
+        let has_aged = queue.index.head().is_some_and(|item| item.sequence < first);
+        if has_aged {
+            self.drop_entries_up_to(log, id, Sequence(first.0 - 1), Why::Expired);
+        }
+        has_aged
+    }
+
+    fn drop_entries_up_to(&mut self, log: &mut dyn Log, id: QueueId, last: Sequence, why: Why) {
+        let range = Range {
+            first: Sequence(0),
+            last,
+        };
+        let fact = Fact::Settled {
+            queue: id,
+            ranges: Ranges::from_slice(&[range]),
+            why,
+        };
+        let durable = self.queues.by_id.get(&id).is_some_and(Queue::is_durable);
+        self.journal_without_fsync(log, fact, durable);
+    }
+}
+
+impl Queues {
+    /// Returns the sequence of the oldest message that is within the exchange's retention limits.
+    pub(crate) fn first_retained_sequence(&self, id: QueueId, now: u64) -> Sequence {
+        let Some(queue) = self.by_id.get(&id) else {
+            return Sequence(0);
+        };
+        let over = last_sequence_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
+        let young = first_sequence_within_max_age(queue, now);
+        over.max(young).unwrap_or(Sequence(0))
+    }
+
+    /// Creates the internal queues for delayed and retained messages that an exchange's declaration
+    /// requires.
+    pub(crate) fn create_internal_queues(
+        &mut self,
+        settings: &ShardSettings,
+        exchange: &ExchangeDefinition,
+    ) {
+        self.create_delay_queue(settings, exchange);
+        if let Some(retention) = Retention::of_exchange(exchange) {
+            self.create_retention_queue(settings, exchange, retention);
+        }
+    }
+
+    fn create_retention_queue(
+        &mut self,
+        settings: &ShardSettings,
+        exchange: &ExchangeDefinition,
+        retention: Retention,
+    ) {
+        let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
+        if self.by_id.contains_key(&id) {
+            return;
+        }
+        let entries = settings.index_page_entries;
+        let page_budget = Arc::clone(&self.page_budget);
+        let queue = Queue::for_retained_messages(exchange, retention, entries, page_budget);
+        self.add_queue(queue);
+    }
+
+    /// Creates the internal queue for an exchange's retained messages, if the journal refers to it
+    /// and it is missing. A policy created it and may have been cleared since, so its limits are
+    /// set after recovery.
+    pub(crate) fn ensure_retention_queue(
+        &mut self,
+        settings: &ShardSettings,
+        topology: &Topology,
+        sweep: &mut PolicyRefresh,
+        id: QueueId,
+    ) {
+        let Some((exchange, StorePurpose::Retention)) = id.store() else {
+            return;
+        };
+        if self.by_id.contains_key(&id) {
+            return;
+        }
+        if let Some(exchange) = topology.exchange_by_id(exchange).cloned() {
+            self.create_retention_queue(settings, &exchange, Retention::ALL);
+            sweep.start();
+        }
+    }
+
+    /// Sets an exchange's retention limits; excess messages are then dropped. With `None`, its
+    /// queue of retained messages is emptied but not deleted.
+    pub(crate) fn set_retention_limits(
+        &mut self,
+        settings: &ShardSettings,
+        topology: &mut Topology,
+        exchange: &ExchangeDefinition,
+        retention: Option<Retention>,
+    ) {
+        let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
+        match (self.by_id.get_mut(&id), retention) {
+            (None, None) => {}
+            (None, Some(retention)) => self.create_retention_queue(settings, exchange, retention),
+            (Some(queue), retention) => {
+                let retention = retention.unwrap_or(Retention::NOTHING);
+                if let Some(store) = queue.role.retention_state_mut()
+                    && store.retention != retention
+                {
+                    store.retention = retention;
+                    self.schedule_queue(id);
+                }
+            }
+        }
+        topology.set_retention(exchange.id, retention.is_some());
+    }
+}
+
+/// Returns the sequence up to which retained messages must be dropped to meet the exchange's length
+/// and size limits, examining at most `at_once`.
+fn last_sequence_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
+    let retention = queue.role.retention_state()?.retention;
+    let mut count = queue.index.ready_count();
+    let mut bytes = queue.index.ready_bytes();
+    let is_over = |count: u64, bytes: u64| {
+        retention.length_max.is_some_and(|max| count > max)
+            || retention.bytes_max.is_some_and(|max| bytes > max)
+    };
+    if !is_over(count, bytes) {
+        return None;
+    }
+    let mut last = None;
+    for item in queue.index.ready_items().take(at_once) {
+        if !is_over(count, bytes) {
+            break;
+        }
+        count -= 1;
+        bytes -= item.extent.body_bytes;
+        last = Some(item.sequence);
+    }
+    last
+}
+
+/// Returns the first sequence within the exchange's maximum retention age. An entry of exactly that
+/// age has expired.
+fn first_sequence_within_max_age(queue: &Queue, now: u64) -> Option<Sequence> {
+    let age_max = queue.role.retention_state()?.retention.age_max?;
+    Some(first_sequence_at_time(now.saturating_sub(age_max) + 1))
+}

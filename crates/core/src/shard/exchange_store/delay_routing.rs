@@ -1,0 +1,628 @@
+//! Routes delayed messages when they become due.
+//!
+//! A message is read from the journal shortly before it is due. It is then routed like a new
+//! publish and removed from the exchange's delay store (an internal queue), in one record. Work per
+//! call is bounded; [`Shard::deadline`] reports when more is due.
+//!
+//! A message that a queue refuses stays in the store as unacknowledged and is retried: see
+//! [`RefusedMessageLists`]. Later messages for that queue wait behind it. If other queues accepted
+//! it, the record that moves it to them also puts it back at its sequence in the store, with the
+//! remaining queues in its internal metadata, so that no queue gets it twice or out of order. An
+//! exchange with `atomic-routing` sends it to all queues or none. Routing pauses when too many
+//! refused messages wait.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Entry, Published, Ranges, Why};
+use menzil_model::{Fact, Message, Name, QueueId, Sequence};
+
+use crate::api::Context;
+use crate::arguments::parse_expiration;
+use crate::delivery::RoutedPublish;
+use crate::headers::{DeadLetterMetadata, negate_delay_header};
+use crate::publish_rules as rules;
+use crate::queue::{
+    DeadLetterLoadState, DiskReadLimits, MessageLoadState, Queue, QueueItem, RefusedMessageLists,
+    first_sequence_at_time, single_range, time_of_sequence,
+};
+use crate::shard::dead_letter::DeadLetterState;
+use crate::shard::operator::reroute::republished_properties;
+use crate::shard::publish::route::{Router, has_atomic_routing};
+use crate::shard::publish::{AdmissionResult, PendingEntries, write_or_reuse_body_chunks};
+use crate::shard::session::{Subscribers, with_mqtt_metadata};
+use crate::shard::{Queues, Shard};
+use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing_ingest_queues};
+
+/// The most delayed messages, and their bytes, that are routed in one call into the shard.
+const ROUTED_PER_CALL: usize = 512;
+const ROUTED_BYTES_PER_CALL: u64 = 4 << 20;
+
+/// How long before its due time a message is read from disk, in milliseconds.
+pub(crate) const READ_AHEAD_MS: u64 = 1000;
+
+/// The retry delay in milliseconds when the disk or a queue is full. The retry happens earlier if
+/// the queue gets room.
+const RETRY_DELAY_MS: u64 = 1000;
+
+/// The maximum size of a message's notes, the internal metadata that the broker stores with it.
+const NOTES_BYTES_MAX: usize = u16::MAX as usize;
+
+/// How many more due delayed messages, and bytes, the current call into the shard may route.
+struct DelayedRoutingBudget {
+    messages: usize,
+    bytes: u64,
+}
+
+impl DelayedRoutingBudget {
+    /// Charges a message to the budget, if it fits. The first message may exceed the byte limit.
+    fn try_charge_message(&mut self, message: &Message) -> bool {
+        let bytes = message.total_bytes();
+        let is_first = self.messages == ROUTED_PER_CALL;
+        if self.messages == 0 || (bytes > self.bytes && !is_first) {
+            return false;
+        }
+        self.messages -= 1;
+        self.bytes = self.bytes.saturating_sub(bytes);
+        true
+    }
+}
+
+/// The result of routing a due message.
+enum DelayedRoutingResult {
+    /// The message was removed from the exchange's delayed messages.
+    Removed,
+    /// The message stays among the exchange's delayed messages until these queues accept it.
+    Refused(Vec<QueueId>),
+    /// The disk is full.
+    DiskFull,
+}
+
+/// The target queues of a delayed message that is due.
+struct DelayedMessageRoute {
+    held: RoutedPublish,
+    /// Whether all target queues or none must get the message.
+    atomic: bool,
+    /// Whether other queues accepted the message in an earlier attempt.
+    is_remainder: bool,
+}
+
+impl Queue {
+    /// Returns when the exchange's next delayed message must be read from disk or, once read,
+    /// routed.
+    pub(crate) fn next_delayed_message_due_at(&self) -> Option<u64> {
+        if !self.holds_delayed_messages() {
+            return None;
+        }
+        let overdue = self.overdue.as_deref();
+        if overdue.is_some_and(RefusedMessageLists::is_full) {
+            return None;
+        }
+        let (head, body) = self.index.head_with_load_state()?;
+        let due_at = time_of_sequence(head.sequence);
+        let at = match body {
+            MessageLoadState::InMemory => due_at,
+            MessageLoadState::OnDisk => due_at.saturating_sub(READ_AHEAD_MS),
+            MessageLoadState::Loading => return None,
+        };
+        Some(at.max(self.unused_since))
+    }
+
+    /// Returns when the delayed messages that target queues refused must be retried.
+    pub(crate) fn delayed_message_retry_at(&self) -> Option<u64> {
+        let at = self.overdue.as_deref()?.next_retry_at()?;
+        Some(at.max(self.unused_since))
+    }
+}
+
+impl Shard {
+    /// Routes an exchange's delayed messages that are due, and requests a disk read of those that
+    /// are due soon.
+    pub(crate) fn route_due_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let mut budget = DelayedRoutingBudget {
+            messages: ROUTED_PER_CALL,
+            bytes: ROUTED_BYTES_PER_CALL,
+        };
+        let queue = self.queues.by_id.get(&id);
+        if queue.is_some_and(|queue| queue.unused_since <= cx.now)
+            && self.retry_refused_delayed_messages(cx, id, &mut budget)
+        {
+            self.route_newly_due_messages(cx, id, &mut budget);
+        }
+    }
+
+    /// Retries refused messages. Returns false if retries remain that must precede newer messages.
+    fn retry_refused_delayed_messages(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        budget: &mut DelayedRoutingBudget,
+    ) -> bool {
+        loop {
+            let Some(queue) = self.queues.by_id.get_mut(&id) else {
+                return false;
+            };
+            let Some(overdue) = queue.overdue.as_deref_mut() else {
+                return true;
+            };
+            let Some((by, sequence)) = overdue.next_due_retry(cx.now) else {
+                if overdue.next_retry_at().is_none() {
+                    queue.overdue = None;
+                }
+                return true;
+            };
+            let message = match queue.index.dead_letter_load_state(sequence) {
+                DeadLetterLoadState::InMemory(message) => message,
+                DeadLetterLoadState::Loading => {
+                    overdue.record_disk_read_started(by, cx.now + RETRY_DELAY_MS);
+                    continue;
+                }
+                DeadLetterLoadState::OnDisk => {
+                    overdue.record_disk_read_started(by, cx.now + RETRY_DELAY_MS);
+                    self.queues.fetch_refused_messages(cx, id, by);
+                    continue;
+                }
+                // The delayed message was cancelled.
+                DeadLetterLoadState::Removed => {
+                    overdue.set_queues_to_wait_for(sequence, &[], 0);
+                    continue;
+                }
+            };
+            let Some(item) = queue.index.unacked_item(sequence).copied() else {
+                return false;
+            };
+            if !budget.try_charge_message(&message) {
+                return false;
+            }
+            match self.route_due_message(cx, id, item, &message) {
+                DelayedRoutingResult::Removed => {
+                    if let Some(overdue) = self.queues.refused_delayed_messages_mut(id) {
+                        overdue.set_queues_to_wait_for(sequence, &[], 0);
+                    }
+                }
+                DelayedRoutingResult::Refused(left) => {
+                    self.queues.hold_refused_message(
+                        cx,
+                        &mut self.dead_letter_state,
+                        id,
+                        sequence,
+                        &left,
+                    );
+                    if left.contains(&by) {
+                        self.queues.postpone_refused_messages(cx, id, by);
+                    }
+                }
+                DelayedRoutingResult::DiskFull => {
+                    self.queues.wait_for_disk_space(cx, id);
+                    return false;
+                }
+            }
+        }
+    }
+
+    fn route_newly_due_messages(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        budget: &mut DelayedRoutingBudget,
+    ) {
+        loop {
+            let Some(queue) = self.queues.by_id.get(&id) else {
+                return;
+            };
+            if queue
+                .overdue
+                .as_deref()
+                .is_some_and(RefusedMessageLists::is_full)
+            {
+                return;
+            }
+            let Some((item, body)) = queue.index.head_with_load_state() else {
+                return;
+            };
+            let (item, due_at) = (*item, time_of_sequence(item.sequence));
+            match body {
+                MessageLoadState::Loading => return,
+                MessageLoadState::OnDisk => {
+                    if due_at <= cx.now.saturating_add(READ_AHEAD_MS) {
+                        self.queues.fetch_next_messages(cx, id);
+                    }
+                    return;
+                }
+                MessageLoadState::InMemory => {}
+            }
+            if queue.index.needs_read_ahead() {
+                self.queues.fetch_next_messages(cx, id);
+            }
+            let content = self
+                .queues
+                .by_id
+                .get(&id)
+                .and_then(|queue| queue.index.head_message());
+            let Some(message) = content.filter(|_| due_at <= cx.now).cloned() else {
+                return;
+            };
+            if !budget.try_charge_message(&message) {
+                return;
+            }
+            match self.route_due_message(cx, id, item, &message) {
+                DelayedRoutingResult::Removed => {}
+                DelayedRoutingResult::Refused(left) => {
+                    if DeadLetterMetadata::from_message(&message)
+                        .pending_target_queues()
+                        .next()
+                        .is_none()
+                    {
+                        self.queues.counters.delays_refused += 1;
+                        self.delays.sample_undeliverable_message(
+                            &self.queues,
+                            id,
+                            item,
+                            &message,
+                            true,
+                        );
+                    }
+                    self.queues.hold_refused_message(
+                        cx,
+                        &mut self.dead_letter_state,
+                        id,
+                        item.sequence,
+                        &left,
+                    );
+                }
+                DelayedRoutingResult::DiskFull => {
+                    self.queues.wait_for_disk_space(cx, id);
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Routes one due message to its queues.
+    fn route_due_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        item: QueueItem,
+        message: &Arc<Message>,
+    ) -> DelayedRoutingResult {
+        let route = self.with_router(|router, targets| {
+            router.route_delayed_message(id, item.durable, message, targets)
+        });
+        let Some(mut route) = route else {
+            self.drop_unroutable_delayed(cx, id, item, message);
+            return DelayedRoutingResult::Removed;
+        };
+        if route.held.has_no_recipients() && !route.held.retain {
+            self.drop_unroutable_delayed(cx, id, item, message);
+            if route.held.is_viewed {
+                self.show_message(cx.now, &route.held.message);
+            }
+            return DelayedRoutingResult::Removed;
+        }
+        let is_persistent = self.queues.is_persistent(&route.held);
+        if !rules::fits_on_disk(cx.log, is_persistent, message.total_bytes()) {
+            return DelayedRoutingResult::DiskFull;
+        }
+        let target_count = route.held.targets.len();
+        let mut left = self
+            .queues
+            .take_blocked_target_queues(id, item.sequence, &mut route);
+        if !left.is_empty() && (route.atomic || route.held.targets.is_empty()) {
+            return DelayedRoutingResult::Refused(left);
+        }
+        let held = &route.held;
+        let mut pending = PendingEntries::default();
+        self.make_room_in_target_queues(cx, &held.targets);
+        let admission =
+            self.admission_checker()
+                .check_admission(cx, held, route.atomic, &mut pending);
+        left.extend(
+            self.queues
+                .remaining_target_queues(&admission, route.atomic),
+        );
+        let notes =
+            DeadLetterMetadata::from_message(&held.message).encode_with_pending_queues(&left);
+        let stays = route.atomic
+            || left.len() == target_count
+            || notes.len() > NOTES_BYTES_MAX
+            || !cx.log.has_room(2 * message.total_bytes());
+        if !left.is_empty() && stays {
+            return DelayedRoutingResult::Refused(left);
+        }
+        self.queues.counters.routed +=
+            u64::from(!route.is_remainder && admission.reaches_a_queue());
+        self.record_if_captured(cx.now, None, held);
+        pending.chunks = self.queues.reusable_body_chunks(&item);
+        self.dead_letter_state.schedule_refused_republish(
+            &mut self.queues,
+            &mut self.watch,
+            &admission,
+            held,
+            None,
+        );
+        let gone = build_settlement_record(id, item.sequence, Why::Acknowledged);
+        let also = if left.is_empty() {
+            self.queues.counters.undelayed += 1;
+            (vec![gone], item.durable)
+        } else {
+            // The message's metadata lists queue ids, so a transient queue's id must not be reused
+            // after a crash.
+            let mut queues = left.iter().filter_map(|id| self.queues.by_id.get(id));
+            if item.durable && !queues.all(Queue::is_durable) {
+                let exchange = self.next_exchange;
+                let queue = self.next_queue;
+                self.journal_and_apply(cx, Fact::Numbering { exchange, queue }, true);
+            }
+            let rest = route.held.message.as_ref().clone().with_notes(&notes);
+            let (rest, durable) = self.queues.build_retry_record(cx, id, item, rest);
+            (vec![gone, rest], item.durable || durable)
+        };
+        self.enqueue_message(cx, route.held.message, admission, &pending, also);
+        if left.is_empty() {
+            DelayedRoutingResult::Removed
+        } else {
+            DelayedRoutingResult::Refused(left)
+        }
+    }
+
+    /// Drops a due message that is unroutable, and counts and reports it.
+    fn drop_unroutable_delayed(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        item: QueueItem,
+        message: &Message,
+    ) {
+        self.queues.counters.undelayed += 1;
+        // A message that some queues accepted is not unroutable: its remaining queues were deleted.
+        if DeadLetterMetadata::from_message(message)
+            .pending_target_queues()
+            .next()
+            .is_none()
+        {
+            self.queues.counters.unroutable_delayed += 1;
+            self.delays
+                .sample_undeliverable_message(&self.queues, id, item, message, false);
+            let exchange = self.queues.exchange_of_delay_queue(id);
+            self.watch.record_unroutable_delayed(
+                &self.clients,
+                &self.topology,
+                &self.settings,
+                cx.now,
+                &exchange,
+                message,
+            );
+            let source = crate::shard::DiscardSource::Exchange(exchange);
+            self.watch.record_discard_from(
+                source,
+                crate::shard::DiscardReason::DelayedUnroutable,
+                1,
+            );
+        }
+        let settled = build_settlement_record(id, item.sequence, Why::Acknowledged);
+        self.journal_without_fsync(cx.log, settled, item.durable);
+    }
+}
+
+impl Router<'_> {
+    /// Negates a due message's `x-delay` header and routes it. Returns `None` if its routing
+    /// keys are invalid.
+    fn route_delayed_message(
+        &self,
+        id: QueueId,
+        is_durable: bool,
+        message: &Message,
+        targets: &mut Targets,
+    ) -> Option<DelayedMessageRoute> {
+        let (exchange, _) = id.store()?;
+        let notes = DeadLetterMetadata::from_message(message);
+        let is_rest = notes.pending_target_queues().next().is_some();
+        // On a retry for the remaining queues, the `x-delay` header is already negated.
+        let rewritten = negate_delay_header(message.properties()).filter(|_| !is_rest);
+        let properties = rewritten.as_deref().unwrap_or_else(|| message.properties());
+        let properties = republished_properties(properties, is_durable);
+        let mut found = Subscribers::default();
+        let mut is_viewed = false;
+        let queues = if is_rest {
+            let queues = notes.pending_target_queues();
+            queues
+                .filter(|id| self.queues.by_id.contains_key(id))
+                .collect()
+        } else {
+            let keys = RoutingKeys::new(message.routing_key(), &properties).ok()?;
+            let keys = keys.with_extra_keys(notes.bcc_keys());
+
+            let _routed = self.topology.route(exchange, &keys, &properties, targets);
+            found =
+                self.mqtt_recipients(targets, (&keys, &properties), &mut TrieScratch::default());
+            is_viewed = self.is_viewed(targets, &keys);
+            let mut queues = [targets.queues(), targets.stores()].concat();
+            add_missing_ingest_queues(&mut queues, &found.backlogs);
+
+            queues
+        };
+        let ttl = properties.expiration.map(parse_expiration).transpose();
+        let message = match &rewritten {
+            Some(properties) => Message::new(
+                &Name::cut(message.exchange()),
+                &Name::cut(message.routing_key()),
+                properties,
+                message.body_parts().collect(),
+                self.settings.chunk_bytes,
+            )
+            .with_notes(message.notes()),
+            None if is_rest => message
+                .clone()
+                .with_notes(&notes.encode_without_pending_queues()),
+            None => message.clone(),
+        };
+        let definition = self.topology.exchange_by_id(exchange);
+        Some(DelayedMessageRoute {
+            held: RoutedPublish {
+                message: Arc::new(with_mqtt_metadata(message, &found.notes)),
+                persistent: properties.is_persistent(),
+                ttl: ttl.unwrap_or_default(),
+                priority: properties.priority.unwrap_or_default(),
+                targets: queues,
+                sessions: found.sessions,
+                groups: found.groups,
+                retain: found.retains,
+                is_viewed,
+                unroutable: false,
+                delay: 0,
+                // A delayed dead letter is only moving between queues, and so is not deduplicated.
+                // A delayed publish reaches its queues for the first time.
+                is_moved: notes.is_dead_letter(),
+                replies: Vec::new(),
+            },
+            atomic: definition.is_some_and(|definition| has_atomic_routing(&definition.arguments)),
+            is_remainder: is_rest,
+        })
+    }
+}
+
+impl Queues {
+    fn refused_delayed_messages_mut(&mut self, id: QueueId) -> Option<&mut RefusedMessageLists> {
+        self.by_id.get_mut(&id)?.overdue.as_deref_mut()
+    }
+
+    /// Postpones the due messages that wait for room in the queue `by`, which refused the first one
+    /// again.
+    fn postpone_refused_messages(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
+        if let Some(queue) = self.by_id.get_mut(&id)
+            && let Some(overdue) = queue.overdue.as_deref_mut()
+        {
+            for sequence in overdue.postpone_retry(by, cx.now + RETRY_DELAY_MS) {
+                queue.index.evict_dead_letter_message(sequence);
+            }
+        }
+    }
+
+    fn wait_for_disk_space(&mut self, cx: &Context<'_>, id: QueueId) {
+        if let Some(queue) = self.by_id.get_mut(&id) {
+            queue.unused_since = cx.now + RETRY_DELAY_MS;
+        }
+    }
+
+    /// Requests a disk read of the next due messages that wait for room in the queue `by`.
+    fn fetch_refused_messages(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
+        let max = DiskReadLimits {
+            messages: ROUTED_PER_CALL,
+            bytes: self.content.disk_read_batch_bytes(),
+            below: Sequence(u64::MAX),
+        };
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        let run = queue
+            .overdue
+            .as_deref()
+            .map(|overdue| overdue.entries_to_read_from_disk(by))
+            .unwrap_or_default()
+            .into_iter();
+        let wanted = queue.index.plan_dead_letter_disk_reads(run, max);
+        self.request_disk_read(cx, id, wanted);
+    }
+
+    /// Removes from the route, and returns, the target queues that have yet to accept an earlier
+    /// due message.
+    fn take_blocked_target_queues(
+        &self,
+        id: QueueId,
+        sequence: Sequence,
+        route: &mut DelayedMessageRoute,
+    ) -> Vec<QueueId> {
+        let queue = self.by_id.get(&id);
+        let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
+            return Vec::new();
+        };
+        let targets = &mut route.held.targets;
+        if route.atomic {
+            return overdue.blocking_target_queues(sequence, targets);
+        }
+        targets
+            .extract_if(.., |by| overdue.has_earlier_waiting_message(*by, sequence))
+            .collect()
+    }
+
+    /// Returns the queues that must still get the message. A queue that refused it and dead-letters
+    /// it is excluded, unless routing is atomic.
+    fn remaining_target_queues(&self, admission: &AdmissionResult, atomic: bool) -> Vec<QueueId> {
+        let refused = admission.refused_by.iter().copied();
+        let is_left = |id: &QueueId| {
+            let queue = self.by_id.get(id);
+            let dies = admission.dead_letters.contains(id)
+                && queue.is_some_and(Queue::has_dead_letter_exchange);
+            queue.is_some() && (atomic || !dies)
+        };
+        refused.filter(is_left).collect()
+    }
+
+    /// Builds the journal fact that keeps a delayed message at its position, for a retry to the
+    /// queues that have not accepted it. Also returns whether the fact is durable.
+    fn build_retry_record(
+        &self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        item: QueueItem,
+        message: Message,
+    ) -> (Fact, bool) {
+        let queue = self.by_id.get(&id);
+        let durable = queue.is_some_and(Queue::is_durable);
+        let extent = write_or_reuse_body_chunks(
+            cx,
+            &message,
+            self.reusable_body_chunks(&item),
+            durable.into(),
+        );
+        let entry = Entry {
+            queue: id,
+            sequence: item.sequence,
+            expires_at: None,
+            durable,
+        };
+        let published = Published {
+            message: Some(Arc::new(message)),
+            extent,
+            entries: std::iter::once(entry).collect(),
+            keys: None,
+        };
+        (Fact::Published(published), durable)
+    }
+
+    /// Moves a refused message out of the ready entries, so that it does not block later ones.
+    fn hold_refused_message(
+        &mut self,
+        cx: &Context<'_>,
+        dead_letter_state: &mut DeadLetterState,
+        id: QueueId,
+        sequence: Sequence,
+        left: &[QueueId],
+    ) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        if !queue.index.is_unacked(sequence) {
+            queue.index.take_for_dead_letter(&[single_range(sequence)]);
+        }
+        queue.index.evict_dead_letter_message(sequence);
+        let overdue = queue.overdue.get_or_insert_default();
+        overdue.set_queues_to_wait_for(sequence, left, cx.now + RETRY_DELAY_MS);
+        for by in left {
+            dead_letter_state.wait_for_target_capacity(*by, id, 0);
+        }
+    }
+}
+
+pub(crate) fn build_settlement_record(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
+    Fact::Settled {
+        queue,
+        ranges: Ranges::from_slice(&[single_range(sequence)]),
+        why,
+    }
+}
+
+/// Returns the sequence of the first delayed message that is due too late to be read from disk now.
+pub(crate) fn read_ahead_end_sequence(now: u64) -> Sequence {
+    first_sequence_at_time(now.saturating_add(READ_AHEAD_MS + 1))
+}

@@ -1,0 +1,343 @@
+//! Replays: a new binding receives the messages that its exchange retained, before new ones.
+
+mod enqueue;
+mod matcher;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
+use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
+
+use crate::api::{Context, Object, Refusal};
+use crate::delivery::{BlockedRequests, ChannelBlockReason};
+use crate::queue::ScannedEntry;
+use crate::retention::{BindingMatcher, Replay, ReplayRequester, ReplayStart};
+use crate::shard::{Queues, Shard, ShardSettings};
+use crate::topology::Topology;
+
+/// The number of retained messages that a replay scans, and reads from disk, together.
+const ENTRIES_PER_READ: usize = 512;
+
+/// The maximum number of retained messages that a replay scans in one call into the shard.
+const ENTRIES_PER_CALL: usize = 2048;
+
+/// The replays of retained messages that are in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Replays {
+    running: BTreeMap<u64, Replay>,
+    last_id: u64,
+}
+
+impl Replays {
+    fn add(&mut self, replay: Replay) -> u64 {
+        self.last_id += 1;
+        self.running.insert(self.last_id, replay);
+        self.last_id
+    }
+
+    fn ids(&self) -> Vec<u64> {
+        self.running.keys().copied().collect()
+    }
+
+    /// Counts the existing bindings plus those whose replay is still running.
+    pub(crate) fn binding_count(&self, topology: &Topology) -> usize {
+        topology.binding_count() + self.running.len()
+    }
+
+    /// Whether any replay can continue without waiting for a disk read.
+    pub(crate) fn can_advance(&self) -> bool {
+        self.running
+            .values()
+            .any(|replay| replay.waits_for.is_none())
+    }
+
+    /// Detaches a closed channel from its replay, which then completes without a reply.
+    pub(crate) fn detach_closed_channel(&mut self, parked: &BlockedRequests) {
+        if let ChannelBlockReason::Replay(id) = parked.waiting
+            && let Some(replay) = self.running.get_mut(&id)
+        {
+            replay.requester.channel = None;
+        }
+    }
+
+    /// Checks that the reader count of each exchange's retention queue equals its number of
+    /// replays; for tests.
+    pub(crate) fn check_invariants(&self, queues: &Queues) {
+        for (id, queue) in queues.by_id.iter() {
+            let readers = self.running.values().filter(|replay| replay.store == *id);
+            let known = queue
+                .role
+                .retention_state()
+                .map_or(0, |store| store.readers);
+            assert_eq!(known, readers.count(), "readers of a store are off");
+        }
+    }
+}
+
+impl Shard {
+    /// Starts replaying retained messages to a new binding. The channel is blocked until the replay
+    /// completes and the reply is sent.
+    pub(crate) fn start_replay(
+        &mut self,
+        cx: &mut Context<'_>,
+        binding: Binding,
+        durable: bool,
+        from: ReplayStart,
+        requester: ReplayRequester,
+    ) {
+        let name_of = |destination| match self
+            .queues
+            .destination_to_object(&self.topology, destination)
+        {
+            Object::Queue(name) | Object::Exchange(name) => name,
+        };
+        let Some(source) = self.topology.exchange_by_id(binding.source) else {
+            return;
+        };
+        let store = retention_queue_of(source);
+        let probe = BindingMatcher::new(&self.topology, source, &binding, name_of);
+        let ends = [
+            Object::Exchange(source.name.clone()),
+            self.queues
+                .destination_to_object(&self.topology, binding.destination),
+        ];
+        let reads = probe.is_some()
+            || match binding.destination {
+                Destination::Exchange(_) => true,
+                Destination::Queue(id) => {
+                    let queue = self.queues.by_id.get(&id);
+                    queue.is_some_and(|queue| queue.order.has_priorities())
+                }
+            };
+        let first = self.queues.first_retained_sequence(store, cx.now);
+        let Some(queue) = self.queues.by_id.get_mut(&store) else {
+            return;
+        };
+        let end = queue.sequence_for_new_message(0, 0, 0);
+        if let Some(kept) = queue.role.retention_state_mut() {
+            kept.readers += 1;
+        }
+        let mut replay = Replay {
+            requester,
+            binding,
+            durable,
+            ends,
+            store,
+            probe,
+            backward_scan: None,
+            next: end,
+            first,
+            end,
+            needs_content: reads,
+            found: BTreeMap::new(),
+            live: BTreeMap::new(),
+            waits_for: None,
+        };
+        replay.set_scan_start(from);
+        let channel = replay.requester.channel;
+        let id = self.replays.add(replay);
+        self.advance_replay(cx, id);
+        if let Some(key) = channel.filter(|_| self.replays.running.contains_key(&id)) {
+            self.clients
+                .block_channel(key, ChannelBlockReason::Replay(id));
+        }
+    }
+
+    /// Advances every replay that is not waiting for a disk read.
+    pub(crate) fn advance_replays(&mut self, cx: &mut Context<'_>) {
+        for id in self.replays.ids() {
+            self.advance_replay(cx, id);
+            if !self.replays.running.contains_key(&id) {
+                // The replay has completed, so its channel is no longer blocked.
+                self.resume_blocked_channels_if(
+                    cx,
+                    |_, waiting| matches!(waiting, ChannelBlockReason::Replay(of) if *of == id),
+                );
+            }
+        }
+    }
+
+    fn advance_replay(&mut self, cx: &mut Context<'_>, id: u64) {
+        self.replay_matcher().match_newly_retained_messages(cx);
+        let Some(mut replay) = self.replays.running.remove(&id) else {
+            return;
+        };
+        let mut left = ENTRIES_PER_CALL;
+        while replay.waits_for.is_none() {
+            let Some(queue) = self.queues.by_id.get(&replay.store) else {
+                self.send_bind_reply(
+                    cx,
+                    &replay.requester,
+                    Err(Refusal::NotFound(source_exchange_of(&replay))),
+                );
+                return;
+            };
+            let mut entries = match replay.backward_scan {
+                Some((_, 0)) => Vec::new(),
+                Some((below, _)) => queue.index.scan_entries_before(below, ENTRIES_PER_READ),
+                None => queue.index.scan_entries_from(replay.next, ENTRIES_PER_READ),
+            };
+            let wanted = replay.first..replay.end;
+            entries.retain(|entry| wanted.contains(&entry.item.sequence));
+            if entries.is_empty() {
+                self.complete_replay(cx, replay);
+                return;
+            }
+            if left == 0 {
+                break;
+            }
+            left = left.saturating_sub(entries.len());
+            self.replay_matcher()
+                .match_or_fetch_messages(cx, &mut replay, entries);
+        }
+        self.replays.running.insert(id, replay);
+    }
+
+    /// Passes the messages of a completed disk read to their replay. Missing messages are skipped.
+    pub(crate) fn handle_replay_disk_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        store: QueueId,
+        messages: &[(Sequence, Option<Arc<Message>>)],
+    ) {
+        for id in self.replays.ids() {
+            let Some(mut replay) = self.replays.running.remove(&id) else {
+                continue;
+            };
+            if replay.store == store
+                && let Some(mut entries) = replay.waits_for.take()
+            {
+                if attach_fetched_messages(&mut entries, messages) {
+                    // Drop the unreadable retained messages, unless another replay of this exchange
+                    // runs.
+                    let store = self.queues.by_id.get(&replay.store);
+                    if store.and_then(|queue| Some(queue.role.retention_state()?.readers))
+                        == Some(1)
+                    {
+                        for lost in entries.iter().filter(|entry| entry.content.is_none()) {
+                            self.drop_damaged_entry(cx, replay.store, lost.item.sequence);
+                        }
+                    }
+                    self.replay_matcher()
+                        .match_entries(cx, &mut replay, entries);
+                } else {
+                    replay.waits_for = Some(entries);
+                }
+            }
+            self.replays.running.insert(id, replay);
+        }
+    }
+
+    /// Applies the binding and its replayed entries in one record, and sends the reply.
+    fn complete_replay(&mut self, cx: &mut Context<'_>, mut replay: Replay) {
+        let page = self.settings.index_page_entries.max(1);
+        let before = replay.backward_scan.is_some();
+        for found in replay.found.values_mut() {
+            found.encode_remaining_matches(page, &self.queues.page_budget, before);
+        }
+        for (key, mut found) in std::mem::take(&mut replay.live) {
+            found.encode_remaining_matches(page, &self.queues.page_budget, false);
+            replay.found.entry(key).or_default().append(found);
+        }
+        let done = self.enqueue_replayed_messages(cx, &mut replay);
+        if let Some(queue) = self.queues.by_id.get_mut(&replay.store)
+            && let Some(store) = queue.role.retention_state_mut()
+        {
+            store.readers -= 1;
+            if store.readers == 0 {
+                queue.index.evict_all_messages();
+            }
+        }
+        self.queues.schedule_queue(replay.store);
+        self.send_bind_reply(cx, &replay.requester, done);
+    }
+
+    pub(crate) fn send_bind_reply(
+        &mut self,
+        cx: &mut Context<'_>,
+        requester: &ReplayRequester,
+        done: Result<(), Refusal>,
+    ) {
+        let Some(key) = requester.channel else { return };
+        match done {
+            Ok(()) => cx.send_reply(
+                key,
+                requester.nowait,
+                self.topology_index,
+                requester.reply.clone(),
+            ),
+            Err(refusal) => self.refuse_request(cx, key, refusal, requester.method),
+        }
+    }
+}
+
+impl Queues {
+    fn destination_to_object(&self, topology: &Topology, destination: Destination) -> Object {
+        match destination {
+            Destination::Queue(id) => {
+                let queue = self.by_id.get(&id);
+                Object::Queue(queue.map_or_else(Name::empty, |queue| queue.definition.name.clone()))
+            }
+            Destination::Exchange(id) => {
+                let exchange = topology.exchange_by_id(id);
+                Object::Exchange(
+                    exchange.map_or_else(Name::empty, |exchange| exchange.name.clone()),
+                )
+            }
+        }
+    }
+}
+
+fn retention_queue_of(exchange: &ExchangeDefinition) -> QueueId {
+    QueueId::store_of(exchange.id, StorePurpose::Retention)
+}
+
+fn source_exchange_of(replay: &Replay) -> Object {
+    let [source, _] = &replay.ends;
+    source.clone()
+}
+
+/// Attaches fetched messages to their entries. Returns false if they belong to another request.
+fn attach_fetched_messages(
+    entries: &mut [ScannedEntry],
+    messages: &[(Sequence, Option<Arc<Message>>)],
+) -> bool {
+    let is_away = |entry: &ScannedEntry| entry.content.is_none();
+    let asked = entries.iter().filter(|entry| is_away(entry));
+    let given = messages.iter().map(|(sequence, _)| *sequence);
+    if !asked.map(|entry| entry.item.sequence).eq(given) {
+        return false;
+    }
+    let away = entries.iter_mut().filter(|entry| is_away(entry));
+    for (entry, (_, message)) in away.zip(messages) {
+        entry.content.clone_from(message);
+    }
+    true
+}
+
+/// Returns where a new binding's replay starts, or `None` if it gets no replay.
+pub(crate) fn replay_start_of(
+    topology: &Topology,
+    settings: &ShardSettings,
+    binding: &Binding,
+    now: u64,
+) -> Result<Option<ReplayStart>, Refusal> {
+    let Some(exchange) = topology.exchange_by_id(binding.source) else {
+        return Ok(None);
+    };
+    let keeps = topology.retains_messages(exchange.id);
+    let from = ReplayStart::from_arguments(
+        &binding.arguments,
+        exchange,
+        keeps,
+        settings.to_wall_clock(now),
+    )?;
+    if let Some(ReplayStart::Time(at)) = from {
+        return Ok(Some(ReplayStart::Time(
+            at.saturating_add(settings.clock_lead_ms),
+        )));
+    }
+    let is_history = exchange.kind == ExchangeKind::RecentHistory;
+    Ok(from.or_else(|| is_history.then_some(ReplayStart::First)))
+}

@@ -1,0 +1,282 @@
+//! Finds the retained messages that match a replay's new binding.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Chunks, Destination, Origin};
+use menzil_model::{Message, Properties, QueueId};
+
+use super::Replays;
+use crate::api::{Context, Effect, FetchRequest};
+use crate::memory::READ_BATCH_BYTES_MAX;
+use crate::queue::{QueueItem, ScannedEntry, time_of_sequence};
+use crate::retention::{BindingMatcher, Replay};
+use crate::shard::{Queues, Shard, ShardSettings};
+use crate::topology::{RoutingKeys, Targets, Topology};
+
+/// The parts of a shard that match retained messages against the binding of a replay.
+pub(crate) struct ReplayMatcher<'a> {
+    replays: &'a mut Replays,
+    queues: &'a mut Queues,
+    targets: &'a mut Targets,
+    topology: &'a Topology,
+    settings: &'a ShardSettings,
+}
+
+impl Shard {
+    pub(crate) fn replay_matcher(&mut self) -> ReplayMatcher<'_> {
+        ReplayMatcher {
+            replays: &mut self.replays,
+            queues: &mut self.queues,
+            targets: &mut self.targets,
+            topology: &self.topology,
+            settings: &self.settings,
+        }
+    }
+}
+
+impl ReplayMatcher<'_> {
+    /// Matches the entries against the binding, or first requests the messages needed for that.
+    pub(super) fn match_or_fetch_messages(
+        &mut self,
+        cx: &mut Context<'_>,
+        replay: &mut Replay,
+        entries: Vec<ScannedEntry>,
+    ) {
+        let has_copies = entries
+            .iter()
+            .any(|entry| self.queues.must_copy_message_to_journal(&entry.item));
+        let is_away = |entry: &ScannedEntry| entry.content.is_none();
+        if !(replay.needs_content || has_copies) || !entries.iter().any(is_away) {
+            self.match_entries(cx, replay, entries);
+            return;
+        }
+        // The replay keeps copied messages in memory until it completes, so smaller disk reads
+        // would save no memory.
+        let run_bytes = if has_copies {
+            READ_BATCH_BYTES_MAX
+        } else {
+            self.queues.content.disk_read_batch_bytes()
+        };
+        let entries = truncate_to_one_disk_read(entries, run_bytes, replay.backward_scan.is_some());
+        let wanted: Vec<FetchRequest> = entries
+            .iter()
+            .filter(|entry| is_away(entry))
+            .map(|entry| FetchRequest {
+                sequence: entry.item.sequence,
+                origin: entry.item.origin,
+                chunks: entry.item.extent.chunks,
+            })
+            .collect();
+        if wanted.is_empty() {
+            self.match_entries(cx, replay, entries);
+            return;
+        }
+        let spare = self.queues.pool.take_pooled_messages(wanted.len());
+        cx.effects.effect(Effect::Fetch {
+            queue: replay.store,
+            wanted,
+            spare,
+        });
+        replay.waits_for = Some(entries);
+    }
+
+    pub(super) fn match_entries(
+        &mut self,
+        cx: &Context<'_>,
+        replay: &mut Replay,
+        entries: Vec<ScannedEntry>,
+    ) {
+        replay.advance_scan(&entries);
+        if replay.backward_scan.is_some() {
+            for entry in entries.into_iter().rev() {
+                let is_wanted = matches!(replay.backward_scan, Some((_, 1..)));
+                if is_wanted
+                    && self.match_entry(cx, replay, InsertPosition::Before, &entry)
+                    && let Some((_, left)) = &mut replay.backward_scan
+                {
+                    *left -= 1;
+                }
+            }
+        } else {
+            for entry in entries {
+                self.match_entry(cx, replay, InsertPosition::After, &entry);
+            }
+        }
+    }
+
+    /// Adds the entry to the replay's results if it matches the binding. Returns whether it
+    /// matched.
+    fn match_entry(
+        &mut self,
+        cx: &Context<'_>,
+        replay: &mut Replay,
+        side: InsertPosition,
+        entry: &ScannedEntry,
+    ) -> bool {
+        let Some(expires_at) =
+            self.queues
+                .expiry_of_replayed_entry(replay.store, &entry.item, cx.now)
+        else {
+            return false;
+        };
+        let mut item = QueueItem {
+            expires_at,
+            ..entry.item
+        };
+        let must_copy = self.queues.must_copy_message_to_journal(&item);
+        if must_copy {
+            item.origin = Origin::default();
+            item.extent.chunks = Chunks::default();
+        }
+        let targets = match &entry.content {
+            Some(message) => self.target_queues_of(replay, message),
+            None if must_copy => Vec::new(),
+            None => match (&replay.probe, replay.binding.destination) {
+                (None, Destination::Queue(queue)) => vec![queue],
+                // The message's journal record could not be read.
+                _ => Vec::new(),
+            },
+        };
+        for queue in &targets {
+            let Some(of_queue) = self.queues.by_id.get_mut(queue) else {
+                continue;
+            };
+            if must_copy && entry.item.is_journaled() {
+                of_queue
+                    .moved
+                    .wait_for_queue_move_commit(false, entry.item.origin.index);
+            }
+            let own = item.expires_at.filter(|_| !of_queue.role.is_stream());
+            let expires_at = [own, of_queue.expires_at(cx.now, None)];
+            let item = QueueItem {
+                expires_at: expires_at.into_iter().flatten().min(),
+                ..item
+            };
+            let all = match side {
+                InsertPosition::Before | InsertPosition::After => &mut replay.found,
+                InsertPosition::Live => &mut replay.live,
+            };
+            let priority = entry
+                .content
+                .as_deref()
+                .filter(|_| of_queue.order.has_priorities())
+                .and_then(|one| Properties::of_stored(one.properties()).priority);
+            let class = of_queue
+                .order
+                .effective_priority(priority.unwrap_or_default(), || priority.is_some());
+            let found = all.entry((*queue, class)).or_default();
+            let before = side == InsertPosition::Before;
+            found.add(item, entry.content.clone(), before);
+            found.encode_matches_if_batch_full(
+                self.settings.index_page_entries.max(1),
+                &self.queues.page_budget,
+                before,
+            );
+        }
+        !targets.is_empty()
+    }
+
+    fn target_queues_of(&mut self, replay: &mut Replay, message: &Message) -> Vec<QueueId> {
+        let properties = Properties::of_stored(message.properties());
+        let keys = RoutingKeys::new(message.routing_key(), &properties)
+            .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()));
+        let takes = |probe: &mut BindingMatcher| probe.matches(&keys, &properties);
+        if !replay.probe.as_mut().is_none_or(takes) {
+            return Vec::new();
+        }
+        match replay.binding.destination {
+            Destination::Queue(queue) => vec![queue],
+            Destination::Exchange(exchange) => {
+                let targets = &mut *self.targets;
+                let _routed = self.topology.route(exchange, &keys, &properties, targets);
+                let queues = targets.queues().iter().chain(targets.stores());
+                // Messages are copied to a database when published, not again when replayed.
+                queues.copied().filter(|id| !id.is_backlog()).collect()
+            }
+        }
+    }
+
+    /// Matches newly retained messages against the replays that are running on their exchanges.
+    pub(crate) fn match_newly_retained_messages(&mut self, cx: &Context<'_>) {
+        if self.queues.arrived.is_empty() {
+            return;
+        }
+        for (store, item, message) in std::mem::take(&mut self.queues.arrived) {
+            for id in self.replays.ids() {
+                let Some(mut replay) = self.replays.running.remove(&id) else {
+                    continue;
+                };
+                if replay.store == store && replay.end <= item.sequence {
+                    let content = Some(Arc::clone(&message));
+                    self.match_entry(
+                        cx,
+                        &mut replay,
+                        InsertPosition::Live,
+                        &ScannedEntry { item, content },
+                    );
+                }
+                self.replays.running.insert(id, replay);
+            }
+        }
+    }
+}
+
+impl Queues {
+    /// Returns the expiry time of a replayed entry: `None` if it has expired, `Some(None)` if it
+    /// never expires. A recent-history exchange restarts the TTL.
+    #[expect(clippy::option_option, reason = "no expiry is not expired")]
+    fn expiry_of_replayed_entry(
+        &self,
+        store: QueueId,
+        item: &QueueItem,
+        now: u64,
+    ) -> Option<Option<u64>> {
+        let Some(at) = item.expires_at else {
+            return Some(None);
+        };
+        let store = self
+            .by_id
+            .get(&store)
+            .and_then(|queue| queue.role.retention_state());
+        if store.is_some_and(|store| store.retention.is_history) {
+            let lives = at.saturating_sub(time_of_sequence(item.sequence));
+            return Some(Some(now.saturating_add(lives)));
+        }
+        (at > now).then_some(Some(at))
+    }
+}
+
+/// Where a matching entry is inserted among a replay's results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum InsertPosition {
+    Before,
+    After,
+    /// After all entries that existed when the replay began.
+    Live,
+}
+
+/// Truncates the entries to one disk read of `bytes_max`, keeping the first ones or, with
+/// `from_behind`, the last ones.
+fn truncate_to_one_disk_read(
+    mut entries: Vec<ScannedEntry>,
+    bytes_max: u64,
+    from_behind: bool,
+) -> Vec<ScannedEntry> {
+    let mut room = bytes_max;
+    let mut is_first = true;
+    let mut fits = |entry: &ScannedEntry| {
+        let bytes = entry.item.extent.total_bytes;
+        let fits = bytes <= room || is_first;
+        is_first = false;
+        room = room.saturating_sub(bytes);
+        fits
+    };
+    if from_behind {
+        let count = entries.iter().rev().take_while(|entry| fits(entry)).count();
+        entries.drain(..entries.len() - count);
+    } else {
+        let count = entries.iter().take_while(|entry| fits(entry)).count();
+        entries.truncate(count);
+    }
+    entries
+}

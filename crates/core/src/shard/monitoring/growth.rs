@@ -1,0 +1,68 @@
+//! Measures publishes to growing queues while memory or disk is near its watermark (ADR 0022).
+
+use menzil_model::{Map, QueueId};
+
+use super::Shard;
+use crate::shard::monitoring::MonitoringState;
+use crate::shard::queues::Queues;
+use crate::shard::session::Sessions;
+
+impl Shard {
+    /// Sets whether memory or disk is near its watermark. Growth is measured from that moment.
+    pub fn set_near_watermark(&mut self, is_tight: bool) {
+        if self.watch.is_near_watermark != is_tight {
+            self.watch.is_near_watermark = is_tight;
+            self.watch.floors = Map::default();
+            self.watch.retained_floor = self.sessions.retained_bytes;
+        }
+    }
+
+    /// Returns the bytes published to growing queues since the last call.
+    pub fn take_growth_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.watch.growth_bytes)
+    }
+}
+
+impl MonitoringState {
+    pub(super) fn count_queue_growth(
+        &mut self,
+        queues: &Queues,
+        targets: impl Iterator<Item = QueueId>,
+        bytes: u64,
+    ) {
+        let mut growing = 0;
+        for id in targets {
+            let Some(queue) = queues.by_id.get(&id) else {
+                continue;
+            };
+            let backlog_bytes = queue.index.ready_bytes()
+                + queue.index.unsettled_bytes()
+                + queue.index.len() * ENTRY_BYTES;
+            let floor = self.floors.entry(id).or_insert(backlog_bytes);
+            growing += u64::from(is_growing(backlog_bytes, floor));
+        }
+        if growing > 0 {
+            self.growth_bytes += bytes + growing * ENTRY_BYTES;
+        }
+    }
+
+    /// Counts growth of the retained messages, which are treated as one queue.
+    pub(super) fn count_retained_message_growth(&mut self, sessions: &Sessions, bytes: u64) {
+        if is_growing(sessions.retained_bytes, &mut self.retained_floor) {
+            self.growth_bytes += bytes;
+        }
+    }
+}
+
+/// Whether a queue's size `held` is more than `SLACK_BYTES` above `floor`, the smallest size seen
+/// so far. Updates `floor` first.
+fn is_growing(held: u64, floor: &mut u64) -> bool {
+    *floor = held.min(*floor);
+    held - *floor > SLACK_BYTES
+}
+
+/// The bytes counted for an entry in addition to its body.
+const ENTRY_BYTES: u64 = 128;
+
+/// Growth that is ignored: even if consumers keep up, a queue varies by a few socket reads.
+const SLACK_BYTES: u64 = 1 << 20;

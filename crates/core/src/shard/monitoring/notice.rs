@@ -1,0 +1,208 @@
+//! Event and trace messages that the broker publishes. A shard collects them; the I/O driver adds
+//! connection details and publishes them, events usually in another shard.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::{ConnectionId, Message, Name, Properties, TableBuilder, Value};
+
+use super::super::publish::PendingEntries;
+use super::Shard;
+use crate::api::{Context, Effects, Log};
+use crate::delivery::RoutedPublish;
+use crate::headers::TRACE_EXCHANGE;
+use crate::topology::RoutingKeys;
+
+pub(crate) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
+pub(crate) const LOG_EXCHANGE: &str = "amq.rabbitmq.log";
+
+/// An event or trace message that is waiting to be published.
+#[derive(Clone, Debug)]
+pub struct Notice {
+    /// Whether the message is for the event exchange or the trace exchange.
+    pub kind: NoticeKind,
+    /// The routing key, such as `queue.created` or `publish.orders`.
+    pub routing_key: Name,
+    /// The headers, which carry the details.
+    pub headers: TableBuilder,
+    /// The connection that caused the event or is its subject.
+    pub connection: Option<ConnectionId>,
+    /// The body of the traced message.
+    pub body: Vec<Bytes>,
+    /// The content type of a log line. It is published like a trace, but to `amq.rabbitmq.log`.
+    #[doc(hidden)]
+    pub log_type: Option<&'static str>,
+}
+
+/// The exchange to which the broker publishes an event or trace message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoticeKind {
+    /// `amq.rabbitmq.event`
+    Event,
+    /// `amq.rabbitmq.trace`
+    Trace,
+}
+
+impl Notice {
+    /// Creates an event without headers.
+    pub fn event(routing_key: &str) -> Self {
+        Self {
+            kind: NoticeKind::Event,
+            routing_key: Name::cut(routing_key.as_bytes()),
+            headers: TableBuilder::new(),
+            connection: None,
+            body: Vec::new(),
+            log_type: None,
+        }
+    }
+
+    /// Adds a header. In an event, a value that a consumer might fail to decode is left out, and
+    /// the header `NAME_omitted` gives the reason. Clients of any virtual host control these
+    /// values.
+    #[must_use]
+    pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
+        let flaw = match self.kind {
+            NoticeKind::Event => reason_to_omit_header(value, 0),
+            NoticeKind::Trace => None,
+        };
+        self.headers = match flaw {
+            None => self.headers.field(name, value),
+            Some(why) => self.headers.field(
+                &format!("{name}_omitted"),
+                Value::LongString(why.as_bytes()),
+            ),
+        };
+        self
+    }
+
+    /// Adds a string header.
+    #[must_use]
+    pub fn text(self, name: &str, text: &[u8]) -> Self {
+        self.with(name, Value::LongString(text))
+    }
+
+    /// Estimates the memory that the message uses.
+    pub fn bytes(&self) -> usize {
+        size_of::<Self>() + self.headers.bytes() + self.body.iter().map(Bytes::len).sum::<usize>()
+    }
+}
+
+impl Shard {
+    /// Returns the messages collected since the last call, and the journal index that must be
+    /// committed before they are published.
+    pub fn take_notices(&mut self) -> (Vec<Notice>, u64) {
+        (std::mem::take(&mut self.watch.notices), self.topology_index)
+    }
+
+    /// Publishes an event as a persistent message, or a trace as a transient one. Returns false if
+    /// it could not be published or a target queue refused it.
+    pub fn announce(
+        &mut self,
+        now: u64,
+        notice: Notice,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> bool {
+        let is_event = notice.kind == NoticeKind::Event;
+        let is_log = notice.log_type.is_some();
+        let name = if is_event {
+            EVENT_EXCHANGE
+        } else if is_log {
+            LOG_EXCHANGE
+        } else {
+            TRACE_EXCHANGE
+        };
+        let Some(exchange) = self.topology.exchange(name.as_bytes()) else {
+            return false;
+        };
+        let headers = notice.headers.build();
+        let properties = Properties {
+            headers: Some(headers.as_bytes()),
+            delivery_mode: is_event.then_some(2),
+            content_type: notice.log_type.map(str::as_bytes),
+            timestamp: (is_event || is_log).then_some(self.settings.to_wall_clock(now) / 1000),
+            ..Properties::default()
+        };
+        let keys = RoutingKeys::one(notice.routing_key.as_bytes());
+        let _routed =
+            self.topology
+                .route_broker_event(exchange.id, &keys, &properties, &mut self.targets);
+        let targets = [self.targets.queues(), self.targets.stores()].concat();
+        if targets.is_empty() {
+            return true;
+        }
+        let mut bytes = Vec::new();
+        properties.write(&mut bytes);
+        // Tables from clients are combined and nested deeper in these headers, so the result may
+        // exceed the size or nesting limit.
+        if bytes.len() > PROPERTIES_BYTES_MAX || Properties::parse(&bytes).is_err() {
+            return false;
+        }
+        let chunk_bytes = self.settings.chunk_bytes;
+        let message = Message::new(
+            &exchange.name,
+            &notice.routing_key,
+            &bytes,
+            notice.body,
+            chunk_bytes,
+        );
+        let held = RoutedPublish {
+            message: Arc::new(message),
+            persistent: is_event,
+            ttl: None,
+            priority: 0,
+            delay: 0,
+            targets,
+            sessions: Vec::new(),
+            groups: Vec::new(),
+            retain: false,
+            is_viewed: false,
+            replies: Vec::new(),
+            unroutable: false,
+            is_moved: false,
+        };
+        let mut cx = Context { now, log, effects };
+        let mut pending = PendingEntries::default();
+        let admission =
+            self.admission_checker()
+                .check_admission(&mut cx, &held, false, &mut pending);
+        let is_taken = !admission.is_refused();
+        self.enqueue_message(
+            &mut cx,
+            held.message,
+            admission,
+            &pending,
+            (Vec::new(), false),
+        );
+        self.process_pending_work(&mut cx);
+        is_taken
+    }
+}
+
+/// Returns why common clients might fail to decode the value, if so.
+#[expect(clippy::wildcard_enum_match_arm, reason = "most values are harmless")]
+fn reason_to_omit_header(value: Value<'_>, depth: usize) -> Option<&'static str> {
+    match value {
+        _ if depth > HEADER_NESTING_MAX => Some("nested too deep"),
+        Value::LongString(text) if text.len() > HEADER_BYTES_MAX => Some("too large"),
+        Value::Table(fields) if fields.rest().len() > HEADER_BYTES_MAX => Some("too large"),
+        Value::Table(mut fields) => fields.find_map(|(name, value)| match str::from_utf8(name) {
+            Ok(_) => reason_to_omit_header(value, depth + 1),
+            Err(_) => Some("a name is not UTF-8"),
+        }),
+        Value::Array(mut items) => items.find_map(|item| reason_to_omit_header(item, depth + 1)),
+        Value::Timestamp(YEAR_10000..) => Some("a timestamp is out of range"),
+        Value::F32(number) => reason_to_omit_header(Value::F64(number.into()), depth),
+        Value::F64(number) if !number.is_finite() => Some("a number is not finite"),
+        _ => None,
+    }
+}
+
+/// The maximum size of one header of an event.
+const HEADER_BYTES_MAX: usize = 4 << 10;
+const HEADER_NESTING_MAX: usize = 8;
+/// The start of the year 10000 in seconds since 1970. Python and .NET cannot represent later dates.
+const YEAR_10000: u64 = 253_402_300_800;
+/// The maximum size of the properties of an event or trace. It fits in a frame of the default size,
+/// so a large table cannot end a consumer's connection.
+const PROPERTIES_BYTES_MAX: usize = 127 << 10;

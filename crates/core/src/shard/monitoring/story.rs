@@ -1,0 +1,163 @@
+//! Records the stories of the messages that traces select (ADR 0039).
+//!
+//! A shard has a [`Recorder`] only from the start of a trace until its stories are discarded, so
+//! each hook otherwise costs one branch. A selected message takes the general publish path, and is
+//! then followed by its queue entries.
+
+mod enqueue;
+mod entries;
+mod envelope;
+mod publish;
+mod record;
+mod selection;
+
+use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock, Weak};
+
+use menzil_model::{ConnectionId, Map, Message, Name};
+
+use super::Shard;
+use crate::api::ChannelKey;
+use crate::api::story::{
+    Bindings, Client, Envelope, Exported, RETENTION_MS, RecordSummary, Story, Trace, Unfinished,
+};
+use record::Record;
+use selection::Selection;
+
+pub(crate) use entries::Recipient;
+pub(crate) use envelope::Candidate;
+pub(crate) use publish::RECORDING_STEPS;
+
+/// The most connections whose descriptions are kept for reuse.
+const CLIENTS_MAX: usize = 1024;
+/// The estimated memory of a [`Client`] with its description.
+const CLIENT_BYTES: usize = 512;
+
+/// The traces of a shard and their stories.
+#[derive(Debug, Default)]
+pub(crate) struct Recorder {
+    selection: Selection,
+    record: Record,
+    /// The message that is being published.
+    current: Option<publish::Publishing>,
+    /// The stories in each open transaction, with their positions among its publishes.
+    uncommitted: Map<ChannelKey, Vec<(usize, u64)>>,
+    /// Refused messages that wait to be dead-lettered, with their stories.
+    refused: VecDeque<(Weak<Message>, u64)>,
+    /// The bindings of the last traced route, with its number and the topology's generation.
+    last_bindings: Option<((u64, u64), Arc<Bindings>)>,
+    clients: Map<ConnectionId, Arc<Client>>,
+    unfinished: Unfinished,
+    /// See [`crate::ShardSettings::clock_lead_ms`].
+    clock_lead_ms: u64,
+}
+
+impl Recorder {
+    /// Returns the description of a connection. A new one counts against the size of `story`.
+    fn client(&mut self, story: u64, connection: ConnectionId, user: &Name) -> Arc<Client> {
+        if let Some(known) = self.clients.get(&connection) {
+            return Arc::clone(known);
+        }
+        if self.clients.len() >= CLIENTS_MAX {
+            self.clients.clear();
+        }
+        let client = Arc::new(Client {
+            connection,
+            user: user.clone(),
+            peer: OnceLock::new(),
+        });
+        self.clients.insert(connection, Arc::clone(&client));
+        self.unfinished.clients.push(Arc::clone(&client));
+        self.record.charge(story, CLIENT_BYTES);
+        client
+    }
+}
+
+#[doc(hidden)]
+impl Shard {
+    /// Replaces the traces. Those that were known before keep their counters.
+    pub fn set_traces(&mut self, traces: Vec<Trace>, exports_steps: bool) {
+        if !traces.is_empty() || self.watch.recorder.is_some() {
+            let recorder = self.watch.recorder.get_or_insert_default();
+            recorder.selection.replace(traces);
+            recorder.record.exports_steps = exports_steps;
+            self.watch.update_flags();
+        }
+    }
+
+    /// Sets the time of the steps that follow. The driver calls it before each batch of commands.
+    #[inline]
+    pub fn set_trace_time(&mut self, now: u64) {
+        if self.watch.recorder.is_some() {
+            self.advance_traces(now);
+        }
+    }
+
+    #[cold]
+    fn advance_traces(&mut self, now: u64) {
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.clock_lead_ms = self.settings.clock_lead_ms;
+            recorder.record.now = self.settings.to_wall_clock(now);
+            recorder.selection.advance(recorder.record.now);
+        }
+        self.watch.update_flags();
+    }
+
+    /// Whether the shard has traces or their stories.
+    #[inline]
+    pub fn has_stories(&self) -> bool {
+        self.watch.recorder.is_some()
+    }
+
+    /// Takes what the driver must complete for the steps of this batch of commands.
+    pub fn take_unfinished_steps(&mut self) -> Unfinished {
+        let recorder = self.watch.recorder.as_deref_mut();
+        recorder.map_or_else(Unfinished::default, |one| {
+            std::mem::take(&mut one.unfinished)
+        })
+    }
+
+    /// Takes the steps to export since the last call.
+    pub fn take_exported_steps(&mut self) -> Exported {
+        let recorder = self.watch.recorder.as_deref_mut();
+        recorder.map_or_else(Exported::default, |one| {
+            std::mem::take(&mut one.record.exported)
+        })
+    }
+
+    /// Sets the size limit of the stories, and removes a slice of those that exceed it or whose
+    /// retention has ended. Returns true if more must be removed.
+    pub fn trim_stories(&mut self, now: u64, bytes_max: usize) -> bool {
+        self.advance_traces(now);
+        let Some(recorder) = &mut self.watch.recorder else {
+            return false;
+        };
+        let is_over = recorder.selection.last_end() + RETENTION_MS <= recorder.record.now;
+        recorder.record.bytes_max = if is_over { 0 } else { bytes_max };
+        let has_more = recorder.record.evict_excess();
+        if is_over && !has_more {
+            self.watch.recorder = None;
+            self.watch.update_flags();
+        }
+        has_more
+    }
+
+    /// Returns the traces and the size of their record.
+    pub fn story_summary(&self) -> RecordSummary {
+        let recorder = self.watch.recorder.as_deref();
+        recorder.map_or_else(RecordSummary::default, |one| {
+            one.record.summary(one.selection.traces())
+        })
+    }
+
+    /// Returns up to `count` traced messages whose numbers are below `before`, newest first.
+    pub fn traced_messages(&self, before: u64, count: usize) -> Vec<Arc<Envelope>> {
+        let recorder = self.watch.recorder.as_deref();
+        recorder.map_or_else(Vec::new, |one| one.record.envelopes(before, count))
+    }
+
+    /// Returns the story with this number.
+    pub fn story(&self, id: u64) -> Option<Story> {
+        self.watch.recorder.as_deref()?.record.story(id)
+    }
+}

@@ -1,0 +1,243 @@
+//! The steps by which a traced message enters queues, also when it comes from another queue.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::fact::{Entry, Why};
+use menzil_model::{Fact, Message, Name, QueueId};
+
+use super::publish::Publishing;
+use super::record::{EntryKey, Followed};
+use super::{Candidate, RECORDING_STEPS, Recorder};
+use crate::api::mqtt::TopicNotes;
+use crate::api::story::{Detail, Place, PlaceKind, StepKind};
+use crate::queue::{QueueRole, time_of_sequence};
+use crate::shard::Shard;
+use crate::shard::publish::AdmissionResult;
+use crate::shard::queues::Queues;
+
+/// The most recipients of one enqueue that a story follows, apart from traced queues.
+const RECIPIENTS_MAX: usize = 64;
+/// The most refused messages whose dead letters continue their stories.
+const REFUSED_MAX: usize = 1024;
+/// The estimated memory of a [`Place`], whose name is usually shared.
+const PLACE_BYTES: usize = size_of::<Place>() + 48;
+
+impl Shard {
+    /// Records an enqueue. If `also` removes an entry, the message is moved from there.
+    #[inline(never)]
+    pub(crate) fn record_enqueue(
+        &mut self,
+        message: &Arc<Message>,
+        admission: &AdmissionResult,
+        also: &[Fact],
+    ) {
+        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+            return;
+        };
+        let Some((source, why)) = also.iter().find_map(removed_entry) else {
+            return recorder.record_current_admission(&self.queues, message, admission);
+        };
+        let (story, place) = if let Some(followed) = recorder.record.unfollow(source) {
+            (followed.story, Some(followed.place))
+        } else {
+            let moved = Candidate::of_message(message);
+            let reaches = |id| admission.entries.iter().any(|entry| entry.queue == id);
+            if !recorder.select(&self.topology, (Some(moved.exchange), moved.topic), reaches) {
+                return;
+            }
+            self.budget.spend(RECORDING_STEPS);
+            let story = recorder.record.begin(moved);
+            (story, recorder.place(&self.queues, story, source.0, None))
+        };
+        let is_delayed = place.as_ref().is_some_and(|at| at.kind == PlaceKind::Delay);
+        let step = match why {
+            _ if is_delayed => (StepKind::Due, Detail::None),
+            Why::Acknowledged | Why::Purged | Why::Damaged => (StepKind::Moved, Detail::None),
+            Why::Rejected => (StepKind::DeadLettered, Detail::Reason("rejected")),
+            Why::Expired => (StepKind::DeadLettered, Detail::Reason("expired")),
+            Why::Overflow => (StepKind::DeadLettered, Detail::Reason("maxlen")),
+            Why::DeliveryLimit => (StepKind::DeadLettered, Detail::Reason("delivery_limit")),
+        };
+        recorder.record.add_step(story, step, place, None);
+        recorder.record_admission(&self.queues, story, message, admission);
+        if also.iter().any(|fact| matches!(fact, Fact::Published(_))) {
+            // A copy stays behind for the queues that refused it, and is not followed.
+            recorder.record.omit(story, 1);
+        }
+    }
+}
+
+/// Returns the entry that a fact removes, if it removes one.
+fn removed_entry(fact: &Fact) -> Option<(EntryKey, Why)> {
+    let Fact::Settled { queue, ranges, why } = fact else {
+        return None;
+    };
+    Some(((*queue, ranges.first()?.first), *why))
+}
+
+impl Recorder {
+    fn record_current_admission(
+        &mut self,
+        queues: &Queues,
+        message: &Arc<Message>,
+        admission: &AdmissionResult,
+    ) {
+        if let Some(publish) = &mut self.current {
+            publish.awaits_commit = admission.awaits_commit();
+            let story = publish.story;
+            self.record_admission(queues, story, message, admission);
+        }
+    }
+
+    /// Records which queues accept a message, and follows its entries there.
+    pub(super) fn record_admission(
+        &mut self,
+        queues: &Queues,
+        story: u64,
+        message: &Arc<Message>,
+        admission: &AdmissionResult,
+    ) {
+        let topic = self.copy_topic(story, message.notes());
+        for (position, entry) in admission.entries.iter().enumerate() {
+            if position < RECIPIENTS_MAX || self.selection.names_queue(entry.queue) {
+                self.record_entry(queues, story, entry, topic.as_ref());
+            } else {
+                self.record.omit(story, 1);
+            }
+        }
+        let why = if admission.is_disk_full {
+            "the disk is full"
+        } else {
+            "it is full"
+        };
+        let refused = admission
+            .refused_by
+            .iter()
+            .map(|queue| (queue, (StepKind::Refused, Detail::Reason(why))));
+        let duplicates = admission
+            .duplicates
+            .queues
+            .iter()
+            .map(|queue| (queue, (StepKind::Deduplicated, Detail::None)));
+        let mut others = refused.chain(duplicates);
+        for (queue, step) in others.by_ref().take(RECIPIENTS_MAX) {
+            let place = self.place(queues, story, *queue, topic.as_ref());
+            self.record.add_step(story, step, place, None);
+        }
+        self.record.omit(story, others.count());
+        if !admission.dead_letters.is_empty() {
+            self.refused.truncate(REFUSED_MAX - 1);
+            self.refused.push_front((Arc::downgrade(message), story));
+        }
+    }
+
+    fn record_entry(&mut self, queues: &Queues, story: u64, entry: &Entry, topic: Option<&Bytes>) {
+        let Some(place) = self.place(queues, story, entry.queue, topic) else {
+            return self.record.omit(story, 1);
+        };
+        let step = if place.kind == PlaceKind::Delay {
+            let due_at = time_of_sequence(entry.sequence).saturating_sub(self.clock_lead_ms);
+            (StepKind::Delayed, Detail::DueAt(due_at))
+        } else {
+            (StepKind::Enqueued, Detail::None)
+        };
+        self.record
+            .add_step(story, step, Some(Arc::clone(&place)), None);
+        let followed = Followed {
+            story,
+            place,
+            holder: None,
+        };
+        self.record.follow((entry.queue, entry.sequence), followed);
+    }
+
+    /// Records that the current publish is appended to a stream, or else refused by it.
+    pub(crate) fn record_stream_append(&mut self, queues: &Queues, entry: &Entry, is_stored: bool) {
+        if let Some(publish) = self.current.as_mut().filter(|_| is_stored) {
+            publish.awaits_commit = true;
+            let story = publish.story;
+            self.record_entry(queues, story, entry, None);
+        }
+        self.end_publish(Some(is_stored));
+    }
+
+    /// Records the MQTT recipients of the current publish that did not get it.
+    pub(crate) fn record_missed_subscribers(
+        &mut self,
+        queues: &Queues,
+        notes: &[u8],
+        recipients: impl Iterator<Item = QueueId>,
+    ) {
+        let Some(story) = self.current.as_ref().map(|one| one.story) else {
+            return;
+        };
+        let mut topic = None;
+        for queue in recipients.take(RECIPIENTS_MAX) {
+            if self.record.lacks_step_in(story, queue) {
+                topic = topic.or_else(|| self.copy_topic(story, notes));
+                let place = self.place(queues, story, queue, topic.as_ref());
+                let why = Detail::Reason("it is full, or offline for a message with QoS 0");
+                self.record
+                    .add_step(story, (StepKind::Dropped, why), place, None);
+            }
+        }
+    }
+
+    /// Continues the story of a refused message, if it is traced, with its dead letter. The caller
+    /// enqueues that, and then calls [`Recorder::end_publish`].
+    #[cold]
+    pub(crate) fn begin_refused_dead_letter(
+        &mut self,
+        queues: &Queues,
+        refused_by: QueueId,
+        message: &Arc<Message>,
+    ) {
+        let found = self
+            .refused
+            .iter()
+            .find(|(other, _)| other.as_ptr() == Arc::as_ptr(message));
+        if let Some(story) = found.map(|(_, story)| *story) {
+            let place = self.place(queues, story, refused_by, None);
+            let step = (StepKind::DeadLettered, Detail::Reason("maxlen"));
+            self.record.add_step(story, step, place, None);
+            self.current = Some(Publishing::of(story));
+        }
+    }
+
+    pub(super) fn copy_topic(&mut self, story: u64, notes: &[u8]) -> Option<Bytes> {
+        let topic = TopicNotes::read(notes)?.topic;
+        self.record.charge(story, topic.len());
+        Some(Bytes::copy_from_slice(topic))
+    }
+
+    /// Describes a queue for a story.
+    pub(super) fn place(
+        &mut self,
+        queues: &Queues,
+        story: u64,
+        id: QueueId,
+        topic: Option<&Bytes>,
+    ) -> Option<Arc<Place>> {
+        let queue = queues.by_id.get(&id)?;
+        let own_name = || queue.definition.name.clone();
+        let (kind, name) = match &queue.role {
+            QueueRole::Classic => (PlaceKind::Queue, own_name()),
+            QueueRole::Stream(_) => (PlaceKind::Stream, own_name()),
+            QueueRole::Session(session) => (PlaceKind::Session, Name::cut(&session.client_id)),
+            QueueRole::SharedSubscription(_) => (PlaceKind::SharedSubscription, own_name()),
+            QueueRole::DelayStore => (PlaceKind::Delay, own_name()),
+            QueueRole::RetentionStore(_) => (PlaceKind::Retention, own_name()),
+            QueueRole::CollectionBacklog => (PlaceKind::Collection, own_name()),
+        };
+        self.record
+            .charge(story, PLACE_BYTES + name.as_bytes().len());
+        Some(Arc::new(Place {
+            id,
+            kind,
+            name,
+            topic: topic.cloned(),
+            owner: queue.owner,
+        }))
+    }
+}

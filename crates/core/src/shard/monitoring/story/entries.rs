@@ -1,0 +1,320 @@
+//! The steps of a followed queue entry: its deliveries, settlements and removal.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use menzil_model::fact::{Range, Why};
+use menzil_model::{ConnectionId, DeliveryTag, Name, QueueId, Sequence};
+
+use super::Recorder;
+use super::record::{EntryKey, Followed, Holder};
+use crate::api::ChannelKey;
+use crate::api::story::{Detail, PlaceKind, StepKind};
+use crate::delivery::{Channel, Consumer, Delivery, Settlement};
+use crate::queue::Queue;
+use crate::shard::Clients;
+use crate::shard::queues::Queues;
+
+/// Who gets a delivery.
+pub(crate) struct Recipient<'a> {
+    pub(crate) connection: ConnectionId,
+    pub(crate) user: &'a Name,
+    pub(crate) channel: Option<ChannelKey>,
+    /// The consumer tag, or how the message was asked for.
+    pub(crate) detail: Detail,
+    pub(crate) no_ack: bool,
+    /// Whether it is a shovel, a federation link or an MQTT bridge.
+    pub(crate) is_link: bool,
+}
+
+impl<'a> Recipient<'a> {
+    pub(crate) fn consumer(consumer: &Consumer, user: &'a Name) -> Self {
+        Self {
+            connection: consumer.channel.connection,
+            user,
+            channel: Some(consumer.channel),
+            detail: Detail::Consumer(consumer.tag.clone()),
+            no_ack: consumer.no_ack,
+            is_link: consumer.ids.is_some(),
+        }
+    }
+
+    pub(crate) fn of_get(channel: ChannelKey, user: &'a Name, no_ack: bool) -> Self {
+        Self {
+            connection: channel.connection,
+            user,
+            channel: Some(channel),
+            detail: Detail::Reason("basic.get"),
+            no_ack,
+            is_link: false,
+        }
+    }
+
+    /// A subscription of the stream protocol, which has no acknowledgements.
+    pub(crate) fn subscription(connection: ConnectionId, user: &'a Name) -> Self {
+        Self {
+            connection,
+            user,
+            channel: None,
+            detail: Detail::None,
+            no_ack: false,
+            is_link: false,
+        }
+    }
+}
+
+impl Recorder {
+    /// Whether a story follows one of these entries of a queue.
+    #[inline]
+    pub(crate) fn follows_any(&self, queue: QueueId, range: RangeInclusive<u64>) -> bool {
+        self.followed_in(queue, range).next().is_some()
+    }
+
+    #[inline]
+    pub(crate) fn follows(&self, key: EntryKey) -> bool {
+        self.record.entries.contains_key(&key)
+    }
+
+    fn followed_in(
+        &self,
+        queue: QueueId,
+        range: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = EntryKey> {
+        let (first, last) = range.into_inner();
+        let entries = self.record.entries.range((queue, Sequence(first))..);
+        entries
+            .map(|(key, _)| *key)
+            .take_while(move |key| *key <= (queue, Sequence(last)))
+    }
+
+    /// Records the delivery of an entry, if it is followed.
+    pub(crate) fn record_delivery(
+        &mut self,
+        key: EntryKey,
+        to: &Recipient<'_>,
+        is_redelivered: bool,
+    ) {
+        let Some(mut followed) = self.record.entries.get(&key).cloned() else {
+            return;
+        };
+        self.add_delivery(&mut followed, to, is_redelivered);
+        if to.no_ack && followed.place.kind != PlaceKind::Stream {
+            self.record.unfollow(key);
+        } else if let Some(entry) = self.record.entries.get_mut(&key) {
+            *entry = followed;
+        }
+    }
+
+    /// Records the delivery of the messages at these offsets of a stream.
+    #[inline(never)]
+    pub(crate) fn record_stream_delivery<'a>(
+        &mut self,
+        stream: QueueId,
+        offsets: std::ops::Range<u64>,
+        to: impl Fn() -> Option<Recipient<'a>>,
+    ) {
+        // An entry's sequence is the offset after it.
+        let keys: Vec<_> = self
+            .followed_in(stream, offsets.start + 1..=offsets.end)
+            .collect();
+        for key in keys {
+            if let Some(to) = to() {
+                self.record_delivery(key, &to, false);
+            }
+        }
+    }
+
+    /// Records that the current publish is sent to an MQTT session without being enqueued.
+    pub(crate) fn record_direct_delivery(
+        &mut self,
+        queues: &Queues,
+        session: QueueId,
+        notes: &[u8],
+        to: &Recipient<'_>,
+    ) {
+        let Some(story) = self.current.as_ref().map(|one| one.story) else {
+            return;
+        };
+        let topic = self.copy_topic(story, notes);
+        if let Some(place) = self.place(queues, story, session, topic.as_ref()) {
+            let mut followed = Followed {
+                story,
+                place,
+                holder: None,
+            };
+            self.add_delivery(&mut followed, to, false);
+        }
+    }
+
+    fn add_delivery(&mut self, followed: &mut Followed, to: &Recipient<'_>, is_redelivered: bool) {
+        followed.holder = Some(Holder {
+            client: self.client(followed.story, to.connection, to.user),
+            channel: to.channel,
+            is_link: to.is_link,
+        });
+        let kind = if is_redelivered {
+            StepKind::Redelivered
+        } else {
+            StepKind::Delivered
+        };
+        self.add_entry_step(followed, kind, to.detail.clone());
+        if to.no_ack {
+            self.add_acknowledgement(followed, Detail::Reason("automatic"));
+        }
+    }
+
+    /// Follows an entry under another key from now on.
+    pub(crate) fn rename_entry(&mut self, from: EntryKey, to: EntryKey) {
+        if let Some(followed) = self.record.unfollow(from) {
+            self.record.follow(to, followed);
+        }
+    }
+
+    /// Records the acknowledgements of a channel's deliveries, before they are settled.
+    #[inline(never)]
+    pub(crate) fn record_delivery_tags(&mut self, channel: &Channel, tags: &[DeliveryTag]) {
+        for tag in tags {
+            if self.record.entries.is_empty() {
+                return;
+            }
+            let Some(delivery) = channel.deliveries.get(*tag) else {
+                return;
+            };
+            self.record_acknowledgement((delivery.queue, delivery.sequence));
+        }
+    }
+
+    pub(crate) fn record_acknowledgement(&mut self, key: EntryKey) {
+        if let Some(followed) = self.record.unfollow(key) {
+            self.add_acknowledgement(&followed, Detail::None);
+        }
+    }
+
+    /// Records the settlement of a channel's delivery, before it takes effect.
+    #[inline(never)]
+    pub(crate) fn record_settlement(
+        &mut self,
+        queues: &Queues,
+        clients: &Clients,
+        delivery: &Delivery,
+        verdict: Settlement,
+    ) {
+        let at = (delivery.queue, delivery.queue_slot);
+        let queue = queues.by_id.get_by_slot(at.1, at.0);
+        let is_stream = queue.is_some_and(|queue| queue.role.is_stream());
+        let key = (at.0, Sequence(delivery.sequence.0 + u64::from(is_stream)));
+        let Some(mut followed) = self.record.entries.get(&key).cloned() else {
+            return;
+        };
+        if is_stream {
+            // Several consumers may hold the message, so the last recipient need not be this one.
+            let by = delivery.consumer;
+            let consumer = by.and_then(|by| clients.consumers.get_by_slot(by.slot, by.consumer));
+            let channel = consumer.map(|consumer| consumer.channel);
+            followed.holder.take_if(|holder| holder.channel != channel);
+        }
+        match verdict {
+            Settlement::Acknowledge => self.add_acknowledgement(&followed, Detail::None),
+            Settlement::Reject => self.add_entry_step(&followed, StepKind::Rejected, Detail::None),
+            Settlement::Requeue | Settlement::Fail if is_stream => return,
+            Settlement::Requeue | Settlement::Fail => {
+                let channel = followed.holder.and_then(|holder| holder.channel);
+                let is_closed = channel.is_some_and(|key| clients.channels.get(&key).is_none());
+                return self.record_requeue(key, is_closed.then_some("the channel was closed"));
+            }
+        }
+        let is_dead_letter = verdict == Settlement::Reject && queues.has_dead_letter_exchange(at);
+        if !is_stream && !is_dead_letter {
+            self.record.unfollow(key);
+        }
+    }
+
+    pub(crate) fn record_requeue(&mut self, key: EntryKey, reason: Option<&'static str>) {
+        if let Some(entry) = self.record.entries.get_mut(&key) {
+            let followed = entry.clone();
+            entry.holder = None;
+            let detail = reason.map_or(Detail::None, Detail::Reason);
+            self.add_entry_step(&followed, StepKind::Requeued, detail);
+        }
+    }
+
+    /// Records that a range of a queue's entries is dropped.
+    #[cold]
+    pub(crate) fn record_drop(
+        &mut self,
+        queue: QueueId,
+        sequences: RangeInclusive<u64>,
+        reason: &'static str,
+    ) {
+        for key in self.followed_in(queue, sequences).collect::<Vec<_>>() {
+            if let Some(followed) = self.record.unfollow(key) {
+                let step = (StepKind::Dropped, Detail::Reason(reason));
+                self.record
+                    .add_step(followed.story, step, Some(followed.place), None);
+            }
+        }
+    }
+
+    /// Records the removal of entries by a fact. Those that move on are no longer followed here.
+    #[inline(never)]
+    pub(crate) fn record_removal(
+        &mut self,
+        queues: &Queues,
+        queue: QueueId,
+        ranges: &[Range],
+        why: Why,
+    ) {
+        let within = |range: &Range| self.followed_in(queue, range.first.0..=range.last.0);
+        for key in ranges.iter().flat_map(within).collect::<Vec<_>>() {
+            let Some(mut followed) = self.record.unfollow(key) else {
+                continue;
+            };
+            let dead_letters = queues
+                .by_id
+                .get(&queue)
+                .is_some_and(Queue::has_dead_letter_exchange);
+            let dropped = |reason| (StepKind::Dropped, Detail::Reason(reason));
+            let (kind, detail) = match (followed.place.kind, why) {
+                (_, Why::Damaged) => dropped("its record is unreadable"),
+                (PlaceKind::Stream | PlaceKind::Retention, _) => dropped("its retention ended"),
+                (PlaceKind::Delay, Why::Purged) => dropped("it was cancelled"),
+                (PlaceKind::Delay, _) => dropped("no binding matched when it was due"),
+                (PlaceKind::Collection, Why::Acknowledged) => (StepKind::Stored, Detail::None),
+                (_, Why::Acknowledged) if followed.holder.is_some() => {
+                    self.add_acknowledgement(&followed, Detail::None);
+                    continue;
+                }
+                (_, Why::Acknowledged) => (StepKind::Moved, Detail::None),
+                (_, Why::Purged) => (StepKind::Purged, Detail::None),
+                (_, Why::Expired) if dead_letters => (StepKind::Expired, Detail::Reason(NO_ROUTE)),
+                _ if dead_letters => dropped(NO_ROUTE),
+                (_, Why::Expired) => (StepKind::Expired, Detail::None),
+                (_, Why::Rejected) => (StepKind::Rejected, Detail::None),
+                (_, Why::Overflow) => dropped("a length limit"),
+                (_, Why::DeliveryLimit) => dropped("the delivery limit"),
+            };
+            followed.holder.take_if(|_| kind != StepKind::Rejected);
+            self.add_entry_step(&followed, kind, detail);
+        }
+    }
+
+    fn add_acknowledgement(&mut self, followed: &Followed, detail: Detail) {
+        let kind = match &followed.holder {
+            Some(holder) if holder.is_link => StepKind::Forwarded,
+            Some(_) | None => StepKind::Acknowledged,
+        };
+        self.add_entry_step(followed, kind, detail);
+    }
+
+    fn add_entry_step(&mut self, followed: &Followed, kind: StepKind, detail: Detail) {
+        let place = Some(Arc::clone(&followed.place));
+        let client = followed
+            .holder
+            .as_ref()
+            .map(|holder| Arc::clone(&holder.client));
+        self.record
+            .add_step(followed.story, (kind, detail), place, client);
+    }
+}
+
+const NO_ROUTE: &str = "its dead letter has no route";

@@ -1,0 +1,93 @@
+//! Copies the parts of a message that identify it, within a size limit.
+
+use bytes::Bytes;
+use menzil_model::table::Fields;
+use menzil_model::{Message, Name, Properties, Value};
+
+use crate::api::mqtt::TopicNotes;
+use crate::api::story::Envelope;
+
+/// The most bytes of encoded headers that a story keeps.
+const HEADERS_BYTES_MAX: usize = 1024;
+/// A larger header is left out, so that it cannot displace the others.
+const HEADER_BYTES_MAX: usize = 320;
+const TRACEPARENT: &[u8] = b"traceparent";
+
+/// A message that is about to be followed.
+#[derive(Clone, Copy)]
+pub(crate) struct Candidate<'a> {
+    pub(crate) exchange: &'a [u8],
+    pub(crate) routing_key: &'a [u8],
+    pub(crate) topic: Option<&'a [u8]>,
+    /// Encoded AMQP properties.
+    pub(crate) properties: &'a [u8],
+    pub(crate) body_bytes: u64,
+}
+
+impl<'a> Candidate<'a> {
+    pub(crate) fn of_message(message: &'a Message) -> Self {
+        Self {
+            exchange: message.exchange(),
+            routing_key: message.routing_key(),
+            topic: TopicNotes::read(message.notes()).map(|notes| notes.topic),
+            properties: message.properties(),
+            body_bytes: message.body_bytes(),
+        }
+    }
+
+    pub(super) fn to_envelope(self, id: u64) -> Envelope {
+        let all = Properties::of_stored(self.properties);
+        let mut headers = Vec::new();
+        let mut omitted_headers = 0;
+        let mut parent = None;
+        for (name, field) in Fields::of(all.headers.unwrap_or_default()).encoded() {
+            let is_parent = name == TRACEPARENT && parent.is_none();
+            if is_parent && let Some((_, Value::LongString(text))) = Fields::of(field).next() {
+                parent = parse_traceparent(text);
+            }
+            // Consumers never see `BCC`.
+            if name == b"BCC" {
+                continue;
+            }
+            let has_room = headers.len() + field.len() <= HEADERS_BYTES_MAX;
+            if field.len() <= HEADER_BYTES_MAX && (has_room || is_parent && parent.is_some()) {
+                headers.extend_from_slice(field);
+            } else {
+                omitted_headers += 1;
+            }
+        }
+        let mut properties = Vec::new();
+        let kept = Properties {
+            message_id: all.message_id,
+            correlation_id: all.correlation_id,
+            headers: (!headers.is_empty()).then_some(&headers),
+            ..Properties::default()
+        };
+        kept.write(&mut properties);
+        Envelope {
+            id,
+            exchange: Name::cut(self.exchange),
+            routing_key: Name::cut(self.routing_key),
+            topic: self.topic.map(Bytes::copy_from_slice),
+            properties: properties.into(),
+            omitted_headers,
+            body_bytes: self.body_bytes,
+            parent,
+        }
+    }
+}
+
+/// Returns the trace ID and the parent's span ID (W3C Trace Context §3.2).
+fn parse_traceparent(text: &[u8]) -> Option<(u128, u64)> {
+    let mut parts = str::from_utf8(text).ok()?.split('-');
+    let mut next = |digits: usize| {
+        let is_valid =
+            |part: &&str| part.len() == digits && part.bytes().all(|one| one.is_ascii_hexdigit());
+        u128::from_str_radix(parts.next().filter(is_valid)?, 16).ok()
+    };
+    let version = next(2)?;
+    let trace = next(32)?;
+    let span = next(16)?;
+    let _flags = next(2)?;
+    (version != 0xff && trace != 0 && span != 0).then_some((trace, u64::try_from(span).ok()?))
+}

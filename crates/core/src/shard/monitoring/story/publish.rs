@@ -1,0 +1,295 @@
+//! The steps of a traced message from its publish to its confirm.
+
+use std::sync::Arc;
+
+use menzil_model::{ConnectionId, Name, Properties, QueueId};
+
+use super::{Candidate, Recorder};
+use crate::api::mqtt::TopicNotes;
+use crate::api::story::{Binding, Detail, StepKind};
+use crate::api::{ChannelKey, PublishRef};
+use crate::delivery::{ChannelMode, Transaction};
+use crate::routing::Route;
+use crate::shard::publish::AdmissionResult;
+use crate::shard::{Clients, Shard};
+use crate::statistics::Counters;
+use crate::topology::{RoutingKeys, Topology};
+
+/// The CPU time of starting a story, in steps of [`crate::budget`].
+pub(crate) const RECORDING_STEPS: u64 = 4000;
+
+/// The state of a publish between its first and its last hook.
+#[derive(Debug)]
+pub(super) struct Publishing {
+    pub(super) story: u64,
+    /// Whether the confirm waits for a commit.
+    pub(super) awaits_commit: bool,
+    /// The state before the publish, from which its outcome is derived; `None` except for a
+    /// publish on a channel.
+    before: Option<BeforePublish>,
+}
+
+#[derive(Debug)]
+struct BeforePublish {
+    counters: Counters,
+    /// The number of publishes in the channel's transaction.
+    uncommitted: Option<usize>,
+    /// The route's flags for the fast path, which a traced message does not take.
+    fast_path: (bool, bool),
+}
+
+impl Publishing {
+    pub(super) fn of(story: u64) -> Self {
+        Self {
+            story,
+            awaits_commit: false,
+            before: None,
+        }
+    }
+}
+
+impl Shard {
+    /// Starts the story of a publish on a channel, if a trace selects it.
+    #[inline(never)]
+    pub(crate) fn begin_channel_story(
+        &mut self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        route: &mut Route,
+    ) {
+        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+            return;
+        };
+        let topic = TopicNotes::read(&route.notes).map(|notes| notes.topic);
+        let reaches = |id| {
+            route
+                .targets
+                .iter()
+                .chain(&route.groups)
+                .any(|one| one.0 == id)
+        };
+        if !recorder.select(&self.topology, (Some(publish.exchange), topic), reaches) {
+            return;
+        }
+        self.budget.spend(RECORDING_STEPS);
+        let message = Candidate {
+            exchange: publish.exchange,
+            routing_key: publish.routing_key,
+            topic,
+            properties: publish.properties,
+            body_bytes: publish.body_bytes(),
+        };
+        let connection = self.clients.connections.get(&key.connection);
+        let publisher = connection.map(|open| (key.connection, &open.user));
+        let story = recorder.begin_publish(message, publisher, Detail::None);
+        let is_routed = !route.is_unroutable() || !route.replies.is_empty() || route.retains;
+        recorder.record_route(&self.topology, message, route.number, is_routed, reaches);
+        let before = BeforePublish {
+            counters: self.queues.counters,
+            uncommitted: self.clients.uncommitted_publishes(key),
+            fast_path: (
+                std::mem::take(&mut route.is_fast_path),
+                std::mem::take(&mut route.summary.allows_fast_path),
+            ),
+        };
+        recorder.current = Some(Publishing {
+            before: Some(before),
+            ..Publishing::of(story)
+        });
+    }
+
+    /// Records the outcome of a publish on a channel, if it is traced.
+    #[inline(never)]
+    pub(crate) fn end_channel_story(&mut self, key: ChannelKey, route: &mut Route) {
+        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+            return;
+        };
+        let Some((story, before)) = recorder
+            .current
+            .as_mut()
+            .and_then(|one| Some((one.story, one.before.take()?)))
+        else {
+            return;
+        };
+        (route.is_fast_path, route.summary.allows_fast_path) = before.fast_path;
+        if let Some(position) = before.uncommitted {
+            if self.clients.uncommitted_publishes(key) > Some(position) {
+                recorder
+                    .uncommitted
+                    .entry(key)
+                    .or_default()
+                    .push((position, story));
+            }
+            recorder.current = None;
+            return;
+        }
+        let before = &before.counters;
+        let after = &self.queues.counters;
+        if after.delivered > before.delivered && !route.replies.is_empty() {
+            recorder.add_plain_step(story, StepKind::Delivered, Detail::Reason("direct reply"));
+        }
+        if after.unroutable_returned > before.unroutable_returned {
+            recorder.add_plain_step(story, StepKind::Returned, Detail::None);
+        }
+        if after.deduplicated > before.deduplicated && after.routed == before.routed {
+            recorder.add_plain_step(story, StepKind::Deduplicated, Detail::None);
+        } else {
+            let sessions = route.sessions.iter().map(|target| target.session);
+            let recipients = sessions.chain(route.groups.iter().map(|group| group.0));
+            recorder.record_missed_subscribers(&self.queues, &route.notes, recipients);
+        }
+        let channel = self.clients.channels.get(&key);
+        let confirms = channel.is_some_and(|open| matches!(open.mode, ChannelMode::Confirm { .. }));
+        recorder.end_publish(confirms.then_some(after.confirmed > before.confirmed));
+    }
+
+    /// Records the enqueues of a transaction that all its queues have accepted.
+    #[cold]
+    pub(crate) fn record_transaction_commit(
+        &mut self,
+        key: ChannelKey,
+        transaction: &Transaction,
+        admissions: &[AdmissionResult],
+    ) {
+        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+            return;
+        };
+        let awaits_commit = admissions.iter().any(AdmissionResult::awaits_commit);
+        for (position, story) in recorder.uncommitted.remove(&key).unwrap_or_default() {
+            if let Some((held, admission)) = transaction
+                .publishes
+                .get(position)
+                .zip(admissions.get(position))
+            {
+                recorder.record_admission(&self.queues, story, &held.message, admission);
+                if held.unroutable {
+                    recorder.add_plain_step(story, StepKind::Returned, Detail::None);
+                }
+                recorder.record_confirm(story, awaits_commit);
+            }
+        }
+    }
+}
+
+impl Clients {
+    /// The number of publishes in the channel's transaction; `None` if it is not transactional.
+    fn uncommitted_publishes(&self, key: ChannelKey) -> Option<usize> {
+        match &self.channels.get(&key)?.mode {
+            ChannelMode::Transaction(transaction) => Some(transaction.publishes.len()),
+            ChannelMode::Plain | ChannelMode::Confirm { .. } => None,
+        }
+    }
+}
+
+impl AdmissionResult {
+    pub(super) fn awaits_commit(&self) -> bool {
+        self.needs_journal_record() || self.duplicates.after > 0
+    }
+}
+
+impl Recorder {
+    /// Whether a trace is selecting new messages.
+    pub(crate) fn is_selecting(&self) -> bool {
+        self.selection.is_running()
+    }
+
+    /// Whether the message that is being published is traced.
+    pub(crate) fn is_publishing(&self) -> bool {
+        self.current.is_some()
+    }
+
+    /// Whether to follow a message with this exchange and topic, which `reaches` some queues.
+    #[inline]
+    pub(crate) fn select(
+        &mut self,
+        topology: &Topology,
+        names: (Option<&[u8]>, Option<&[u8]>),
+        reaches: impl Fn(QueueId) -> bool,
+    ) -> bool {
+        self.selection.select(topology, names, reaches)
+    }
+
+    /// Starts the story to which the next enqueue belongs, and returns its number.
+    pub(crate) fn begin_publish(
+        &mut self,
+        message: Candidate<'_>,
+        publisher: Option<(ConnectionId, &Name)>,
+        detail: Detail,
+    ) -> u64 {
+        let story = self.record.begin(message);
+        let client = publisher.map(|(connection, user)| self.client(story, connection, user));
+        self.record
+            .add_step(story, (StepKind::Published, detail), None, client);
+        self.current = Some(Publishing::of(story));
+        story
+    }
+
+    /// Records the bindings that the current publish matches, and whether it has a recipient.
+    /// `route_number` identifies its exchange, routing key and properties.
+    pub(crate) fn record_route(
+        &mut self,
+        topology: &Topology,
+        message: Candidate<'_>,
+        route_number: u64,
+        is_routed: bool,
+        reaches: impl Fn(QueueId) -> bool,
+    ) {
+        let Some(story) = self.current.as_ref().map(|one| one.story) else {
+            return;
+        };
+        let version = (route_number, topology.generation());
+        let known = self.last_bindings.take().filter(|last| last.0 == version);
+        let bindings = known.map_or_else(
+            || {
+                let properties = Properties::of_stored(message.properties);
+                let keys = RoutingKeys::one(message.routing_key);
+                let keys = RoutingKeys::new(message.routing_key, &properties).unwrap_or(keys);
+                let exchange = Name::cut(message.exchange);
+                Arc::new(topology.bindings_of_story(&exchange, &keys, &properties, reaches))
+            },
+            |(_, bindings)| bindings,
+        );
+        if !bindings.listed.is_empty() {
+            self.record
+                .charge(story, bindings.listed.capacity() * size_of::<Binding>());
+            let detail = Detail::Bindings(Arc::clone(&bindings));
+            self.add_plain_step(story, StepKind::Routed, detail);
+        }
+        if !is_routed {
+            self.add_plain_step(story, StepKind::Unroutable, Detail::None);
+        }
+        self.last_bindings = Some((version, bindings));
+    }
+
+    /// Ends the current publish. `is_accepted` is `None` if its publisher gets no confirm.
+    pub(crate) fn end_publish(&mut self, is_accepted: Option<bool>) {
+        match self.current.take().zip(is_accepted) {
+            Some((publish, true)) => self.record_confirm(publish.story, publish.awaits_commit),
+            Some((publish, false)) => {
+                self.add_plain_step(publish.story, StepKind::Nacked, Detail::None);
+            }
+            None => {}
+        }
+    }
+
+    /// Records that the uncommitted publishes of a channel are discarded.
+    #[cold]
+    pub(crate) fn record_rollback(&mut self, key: ChannelKey, reason: &'static str) {
+        for (_, story) in self.uncommitted.remove(&key).unwrap_or_default() {
+            self.add_plain_step(story, StepKind::RolledBack, Detail::Reason(reason));
+        }
+    }
+
+    fn record_confirm(&mut self, story: u64, awaits_commit: bool) {
+        let detail = if awaits_commit {
+            Detail::Commit(Arc::clone(self.unfinished.commit.get_or_insert_default()))
+        } else {
+            Detail::None
+        };
+        self.add_plain_step(story, StepKind::Confirmed, detail);
+    }
+
+    fn add_plain_step(&mut self, story: u64, kind: StepKind, detail: Detail) {
+        self.record.add_step(story, (kind, detail), None, None);
+    }
+}

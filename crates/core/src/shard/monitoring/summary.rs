@@ -1,0 +1,311 @@
+//! Object counts of a shard, and checks of its invariants.
+
+use menzil_model::{Map, Name, Set};
+
+use crate::policy::effective_queue_settings;
+use crate::queue::{Queue, QueueCounters, QueueRole};
+use crate::shard::{Clients, Queues, Shard};
+use crate::statistics::Counters;
+use crate::topology::Topology;
+
+/// The number of objects of each kind in a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Exchanges, including the predeclared ones.
+    pub exchanges: u64,
+    /// Queues.
+    pub queues: u64,
+    /// Bindings; the implicit ones of the default exchange do not count.
+    pub bindings: u64,
+    /// Messages in queues; one that several queues hold counts in each.
+    pub messages: u64,
+    /// Messages that exchanges retain for later bindings.
+    pub retained: u64,
+    /// Messages that wait in exchanges until they are due.
+    pub delayed: u64,
+    /// MQTT sessions.
+    pub sessions: u64,
+    /// MQTT sessions whose client is connected.
+    pub sessions_connected: u64,
+    /// Messages queued in MQTT sessions.
+    pub session_messages: u64,
+    /// Subscriptions of sessions.
+    pub subscriptions: u64,
+    /// Topics that have a retained message.
+    pub retained_topics: u64,
+    /// Open connections.
+    pub connections: u64,
+    /// Open channels.
+    pub channels: u64,
+    /// Consumers.
+    pub consumers: u64,
+    /// Bytes of message content in memory that is also in the journal.
+    pub content_bytes: u64,
+    /// Bytes of compactly encoded queue entries (index pages) in memory.
+    pub index_bytes: u64,
+    /// Bytes of compactly encoded queue entries (index pages) in temporary disk space.
+    pub index_scratch_bytes: u64,
+}
+
+/// The statistics of one queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueSummary {
+    /// The queue's name.
+    pub name: Name,
+    /// Whether the queue survives a restart.
+    pub durable: bool,
+    /// Entries that are ready for delivery.
+    pub ready: u64,
+    /// Unacknowledged entries, including those that wait for a retry or to be dead-lettered.
+    pub unsettled: u64,
+    /// Requeued entries that wait for their retry delay to end.
+    pub delayed: u64,
+    /// Entries that wait to be dead-lettered.
+    pub dying: u64,
+    /// Consumers.
+    pub consumers: u64,
+    /// The total body size of the ready entries.
+    pub ready_bytes: u64,
+    /// The queue's cumulative counters.
+    pub counters: QueueCounters,
+}
+
+impl Shard {
+    /// Counters since the process started.
+    pub fn counters(&self) -> Counters {
+        self.queues.counters
+    }
+
+    /// Counts the shard's objects and messages.
+    pub fn summary(&self) -> Summary {
+        let mut summary = self.summary_of_objects();
+        let mut from = 0;
+        while self.summarize_queues(from, &mut summary, &mut Vec::new()) {
+            from += QUEUES_COUNTED;
+        }
+        summary
+    }
+
+    /// The part of [`Shard::summary`] that is computed without iterating over the queues.
+    pub fn summary_of_objects(&self) -> Summary {
+        Summary {
+            exchanges: self.topology.exchange_count() as u64,
+            bindings: self.topology.binding_count() as u64,
+            connections: self.clients.connections.len() as u64,
+            channels: self.clients.channels.len() as u64,
+            consumers: self.clients.consumers.len() as u64,
+            subscriptions: self.subscription_count(),
+            retained_topics: self.retained_count(),
+            content_bytes: self.queues.content.used_bytes(),
+            index_bytes: self.queues.page_budget.bytes_in_memory(),
+            index_scratch_bytes: self.queues.page_budget.bytes_on_disk(),
+            ..Summary::default()
+        }
+    }
+
+    /// Adds the queues in [`QUEUES_COUNTED`] slots, starting at `from`, to `summary` and `queues`.
+    /// Returns false past the last slot. The order is unspecified, and a queue that is deleted and
+    /// redeclared between two calls may appear twice.
+    pub fn summarize_queues(
+        &self,
+        from: usize,
+        summary: &mut Summary,
+        queues: &mut Vec<QueueSummary>,
+    ) -> bool {
+        let Some(some) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
+            return false;
+        };
+        for session in self.queues.by_id.dormant_in_slots(from, QUEUES_COUNTED) {
+            summary.sessions += 1;
+            summary.sessions_connected += u64::from(session.connection.is_some());
+        }
+        for queue in some {
+            let messages = queue.index.len();
+            match &queue.role {
+                QueueRole::Session(session) => {
+                    summary.sessions += 1;
+                    summary.sessions_connected += u64::from(session.connection.is_some());
+                    summary.session_messages += messages;
+                }
+                QueueRole::Classic | QueueRole::SharedSubscription(_) | QueueRole::Stream(_) => {
+                    summary.queues += 1;
+                    let one = summary_of(queue, self.streams.consumer_count(queue));
+                    summary.messages += one.ready + one.unsettled;
+                    queues.push(one);
+                }
+                QueueRole::RetentionStore(_) => summary.retained += messages,
+                QueueRole::DelayStore => summary.delayed += messages,
+                QueueRole::CollectionBacklog => {}
+            }
+        }
+        true
+    }
+
+    /// Returns the statistics of the named queue.
+    pub fn queue_summary(&self, name: &[u8]) -> Option<QueueSummary> {
+        let id = self.queue_id(name)?;
+        self.queues
+            .by_id
+            .get(&id)
+            .map(|queue| summary_of(queue, self.streams.consumer_count(queue)))
+    }
+
+    /// Returns the shard's exchanges, queue names and bindings.
+    pub fn topology(&self) -> &Topology {
+        &self.topology
+    }
+
+    /// Returns the statistics of every queue, sorted by name, except exchanges' internal queues.
+    pub fn queues(&self) -> Vec<QueueSummary> {
+        let mut queues = Vec::new();
+        let mut from = 0;
+        while self.summarize_queues(from, &mut Summary::default(), &mut queues) {
+            from += QUEUES_COUNTED;
+        }
+        queues.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        queues
+    }
+
+    /// Checks the shard's invariants. For tests, the simulation and debug builds.
+    ///
+    /// # Panics
+    /// If an invariant is violated.
+    pub fn check_invariants(&self) {
+        self.resume.table.check_invariants();
+        self.topology.check_invariants();
+        for queue in self.queues.by_id.values() {
+            queue.check_invariants();
+        }
+        self.queues
+            .content
+            .check_invariants(self.queues.by_id.values().map(|queue| queue.content));
+        self.clients
+            .check_deliveries(&self.queues, self.queues.assigned_shared_entry_count());
+        self.dead_letter_state
+            .check_invariants(&self.queues, &self.clients);
+        self.delays.check_invariants(&self.queues, &self.topology);
+        self.replays.check_invariants(&self.queues);
+        self.streams.check_invariants(&self.queues, &self.clients);
+        self.sessions
+            .check_invariants(&self.queues, &self.clients, &self.settings.sessions);
+        self.clients.check_consumers(&self.queues);
+        if !self.policies.is_empty() && self.sweep.is_up_to_date() {
+            for queue in self
+                .queues
+                .by_id
+                .values()
+                .filter(|queue| queue.role.is_visible_to_clients())
+            {
+                let settings = effective_queue_settings(&queue.definition, &self.policies);
+                assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
+            }
+        }
+        for (at, id) in &self.queues.timers {
+            assert_eq!(
+                self.queues.by_id.get(id).and_then(|queue| queue.timer),
+                Some(*at)
+            );
+        }
+    }
+}
+
+impl Clients {
+    /// Checks that every unacknowledged delivery belongs to exactly one channel, except the
+    /// `assigned` entries of shared subscriptions, which sessions hold.
+    fn check_deliveries(&self, queues: &Queues, assigned: u64) {
+        use crate::delivery::ChannelMode;
+        let mut out = Set::default();
+        for channel in self.channels.values() {
+            let mut deliveries: Vec<_> = channel.deliveries.iter().copied().collect();
+            if let ChannelMode::Transaction(transaction) = &channel.mode {
+                deliveries.extend(transaction.settles.iter().map(|held| held.delivery));
+            }
+            let consumed = deliveries.iter().filter(|d| d.consumer.is_some()).count() as u64;
+            assert_eq!(channel.consumer_unacked, consumed, "prefetch is off");
+            for delivery in deliveries.iter().filter(|d| {
+                queues
+                    .by_id
+                    .get(&d.queue)
+                    .is_some_and(|q| !q.role.is_stream())
+            }) {
+                let new = out.insert((delivery.queue, delivery.sequence));
+                assert!(new, "an entry is out on two channels");
+            }
+        }
+        let unsettled: u64 = queues
+            .by_id
+            .values()
+            .filter(|queue| !queue.holds_delayed_messages() && queue.role.session().is_none())
+            .map(|q| {
+                q.index.unsettled_count()
+                    - q.pending_dead_letter_count()
+                    - q.deferred_requeue_count()
+            })
+            .sum();
+        let elsewhere = unsettled - assigned;
+        assert_eq!(out.len() as u64, elsewhere, "entries are out on no channel");
+    }
+
+    fn check_consumers(&self, queues: &Queues) {
+        let mut by_queue: Map<_, u64> = Map::default();
+        for (id, consumer) in self.consumers.iter() {
+            let channel = self.channels.get(&consumer.channel);
+            let listed = channel.and_then(|channel| channel.consumers.get(&consumer.tag));
+            assert_eq!(listed, Some(id), "a consumer is on no channel");
+            *by_queue.entry(consumer.queue).or_default() += 1;
+        }
+        for (id, queue) in queues.by_id.iter() {
+            let expected = by_queue.get(id).copied().unwrap_or_default();
+            assert_eq!(
+                queue.consumers.count() as u64,
+                expected,
+                "a queue's consumers are off"
+            );
+            assert_eq!(queue.consumers.iter_all().count(), queue.consumers.count());
+            queue.consumers.check_invariants(|recipient| {
+                let consumer = self
+                    .consumers
+                    .get_by_slot(recipient.slot, recipient.consumer);
+                consumer.map_or(i64::MIN, |consumer| consumer.priority)
+            });
+        }
+        if !queues.scheduled_queues.is_empty() {
+            return;
+        }
+        for queue in queues.by_id.values() {
+            let stuck = queue.groups.is_none()
+                && matches!(
+                    queue.index.head_with_load_state(),
+                    Some((_, crate::queue::MessageLoadState::InMemory))
+                )
+                && queue
+                    .consumers
+                    .eligible_consumers()
+                    .iter()
+                    .filter_map(|recipient| self.consumers.get(&recipient.consumer))
+                    .any(|consumer| self.can_accept_delivery(consumer));
+            assert!(
+                !stuck,
+                "queue {} has an entry and a taker",
+                queue.definition.name
+            );
+        }
+    }
+}
+
+/// The number of queue slots that one call of [`Shard::summarize_queues`] examines.
+pub const QUEUES_COUNTED: usize = 1000;
+
+fn summary_of(queue: &Queue, consumers: u64) -> QueueSummary {
+    QueueSummary {
+        name: queue.definition.name.clone(),
+        durable: queue.definition.durable,
+        ready: queue.ready_count(),
+        unsettled: queue.index.unsettled_count() + queue.index.delayed_count(),
+        delayed: queue.index.delayed_count(),
+        dying: queue.pending_dead_letter_count(),
+        consumers,
+        ready_bytes: queue.index.ready_bytes(),
+        counters: queue.counters,
+    }
+}

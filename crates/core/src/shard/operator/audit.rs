@@ -1,0 +1,197 @@
+//! The audit records of a virtual host that the catalog does not have yet (ADR 0040).
+//!
+//! Invariant: a record precedes the facts of its action in the log, so an action is never durable
+//! without it. Records are opaque here, and their numbers ascend.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use menzil_model::fact::{Binding, Destination};
+use menzil_model::{ConnectionId, Fact, Name, QueueId};
+
+use crate::api::{ChannelKey, Context, Log};
+use crate::shard::Shard;
+
+const RECORD_SECTION: &str = "audit";
+const STORED_SECTION: &str = "audit-stored";
+const RECORDS_MAX: usize = 2000;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AuditOutbox {
+    records: VecDeque<(u64, Bytes)>,
+    /// The highest number that the catalog is known to have.
+    stored: u64,
+}
+
+impl AuditOutbox {
+    /// Applies a [`Fact::Catalogued`]. Other sections are ignored.
+    pub(crate) fn apply(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
+        let Some(number) = key.first().and_then(|key| key.to_string().parse().ok()) else {
+            return;
+        };
+        if section.as_bytes() == RECORD_SECTION.as_bytes() {
+            let record = Bytes::copy_from_slice(value.unwrap_or_default());
+            self.records.push_back((number, record));
+        } else if section.as_bytes() == STORED_SECTION.as_bytes() {
+            self.records.retain(|(own, _)| *own > number);
+            self.records.shrink_to_fit();
+            self.stored = self.stored.max(number);
+        }
+    }
+
+    pub(crate) fn write_to_checkpoint(self, sink: &mut dyn FnMut(&Fact)) {
+        if self.stored > 0 {
+            sink(&stored_fact(self.stored));
+        }
+        for (number, record) in self.records {
+            sink(&numbered_fact(RECORD_SECTION, number, record));
+        }
+    }
+
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        let sizes = self.records.iter().map(|(_, record)| 64 + record.len());
+        sizes.sum::<usize>() as u64
+    }
+}
+
+impl Shard {
+    /// Appends an audit record without starting a commit. Returns false if the disk or the outbox
+    /// is full: a record never uses the disk's reserve.
+    #[doc(hidden)]
+    pub fn add_audit_record(&mut self, now: u64, record: &Bytes, log: &mut dyn Log) -> bool {
+        let AuditOutbox { records, stored } = &self.audit;
+        if records.len() >= RECORDS_MAX || !log.has_room(record.len() as u64) {
+            return false;
+        }
+        let last = records.back().map_or(*stored, |(number, _)| *number);
+        // Numbers follow the clock, so that they still ascend after a recovery has lost records.
+        let number = (last + 1).max(now.saturating_mul(1000));
+        let fact = numbered_fact(RECORD_SECTION, number, record.clone());
+        let index = log.append_lazy(&fact);
+        self.apply(index, fact);
+        true
+    }
+
+    /// The audit records that wait for the catalog, with their numbers.
+    #[doc(hidden)]
+    pub fn audit_records(&self) -> Vec<(u64, Bytes)> {
+        self.audit.records.iter().cloned().collect()
+    }
+
+    /// Removes the audit records up to this number, which the catalog has committed.
+    #[doc(hidden)]
+    pub fn remove_audit_records(&mut self, number: u64, log: &mut dyn Log) {
+        let fact = stored_fact(number);
+        let index = log.append_lazy(&fact);
+        self.apply(index, fact);
+    }
+
+    /// Records that a connection is about to delete or purge a queue, unless it is exclusive.
+    pub(crate) fn audit_queue(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        action: &'static str,
+        id: QueueId,
+    ) {
+        let queue = self.queues.by_id.get(&id);
+        if let Some(queue) = queue.filter(|queue| queue.owner.is_none()) {
+            let name = &queue.definition.name;
+            let messages = Some(queue.message_count());
+            let record =
+                cx.effects
+                    .audit_record(connection, action, name.as_bytes(), messages, &[]);
+            self.add_or_defer_audit_record(cx, record);
+        }
+    }
+
+    /// Records that a connection has begun to import into a queue.
+    pub(crate) fn audit_import(&mut self, cx: &mut Context<'_>, key: ChannelKey, queue: &[u8]) {
+        if let Some(id) = self.topology.queue(queue)
+            && let Some(channel) = self.clients.channel(key)
+            && channel.import_queue.replace(id) != Some(id)
+            && let Some(connection) = self.clients.connections.get_mut(&key.connection)
+            && connection
+                .import_queue
+                .as_deref()
+                .is_none_or(|(_, last)| *last != id)
+        {
+            connection.import_queue = Some(Box::new((Name::cut(queue), id)));
+            let record =
+                cx.effects
+                    .audit_record(key.connection, "messages.imported", queue, None, &[]);
+            self.add_or_defer_audit_record(cx, record);
+        }
+    }
+
+    /// Records that a connection is about to delete an exchange.
+    pub(crate) fn audit_exchange_deletion(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        name: &[u8],
+    ) {
+        let record = cx
+            .effects
+            .audit_record(connection, "exchange.deleted", name, None, &[]);
+        self.add_or_defer_audit_record(cx, record);
+    }
+
+    /// Records that a connection is about to remove a binding, unless its queue is exclusive.
+    pub(crate) fn audit_unbinding(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        binding: &Binding,
+    ) {
+        let exchange_name = |id| {
+            self.topology
+                .exchange_by_id(id)
+                .map(|exchange| &exchange.name)
+        };
+        let (kind, destination) = match binding.destination {
+            Destination::Exchange(id) => ("e", exchange_name(id)),
+            Destination::Queue(id) => {
+                let queue = self
+                    .queues
+                    .by_id
+                    .get(&id)
+                    .filter(|queue| queue.owner.is_none());
+                ("q", queue.map(|queue| &queue.definition.name))
+            }
+        };
+        let Some((source, destination)) = exchange_name(binding.source).zip(destination) else {
+            return;
+        };
+        let details = [
+            ("kind", kind.as_bytes()),
+            ("destination", destination.as_bytes()),
+            ("routing_key", binding.key.as_bytes()),
+        ];
+        let source = source.as_bytes();
+        let record = cx
+            .effects
+            .audit_record(connection, "binding.deleted", source, None, &details);
+        self.add_or_defer_audit_record(cx, record);
+    }
+
+    fn add_or_defer_audit_record(&mut self, cx: &mut Context<'_>, record: Option<Bytes>) {
+        if let Some(record) = record
+            && !self.add_audit_record(cx.now, &record, cx.log)
+        {
+            cx.effects.defer_audit_record(&record);
+        }
+    }
+}
+
+fn stored_fact(number: u64) -> Fact {
+    numbered_fact(STORED_SECTION, number, Bytes::from_static(b"true"))
+}
+
+fn numbered_fact(section: &'static str, number: u64, value: Bytes) -> Fact {
+    Fact::Catalogued {
+        section: Name::from(section),
+        key: vec![Name::cut(number.to_string().as_bytes())],
+        value: Some(value),
+    }
+}

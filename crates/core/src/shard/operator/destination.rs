@@ -1,0 +1,237 @@
+//! Stores a message that an operator moves, copies, replays or imports (ADR 0044).
+//!
+//! Invariant: the message is stored unchanged, even if it is a duplicate. Unless the operator
+//! allows otherwise, it is stored only if a target is known to keep it and none discards another
+//! message for it at once. A stream may discard any message but those of the same action.
+
+mod actions;
+mod checks;
+mod order;
+mod room;
+mod verdict;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::fact::Why;
+use menzil_model::{Fact, Message, Name, Properties, QueueId};
+
+use super::reroute::{ReplayOptions, republish_to_queues, republished_properties};
+use crate::api::{Context, TransferError};
+use crate::arguments::parse_expiration;
+use crate::delivery::{ForwardedMessageId, RoutedPublish, sequences_to_ranges};
+use crate::headers::restart_cycle_detection;
+use crate::queue::{QueueItem, QueueRole};
+use crate::shard::Shard;
+use crate::shard::deliver::requeue::with_annotations;
+use crate::shard::publish::PendingEntries;
+
+pub use actions::ActionStep;
+pub(crate) use actions::Actions;
+pub(crate) use checks::{Checked, Requirements, TargetError};
+pub use order::FullTargets;
+pub(crate) use verdict::{Verdict, expires_at_once};
+
+/// The queue that messages are moved, copied or imported to.
+#[derive(Clone, Copy, Debug)]
+pub struct TransferTarget {
+    /// The queue's ID. A queue that is declared again has another.
+    pub queue: QueueId,
+    /// Whether a message that is on disk may be moved to a queue that is not durable.
+    pub allows_transient: bool,
+    /// See [`ReplayOptions::allows_discard`].
+    pub allows_discard: bool,
+    /// Whether the action has waited in vain for busy consumers. No option overrides that wait.
+    pub has_waited: bool,
+    /// The action that sends the message. `None` for a link, which only a stream's retention limits.
+    pub step: Option<ActionStep>,
+}
+
+/// What the earlier messages of an action have added to its target, or would have in a dry run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct DryRunTotals {
+    /// The number of messages.
+    pub count: u64,
+    /// Their size, as the queue's limit measures it.
+    pub bytes: u64,
+}
+
+/// Where a message comes from, which decides what else its journal record holds.
+#[derive(Clone, Copy)]
+pub(crate) enum Source<'a> {
+    /// The record removes this entry.
+    Entry(QueueId, &'a QueueItem),
+    /// The original stays in this queue. A dry run names none, because it does not wait.
+    Copy(Option<QueueId>),
+    /// The record has the deduplication key, and any identifier by which a retry is recognized.
+    Import(Option<ForwardedMessageId>),
+}
+
+impl Shard {
+    /// Checks a message for the target queue alone. `original` also says whether it is on disk.
+    pub(crate) fn check_destination(
+        &mut self,
+        cx: &Context<'_>,
+        source: Source<'_>,
+        original: (&Arc<Message>, bool),
+        target: TransferTarget,
+        pending: DryRunTotals,
+    ) -> Result<Checked, TransferError> {
+        if !self.queues.by_id.contains_key(&target.queue) {
+            return Err(TransferError::TargetDeleted);
+        }
+        let (message, is_durable) = original;
+        let requirements = Requirements {
+            is_durable,
+            options: ReplayOptions {
+                allows_full: false,
+                allows_transient: target.allows_transient,
+                allows_discard: target.allows_discard,
+            },
+            pending,
+            step: target.step,
+            has_waited: target.has_waited,
+            is_captured: false,
+            replayed_queue: None,
+        };
+        let properties = republished_properties(message.properties(), is_durable);
+        let publish = republish_to_queues(vec![target.queue], Arc::clone(message), &properties);
+        self.check_targets(cx, source, publish, requirements)
+            .map_err(|refused| refused.error)
+    }
+
+    /// Stores the message in its targets with one record, or in none of them.
+    pub(crate) fn store_checked(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: Source<'_>,
+        checked: &Checked,
+    ) -> Result<u64, TargetError> {
+        let publish = checked.publish();
+        let requirements = checked.requirements;
+        let mut pending = PendingEntries::default();
+        if let Source::Entry(_, item) = source
+            && item.is_on_disk()
+        {
+            pending.chunks = self.queues.reusable_body_chunks(item);
+        }
+        let mut admission =
+            self.admission_checker()
+                .check_admission(cx, publish, true, &mut pending);
+        if admission.is_refused() {
+            // The check has found room in every target, unless the operator has overridden it.
+            if admission.is_disk_full || !requirements.options.allows_discard {
+                return Err(TransferError::DiskFull.into());
+            }
+            return Err(TargetError {
+                error: TransferError::TargetFull,
+                target: admission.refused_by.first().copied(),
+            });
+        }
+        if admission.entries.is_empty() && !requirements.options.allows_discard {
+            return Err(TransferError::TargetDeleted.into());
+        }
+        if let Source::Import(_) = source {
+            admission.keys = self.queues.deduplication_keys_of_import(cx.now, publish);
+        }
+        if let Some(step) = requirements.step {
+            self.count_stream_bytes(step, publish);
+        }
+        self.renew_queues(cx.now, checked);
+        let is_written = admission.needs_journal_record();
+        if is_written && let Source::Import(Some(id)) = source {
+            admission.companions.push(id.to_journal_record());
+        }
+        let index = self.enqueue_message(
+            cx,
+            Arc::clone(&publish.message),
+            admission,
+            &pending,
+            source.removal(),
+        );
+        if let Source::Import(Some(id)) = source {
+            self.forwarded.remember_id(id, is_written, index);
+        }
+        Ok(index)
+    }
+
+    /// Restarts the `x-expires` period of the queues that get the message.
+    fn renew_queues(&mut self, now: u64, checked: &Checked) {
+        for id in &checked.reached {
+            if let Some(queue) = self.queues.by_id.get_mut(id)
+                && matches!(queue.role, QueueRole::Classic)
+                && queue.settings.expires.is_some()
+            {
+                queue.unused_since = queue.unused_since.max(now);
+                self.queues.reset_queue_timer(*id);
+            }
+        }
+    }
+
+    fn count_stream_bytes(&mut self, step: ActionStep, publish: &RoutedPublish) {
+        for id in &publish.targets {
+            if let Some(queue) = self.queues.by_id.get(id)
+                && queue.role.is_stream()
+            {
+                self.actions
+                    .add_stream_bytes(step, queue, publish.message.total_bytes());
+            }
+        }
+    }
+
+    fn transferred_message(&self, source: Source<'_>, message: Arc<Message>) -> Arc<Message> {
+        let changed = match source {
+            Source::Entry(id, item) => self
+                .queues
+                .by_id
+                .get(&id)
+                .and_then(|queue| with_annotations(queue, item.sequence, &message)),
+            Source::Copy(_) | Source::Import(_) => {
+                with_chunked_body(&message, self.settings.chunk_bytes)
+            }
+        };
+        restart_cycle_detection(changed.map_or(message, Arc::new))
+    }
+}
+
+impl Source<'_> {
+    fn queue(self) -> Option<QueueId> {
+        match self {
+            Self::Entry(queue, _) => Some(queue),
+            Self::Copy(queue) => queue,
+            Self::Import(_) => None,
+        }
+    }
+
+    /// The facts that remove the message from its source, and whether they are durable.
+    fn removal(self) -> (Vec<Fact>, bool) {
+        let Self::Entry(queue, item) = self else {
+            return (Vec::new(), false);
+        };
+        let settled = Fact::Settled {
+            queue,
+            ranges: sequences_to_ranges(vec![item.sequence]),
+            why: Why::Acknowledged,
+        };
+        (vec![settled], item.durable)
+    }
+}
+
+fn ttl_of(message: &Message) -> Option<u64> {
+    parse_expiration(Properties::of_stored(message.properties()).expiration?).ok()
+}
+
+/// A message from a batch of the stream protocol has its body in one piece, however large it is.
+fn with_chunked_body(message: &Message, chunk_bytes: usize) -> Option<Message> {
+    if !message.chunks().is_empty() || message.body_bytes() <= chunk_bytes as u64 {
+        return None;
+    }
+    let mut parts: Vec<Bytes> = Vec::new();
+    for part in message.body_parts() {
+        parts.extend(part.chunks(chunk_bytes).map(|chunk| part.slice_ref(chunk)));
+    }
+    let exchange = Name::cut(message.exchange());
+    let key = Name::cut(message.routing_key());
+    let chunked = Message::new(&exchange, &key, message.properties(), parts, chunk_bytes);
+    Some(chunked.with_notes(message.notes()))
+}

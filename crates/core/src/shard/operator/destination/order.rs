@@ -1,0 +1,58 @@
+//! Keeps a replayed message from overtaking one that found no room. The caller holds the state.
+
+use std::collections::BTreeMap;
+
+use menzil_model::QueueId;
+
+use super::TargetError;
+use super::verdict::recipients;
+use crate::api::{ReplayRefusal, TransferError};
+use crate::delivery::RoutedPublish;
+
+/// The most targets that a replay remembers. They must fit into its position.
+const TARGETS_MAX: usize = 8192;
+
+/// What has refused a message of one replay for lack of room.
+#[derive(Clone, Debug, Default)]
+pub struct FullTargets {
+    /// The queues, streams and sessions, each with its first error.
+    pub queues: BTreeMap<QueueId, TransferError>,
+    /// Whether the disk has.
+    pub has_disk: bool,
+}
+
+impl FullTargets {
+    /// The errors that are remembered. A position stores an index into this list.
+    pub const ERRORS: [TransferError; 5] = [
+        TransferError::TargetFull,
+        TransferError::TargetBusy,
+        TransferError::StreamFull,
+        TransferError::ConsumersBusy,
+        TransferError::OnwardFull,
+    ];
+
+    /// Remembers a refusal if its cause is a lack of room.
+    pub fn record(&mut self, refusal: &ReplayRefusal) {
+        self.has_disk |= refusal.error == TransferError::DiskFull;
+        if let Some(id) = refusal.queue
+            && Self::ERRORS.contains(&refusal.error)
+            && self.queues.len() < TARGETS_MAX
+        {
+            self.queues.entry(id).or_insert(refusal.error);
+        }
+    }
+
+    /// Refuses a message that would enter one of these targets.
+    pub(crate) fn check(&self, publish: &RoutedPublish) -> Result<(), TargetError> {
+        if self.has_disk {
+            return Err(TransferError::DiskFull.into());
+        }
+        match recipients(publish).find_map(|(id, _)| self.queues.get_key_value(&id)) {
+            Some((&id, &error)) => Err(TargetError {
+                error,
+                target: Some(id),
+            }),
+            None => Ok(()),
+        }
+    }
+}

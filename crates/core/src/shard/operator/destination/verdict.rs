@@ -1,0 +1,412 @@
+//! Predicts what each target does with a moved message.
+//!
+//! Invariant: an outcome is an error unless the target is known to discard no other message at once.
+//! This module names every queue role and setting, so a new one needs a decision here.
+
+use std::collections::BTreeSet;
+
+use menzil_model::{Message, QueueId};
+
+use super::room::{Earlier, check_room, fits_in_document};
+use super::{Requirements, Source, ttl_of};
+use crate::api::{Context, TransferError};
+use crate::delivery::RoutedPublish;
+use crate::headers::LastDeath;
+use crate::queue::{Queue, QueueRole, Settings};
+use crate::shard::Shard;
+use crate::topology::{RouteDependency, Targets};
+
+/// The metadata that fits the smallest `frame_max`, 4096, with the headers that a delivery adds.
+const METADATA_BYTES_MAX: usize = 3584;
+
+/// What a target does with a message for which it discards no other.
+#[derive(Clone, Copy)]
+pub(crate) enum Verdict {
+    /// It stores the message or delivers it at once.
+    Keeps,
+    /// It takes the message, but must not have the only copy, for this reason.
+    Takes(TransferError),
+    /// It may drop the message, for this reason.
+    MayDrop(TransferError),
+}
+
+const DISCARDS: Verdict = Verdict::MayDrop(TransferError::WouldExpire);
+
+type Outcome = Result<Verdict, TransferError>;
+
+/// What becomes of one copy of a message.
+#[derive(Clone, Copy)]
+pub(super) struct Prediction {
+    /// The target that the message enters now.
+    pub(super) first: QueueId,
+    /// The same target, or one to which it passes the message on.
+    pub(super) last: QueueId,
+    pub(super) outcome: Outcome,
+}
+
+/// The final targets of a message that enters one queue.
+type Outcomes = Vec<(QueueId, Outcome)>;
+
+/// How a message gets to a target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Path {
+    Direct,
+    /// As a dead letter of a queue in which its TTL is 0.
+    Expired,
+}
+
+#[derive(Clone, Copy)]
+struct Arrival<'a> {
+    publish: &'a RoutedPublish,
+    path: Path,
+    earlier: Earlier,
+}
+
+struct Predictor<'a, 'c> {
+    shard: &'a Shard,
+    cx: &'a Context<'c>,
+    source: Source<'a>,
+    requirements: Requirements,
+    route: Targets,
+    reached: BTreeSet<QueueId>,
+}
+
+impl Shard {
+    pub(super) fn predict(
+        &mut self,
+        cx: &Context<'_>,
+        source: Source<'_>,
+        publish: &RoutedPublish,
+        requirements: Requirements,
+    ) -> Vec<Prediction> {
+        let route = std::mem::take(&mut self.targets);
+        let mut predictor = Predictor {
+            shard: self,
+            cx,
+            source,
+            requirements,
+            route,
+            reached: recipients(publish).map(|(id, _)| id).collect(),
+        };
+        let arrival = Arrival {
+            publish,
+            path: Path::Direct,
+            earlier: Earlier {
+                count: requirements.pending.count,
+                body_bytes: requirements.pending.bytes,
+                total_bytes: requirements.pending.bytes,
+            },
+        };
+        let mut predictions = Vec::new();
+        for (first, qos_max) in recipients(publish) {
+            for (last, outcome) in predictor.outcomes(first, qos_max, arrival) {
+                predictions.push(Prediction {
+                    first,
+                    last,
+                    outcome,
+                });
+            }
+        }
+        self.targets = predictor.route;
+        predictions
+    }
+}
+
+impl Predictor<'_, '_> {
+    fn outcomes(&mut self, id: QueueId, qos_max: u8, arrival: Arrival<'_>) -> Outcomes {
+        let mut outcomes = self
+            .outcomes_by_role(id, qos_max, arrival)
+            .unwrap_or_else(|error| vec![(id, Err(error))]);
+        let is_transient = self.shard.queues.by_id.get(&id).is_some_and(|queue| {
+            // `subscriber_verdict` covers these roles.
+            !matches!(
+                queue.role,
+                QueueRole::Session(_) | QueueRole::SharedSubscription(_)
+            ) && !queue.is_durable()
+        });
+        if is_transient && self.requirements.needs_disk() {
+            for one in &mut outcomes {
+                if matches!(one.1, Ok(Verdict::Keeps)) {
+                    *one = (id, Ok(Verdict::Takes(TransferError::WouldBeTransient)));
+                }
+            }
+        }
+        outcomes
+    }
+
+    fn outcomes_by_role(
+        &mut self,
+        id: QueueId,
+        qos_max: u8,
+        arrival: Arrival<'_>,
+    ) -> Result<Outcomes, TransferError> {
+        let shard = self.shard;
+        // The queue that is being replayed counts as absent, which makes the message unroutable.
+        if arrival.path == Path::Direct && self.requirements.replayed_queue == Some(id) {
+            return Err(TransferError::TargetDeleted);
+        }
+        let queue = shard
+            .queues
+            .by_id
+            .get(&id)
+            .ok_or(TransferError::TargetDeleted)?;
+        self.check_predictable(queue, arrival)?;
+        let verdict = match queue.role {
+            QueueRole::Classic => return self.queue_outcomes(queue, arrival),
+            QueueRole::Stream(_) => self.stream_verdict(queue, arrival)?,
+            QueueRole::Session(_) | QueueRole::SharedSubscription(_) => {
+                let room = check_room(queue, &arrival.publish.message, arrival.earlier, false);
+                shard.subscriber_verdict(
+                    queue,
+                    qos_max,
+                    arrival.publish,
+                    room,
+                    self.requirements,
+                )?
+            }
+            QueueRole::CollectionBacklog => self.collection_verdict(queue, arrival)?,
+            QueueRole::DelayStore | QueueRole::RetentionStore(_) => {
+                Verdict::Takes(TransferError::Unpredictable)
+            }
+        };
+        Ok(vec![(id, Ok(verdict))])
+    }
+
+    /// Refuses the settings whose effect on this path the verdicts do not cover.
+    fn check_predictable(
+        &mut self,
+        queue: &Queue,
+        arrival: Arrival<'_>,
+    ) -> Result<(), TransferError> {
+        let Settings {
+            stream,
+            dead_letters,
+            // A moved message or dead letter is not dropped as a duplicate.
+            deduplication: _,
+            // `check_room` covers these.
+            length_max: _,
+            bytes_max: _,
+            overflow: _,
+            delayed_retry: _,
+            // `queue_outcomes` covers these.
+            message_ttl: _,
+            group_header: _,
+            single_active_consumer: _,
+            // Storing the message restarts this period.
+            expires: _,
+            // These apply only after a delivery.
+            delivery_limit: _,
+            has_explicit_delivery_limit: _,
+            counts_requeues: _,
+            consumer_timeout: _,
+            // These discard nothing.
+            is_quorum: _,
+            is_lazy: _,
+            priority_max: _,
+        } = &*queue.settings;
+        let passes_on = dead_letters.is_some() && expires_at_once(queue, arrival.publish.ttl);
+        let is_unpredictable = match arrival.path {
+            Path::Direct => passes_on && !matches!(queue.role, QueueRole::Classic),
+            Path::Expired => {
+                let is_reached_twice = !self.reached.insert(queue.definition.id);
+                let is_limited = queue.has_length_limit() || queue.role.is_database_ingest_queue();
+                passes_on
+                    || queue.holds_delayed_messages()
+                    || (is_reached_twice && is_limited)
+                    || stream.is_some_and(|retention| retention.bytes_max.is_some())
+            }
+        };
+        if is_unpredictable {
+            return Err(TransferError::Unpredictable);
+        }
+        Ok(())
+    }
+
+    fn queue_outcomes(
+        &mut self,
+        queue: &Queue,
+        arrival: Arrival<'_>,
+    ) -> Result<Outcomes, TransferError> {
+        let shard = self.shard;
+        let publish = arrival.publish;
+        let Requirements {
+            options,
+            has_waited,
+            ..
+        } = self.requirements;
+        let id = queue.definition.id;
+        let expires = expires_at_once(queue, publish.ttl);
+        if !expires && !queue.has_length_limit() {
+            return Ok(vec![(id, Ok(Verdict::Keeps))]);
+        }
+        let has_consumers = arrival.path == Path::Direct && !queue.consumers.has_no_consumers();
+        let is_idle =
+            has_consumers && shard.queues.immediate_consumer_capacity(&shard.clients, id) > 0;
+        let is_accepted = has_consumers && self.all_consumers_accept(queue, &publish.message);
+        let is_delivered = is_idle && is_accepted;
+        let should_wait = has_consumers && !is_idle && (is_accepted || options.allows_discard);
+        if queue.settings.exceeds_length_limit(1, 1) {
+            if should_wait && !has_waited {
+                return Err(TransferError::ConsumersBusy);
+            }
+            if is_idle && !is_accepted && !options.allows_full {
+                return Err(TransferError::WouldExpire);
+            }
+        }
+        check_room(queue, &publish.message, arrival.earlier, is_delivered)?;
+        if !expires || is_delivered {
+            return Ok(vec![(id, Ok(Verdict::Keeps))]);
+        }
+        let outcomes = self.expiry_outcomes(queue, publish);
+        let is_kept = outcomes.iter().all(|(_, one)| one.is_ok())
+            && outcomes
+                .iter()
+                .any(|(_, one)| matches!(one, Ok(Verdict::Keeps)));
+        let returns_to_source = outcomes
+            .iter()
+            .any(|(last, _)| self.source.queue() == Some(*last));
+        if should_wait && (!is_kept || returns_to_source) {
+            return Err(TransferError::ConsumersBusy);
+        }
+        Ok(outcomes)
+    }
+
+    /// Whether each consumer takes the message when it is idle. Message groups can prevent that,
+    /// as can a client's size limit, or a prefetch that another target of the message uses up.
+    fn all_consumers_accept(&self, queue: &Queue, message: &Message) -> bool {
+        let clients = &self.shard.clients;
+        let is_only_target = self.reached.len() == 1;
+        queue.groups.is_none()
+            && message.properties().len() + message.notes().len() <= METADATA_BYTES_MAX
+            && queue.consumers.eligible_consumers().iter().all(|one| {
+                clients
+                    .consumers
+                    .get_by_slot(one.slot, one.consumer)
+                    .and_then(|consumer| clients.channels.get(&consumer.channel))
+                    .is_some_and(|channel| {
+                        let shares_prefetch =
+                            channel.prefetch_channel > 0 && channel.consumers.len() > 1;
+                        channel.link.is_none() && (is_only_target || !shares_prefetch)
+                    })
+            })
+    }
+
+    fn collection_verdict(&self, backlog: &Queue, arrival: Arrival<'_>) -> Outcome {
+        let rules = self
+            .shard
+            .ingest
+            .ingest_rules_of_queue(backlog.definition.id);
+        if rules
+            .is_none_or(|rules| backlog.index.len() + arrival.earlier.count >= rules.backlog_max)
+        {
+            Err(TransferError::TargetFull)
+        } else {
+            Ok(self.document_verdict(&arrival.publish.message))
+        }
+    }
+
+    /// A document lacks the message's properties, so it replaces only a captured message that is
+    /// not a dead letter.
+    fn document_verdict(&self, message: &Message) -> Verdict {
+        if !fits_in_document(message) {
+            Verdict::MayDrop(TransferError::Unpredictable)
+        } else if self.requirements.is_captured && LastDeath::of(message).is_none() {
+            Verdict::Keeps
+        } else {
+            Verdict::Takes(TransferError::Unpredictable)
+        }
+    }
+
+    /// Being at its limit is a stream's normal state, so only the action's own messages count.
+    fn stream_verdict(&self, queue: &Queue, arrival: Arrival<'_>) -> Outcome {
+        let Requirements { step, options, .. } = self.requirements;
+        let stored = arrival.earlier.total_bytes
+            + step.map_or(0, |step| self.shard.actions.stream_bytes(step, queue));
+        let bytes_max = queue
+            .settings
+            .stream
+            .and_then(|retention| retention.bytes_max);
+        let fits =
+            bytes_max.is_none_or(|limit| stored + arrival.publish.message.total_bytes() <= limit);
+        // A stream always keeps its newest message.
+        if fits || stored == 0 || options.allows_full {
+            Ok(Verdict::Keeps)
+        } else {
+            Err(TransferError::StreamFull)
+        }
+    }
+
+    /// Follows the dead letter of a message that expires at once in `from`.
+    fn expiry_outcomes(&mut self, from: &Queue, publish: &RoutedPublish) -> Outcomes {
+        let shard = self.shard;
+        let id = from.definition.id;
+        let is_durable = from.is_durable() && shard.queues.is_persistent(publish);
+        let dead_letter = shard.router().route_on_expiry(
+            self.cx,
+            id,
+            &publish.message,
+            is_durable,
+            &mut self.route,
+        );
+        if self.has_dead_letter_route(from) && self.is_route_random() {
+            return vec![(id, Err(TransferError::Unpredictable))];
+        }
+        let Some(mut next) = dead_letter.filter(|next| recipients(next).next().is_some()) else {
+            return vec![(id, Ok(DISCARDS))];
+        };
+        next.ttl = ttl_of(&next.message);
+        let growth_bytes = next
+            .message
+            .total_bytes()
+            .saturating_sub(publish.message.total_bytes());
+        let arrival = Arrival {
+            publish: &next,
+            path: Path::Expired,
+            earlier: Earlier::waiting_in(from, growth_bytes, self.cx.now),
+        };
+        recipients(&next)
+            .flat_map(|(id, qos_max)| self.outcomes(id, qos_max, arrival))
+            .map(|(id, outcome)| match outcome {
+                Err(TransferError::TargetFull) => (id, Err(TransferError::OnwardFull)),
+                Err(TransferError::TooLarge) => (id, Err(TransferError::WouldExpire)),
+                Ok(_) | Err(_) => (id, outcome),
+            })
+            .collect()
+    }
+
+    fn has_dead_letter_route(&self, queue: &Queue) -> bool {
+        let settings = queue.settings.dead_letters.as_deref();
+        settings.is_some_and(|to| {
+            self.shard
+                .topology
+                .exchange(to.exchange.as_bytes())
+                .is_some()
+        })
+    }
+
+    /// Whether the last route that was computed could be different the next time.
+    fn is_route_random(&self) -> bool {
+        match self.route.route_dependency() {
+            RouteDependency::Keys | RouteDependency::Properties => false,
+            RouteDependency::Chance => true,
+        }
+    }
+}
+
+/// Every target of a message, with the highest QoS that it accepts.
+pub(super) fn recipients(publish: &RoutedPublish) -> impl Iterator<Item = (QueueId, u8)> {
+    let sessions = publish
+        .sessions
+        .iter()
+        .map(|one| (one.session, one.options.qos()));
+    let queues = publish
+        .groups
+        .iter()
+        .map(|(id, _)| id)
+        .chain(&publish.targets);
+    sessions.chain(queues.map(|id| (*id, u8::MAX)))
+}
+
+pub(crate) fn expires_at_once(queue: &Queue, ttl: Option<u64>) -> bool {
+    !queue.role.is_stream() && (ttl == Some(0) || queue.settings.message_ttl == Some(0))
+}

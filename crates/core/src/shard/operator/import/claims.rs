@@ -1,0 +1,113 @@
+//! The user, exchanges and routing keys that an imported message claims to have been published with.
+//!
+//! Consumers trust them, and replays and dead letters are routed by them, so the importer needs the
+//! permission to publish with each.
+
+use bytes::Bytes;
+use menzil_model::{Message, Name, Properties};
+
+use crate::api::import::Import;
+use crate::api::mqtt::TopicNotes;
+use crate::api::{ChannelKey, PublishRef, Refusal};
+use crate::headers::{DeadLetterMetadata, LastDeath};
+use crate::shard::Shard;
+use crate::topology::RoutingKeys;
+
+/// An exchange and a routing key.
+type Claim = (Name, Bytes);
+
+/// Limits the combinations of `x-death` entries and `CC` or `BCC` keys that are checked.
+const CLAIMS_MAX: usize = 100_000;
+
+impl Shard {
+    /// Checks that the channel's user may store a message with its `user_id`.
+    #[doc(hidden)]
+    pub fn permit_user_id(&self, key: ChannelKey, message: &Message) -> Result<(), Refusal> {
+        match Properties::of_stored(message.properties()).user_id {
+            Some(given) if self.clients.check_user_id_property(key, given).is_err() => {
+                Err(Refusal::Impersonation(Name::cut(given)))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn claims_of_import(&self, publish: &PublishRef<'_>) -> Result<Vec<Claim>, Refusal> {
+        let import = Import::from_properties(publish.properties)?;
+        let message = without_body(&import);
+        let copy_keys = copy_keys_of(&message);
+        let mut claims = Vec::new();
+        add_claims(
+            &mut claims,
+            import.exchange,
+            &[import.routing_key],
+            &copy_keys,
+        )?;
+        if let Some(notes) = TopicNotes::read(import.notes) {
+            let sessions = &self.settings.sessions;
+            let mut key = Vec::new();
+            sessions.translation.write_key(notes.topic, &mut key);
+            let is_mqtt_exchange = |name: &&Name| name.as_bytes() == import.exchange;
+            let exchange = sessions.other_exchanges.iter().find(is_mqtt_exchange);
+            claims.push((
+                exchange
+                    .cloned()
+                    .unwrap_or_else(|| Name::cut(sessions.exchange.as_bytes())),
+                key.into(),
+            ));
+        }
+        // A replay trusts the origins in a history that the broker wrote.
+        for death in LastDeath::candidates(&message).filter(|death| !death.is_from_client) {
+            let mut keys = death.cc_keys;
+            keys.push(death.routing_key);
+            add_claims(&mut claims, death.exchange, &keys, &copy_keys)?;
+        }
+        Ok(claims)
+    }
+
+    /// No permission allows a publish to an internal exchange, so none can verify such a claim.
+    /// A missing exchange may be declared as internal later.
+    pub(super) fn claims_internal_exchange(&self, import: &Import<'_>) -> bool {
+        let message = without_body(import);
+        let may_be_internal = |name: &[u8]| {
+            self.topology
+                .exchange(name)
+                .is_none_or(|exchange| exchange.internal)
+        };
+        may_be_internal(import.exchange)
+            || LastDeath::candidates(&message).any(|death| may_be_internal(death.exchange))
+    }
+}
+
+fn without_body(import: &Import<'_>) -> Message {
+    let properties = Properties::of_stored(import.properties);
+    let notes = DeadLetterMetadata::from_notes(import.notes).encode_for_import(&properties);
+    Message::copied(import.exchange, import.routing_key, import.properties, &[]).with_notes(&notes)
+}
+
+/// The `CC` and `BCC` keys. Validation refuses a message in which either header is malformed.
+fn copy_keys_of(message: &Message) -> Vec<Bytes> {
+    let properties = Properties::of_stored(message.properties());
+    let keys = RoutingKeys::new(message.routing_key(), &properties)
+        .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()))
+        .with_extra_keys(DeadLetterMetadata::from_message(message).bcc_keys());
+    keys.iter().skip(1).map(Bytes::copy_from_slice).collect()
+}
+
+fn add_claims(
+    claims: &mut Vec<Claim>,
+    exchange: &[u8],
+    keys: &[&[u8]],
+    copy_keys: &[Bytes],
+) -> Result<(), Refusal> {
+    if claims.len() + keys.len() + copy_keys.len() > CLAIMS_MAX {
+        return Err(Refusal::InvalidImport(
+            "it has over 100,000 pairs of an exchange and a routing key; remove menzil.notes",
+        ));
+    }
+    let exchange = Name::cut(exchange);
+    let keys = keys.iter().copied().map(Bytes::copy_from_slice);
+    for key in keys.chain(copy_keys.iter().cloned()) {
+        claims.push((exchange.clone(), key));
+    }
+    Ok(())
+}

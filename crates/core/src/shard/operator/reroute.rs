@@ -1,0 +1,404 @@
+//! Moves a queued message back to its exchange, or a dead letter back to its queue.
+//!
+//! A message that an alternate exchange captured still names the exchange that it was published
+//! to, and a dead letter has its origin in `x-death`. Each move is one record (ADR 0011), so after
+//! a crash the message is either where it was or where it went.
+
+use std::sync::Arc;
+
+use menzil_model::{DeliveryTag, ExchangeId, Message, Name, Properties, QueueId, Sequence};
+
+use super::destination::{ActionStep, Checked, FullTargets, Requirements, Source};
+use crate::api::{
+    ChannelKey, Context, Effects, Log, Refusal, ReplayRefusal, TargetName, TransferError,
+};
+use crate::delivery::{Delivery, RoutedPublish};
+use crate::headers::DeadLetterMetadata;
+use crate::queue::{Queue, QueueItem};
+use crate::shard::Shard;
+use crate::shard::publish::route::Router;
+use crate::shard::session::with_mqtt_metadata;
+use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_ingest_queues};
+
+/// The reason why a message could not be moved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MoveError {
+    /// The message has no route, or its route leads back to its own queue.
+    Unroutable,
+    /// A target queue or the disk is full, or every target would discard the message at once or
+    /// take it off the disk.
+    Refused,
+}
+
+/// A [`MoveError`] with the details of a refusal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReplayError {
+    /// See [`MoveError::Unroutable`].
+    Unroutable,
+    /// See [`MoveError::Refused`].
+    Refused(ReplayRefusal),
+}
+
+impl From<ReplayError> for MoveError {
+    fn from(error: ReplayError) -> Self {
+        match error {
+            ReplayError::Unroutable => Self::Unroutable,
+            ReplayError::Refused(_) => Self::Refused,
+        }
+    }
+}
+
+/// Where a dead letter is replayed to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplayTarget {
+    /// Only the queue that dead-lettered it.
+    Queue,
+    /// All queues that its original exchange routes it to now.
+    Exchange,
+}
+
+/// The message that a replay stores.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplayedMessage<'a> {
+    /// The message, with its original exchange and routing key.
+    pub message: &'a Arc<Message>,
+    /// What the operator allows.
+    pub options: ReplayOptions,
+    /// `None` if the message is replayed alone.
+    pub step: Option<ActionStep>,
+    /// The targets that had no room for an earlier message.
+    pub full: &'a FullTargets,
+    /// Whether the replay has waited in vain for busy consumers.
+    pub has_waited: bool,
+    /// Whether it is a captured unroutable message, and not a dead letter.
+    pub is_captured: bool,
+}
+
+/// The checks of a replay that an operator can relax.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReplayOptions {
+    /// Whether full targets are left out, and a stream may discard earlier messages of the replay.
+    pub allows_full: bool,
+    /// Whether a message that is on disk may be replayed although no target keeps it there, and
+    /// any message although the limits of its MQTT clients are unknown.
+    pub allows_transient: bool,
+    /// Whether a message is stored although a target may discard it or another message.
+    pub allows_discard: bool,
+}
+
+impl Shard {
+    /// Refuses to route a message through an internal exchange that only a client has named.
+    #[doc(hidden)]
+    pub fn permit_replay_to_exchange(&self, message: &Message) -> Result<(), Refusal> {
+        if self.is_internal_exchange(message.exchange())
+            && !DeadLetterMetadata::from_message(message).has_verified_origin()
+        {
+            return Err(Refusal::InternalExchange(Name::cut(message.exchange())));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_internal_exchange(&self, name: &[u8]) -> bool {
+        self.topology
+            .exchange(name)
+            .is_some_and(|exchange| exchange.internal)
+    }
+
+    /// Routes a message fetched with `basic.get` through its exchange again, to all target queues
+    /// or none. On success the delivery is settled; otherwise it stays unacknowledged.
+    pub fn reroute(
+        &mut self,
+        now: u64,
+        delivery: (ChannelKey, DeliveryTag),
+        message: &Arc<Message>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<(), MoveError> {
+        let replayed = ReplayedMessage {
+            message,
+            options: ReplayOptions::default(),
+            step: None,
+            full: &FullTargets::default(),
+            has_waited: false,
+            is_captured: true,
+        };
+        let (key, tag) = delivery;
+        let mut cx = Context { now, log, effects };
+        let slot = self.clients.channel_slot(key);
+        let delivery = self
+            .clients
+            .channel(key)
+            .and_then(|open| open.deliveries.take(tag));
+        let (slot, delivery) = slot.zip(delivery).ok_or(MoveError::Unroutable)?;
+        let moved = self.reroute_delivery(&mut cx, &delivery, replayed);
+        if moved.is_ok() {
+            self.clients
+                .release_prefetch(&mut self.queues, key, slot, &delivery);
+            self.queues.schedule_queue(delivery.queue);
+        } else if let Some(open) = self.clients.channel(key) {
+            open.deliveries.insert(delivery);
+        }
+        self.process_pending_work(&mut cx);
+        moved.map_err(MoveError::from)
+    }
+
+    /// Replaces a ready entry by `message` in the queue `origin`, or in the queues that its
+    /// exchange routes it to. `None` if the entry is not ready or has expired.
+    pub fn replay_dead_letter(
+        &mut self,
+        now: u64,
+        entry: (QueueId, Sequence),
+        target: (ReplayTarget, &Name),
+        message: &Arc<Message>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Option<Result<(), MoveError>> {
+        let replayed = ReplayedMessage {
+            message,
+            options: ReplayOptions::default(),
+            step: None,
+            full: &FullTargets::default(),
+            has_waited: false,
+            is_captured: false,
+        };
+        self.replay_ready_entry(now, entry, target, replayed, log, effects)
+            .map(|moved| moved.map(drop).map_err(MoveError::from))
+    }
+
+    /// As [`Shard::replay_dead_letter`], with options. Returns the targets that may miss it.
+    #[doc(hidden)]
+    pub fn replay_ready_entry(
+        &mut self,
+        now: u64,
+        (source, sequence): (QueueId, Sequence),
+        (target, origin): (ReplayTarget, &Name),
+        replayed: ReplayedMessage<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Option<Result<Vec<TargetName>, ReplayError>> {
+        let mut cx = Context { now, log, effects };
+        let queue = self
+            .queues
+            .by_id
+            .get(&source)
+            .filter(|one| !one.role.is_stream())?;
+        let item = queue
+            .index
+            .find_ready_entry(sequence)
+            .filter(|item| !item.has_expired(now))?;
+        let message = &self.marked_if_unverified(replayed.message);
+        let held = match target {
+            ReplayTarget::Queue => route_to_queue(&self.topology, origin, message, &item),
+            ReplayTarget::Exchange => self
+                .with_router(|router, targets| router.route_via_exchange(message, &item, targets)),
+        };
+        let moved = held.and_then(|held| self.replay_entry(&mut cx, source, &item, held, replayed));
+        self.queues.schedule_queue(source);
+        self.process_pending_work(&mut cx);
+        Some(moved)
+    }
+
+    /// Without the mark, the next death would record a client's claim of an internal exchange as
+    /// the message's origin.
+    fn marked_if_unverified(&self, message: &Arc<Message>) -> Arc<Message> {
+        if self.permit_replay_to_exchange(message).is_ok() {
+            return Arc::clone(message);
+        }
+        let notes = DeadLetterMetadata::from_message(message)
+            .with_unverified_origin()
+            .encode_without_pending_queues();
+        Arc::new(Message::clone(message).with_notes(&notes))
+    }
+
+    fn reroute_delivery(
+        &mut self,
+        cx: &mut Context<'_>,
+        delivery: &Delivery,
+        replayed: ReplayedMessage<'_>,
+    ) -> Result<(), ReplayError> {
+        let message = replayed.message;
+        let queue = self.queues.by_id.get(&delivery.queue);
+        let item = queue
+            .and_then(|queue| queue.index.unacked_item(delivery.sequence).copied())
+            .ok_or(ReplayError::Unroutable)?;
+        let held =
+            self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
+        self.replay_entry(cx, delivery.queue, &item, held, replayed)
+            .map(drop)
+    }
+
+    /// Settles an entry and puts its message into all of the targets, in one record.
+    fn replay_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: QueueId,
+        item: &QueueItem,
+        held: RoutedPublish,
+        replayed: ReplayedMessage<'_>,
+    ) -> Result<Vec<TargetName>, ReplayError> {
+        let ReplayedMessage { options, step, .. } = replayed;
+        if held.has_no_recipients() || held.targets.contains(&source) {
+            return Err(ReplayError::Unroutable);
+        }
+        let requirements = Requirements {
+            is_durable: item.durable,
+            options,
+            step,
+            has_waited: replayed.has_waited,
+            is_captured: replayed.is_captured,
+            replayed_queue: Some(source),
+            ..Requirements::default()
+        };
+        let entry = Source::Entry(source, item);
+        let stored = self
+            .check_targets(cx, entry, held, requirements)
+            .and_then(|checked| {
+                replayed.full.check(checked.publish())?;
+                self.store_checked(cx, entry, &checked)?;
+                Ok(checked)
+            });
+        match stored {
+            Ok(checked) => Ok(self.missed_targets(&checked)),
+            Err(refused) if refused.error == TransferError::TargetDeleted => {
+                Err(ReplayError::Unroutable)
+            }
+            Err(refused) => Err(ReplayError::Refused(ReplayRefusal {
+                error: refused.error,
+                queue: refused.target,
+                target: refused
+                    .target
+                    .and_then(|id| Some(name_of_target(self.queues.by_id.get(&id)?))),
+            })),
+        }
+    }
+
+    pub(crate) fn missed_targets(&self, checked: &Checked) -> Vec<TargetName> {
+        checked
+            .missed
+            .iter()
+            .filter_map(|id| self.queues.by_id.get(id))
+            .map(name_of_target)
+            .collect()
+    }
+}
+
+fn name_of_target(queue: &Queue) -> TargetName {
+    let name = queue.definition.name.clone();
+    if let Some(session) = queue.role.session() {
+        TargetName::Session(session.client_id.clone())
+    } else if queue.role.shared_subscription_filter().is_some() {
+        TargetName::SharedSubscription(name)
+    } else if queue.role.is_stream() {
+        TargetName::Stream(name)
+    } else if queue.role.is_database_ingest_queue() {
+        TargetName::Collection(name)
+    } else if queue.holds_delayed_messages() {
+        TargetName::DelayedExchange(name)
+    } else {
+        TargetName::Queue(name)
+    }
+}
+
+impl Router<'_> {
+    fn route_via_exchange(
+        &self,
+        message: &Arc<Message>,
+        item: &QueueItem,
+        targets: &mut Targets,
+    ) -> Result<RoutedPublish, ReplayError> {
+        let exchange = self
+            .topology
+            .exchange(message.exchange())
+            .ok_or(ReplayError::Unroutable)?
+            .id;
+        let properties = republished_properties(message.properties(), item.durable);
+        // `x-delay` is ignored, because the targets can be checked only in their present state.
+        Ok(self.route_republished_message(exchange, message, &properties, 0, targets))
+    }
+
+    /// Routes a message that the broker itself republishes, such as a dead letter. The internal
+    /// queues in which exchanges retain messages are not included in the targets.
+    pub(crate) fn route_republished_message(
+        &self,
+        exchange: ExchangeId,
+        message: &Arc<Message>,
+        properties: &Properties<'_>,
+        delay: u64,
+        targets: &mut Targets,
+    ) -> RoutedPublish {
+        // An invalid `CC` or `BCC` header was already refused when the message was published.
+        let keys = RoutingKeys::new(message.routing_key(), properties)
+            .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()))
+            .with_extra_keys(DeadLetterMetadata::from_message(message).bcc_keys());
+        let _routed = if delay > 0 {
+            self.topology
+                .route_delayed(exchange, &keys, properties, targets)
+        } else {
+            self.topology.route(exchange, &keys, properties, targets)
+        };
+        let found = self.mqtt_recipients(targets, (&keys, properties), &mut TrieScratch::default());
+        let message = if found.notes.is_empty() {
+            Arc::clone(message)
+        } else {
+            Arc::new(with_mqtt_metadata(message.as_ref().clone(), &found.notes))
+        };
+        let mut queues = [targets.queues(), targets.delays()].concat();
+        add_missing_ingest_queues(&mut queues, &found.backlogs);
+        RoutedPublish {
+            sessions: found.sessions,
+            groups: found.groups,
+            is_viewed: self.is_viewed(targets, &keys),
+            delay,
+            ..republish_to_queues(queues, message, properties)
+        }
+    }
+}
+
+/// The properties by which a message is routed and stored when the broker moves it. One that was
+/// on disk counts as persistent, whatever its delivery mode. The message itself is not changed.
+pub(crate) fn republished_properties(stored: &[u8], was_durable: bool) -> Properties<'_> {
+    let mut properties = Properties::of_stored(stored);
+    if was_durable {
+        properties.delivery_mode = Some(2);
+    }
+    properties
+}
+
+/// Builds the publish for a message that the broker moves to `targets`.
+pub(crate) fn republish_to_queues(
+    targets: Vec<QueueId>,
+    message: Arc<Message>,
+    properties: &Properties<'_>,
+) -> RoutedPublish {
+    RoutedPublish {
+        message,
+        persistent: properties.is_persistent(),
+        ttl: None,
+        priority: properties.priority.unwrap_or_default(),
+        targets,
+        sessions: Vec::new(),
+        groups: Vec::new(),
+        retain: false,
+        is_viewed: false,
+        replies: Vec::new(),
+        unroutable: false,
+        delay: 0,
+        is_moved: true,
+    }
+}
+
+fn route_to_queue(
+    topology: &Topology,
+    name: &Name,
+    message: &Arc<Message>,
+    item: &QueueItem,
+) -> Result<RoutedPublish, ReplayError> {
+    let queue = topology.queue(name.as_bytes());
+    let properties = republished_properties(message.properties(), item.durable);
+    let targets = vec![queue.ok_or(ReplayError::Unroutable)?];
+    Ok(republish_to_queues(
+        targets,
+        Arc::clone(message),
+        &properties,
+    ))
+}

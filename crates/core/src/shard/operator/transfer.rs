@@ -1,0 +1,217 @@
+//! Moves, copies and deletes ready messages for an operator.
+//!
+//! The driver reads the messages without the shard's lock, so each call first checks that the entry
+//! is still ready. `destination` stores them.
+
+use std::sync::Arc;
+
+use menzil_model::fact::Why;
+use menzil_model::{Fact, Message, QueueId, Sequence};
+
+use super::destination::{DryRunTotals, Source, TransferTarget, expires_at_once};
+use super::peek::PeekedEntry;
+use crate::api::{Context, Effects, Log, TargetName, TransferError};
+use crate::delivery::sequences_to_ranges;
+use crate::queue::time_of_sequence;
+use crate::shard::Shard;
+
+/// The driver waits at least this long for a busy destination.
+const WAIT_MS_MIN: u64 = 2000;
+
+impl Shard {
+    /// Replaces a ready entry, whose message is `message`, by an entry in the target queue.
+    /// Returns the stored size, and the targets that may discard a message.
+    #[doc(hidden)]
+    pub fn move_message(
+        &mut self,
+        now: u64,
+        (source, sequence): (QueueId, Sequence),
+        (message, target): (&Arc<Message>, TransferTarget),
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<(u64, Vec<TargetName>), TransferError> {
+        let mut cx = Context { now, log, effects };
+        let queue = self.queues.by_id.get(&source);
+        let item = queue
+            .filter(|one| !one.role.is_stream())
+            .and_then(|one| one.index.find_ready_entry(sequence))
+            .filter(|item| !item.has_expired(now))
+            .ok_or(TransferError::NotReady)?;
+        let entry = Source::Entry(source, &item);
+        let moved = self.store_and_measure(&mut cx, entry, message, item.durable, target);
+        self.queues.schedule_queue(source);
+        self.process_pending_work(&mut cx);
+        moved
+    }
+
+    /// Adds a copy of a message to the target queue. `is_durable` says whether the original is on
+    /// disk. Returns the stored size, and the targets that may discard a message.
+    #[doc(hidden)]
+    pub fn copy_message(
+        &mut self,
+        now: u64,
+        source: QueueId,
+        (message, is_durable): (&Arc<Message>, bool),
+        target: TransferTarget,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<(u64, Vec<TargetName>), TransferError> {
+        let mut cx = Context { now, log, effects };
+        let source = Source::Copy(Some(source));
+        let copied = self.store_and_measure(&mut cx, source, message, is_durable, target)?;
+        self.process_pending_work(&mut cx);
+        Ok(copied)
+    }
+
+    fn store_and_measure(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: Source<'_>,
+        message: &Arc<Message>,
+        is_durable: bool,
+        target: TransferTarget,
+    ) -> Result<(u64, Vec<TargetName>), TransferError> {
+        let pending = DryRunTotals::default();
+        let checked = self.check_destination(cx, source, (message, is_durable), target, pending)?;
+        self.store_checked(cx, source, &checked)
+            .map_err(|refused| refused.error)?;
+        Ok((
+            checked.publish().message.total_bytes(),
+            self.missed_targets(&checked),
+        ))
+    }
+
+    /// Checks a move or copy for a dry run, and adds the message to its totals. Returns the
+    /// targets that may discard a message.
+    #[doc(hidden)]
+    pub fn check_transfer(
+        &mut self,
+        now: u64,
+        original: (&Arc<Message>, bool),
+        target: TransferTarget,
+        totals: &mut DryRunTotals,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<Vec<TargetName>, TransferError> {
+        // The consumers of a queue may make room for each message.
+        let pending = match self.queues.by_id.get(&target.queue) {
+            Some(queue) if queue.role.is_stream() || queue.consumers.has_no_consumers() => *totals,
+            Some(_) | None => DryRunTotals::default(),
+        };
+        let has_only_late_retries = self
+            .queues
+            .by_id
+            .get(&target.queue)
+            .and_then(|queue| queue.index.next_retry_at())
+            .is_some_and(|due_at| due_at > now + WAIT_MS_MIN);
+        let cx = Context { now, log, effects };
+        let source = Source::Copy(None);
+        let checked = match self.check_destination(&cx, source, original, target, pending) {
+            // The action would give up before a consumer could receive a retry.
+            Err(TransferError::TargetBusy) if has_only_late_retries && !target.allows_discard => {
+                return Err(TransferError::TargetFull);
+            }
+            Err(error) if error.is_busy() => {
+                let needs_disk = original.1 && !target.allows_transient && !target.allows_discard;
+                return match self.queues.by_id.get(&target.queue) {
+                    Some(queue) if needs_disk && !queue.is_durable() => {
+                        Err(TransferError::WouldBeTransient)
+                    }
+                    Some(_) | None => Ok(Vec::new()),
+                };
+            }
+            checked => checked?,
+        };
+        let publish = checked.publish();
+        if let Some(queue) = self.queues.by_id.get(&target.queue)
+            && !expires_at_once(queue, publish.ttl)
+        {
+            totals.count += 1;
+            totals.bytes += if queue.role.is_stream() {
+                publish.message.total_bytes()
+            } else {
+                queue.message_size_for_limit(&publish.message)
+            };
+        }
+        Ok(self.missed_targets(&checked))
+    }
+
+    /// The offset of a stream's next message. Returns 0 for any other queue.
+    #[doc(hidden)]
+    pub fn next_stream_offset(&self, id: QueueId) -> u64 {
+        match self.queues.by_id.get(&id) {
+            Some(queue) if queue.role.is_stream() => queue.stream_end_offset(),
+            Some(_) | None => 0,
+        }
+    }
+
+    /// The size of a stream's messages from an offset on. Returns 0 for any other queue.
+    #[doc(hidden)]
+    pub fn stream_bytes_from(&self, id: QueueId, offset: u64) -> u64 {
+        match self.queues.by_id.get(&id) {
+            Some(queue) if queue.role.is_stream() => {
+                queue.index.ready_total_bytes_after(Sequence(offset))
+            }
+            Some(_) | None => 0,
+        }
+    }
+
+    /// Deletes those of the entries that are ready, and returns their number. They are counted as
+    /// purged and are not dead-lettered. `sequences` must be ascending and close together.
+    #[doc(hidden)]
+    pub fn delete_messages(
+        &mut self,
+        now: u64,
+        (id, mut sequences): (QueueId, Vec<Sequence>),
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> usize {
+        let queue = self
+            .queues
+            .by_id
+            .get(&id)
+            .filter(|one| !one.role.is_stream());
+        let (Some(queue), Some(&first), Some(&last)) = (queue, sequences.first(), sequences.last())
+        else {
+            return 0;
+        };
+        // One pass finds all but the requeued entries, where each lookup would decode an index page.
+        let listed: Vec<_> = queue
+            .index
+            .ready_items_after(Sequence(first.0.saturating_sub(1)))
+            .map(|item| item.sequence)
+            .take_while(|one| *one <= last)
+            .collect();
+        sequences.retain(|one| {
+            listed.binary_search(one).is_ok() || queue.index.find_ready_entry(*one).is_some()
+        });
+        let count = sequences.len();
+        let durable = queue.is_durable();
+        if count > 0 {
+            let mut cx = Context { now, log, effects };
+            let fact = Fact::Settled {
+                queue: id,
+                ranges: sequences_to_ranges(sequences),
+                why: Why::Purged,
+            };
+            self.journal_and_apply(&mut cx, fact, durable);
+            self.queues.schedule_queue(id);
+            self.process_pending_work(&mut cx);
+        }
+        count
+    }
+}
+
+impl PeekedEntry {
+    /// The highest sequence with this entry's priority. Valid only if [`Self::has_priority`].
+    #[doc(hidden)]
+    pub fn last_sequence_of_priority(&self) -> Sequence {
+        Sequence(self.sequence().0 | u64::MAX >> u8::BITS)
+    }
+
+    /// When the entry is due, in milliseconds since 1970. Valid only for a delayed message.
+    #[doc(hidden)]
+    pub fn due_at(&self) -> u64 {
+        time_of_sequence(self.sequence())
+    }
+}

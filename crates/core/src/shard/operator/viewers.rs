@@ -1,0 +1,192 @@
+//! Gives viewers copies of the messages that are published to their topics (ADR 0042).
+//!
+//! Invariant: a copy is made after the shard has decided where the message goes. Nothing here has
+//! access to the journal or can send an effect.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::{Message, Properties};
+
+use crate::api::mqtt::viewer::{
+    OVERHEAD_BYTES, ViewedMessage, ViewedMessages, ViewerId, ViewerOptions, copy_start,
+};
+use crate::api::{Body, ChannelKey};
+use crate::delivery::{ChannelMode, Transaction};
+use crate::headers::DeadLetterMetadata;
+use crate::mqtt::{TopicNotes, TopicPublish, TopicRights, VIEWER_BYTES_MAX, Viewers, from_amqp};
+use crate::shard::publish::route::Router;
+use crate::shard::session::{has_retain_header, may_amqp_publish_to_topic};
+use crate::shard::{Shard, ShardSettings};
+use crate::topology::{RoutingKeys, Targets};
+
+impl Shard {
+    /// Adds a viewer. Of the retained messages it gets only those under `$SYS/`; the caller reads
+    /// the others from the journal.
+    #[doc(hidden)]
+    pub fn add_viewer(&mut self, now: u64, options: ViewerOptions) -> ViewerId {
+        let wants_retained = options.wants_retained;
+        let id = self.viewers.add(options);
+        self.topology.invalidate_routes();
+        if wants_retained {
+            self.show_system_topics(now, id);
+        }
+        id
+    }
+
+    /// Removes a viewer with its copies.
+    #[doc(hidden)]
+    pub fn remove_viewer(&mut self, id: ViewerId) {
+        self.viewers.remove(id);
+        self.topology.invalidate_routes();
+    }
+
+    /// Removes all viewers, because the node no longer leads the shard.
+    #[doc(hidden)]
+    pub fn clear_viewers(&mut self) {
+        self.viewers = Viewers::default();
+    }
+
+    /// Takes a viewer's copies and replaces its topic rules. The caller must wait for the commit of
+    /// the journal before it reveals them.
+    #[doc(hidden)]
+    pub fn take_viewed_messages(
+        &mut self,
+        id: ViewerId,
+        rights: Option<Arc<TopicRights>>,
+    ) -> Option<ViewedMessages> {
+        self.viewers.take(id, rights)
+    }
+
+    #[cold]
+    pub(crate) fn show_topic_publish(&mut self, now: u64, publish: &TopicPublish<'_>) {
+        let at = self.settings.to_wall_clock(now);
+        let ids = self.viewers.of_topic(publish.topic);
+        self.viewers
+            .show(&ids, |bytes_max| copy_publish(publish, bytes_max, at));
+    }
+
+    /// Shows an AMQP message for which [`Router::is_viewed`] holds.
+    #[cold]
+    pub(crate) fn show_message(&mut self, now: u64, message: &Message) {
+        let properties = Properties::of_stored(message.properties());
+        let sessions = &self.settings.sessions;
+        let converted = from_amqp(
+            &properties,
+            sessions.translation,
+            sessions.exchange.as_bytes(),
+        );
+        let received_at = self.settings.to_wall_clock(now);
+        for (topic, ids) in self.viewers_of_message(message) {
+            let notes = TopicNotes {
+                qos: u8::from(properties.is_persistent()),
+                topic: &topic,
+                others: &[],
+                properties: &converted,
+            };
+            self.viewers.show(&ids, |bytes_max| ViewedMessage {
+                notes: encode(&notes),
+                retain: has_retain_header(&properties),
+                payload: copy_start(message.body_parts(), bytes_max),
+                payload_bytes: message.body_bytes(),
+                received_at,
+            });
+        }
+    }
+
+    /// Shows a channel's publish that has no recipient. A transaction keeps it until the commit,
+    /// but does not count it against its limits.
+    #[cold]
+    pub(crate) fn show_unroutable_publish(&mut self, now: u64, key: ChannelKey, message: Message) {
+        let Some(transaction) = self.transaction_of(key) else {
+            return self.show_message(now, &message);
+        };
+        transaction.viewed_bytes += message.total_bytes() + OVERHEAD_BYTES as u64;
+        if transaction.viewed_bytes <= VIEWER_BYTES_MAX as u64 {
+            transaction.viewed.push(Arc::new(message));
+            return;
+        }
+        for (_, ids) in self.viewers_of_message(&message) {
+            self.viewers.count_dropped(&ids);
+        }
+    }
+
+    fn transaction_of(&mut self, key: ChannelKey) -> Option<&mut Transaction> {
+        match &mut self.clients.channel(key)?.mode {
+            ChannelMode::Transaction(transaction) => Some(transaction),
+            ChannelMode::Plain | ChannelMode::Confirm { .. } => None,
+        }
+    }
+
+    fn show_system_topics(&mut self, now: u64, id: ViewerId) {
+        let at = self.settings.to_wall_clock(now);
+        for publish in self.sessions.system_topics() {
+            if self.viewers.of_topic(publish.topic).contains(&id) {
+                self.viewers
+                    .show(&[id], |bytes_max| copy_publish(&publish, bytes_max, at));
+            }
+        }
+    }
+
+    /// Groups the viewers of a message by topic. With `CC` or `BCC`, each viewer sees the message
+    /// once, under the first key that it matches.
+    fn viewers_of_message(&self, message: &Message) -> Vec<(Vec<u8>, Vec<ViewerId>)> {
+        let properties = Properties::of_stored(message.properties());
+        let keys = RoutingKeys::new(message.routing_key(), &properties)
+            .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()))
+            .with_extra_keys(DeadLetterMetadata::from_message(message).bcc_keys());
+        let mut groups: Vec<(Vec<u8>, Vec<ViewerId>)> = Vec::new();
+        for topic in keys.iter().filter_map(|key| topic_of(&self.settings, key)) {
+            let mut ids = self.viewers.of_topic(&topic);
+            ids.retain(|id| groups.iter().all(|(_, earlier)| !earlier.contains(id)));
+            if !ids.is_empty() {
+                groups.push((topic.into_owned(), ids));
+            }
+        }
+        groups
+    }
+}
+
+impl Router<'_> {
+    /// Whether the message that was just routed to `targets` passed through the MQTT exchange with
+    /// a key that a viewer's filter matches.
+    #[inline]
+    pub(crate) fn is_viewed(&self, targets: &Targets, keys: &RoutingKeys<'_>) -> bool {
+        !self.viewers.is_empty() && self.matches_a_viewer(targets, keys)
+    }
+
+    #[cold]
+    fn matches_a_viewer(&self, targets: &Targets, keys: &RoutingKeys<'_>) -> bool {
+        let exchange = self
+            .topology
+            .exchange(self.settings.sessions.exchange.as_bytes());
+        let mut topics = keys.iter().filter_map(|key| topic_of(self.settings, key));
+        exchange.is_some_and(|one| targets.passed_through_exchange(self.topology, one.id))
+            && topics.any(|topic| self.viewers.has_filter_for(&topic))
+    }
+}
+
+fn topic_of<'a>(settings: &ShardSettings, key: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+    let topic = settings.sessions.translation.topic_of(key)?;
+    may_amqp_publish_to_topic(&topic).then_some(topic)
+}
+
+fn copy_publish(publish: &TopicPublish<'_>, bytes_max: usize, received_at: u64) -> ViewedMessage {
+    ViewedMessage {
+        notes: encode(&publish.notes()),
+        retain: publish.retain,
+        payload: match publish.payload {
+            Body::Whole(body) => copy_start([body], bytes_max),
+            Body::Parts(parts) => copy_start(parts, bytes_max),
+        },
+        payload_bytes: publish.payload_bytes(),
+        received_at,
+    }
+}
+
+fn encode(notes: &TopicNotes<'_>) -> Bytes {
+    let mut encoded = Vec::new();
+    notes.write(&mut encoded);
+    encoded.into_boxed_slice().into()
+}

@@ -1,0 +1,123 @@
+//! Message deduplication in queues. Duplicates are detected before anything is written, and the
+//! deduplication keys are stored in the message's record.
+
+use menzil_model::fact::{Keys, MessageKey};
+use menzil_model::{Map, QueueId};
+use smallvec::SmallVec;
+
+use crate::delivery::RoutedPublish;
+use crate::queue::deduplication_key_of;
+use crate::shard::Queues;
+
+/// The queues in which a message is a duplicate.
+#[derive(Debug, Default)]
+pub(crate) struct QueuesWithDuplicate {
+    pub(crate) queues: SmallVec<[QueueId; 1]>,
+    /// The journal index at whose commit the originals of these duplicates are on disk.
+    pub(crate) after: u64,
+}
+
+impl QueuesWithDuplicate {
+    pub(crate) fn add(&mut self, queue: QueueId, after: u64) {
+        self.queues.push(queue);
+        self.after = self.after.max(after);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queues.is_empty()
+    }
+}
+
+/// Deduplication keys of messages that are accepted but not yet enqueued, by queue and durability.
+#[derive(Debug, Default)]
+pub(crate) struct PendingDeduplicationKeys(Map<(QueueId, bool), DeduplicationKeyPositions>);
+
+#[derive(Debug, Default)]
+struct DeduplicationKeyPositions {
+    count: u64,
+    /// The position of each key's last occurrence among the pending messages, counted from 0.
+    last: Map<MessageKey, u64>,
+}
+
+impl PendingDeduplicationKeys {
+    pub(crate) fn add(&mut self, queue: QueueId, key: MessageKey, durable: bool) {
+        let keyed = self.0.entry((queue, durable)).or_default();
+        keyed.last.insert(key, keyed.count);
+        keyed.count += 1;
+    }
+}
+
+impl Queues {
+    /// Returns the message's deduplication key in a queue, if the queue deduplicates.
+    pub(crate) fn deduplication_key(
+        &self,
+        queue: QueueId,
+        held: &RoutedPublish,
+    ) -> Option<MessageKey> {
+        let rule = self.by_id.get(&queue)?.settings.deduplication.as_deref()?;
+        if held.is_moved {
+            return None;
+        }
+        deduplication_key_of(rule.header.as_ref(), held.message.properties())
+    }
+
+    /// An imported message is always stored, but leaves its key so that a publisher's retry is
+    /// dropped.
+    pub(crate) fn deduplication_keys_of_import(
+        &self,
+        now: u64,
+        publish: &RoutedPublish,
+    ) -> Option<Box<Keys>> {
+        let keys = publish.targets.iter().filter_map(|id| {
+            let rule = self.by_id.get(id)?.settings.deduplication.as_deref()?;
+            let key = deduplication_key_of(rule.header.as_ref(), publish.message.properties())?;
+            Some((*id, key))
+        });
+        deduplication_keys_of(now, keys.collect())
+    }
+
+    /// Returns the journal index of the original if the queue has stored this key before. A durable
+    /// message is never a duplicate of a transient one, because its confirm promises that it is on
+    /// disk.
+    pub(crate) fn find_original_of_duplicate(
+        &self,
+        now: u64,
+        id: QueueId,
+        key: MessageKey,
+        durable: bool,
+        pending: &PendingDeduplicationKeys,
+    ) -> Option<u64> {
+        let queue = self.by_id.get(&id)?;
+        let rule = queue.settings.deduplication.as_deref()?;
+        let among = |is_durable| {
+            let pending = pending.0.get(&(id, is_durable));
+            let count = pending.map_or(0, |keyed| keyed.count);
+            let last = pending.and_then(|keyed| keyed.last.get(&key));
+            if last.is_some_and(|number| count - number <= rule.size) {
+                // The original message is in the same transaction, whose commit is awaited anyway.
+                return Some(0);
+            }
+            let window = queue.windows.as_ref()?.window_for_durability(is_durable);
+            window.find(key, count, now, rule).map(|seen| seen.index)
+        };
+        among(true).or_else(|| if durable { None } else { among(false) })
+    }
+
+    /// Updates the counters for duplicates that were not stored.
+    pub(crate) fn count_duplicates(&mut self, duplicates: &QueuesWithDuplicate) {
+        for id in &duplicates.queues {
+            self.counters.deduplicated += 1;
+            if let Some(queue) = self.by_id.get_mut(id) {
+                queue.counters.deduplicated += 1;
+            }
+        }
+    }
+}
+
+/// Builds the deduplication keys for the record of a message that is enqueued now.
+pub(crate) fn deduplication_keys_of(
+    now: u64,
+    of: SmallVec<[(QueueId, MessageKey); 1]>,
+) -> Option<Box<Keys>> {
+    (!of.is_empty()).then(|| Box::new(Keys { at: now, of }))
+}

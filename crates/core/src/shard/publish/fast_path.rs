@@ -1,0 +1,449 @@
+//! The fast path for publishes that every target queue accepts without dropping an entry.
+//!
+//! The message stays in the caller's buffer. It is written to the journal from there, and a waiting
+//! consumer receives it from there without the entry being enqueued. It is copied only when it must
+//! be kept: in a queue or, for a transient message, among the unacknowledged entries. The result is
+//! the same as enqueueing and then delivering it.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Chunks, Entries, Entry, Extent, Origin, PublishedRef};
+use menzil_model::{DeliveryTag, Message, QueueId, Sequence};
+
+use crate::api::{
+    Body, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent, PublishRef,
+};
+use crate::delivery::{ChannelMode, ConsumerRef, Delivery};
+use crate::memory::{MessagePool, SlotIndex};
+use crate::publish_rules as rules;
+use crate::queue::{Queue, QueueItem};
+use crate::routing::Route;
+use crate::shard::deliver::{ConsumerLookup, Dispatcher};
+use crate::shard::{Queues, Shard};
+
+/// A publish on the fast path.
+struct FastPathPublish<'a> {
+    publish: &'a PublishRef<'a>,
+    route: &'a Route,
+    body: &'a [u8],
+    extent: Extent,
+    /// The message's journal record; the index is 0 if it is not written.
+    origin: Origin,
+    /// An owned copy of the message, created when a queue first needs to keep it.
+    message: Option<Arc<Message>>,
+}
+
+impl<'a> FastPathPublish<'a> {
+    /// Returns `None` if the body is not contiguous or is too large for one record.
+    #[inline]
+    fn try_new(publish: &'a PublishRef<'a>, route: &'a Route, chunk_bytes: usize) -> Option<Self> {
+        let body = match publish.body {
+            Body::Whole(body) if body.len() <= chunk_bytes => body,
+            Body::Whole(_) | Body::Parts(_) => return None,
+        };
+        let extent = Extent {
+            body_bytes: body.len() as u64,
+            total_bytes: publish.total_bytes(),
+            chunks: Chunks::default(),
+        };
+        Some(Self {
+            publish,
+            route,
+            body,
+            extent,
+            origin: Origin::default(),
+            message: None,
+        })
+    }
+
+    fn shared_message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
+        // With a single target queue, caching the message would only add a reference count update.
+        if self.route.targets.len() == 1 {
+            return pool.build_message(self.publish);
+        }
+        let made = || pool.build_message(self.publish);
+        Arc::clone(self.message.get_or_insert_with(made))
+    }
+
+    #[inline]
+    fn queue_item(&self, entry: &Entry) -> QueueItem {
+        QueueItem::from_entry(entry, self.origin, self.extent)
+    }
+}
+
+impl Shard {
+    /// Publishes on the fast path if the channel's last route can be reused. Returns false, without
+    /// publishing, if the fast path does not apply.
+    #[inline]
+    pub(crate) fn try_publish_via_cached_route(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        slot: SlotIndex,
+        publish: &PublishRef<'_>,
+    ) -> bool {
+        let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) else {
+            return false;
+        };
+        let confirm = match &open.mode {
+            ChannelMode::Plain => None,
+            ChannelMode::Confirm { last } => Some(last + 1),
+            ChannelMode::Transaction(_) => return false,
+        };
+        if open.blocked.is_some() || open.publish_ids.is_some() {
+            return false;
+        }
+        let Some(mut route) = open.route.take() else {
+            return false;
+        };
+        let is_published = self.reuse_route(key, publish, &mut route)
+            && route.is_fast_path
+            && self
+                .dispatcher()
+                .try_publish_on_fast_path(cx, key, publish, &route, confirm);
+        self.queues.counters.published += u64::from(is_published);
+        if let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) {
+            if is_published {
+                let copies = route.targets.len() - route.stores;
+                open.publishes.count_publish(copies, false);
+                self.topology.count_publish(route.exchange, copies, false);
+            }
+            open.route = Some(route);
+            if let ChannelMode::Confirm { last } = &mut open.mode {
+                *last += u64::from(is_published);
+            }
+        }
+        is_published
+    }
+}
+
+impl Dispatcher<'_> {
+    /// Publishes an unmodified message to queues that have room for it. Returns false, without
+    /// publishing, if the general path must decide.
+    #[inline]
+    pub(crate) fn try_publish_on_fast_path(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        route: &Route,
+        confirm: Option<u64>,
+    ) -> bool {
+        let Some(mut fast) = FastPathPublish::try_new(publish, route, self.settings.chunk_bytes)
+        else {
+            return false;
+        };
+        if route.summary.has_limit && !self.queues.is_within_limits(&route.targets, &fast.extent) {
+            return false;
+        }
+        if !route.is_durable {
+            self.queues.has_transient_messages = true;
+        } else if !self
+            .queues
+            .journal_fast_path_publish(cx, &mut fast, confirm.is_some())
+        {
+            return false;
+        }
+        let after = rules::confirm_waits_for(fast.origin.index, 0);
+        self.queues.send_confirm(cx, key, confirm, after, true);
+        self.queues.counters.routed += u64::from(!route.is_unroutable());
+        for target in &route.targets {
+            self.deliver_or_enqueue(cx, &mut fast, *target);
+        }
+        true
+    }
+
+    /// Delivers or enqueues the message for one target queue.
+    #[inline]
+    fn deliver_or_enqueue(
+        &mut self,
+        cx: &mut Context<'_>,
+        fast: &mut FastPathPublish<'_>,
+        target: (QueueId, SlotIndex),
+    ) {
+        if !self.deliver_directly(cx, fast, target)
+            && let Some(entry) = self.queues.queue_entry_for_route(cx, target, fast.route)
+        {
+            self.queues
+                .enqueue_on_fast_path(cx.now, fast, target, &entry);
+        }
+    }
+
+    /// Delivers the message directly to the next consumer if no entry is ready or being requeued.
+    /// Returns whether it did.
+    fn deliver_directly(
+        &mut self,
+        cx: &mut Context<'_>,
+        fast: &mut FastPathPublish<'_>,
+        (id, slot): (QueueId, SlotIndex),
+    ) -> bool {
+        let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
+            return false;
+        };
+        if queue.index.ready_count() > 0
+            || queue.consumers.eligible_consumers().is_empty()
+            || queue.requeuing.is_some()
+        {
+            return false;
+        }
+        let sequence = if fast.route.has_ttl_or_order {
+            sequence_for_route(queue, fast.route, cx.now)
+        } else {
+            queue.default_sequence()
+        };
+        let durable = rules::is_entry_durable(queue, fast.origin.index != 0);
+        // If the journal must first record that the entry may be delivered, enqueue the message and
+        // dispatch it normally.
+        if durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
+            return false;
+        }
+        let lookup = ConsumerLookup {
+            consumers: &self.clients.consumers,
+            connections: &self.clients.connections,
+            channels: &self.clients.channels,
+        };
+        let Some((at, recipient, consumer)) = lookup.find_available_consumer(queue) else {
+            return false;
+        };
+        if consumer.ids.is_some() {
+            return false;
+        }
+        queue.consumers.advance_round_robin_past(at);
+        let to = consumer.channel;
+        let Some(channel) = self
+            .clients
+            .channels
+            .get_by_slot_mut(consumer.channel_slot, to)
+        else {
+            return false;
+        };
+        let delivery_tag = channel.next_delivery_tag();
+        let mark = if durable {
+            queue.mark.record_delivery(sequence)
+        } else {
+            0
+        };
+        let after = rules::delivery_waits_for(fast.origin.index, mark, self.queues.is_replicated);
+        if fast.route.has_ttl_or_order {
+            queue.order.record_sequence(sequence);
+        }
+        queue.record_arrival(self.queues.arrival_second);
+        queue.next_sequence += 1;
+        queue.counters.entered += 1;
+        queue.counters.delivered += 1;
+        self.queues.counters.delivered += 1;
+        let connection = consumer.connection_slot;
+        if let Some(connection) = self
+            .clients
+            .connections
+            .get_by_slot_mut(connection, to.connection)
+        {
+            connection.spend_flow_credit(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
+        }
+        if self.watch.is_tracing {
+            let message = fast.publish.message(self.settings.chunk_bytes);
+            self.watch
+                .trace_delivery(to, &queue.definition.name, &message, false);
+        }
+        cx.effects.deliver(&Delivering {
+            to,
+            after,
+            consumer_tag: &consumer.tag,
+            delivery_tag,
+            redelivered: false,
+            properties: None,
+            content: DeliveryContent::Passing {
+                publish: fast.publish,
+                envelope: fast.route.number,
+            },
+        });
+        if channel.has_size_limit() {
+            channel.stop_ended_link(to, cx.effects);
+        }
+        if consumer.no_ack {
+            queue.counters.acknowledged += 1;
+            self.queues.counters.acknowledged += 1;
+            queue.delivery_counters.no_ack += 1;
+            channel.delivery_counters.no_ack += 1;
+            self.queues.counters.manners.no_ack += 1;
+            if fast.origin.index == 0 {
+                return true;
+            }
+        }
+        let entry = Entry {
+            queue: id,
+            sequence,
+            expires_at: queue.expires_at(cx.now, fast.route.ttl),
+            durable,
+        };
+        if consumer.no_ack {
+            self.queues
+                .releases
+                .add_removed_entry(&fast.queue_item(&entry));
+            if durable {
+                self.queues.settle_batch.add_auto_ack(id, sequence);
+            }
+        } else {
+            self.track_direct_delivery(cx.now, fast, (id, slot), &entry, (recipient, delivery_tag));
+        }
+        true
+    }
+
+    /// Registers a directly delivered entry as unacknowledged.
+    #[inline]
+    fn track_direct_delivery(
+        &mut self,
+        now: u64,
+        fast: &mut FastPathPublish<'_>,
+        (id, slot): (QueueId, SlotIndex),
+        entry: &Entry,
+        (recipient, tag): (ConsumerRef, DeliveryTag),
+    ) {
+        let item = fast.queue_item(entry);
+        let message = (!item.is_on_disk()).then(|| fast.shared_message(&mut self.queues.pool));
+        if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
+            queue.content.mark_recently_used();
+            queue.index.insert_unacked(item, message);
+            if queue.content.is_usage_stale(&queue.index) {
+                self.queues.update_message_memory_usage(id, slot);
+            }
+        }
+        let delivery = Delivery {
+            tag,
+            queue: id,
+            queue_slot: slot,
+            sequence: entry.sequence,
+            consumer: Some(recipient),
+        };
+        self.clients
+            .track_unacked_delivery(self.queues, now, recipient, delivery);
+    }
+}
+
+impl Queues {
+    /// Whether every queue stays within its length limits with a message of this size, and is not
+    /// being trimmed after a requeue.
+    #[inline]
+    pub(crate) fn is_within_limits(&self, targets: &[(QueueId, SlotIndex)], size: &Extent) -> bool {
+        targets.iter().all(|&(id, slot)| {
+            self.by_id.get_by_slot(slot, id).is_some_and(|queue| {
+                let weight = queue.size_for_byte_limit(size.body_bytes, size.total_bytes);
+                !rules::exceeds_limit(queue, (0, 0), weight)
+            }) && !self.over_limit.has_not_resumed_deliveries(id)
+        })
+    }
+
+    /// Writes the message to the journal. Returns false if the disk is full.
+    fn journal_fast_path_publish(
+        &mut self,
+        cx: &mut Context<'_>,
+        fast: &mut FastPathPublish<'_>,
+        is_confirmed: bool,
+    ) -> bool {
+        if !rules::fits_on_disk(cx.log, true, fast.extent.total_bytes) {
+            return false;
+        }
+        let publish = fast.publish;
+        let route = fast.route;
+        let mut entries = Entries::new();
+        for target in &route.targets {
+            if let Some(entry) = self.queue_entry_for_route(cx, *target, route) {
+                entries.push(entry);
+            }
+        }
+        let published = PublishedRef {
+            exchange: publish.exchange,
+            routing_key: publish.routing_key,
+            properties: publish.properties,
+            notes: &[],
+            body: fast.body,
+            extent: fast.extent,
+            entries: &entries,
+        };
+        let references = u32::try_from(entries.len()).unwrap_or(u32::MAX);
+        rules::write_settles(&mut self.settle_batch, cx.log, is_confirmed);
+        fast.origin.index = cx.log.append_published(&published, references);
+        true
+    }
+
+    fn enqueue_on_fast_path(
+        &mut self,
+        now: u64,
+        fast: &mut FastPathPublish<'_>,
+        (id, slot): (QueueId, SlotIndex),
+        entry: &Entry,
+    ) {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+            return;
+        };
+        queue.record_arrival(self.arrival_second);
+        let had_ready = queue.index.ready_count() > 0;
+        if fast.route.has_ttl_or_order {
+            queue.advance_sequence_past(entry.sequence);
+        } else {
+            queue.next_sequence += 1;
+        }
+        queue.counters.entered += 1;
+        let item = fast.queue_item(entry);
+        let reach =
+            self.content
+                .memory_limit_for_entry(queue, &item, !queue.consumers.has_no_consumers());
+        queue
+            .index
+            .insert_with_lazy_message(item, reach, || Some(fast.shared_message(&mut self.pool)));
+        if queue.is_being_replayed() {
+            let message = fast.shared_message(&mut self.pool);
+            self.arrived.push((id, item, message));
+        }
+        // A message with a higher priority may overtake the messages that are being read from disk.
+        let is_behind = had_ready && !queue.may_be_new_head(entry.sequence);
+        if is_behind
+            && entry
+                .expires_at
+                .is_none_or(|at| queue.timer_covers_expiry(now, at))
+            && !queue.role.is_delay_or_retention_queue()
+        {
+            // No dispatch is needed: a consumer with capacity would already have emptied the queue.
+            if item.is_on_disk() || queue.content.is_usage_stale(&queue.index) {
+                self.update_message_memory_usage(id, slot);
+            }
+        } else {
+            self.schedule_queue_at_slot(id, slot);
+        }
+    }
+
+    /// Builds the entry for appending a message with this route to the queue.
+    #[inline]
+    fn queue_entry_for_route(
+        &self,
+        cx: &Context<'_>,
+        (id, slot): (QueueId, SlotIndex),
+        route: &Route,
+    ) -> Option<Entry> {
+        let queue = self.by_id.get_by_slot(slot, id)?;
+        let (sequence, expires_at) = if route.has_ttl_or_order {
+            let expires_at = queue.expires_at(cx.now, route.ttl);
+            (sequence_for_route(queue, route, cx.now), expires_at)
+        } else {
+            (queue.default_sequence(), None)
+        };
+        Some(Entry {
+            queue: id,
+            sequence,
+            expires_at,
+            durable: rules::is_entry_durable(queue, route.is_durable),
+        })
+    }
+}
+
+/// Returns the sequence that a message with this route gets in the queue.
+#[inline]
+fn sequence_for_route(queue: &Queue, route: &Route, now: u64) -> Sequence {
+    if !route.has_priority && queue.order.uses_default_sequence() {
+        return queue.default_sequence();
+    }
+    let priority = queue
+        .order
+        .effective_priority(route.priority, || route.has_priority);
+    queue.sequence_for_new_message(priority, now, 0)
+}

@@ -1,0 +1,308 @@
+//! Duplicate detection for shovels and federation links: the identifiers of the messages that each
+//! link has stored here, and this virtual host's identity as a message source. See
+//! [`crate::forwarding`].
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use menzil_model::{Fact, Map, Name, QueueId, Set};
+use smallvec::smallvec;
+
+use crate::api::forwarding::{
+    IDS_MAX, Identify, RESENT, hash_with_seed, redeliveries_after_crash_max,
+};
+use crate::api::{ChannelKey, Context, Refusal};
+use crate::delivery::{AnnouncedMessageIds, ForwardedMessageId, MessageIdGenerator, RestartEpoch};
+use crate::shard::{Clients, Shard};
+
+/// Limits on the shovel and federation links, and their message identifiers, that are remembered
+/// for duplicate detection. Beyond either, the least recently used link is forgotten.
+const LINKS_MAX: usize = 8192;
+const TOTAL_IDS_MAX: usize = 8 << 20;
+/// The maximum number of message identifiers in one record of a checkpoint.
+const IDS_PER_FACT: usize = 2048;
+/// A bit that is set in a remembered message identifier if the message is not in the journal.
+const TRANSIENT_BIT: u64 = RESENT;
+/// A reserved shovel link id under which each start of the shard (an epoch) is stored, as two even
+/// message identifiers. A cluster member of version 0.2.0 stores them like those of any other link.
+const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
+/// The number of epochs (starts of the shard) that are remembered. A message older than all of them
+/// gets a different identifier, and may then be forwarded twice.
+const EPOCHS_MAX: u32 = 1024;
+
+#[derive(Debug, Default)]
+pub(crate) struct ForwardedIds {
+    identity: Option<u64>,
+    /// A hash seed for the identifiers of transient messages, which changes at every restart.
+    transient_seed: Option<u64>,
+    epochs: Vec<RestartEpoch>,
+    windows: Map<u64, RecentForwardedIds>,
+    total: usize,
+    /// A logical clock that advances with each addition, for least-recently-used eviction.
+    clock: u64,
+}
+
+#[derive(Debug, Default)]
+struct RecentForwardedIds {
+    /// The identifiers of one link's forwarded messages, oldest first. Shared with checkpoints.
+    ids: Arc<VecDeque<u64>>,
+    keep: u32,
+    /// The identifiers of messages that were stored when the link resent them. The first attempt
+    /// may still arrive, on a connection that the link has abandoned.
+    resent: Set<u64>,
+    /// The index of the last journal record that stored one of these message identifiers.
+    index: u64,
+    used_at: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct ForwardedIdsSnapshot {
+    identity: Option<u64>,
+    epochs: Vec<RestartEpoch>,
+    /// For each link: the time of last use, the link's id, how many identifiers it keeps, and the
+    /// identifiers.
+    windows: Vec<(u64, u64, u32, Arc<VecDeque<u64>>)>,
+}
+
+impl ForwardedMessageId {
+    pub(crate) fn to_journal_record(self) -> Fact {
+        Fact::Forwarded {
+            link: self.link,
+            keep: self.keep,
+            ids: smallvec![self.number],
+        }
+    }
+}
+
+impl RestartEpoch {
+    fn to_journal_record(self) -> Fact {
+        Fact::Forwarded {
+            link: EPOCHS_LINK,
+            keep: 2 * EPOCHS_MAX,
+            ids: smallvec![self.after << 1, self.seed],
+        }
+    }
+}
+
+impl ForwardedIds {
+    pub(crate) fn set_source_identity(&mut self, identity: u64) {
+        self.identity = Some(identity);
+    }
+
+    /// If a forwarded message is already stored, returns the journal index that its confirm must
+    /// wait for. Only a resend searches the link's identifiers, so a linear search is enough.
+    pub(crate) fn find_original_of_resend(&self, id: ForwardedMessageId) -> Option<u64> {
+        let window = self.windows.get(&id.link)?;
+        let mut newest_first = window.ids.iter().rev();
+        let is_known = window.resent.contains(&id.number)
+            || id.is_resent && newest_first.any(|other| other & !TRANSIENT_BIT == id.number);
+        is_known.then_some(window.index)
+    }
+
+    /// Remembers the identifier of an accepted forwarded message whose confirm waits for the
+    /// journal index `index`. If the message `is_written` to the journal, call this after it is
+    /// enqueued.
+    pub(crate) fn remember_id(&mut self, id: ForwardedMessageId, is_written: bool, index: u64) {
+        if !is_written {
+            self.add_message_ids(index, id.link, id.keep, &[id.number | TRANSIENT_BIT]);
+        }
+        if id.is_resent
+            && let Some(window) = self.windows.get_mut(&id.link)
+        {
+            window.resent.insert(id.number);
+        }
+    }
+
+    pub(crate) fn add_message_ids(&mut self, index: u64, link: u64, keep: u32, added: &[u64]) {
+        if link == EPOCHS_LINK {
+            return self.add_restart_epochs(added);
+        }
+        self.clock += 1;
+        let window = self.windows.entry(link).or_default();
+        window.keep = keep;
+        window.used_at = self.clock;
+        window.index = window.index.max(index);
+        let ids = Arc::make_mut(&mut window.ids);
+        self.total -= ids.len();
+        for id in added {
+            while ids.len() >= keep as usize
+                && let Some(oldest) = ids.pop_front()
+            {
+                if !window.resent.is_empty() {
+                    window.resent.remove(&(oldest & !TRANSIENT_BIT));
+                }
+            }
+            ids.push_back(*id);
+        }
+        self.total += ids.len();
+        while self.total > TOTAL_IDS_MAX || self.windows.len() > LINKS_MAX {
+            let idlest = self
+                .windows
+                .iter()
+                .min_by_key(|(_, window)| window.used_at)
+                .map(|(link, _)| *link);
+            let Some(window) = idlest.and_then(|link| self.windows.remove(&link)) else {
+                break;
+            };
+            self.total -= window.ids.len();
+        }
+    }
+
+    fn add_restart_epochs(&mut self, numbers: &[u64]) {
+        for &[after, seed] in numbers.as_chunks().0 {
+            let after = after >> 1;
+            self.epochs.push(RestartEpoch { after, seed });
+        }
+        let excess = self.epochs.len().saturating_sub(EPOCHS_MAX as usize);
+        self.epochs.drain(..excess);
+    }
+
+    pub(crate) fn snapshot(&self) -> ForwardedIdsSnapshot {
+        let windows = self.windows.iter();
+        ForwardedIdsSnapshot {
+            identity: self.identity,
+            epochs: self.epochs.clone(),
+            windows: windows
+                .map(|(link, one)| (one.used_at, *link, one.keep, Arc::clone(&one.ids)))
+                .collect(),
+        }
+    }
+
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        (9 * self.total + 64 * (self.windows.len() + self.epochs.len())) as u64
+    }
+}
+
+impl ForwardedIdsSnapshot {
+    pub(crate) fn write_to_checkpoint(mut self, sink: &mut dyn FnMut(&Fact)) {
+        if let Some(identity) = self.identity {
+            sink(&Fact::Identity(identity));
+        }
+        for epoch in self.epochs {
+            sink(&epoch.to_journal_record());
+        }
+        self.windows.sort_unstable_by_key(|(used_at, ..)| *used_at);
+        for (_, link, keep, ids) in self.windows {
+            let stored = ids.iter().copied().filter(|id| id & TRANSIENT_BIT == 0);
+            for ids in stored.collect::<Vec<_>>().chunks(IDS_PER_FACT) {
+                let ids = ids.into();
+                sink(&Fact::Forwarded { link, keep, ids });
+            }
+        }
+    }
+}
+
+impl Shard {
+    /// Begins a new epoch (hash seed) for message identifiers, unless the shard has no identity
+    /// yet. Call it at each start, before anything is published. The identity is recorded again to
+    /// obtain a current journal index.
+    pub(crate) fn begin_message_id_epoch(&mut self, cx: &mut Context<'_>) {
+        if let Some(identity) = self.forwarded.identity {
+            let after = self.journal_and_apply(cx, Fact::Identity(identity), true);
+            let seed = hash_with_seed(after, &cx.now.to_be_bytes()) & !TRANSIENT_BIT;
+            self.journal_and_apply(cx, RestartEpoch { after, seed }.to_journal_record(), true);
+        }
+    }
+
+    /// Tells a queue from all others, also in a virtual host that was created again. The shard's
+    /// first call is a topology change, whose commit the caller must wait for.
+    pub(crate) fn queue_identity(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: QueueId,
+        entropy: u128,
+    ) -> u64 {
+        let random = hash_with_seed(cx.now, &entropy.to_be_bytes());
+        if self.forwarded.identity.is_none() {
+            self.journal_and_apply(cx, Fact::Identity(random), true);
+        }
+        let identity = self.forwarded.identity.unwrap_or(random);
+        hash_with_seed(identity, &queue.0.to_be_bytes())
+    }
+
+    /// Creates the generator of message identifiers for a new consumer of a shovel or federation
+    /// link. The consumer's reply must wait for the commit of the last topology change. Each named
+    /// reader of a stream gets different identifiers, so that a new reader can read the stream
+    /// again.
+    pub(crate) fn create_message_id_generator(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: QueueId,
+        reader: Option<&Name>,
+        entropy: u128,
+    ) -> MessageIdGenerator {
+        let random = hash_with_seed(cx.now, &entropy.to_be_bytes());
+        let source = self.queue_identity(cx, queue, entropy);
+        MessageIdGenerator {
+            source: reader.map_or(source, |name| hash_with_seed(source, name.as_bytes())),
+            transient_seed: *self.forwarded.transient_seed.get_or_insert(random),
+            epochs: self.forwarded.epochs.as_slice().into(),
+        }
+    }
+}
+
+impl Clients {
+    pub(crate) fn set_announced_message_ids(
+        &mut self,
+        key: ChannelKey,
+        identify: Identify,
+    ) -> Result<(), Refusal> {
+        if identify.ids.len() > IDS_MAX {
+            return Err(Refusal::LimitReached {
+                what: "identifiers in confirm.identify",
+                limit: IDS_MAX as u64,
+            });
+        }
+        if let Some(channel) = self.channel(key) {
+            channel.publish_ids = Some(Box::new(AnnouncedMessageIds {
+                // Remap the link id that stores the shard's restarts, so that no client writes
+                // them.
+                link: identify.link ^ u64::from(identify.link == EPOCHS_LINK),
+                keep: redeliveries_after_crash_max(identify.prefetch),
+                ids: identify.ids.into(),
+            }));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resent_message_id(link: u64, number: u64) -> ForwardedMessageId {
+        ForwardedMessageId {
+            link,
+            keep: 3,
+            number,
+            is_resent: true,
+        }
+    }
+
+    #[test]
+    fn a_window_keeps_the_newest_identifiers() {
+        let mut all = ForwardedIds::default();
+        for number in [2, 4, 6, 8] {
+            all.remember_id(resent_message_id(1, number), false, 0);
+        }
+        let known = [2, 4, 6, 8].map(|number| {
+            all.find_original_of_resend(resent_message_id(1, number))
+                .is_some()
+        });
+        assert_eq!(known, [false, true, true, true]);
+        assert_eq!((all.total, all.windows[&1].resent.len()), (3, 3));
+    }
+
+    #[test]
+    fn the_least_recently_used_link_is_evicted() {
+        let mut all = ForwardedIds::default();
+        for link in (0..LINKS_MAX as u64).chain([0, u64::MAX]) {
+            all.add_message_ids(7, link, 3, &[2]);
+        }
+        let known =
+            [0, 1, 2, u64::MAX].map(|link| all.find_original_of_resend(resent_message_id(link, 2)));
+        assert_eq!(known, [Some(7), None, Some(7), Some(7)]);
+        all.add_message_ids(8, 0, u32::MAX, &vec![4; TOTAL_IDS_MAX - 3]);
+        assert_eq!((all.total, all.windows.len()), (TOTAL_IDS_MAX, 2));
+    }
+}

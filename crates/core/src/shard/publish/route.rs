@@ -1,0 +1,352 @@
+//! Computes and caches the route of a publish: its target queues and the relevant properties.
+
+use menzil_model::{ExchangeId, Name, Properties, QueueId};
+use smallvec::SmallVec;
+
+use crate::api::{ChannelKey, DIRECT_REPLY_TO, Object, PublishRef, Refusal};
+use crate::headers::message_delay_ms;
+use crate::memory::SlotIndex;
+use crate::mqtt::Viewers;
+use crate::publish_rules as rules;
+use crate::routing::{
+    CachedRoute, EntryProperties, Route, RouteMatch, TargetSummary, is_routing_header,
+};
+use crate::shard::ingest::DatabaseIngestState;
+use crate::shard::session::Sessions;
+use crate::shard::{CAPTURE_PREFIX, Clients, Queues, Shard, ShardSettings};
+use crate::topology::{
+    RouteDependency, Routed, RoutingKeys, Targets, Topology, TrieScratch, strip_bcc,
+};
+
+/// The parts of a shard that determine which queues and MQTT subscribers a message reaches.
+pub(crate) struct Router<'a> {
+    pub(crate) topology: &'a Topology,
+    pub(crate) queues: &'a Queues,
+    pub(crate) clients: &'a Clients,
+    pub(crate) sessions: &'a Sessions,
+    pub(crate) viewers: &'a Viewers,
+    pub(crate) ingest: &'a DatabaseIngestState,
+    pub(crate) settings: &'a ShardSettings,
+}
+
+impl Shard {
+    #[inline]
+    pub(crate) fn router(&self) -> Router<'_> {
+        Router {
+            topology: &self.topology,
+            queues: &self.queues,
+            clients: &self.clients,
+            sessions: &self.sessions,
+            viewers: &self.viewers,
+            ingest: &self.ingest,
+            settings: &self.settings,
+        }
+    }
+
+    /// Takes the channel's last route if it is valid for this publish or can be adapted to it, and
+    /// otherwise computes a new one.
+    pub(crate) fn cached_or_new_route(
+        &mut self,
+        (key, slot): (ChannelKey, SlotIndex),
+        publish: &PublishRef<'_>,
+    ) -> Result<Box<Route>, Refusal> {
+        let open = self.clients.channels.get_by_slot_mut(slot, key);
+        let mut route = match open.and_then(|open| open.route.take()) {
+            Some(mut route) => {
+                if self.reuse_route(key, publish, &mut route) {
+                    return Ok(route);
+                }
+                route
+            }
+            None => Box::default(),
+        };
+        self.next_route += 1;
+        route.number = self.next_route;
+        route.reset_for_publish(self.topology.generation(), publish);
+        self.find_route(key, publish, &mut route)?;
+        route.update_fast_path_eligibility();
+        Ok(route)
+    }
+
+    /// Makes the channel's last route valid for this publish without consulting the topology.
+    /// Returns false, and leaves the route as it is, if that is not possible.
+    #[expect(
+        clippy::inline_always,
+        reason = "identical messages need only the comparison"
+    )]
+    #[inline(always)]
+    pub(crate) fn reuse_route(
+        &mut self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        route: &mut Route,
+    ) -> bool {
+        let matched = route.compare(self.topology.generation(), publish);
+        matched.is_complete() || self.adapt_route(key, publish, route, matched).is_some()
+    }
+
+    /// Adapts a route to a plain message with other properties, or with an exchange and a routing
+    /// key that are in the route cache. Every refusal is left to [`Shard::find_route`].
+    #[inline(never)]
+    fn adapt_route(
+        &mut self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        route: &mut Route,
+        matched: RouteMatch,
+    ) -> Option<()> {
+        let generation = self.topology.generation();
+        let cached = if matched.has_same_key && route.depends_on_key_only {
+            None
+        } else {
+            let address = (publish.exchange, publish.routing_key);
+            Some(self.route_cache.find(generation, address)?)
+        };
+        if !matched.has_same_properties {
+            let values = self.clients.read_plain_properties(key, publish)?;
+            route.change_properties(values, publish);
+        } else if !route.is_plain {
+            return None;
+        }
+        if let Some(cached) = cached {
+            route.change_key(generation, publish, cached);
+        }
+        self.next_route += 1;
+        route.number = self.next_route;
+        Some(())
+    }
+
+    fn find_route(
+        &mut self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        route: &mut Route,
+    ) -> Result<(), Refusal> {
+        let Some((exchange, slot)) = self.topology.exchange_with_slot(publish.exchange) else {
+            let name = Name::cut(publish.exchange);
+            return Err(Refusal::NotFound(Object::Exchange(name)));
+        };
+        if exchange.internal {
+            return Err(Refusal::InternalExchange(Name::cut(publish.exchange)));
+        }
+        route.exchange = slot;
+        route.atomic = has_atomic_routing(&exchange.arguments);
+        let exchange = exchange.id;
+        let mut is_plain = true;
+        let list = Properties::split(publish.properties).1;
+        let properties =
+            Properties::parse_with_header_names(list, |name| is_plain &= !is_routing_header(name))
+                .unwrap_or_default();
+        route.is_plain = is_plain;
+        let named = self.clients.rewrite_reply_to_property(key, &properties)?;
+        route.set_entry_properties(EntryProperties::of(&properties)?);
+        let keys = if is_plain {
+            RoutingKeys::one(publish.routing_key)
+        } else {
+            RoutingKeys::new(publish.routing_key, &properties)?
+        };
+        if let Some(given) = properties.user_id {
+            self.clients.check_user_id_property(key, given)?;
+        }
+        let as_named = named.as_deref().unwrap_or(publish.properties);
+        route.stored_properties = if is_plain { None } else { strip_bcc(as_named) };
+        route.reply_to_properties = named;
+        if publish.exchange.is_empty() {
+            self.clients.find_reply_consumers(keys.iter(), route);
+        }
+        let generation = self.topology.generation();
+        let address = (publish.exchange, publish.routing_key);
+        if is_plain && let Some(cached) = self.route_cache.find(generation, address) {
+            route.fill_from_cached_route(cached);
+            return Ok(());
+        }
+        let mut targets = std::mem::take(&mut self.targets);
+        let request = (exchange, &keys, &properties);
+        let grounds = self.measure_routing(exchange, &mut targets, |router, targets| {
+            router.find_target_queues(request, (key, publish.mandatory), route, targets)
+        });
+        self.add_mqtt_recipients_to_route(&targets, (&keys, &properties), route);
+        route.is_viewed = self.router().is_viewed(&targets, &keys);
+        route.depends_on_key_only = is_plain
+            && !route.is_viewed
+            && grounds == RouteDependency::Keys
+            && !targets.used_headers()
+            && route.notes.is_empty()
+            && route.replies.is_empty();
+        self.targets = targets;
+        let summary = self.queues.summarize_target_queues(route);
+        route.set_target_summary(summary);
+        if grounds == RouteDependency::Chance {
+            route.mark_uncacheable();
+        } else if route.depends_on_key_only
+            && route.stores == 0
+            && let [(queue, slot)] = *route.targets
+        {
+            let cached = CachedRoute {
+                exchange: route.exchange,
+                queue,
+                slot,
+                summary,
+                atomic: route.atomic,
+            };
+            self.route_cache.insert(generation, address, cached);
+        }
+        Ok(())
+    }
+
+    /// Calls `route` with the router and the shard's reusable buffer for targets.
+    pub(crate) fn with_router<T>(
+        &mut self,
+        route: impl FnOnce(Router<'_>, &mut Targets) -> T,
+    ) -> T {
+        let mut targets = std::mem::take(&mut self.targets);
+        let found = route(self.router(), &mut targets);
+        self.targets = targets;
+        found
+    }
+}
+
+impl Router<'_> {
+    /// Finds the target queues in the topology. Returns which parts of the publish the result
+    /// depends on, which decides whether the route can be cached.
+    fn find_target_queues(
+        &self,
+        (exchange, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        (from, mandatory): (ChannelKey, bool),
+        route: &mut Route,
+        targets: &mut Targets,
+    ) -> RouteDependency {
+        if !route.is_plain {
+            route.delay = message_delay_ms(properties).unwrap_or_default();
+        }
+        let topology = self.topology;
+        let request = (exchange, keys, properties);
+        let _routed =
+            self.route_for_publisher(Some(from.connection), request, route.delay > 0, targets);
+        let found = targets.queues().iter().chain(targets.stores());
+        route
+            .targets
+            .extend(found.map(|queue| (*queue, SlotIndex::default())));
+        route.stores = targets.stores().len();
+        let grounds = targets.route_dependency();
+        if targets.delays().is_empty() {
+            route.delay = 0;
+            return grounds;
+        }
+        let delays: SmallVec<[QueueId; 2]> = targets.delays().into();
+        // For a mandatory publish, check now whether the message would be routable without the
+        // delay.
+        if mandatory && targets.queues().is_empty() {
+            let is_nowhere = topology.route(exchange, keys, properties, targets) == Routed::Nowhere
+                && self
+                    .mqtt_recipients(targets, (keys, properties), &mut TrieScratch::default())
+                    .is_empty();
+            // Route with the delay again: the caller uses `targets` to find MQTT subscribers.
+            let _routed = topology.route_delayed(exchange, keys, properties, targets);
+            if is_nowhere {
+                return RouteDependency::Chance;
+            }
+        }
+        route
+            .targets
+            .extend(delays.iter().map(|queue| (*queue, SlotIndex::default())));
+        // The result depends on `mandatory`, which is not part of a route, so it cannot be cached.
+        RouteDependency::Chance
+    }
+}
+
+impl Queues {
+    /// Looks up the target queues and notes whether any has limits, a TTL or durability.
+    fn summarize_target_queues(&self, route: &mut Route) -> TargetSummary {
+        let mut known = TargetSummary {
+            allows_fast_path: true,
+            ..TargetSummary::default()
+        };
+        for (id, at) in &mut route.targets {
+            let slot = self.by_id.slot_of(id);
+            *at = slot.unwrap_or_default();
+            let Some(queue) = slot.and_then(|slot| self.by_id.get_by_slot(slot, *id)) else {
+                known.allows_fast_path = false;
+                continue;
+            };
+            // Only the general path records the messages in a capture queue as unroutable.
+            let captures = queue.has_length_limit()
+                && queue
+                    .definition
+                    .name
+                    .as_bytes()
+                    .starts_with(CAPTURE_PREFIX.as_bytes());
+            known.allows_fast_path &= rules::allows_fast_path(*id, queue) && !captures;
+            known.has_limit |= queue.has_length_limit();
+            known.is_durable |= queue.is_durable();
+            known.is_quorum |= queue.settings.persists_all_messages();
+            known.has_ttl_or_order |= queue.settings.message_ttl.is_some();
+            known.has_ttl_or_order |= !queue.order.uses_default_sequence();
+        }
+        known
+    }
+}
+
+impl Clients {
+    /// Stores the route in the channel for its next publish.
+    pub(crate) fn cache_route_in_channel(
+        &mut self,
+        (key, slot): (ChannelKey, SlotIndex),
+        route: Box<Route>,
+    ) {
+        if let Some(channel) = self.channels.get_by_slot_mut(slot, key)
+            && route.is_cacheable()
+        {
+            channel.route = Some(route);
+        }
+    }
+
+    /// Reads the properties of a publish in one pass. Returns `None` if the message is not plain,
+    /// must be modified, or may be refused.
+    #[inline]
+    fn read_plain_properties(
+        &self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+    ) -> Option<EntryProperties> {
+        let mut is_plain = true;
+        let list = Properties::split(publish.properties).1;
+        let properties =
+            Properties::parse_with_header_names(list, |name| is_plain &= !is_routing_header(name))
+                .ok()?;
+        if !is_plain || properties.reply_to == Some(DIRECT_REPLY_TO) {
+            return None;
+        }
+        if let Some(given) = properties.user_id {
+            self.check_user_id_property(key, given).ok()?;
+        }
+        EntryProperties::of(&properties).ok()
+    }
+
+    /// Checks that the `user_id` property names the connection's user, unless it may impersonate.
+    pub(crate) fn check_user_id_property(
+        &self,
+        key: ChannelKey,
+        given: &[u8],
+    ) -> Result<(), Refusal> {
+        match self
+            .connections
+            .get(&key.connection)
+            .filter(|connection| !connection.is_impersonator)
+            .map(|connection| &connection.user)
+        {
+            Some(user) if user.as_bytes() != given => Err(Refusal::UserId {
+                given: Name::cut(given),
+                user: user.clone(),
+            }),
+            _ => Ok(()),
+        }
+    }
+}
+
+pub(crate) fn has_atomic_routing(arguments: &menzil_model::Table) -> bool {
+    matches!(
+        arguments.find(b"atomic-routing"),
+        Some(menzil_model::Value::Bool(true))
+    )
+}

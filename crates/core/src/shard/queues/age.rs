@@ -1,0 +1,80 @@
+//! The arrival times of entries (ADR 0038).
+//!
+//! No record of the log holds them. The caller that executes or applies sets the time, and a
+//! checkpoint keeps the result:
+//!
+//! ```text
+//! value := queue:varint block       of a `Catalogued` fact in the section "arrivals"
+//! ```
+
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{Fact, Name, QueueId};
+
+use crate::queue::{Arrivals, Oldest, OldestEntries, Queue};
+use crate::shard::{Queues, Shard};
+
+const SECTION: &str = "arrivals";
+
+/// The oldest entries of a queue or session, as copied while the shard was locked.
+#[derive(Clone, Debug, Default)]
+pub struct OldestView(Option<Box<OldestEntries>>);
+
+impl OldestView {
+    pub(crate) fn of(queue: &Queue) -> Self {
+        Self(queue.oldest_entries())
+    }
+
+    /// Looks up their arrival times. This may read from disk, so the shard must not be locked.
+    pub fn resolve(&self) -> Oldest {
+        let entries = self.0.as_deref();
+        entries.map(OldestEntries::resolve).unwrap_or_default()
+    }
+}
+
+impl Shard {
+    /// Sets when the entries of the following commands or facts arrive, in milliseconds since 1970.
+    /// It is 0 at first, which means that the time is unknown.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_arrival_time(&mut self, at: u64) {
+        self.queues.arrival_second = u32::try_from(at / 1000).unwrap_or(0);
+    }
+
+    /// Returns the oldest entries of a session.
+    #[doc(hidden)]
+    pub fn view_oldest_of_session(&self, client_id: &[u8]) -> OldestView {
+        let id = self.session_queue(client_id);
+        let queue = id.and_then(|id| self.queues.by_id.get(&id));
+        queue.map(OldestView::of).unwrap_or_default()
+    }
+}
+
+impl Queues {
+    /// Applies the value of a fact for which [`is_arrivals_section`] holds.
+    pub(crate) fn apply_arrivals(&mut self, value: &[u8]) {
+        let mut reader = Reader::new(value);
+        if let Ok(id) = reader.varint()
+            && let Some(queue) = self.by_id.get_mut(&QueueId(id))
+        {
+            queue.restore_arrivals(reader.rest());
+        }
+    }
+}
+
+pub(crate) fn is_arrivals_section(section: &Name) -> bool {
+    section.as_bytes() == SECTION.as_bytes()
+}
+
+/// Writes the arrival times of a queue to a checkpoint.
+pub(crate) fn write_arrivals(queue: QueueId, arrivals: &Arrivals, sink: &mut dyn FnMut(&Fact)) {
+    for block in arrivals.encode() {
+        let mut value = Vec::new();
+        value.put_varint(queue.0);
+        value.extend_from_slice(&block);
+        sink(&Fact::Catalogued {
+            section: Name::from(SECTION),
+            key: Vec::new(),
+            value: Some(value.into()),
+        });
+    }
+}

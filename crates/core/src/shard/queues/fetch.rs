@@ -1,0 +1,241 @@
+//! Reading queued messages from disk, and evicting them from memory.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Ranges, Why};
+use menzil_model::{Fact, Message, QueueId, Sequence, StorePurpose};
+
+use crate::api::{Context, Effect, FetchRequest};
+use crate::memory::SlotIndex;
+use crate::queue::{DiskReadLimits, MessageLoadState, Queue, single_range};
+use crate::shard::exchange_store::delay_routing::read_ahead_end_sequence;
+use crate::shard::{Queues, Shard};
+
+/// The maximum number of messages in one disk read.
+pub(crate) const READ_MESSAGES_MAX: usize = 512;
+
+/// The same for a read ahead of a consumer, which waits for none of its messages. Half of it must
+/// last a fast consumer until the read completes.
+const READ_AHEAD_MESSAGES_MAX: usize = 1024;
+
+/// Limits the message count of a read in proportion to the queue's share of memory. Small messages take several
+/// times their size in memory, so many queues would otherwise evict each other's reads.
+const READ_BYTES_PER_MESSAGE: u64 = 512;
+const READ_MESSAGES_MIN: usize = 32;
+
+/// A queue does not page out its own messages while they take no more than this many bytes.
+const PAGE_OUT_BYTES_MIN: u64 = 64 << 10;
+
+impl Shard {
+    /// Stores the messages of a completed disk read in their entries.
+    pub(crate) fn handle_fetched_messages(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        messages: Vec<(Sequence, Option<Arc<Message>>)>,
+    ) {
+        self.queues.counters.fetched += messages.len() as u64;
+        if matches!(id.store(), Some((_, StorePurpose::Retention))) {
+            self.handle_replay_disk_read(cx, id, &messages);
+            self.advance_replays(cx);
+            return;
+        }
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
+            return;
+        };
+        if queue.role.is_stream() {
+            return self.handle_stream_read_result(cx, id, &messages);
+        }
+        queue.index.record_disk_read_completed();
+        if let Some(overdue) = queue.overdue.as_deref_mut() {
+            overdue.record_disk_read_completed();
+        }
+        let mut damaged = Vec::new();
+        for (sequence, message) in messages {
+            let is_lost = message.is_none();
+            if queue.index.store_fetched_message(sequence, message) && is_lost {
+                damaged.push(sequence);
+            }
+        }
+        damaged.sort_unstable();
+        for sequence in damaged {
+            self.drop_damaged_entry(cx, id, sequence);
+        }
+        self.queues.schedule_queue(id);
+        self.resume_blocked_basic_gets(cx, id);
+    }
+
+    /// Drops and counts an entry whose record cannot be read. Other queues drop their entries for
+    /// the same message when they try to read it.
+    pub(crate) fn drop_damaged_entry(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: QueueId,
+        sequence: Sequence,
+    ) {
+        let durable = self
+            .queues
+            .by_id
+            .get(&queue)
+            .is_some_and(|queue| queue.definition.durable);
+        let range = single_range(sequence);
+        let fact = Fact::Settled {
+            queue,
+            ranges: Ranges::from_slice(&[range]),
+            why: Why::Damaged,
+        };
+        self.journal_and_apply(cx, fact, durable);
+    }
+
+    /// Bytes of the queued messages in memory that count against the limit, and of the entries
+    /// that the readers of streams share.
+    pub fn content_bytes(&self) -> u64 {
+        self.queues.content.used_bytes() + self.shared_stream_bytes()
+    }
+
+    /// Replaces [`crate::shard::ShardSettings::content_bytes_max`], and frees what is over the new limit.
+    pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
+        if self.queues.content.set_bytes_max(bytes_max) {
+            // No queue has this id, so messages may be evicted from every queue.
+            self.queues.evict_messages(QueueId(0));
+        }
+    }
+}
+
+impl Queues {
+    /// Whether the queue's next message is in memory. Requests a disk read if it is not, or if few
+    /// prefetched messages remain.
+    #[inline]
+    pub(crate) fn ensure_next_message_loaded(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        slot: SlotIndex,
+    ) -> bool {
+        let Some(queue) = self.by_id.get_by_slot(slot, id) else {
+            return false;
+        };
+        match queue.index.head_with_load_state().map(|(_, body)| body) {
+            Some(MessageLoadState::InMemory) => {
+                if queue.index.needs_read_ahead() {
+                    self.fetch_next_messages(cx, id);
+                }
+                true
+            }
+            Some(MessageLoadState::Loading) | None => false,
+            Some(MessageLoadState::OnDisk) => {
+                self.fetch_next_messages(cx, id);
+                false
+            }
+        }
+    }
+
+    pub(crate) fn fetch_next_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        let bytes = self.content.disk_read_batch_bytes();
+        let readers = self.content.eviction_list_len().max(1) as u64;
+        let share = bytes.max(self.content.queue_memory_limit(true) / readers);
+        let messages = usize::try_from(share / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
+        let is_ahead = queue.index.needs_read_ahead() && !queue.consumers.has_no_consumers();
+        let most = if is_ahead {
+            READ_AHEAD_MESSAGES_MAX
+        } else {
+            READ_MESSAGES_MAX
+        };
+        let max = DiskReadLimits {
+            messages: messages.clamp(READ_MESSAGES_MIN, most),
+            bytes,
+            below: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
+                read_ahead_end_sequence(cx.now)
+            } else {
+                Sequence(u64::MAX)
+            },
+        };
+        let wanted = queue.index.plan_disk_reads(max);
+        self.request_disk_read(cx, id, wanted);
+    }
+
+    /// Asks the I/O driver to read the `wanted` messages from disk.
+    pub(crate) fn request_disk_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        wanted: Vec<FetchRequest>,
+    ) {
+        if !wanted.is_empty() {
+            let spare = self.pool.take_pooled_messages(wanted.len());
+            cx.effects.effect(Effect::Fetch {
+                queue: id,
+                wanted,
+                spare,
+            });
+        }
+    }
+
+    /// Updates the queue's memory accounting, and evicts messages if the shard exceeds its limit.
+    #[inline]
+    pub(crate) fn update_message_memory_usage(&mut self, id: QueueId, slot: SlotIndex) {
+        if let Some(queue) = self.by_id.get_by_slot_mut(slot, id) {
+            let bytes = queue.content.measure_bytes(&queue.index);
+            self.content.record_usage(id, &mut queue.content, bytes);
+        }
+        if self.content.is_over_limit() {
+            self.evict_messages(id);
+        }
+    }
+
+    /// Evicts the messages of other queues, idle queues first. If that is not enough, pages out the
+    /// messages of the queue `id`.
+    #[cold]
+    fn evict_messages(&mut self, id: QueueId) {
+        let mut turns = 2 * self.content.eviction_list_len();
+        while self.content.is_over_limit() && turns > 0 {
+            turns -= 1;
+            let Some(next) = self.content.next_queue_to_evict() else {
+                return;
+            };
+            let Some(queue) = self.by_id.get_mut(&next) else {
+                self.content.decrement_deleted_queue_count();
+                continue;
+            };
+            if next == id {
+                self.content.postpone_eviction(id);
+            } else if !self.content.skip_if_recently_used(next, &mut queue.content) {
+                queue.index.evict_all_messages();
+                if queue.content.has_pageable_messages(&queue.index) {
+                    self.content.page_out_messages(next, queue, false);
+                }
+                let bytes = queue.content.measure_bytes(&queue.index);
+                self.content
+                    .record_eviction(next, &mut queue.content, bytes);
+            }
+        }
+        let is_large = |queue: &Queue| {
+            queue.content.has_pageable_messages(&queue.index)
+                && queue.index.pageable_bytes() > PAGE_OUT_BYTES_MIN
+        };
+        if self.content.is_over_limit() && self.by_id.get(&id).is_some_and(is_large) {
+            self.page_out_messages(id);
+        }
+    }
+
+    /// Pages out the messages of a queue, except one that a consumer is about to take.
+    fn page_out_messages(&mut self, id: QueueId) {
+        if let Some(queue) = self.by_id.get_mut(&id) {
+            self.content
+                .page_out_messages(id, queue, queue.has_consumer_or_mqtt_client());
+            let bytes = queue.content.measure_bytes(&queue.index);
+            self.content.record_usage(id, &mut queue.content, bytes);
+        }
+    }
+
+    /// Retries paging out messages for which there was no disk space, so that a memory alarm ends
+    /// once the disk has room again.
+    pub(crate) fn retry_paging_out(&mut self, now: u64) {
+        for id in self.content.take_queues_to_retry_paging(now) {
+            self.page_out_messages(id);
+        }
+    }
+}

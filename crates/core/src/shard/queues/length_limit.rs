@@ -1,0 +1,169 @@
+//! Enforces length limits after a requeue. The oldest entries are dropped, a bounded number per
+//! call, before the queue delivers again. Expired entries are removed first, so they do not count
+//! against the limit. New publishes are checked when they are enqueued.
+
+use std::collections::BTreeMap;
+
+use menzil_model::fact::Why;
+use menzil_model::{Fact, QueueId};
+
+use crate::api::Context;
+use crate::memory::SlotIndex;
+use crate::queue::{PendingDeadLetters, Queue};
+use crate::shard::declare::policy::DROPPED_PER_CALL;
+use crate::shard::publish::PendingEntries;
+use crate::shard::{Queues, Shard};
+
+/// The maximum number of deliveries requeued in one call.
+const REQUEUES_PER_CALL: usize = 2048;
+
+/// The state of a queue whose limit is being enforced after a requeue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LengthLimitState {
+    /// Deliveries are suspended: the queue is over its limit, or requeueing is still in progress.
+    Suspended,
+    /// The queue is within its limit again. Waiting `basic.get` requests resume when it is next
+    /// processed.
+    Trimmed,
+}
+
+/// Queues that are over their length limit, or were earlier in the current call into the shard.
+#[derive(Debug, Default)]
+pub(crate) struct OverLimitQueues {
+    queues: BTreeMap<QueueId, LengthLimitState>,
+    /// How many more entries the current call into the shard may drop for length limits.
+    drops: usize,
+    /// How many more deliveries the current call into the shard may requeue.
+    requeues: usize,
+}
+
+impl OverLimitQueues {
+    /// Resets the number of drops and requeues allowed, for a new call into the shard.
+    pub(crate) fn reset_work_budget(&mut self) {
+        self.drops = DROPPED_PER_CALL;
+        self.requeues = REQUEUES_PER_CALL;
+    }
+
+    /// Counts one requeue against the limit for this call into the shard. False if that is reached.
+    pub(crate) fn try_spend_requeue_budget(&mut self) -> bool {
+        let left = self.requeues.checked_sub(1);
+        self.requeues = left.unwrap_or_default();
+        left.is_some()
+    }
+
+    /// Suspends the queue's deliveries until [`Shard::trim_to_length_limit`] completes.
+    pub(crate) fn suspend_deliveries(&mut self, id: QueueId) {
+        self.queues.insert(id, LengthLimitState::Suspended);
+    }
+
+    /// Returns the queues whose deliveries are, or just were, suspended by a length limit.
+    pub(crate) fn suspended_queues(&self) -> Vec<QueueId> {
+        self.queues.keys().copied().collect()
+    }
+
+    pub(crate) fn is_suspended(&self, id: QueueId) -> bool {
+        !self.queues.is_empty() && self.queues.get(&id) == Some(&LengthLimitState::Suspended)
+    }
+
+    /// Whether the queue's deliveries are suspended, or have not yet resumed after its excess
+    /// entries were removed.
+    #[inline]
+    pub(crate) fn has_not_resumed_deliveries(&self, id: QueueId) -> bool {
+        !self.queues.is_empty() && self.queues.contains_key(&id)
+    }
+
+    /// Stops tracking a queue that was deleted or has resumed.
+    pub(crate) fn forget_queue(&mut self, id: QueueId) {
+        self.queues.remove(&id);
+    }
+}
+
+impl Shard {
+    /// Continues requeueing, then removes a batch of excess entries from the head of the queue.
+    /// Returns false if work remains for later.
+    pub(crate) fn trim_to_length_limit(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        slot: SlotIndex,
+    ) -> bool {
+        if !self.queues.over_limit.is_suspended(id) {
+            return true;
+        }
+        if !self
+            .queues
+            .continue_deferred_requeues(&mut self.watch, id, slot)
+        {
+            self.dead_letter_state.defer_queue_work(id);
+            return false;
+        }
+        self.expire_due_entries(cx, id);
+        let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
+            return true;
+        };
+        if queue.has_dead_letter_exchange() {
+            self.queues.dead_letter_excess_entries(id, slot);
+        } else {
+            let before = queue.index.ready_count();
+            self.drop_overflow(cx, id, self.queues.over_limit.drops);
+            let queue = self.queues.by_id.get_by_slot(slot, id);
+            let left = queue.map_or(0, |queue| queue.index.ready_count());
+            let dropped = usize::try_from(before - left).unwrap_or(usize::MAX);
+            self.queues.over_limit.drops = self.queues.over_limit.drops.saturating_sub(dropped);
+        }
+        let queue = self.queues.by_id.get_by_slot(slot, id);
+        let is_done = queue.is_none_or(|queue| !queue.needs_trim_to_length_limit());
+        if is_done {
+            self.queues
+                .over_limit
+                .queues
+                .insert(id, LengthLimitState::Trimmed);
+        } else if !self.queues.has_dead_letter_exchange((id, slot)) {
+            self.dead_letter_state.defer_queue_work(id);
+        }
+        is_done
+    }
+
+    /// Drops up to `at_once` entries that exceed the queue's limit.
+    pub(crate) fn drop_overflow(&mut self, cx: &mut Context<'_>, queue: QueueId, at_once: usize) {
+        if let Some((ranges, durable)) = self.queues.find_overflow_entries(
+            &self.clients,
+            queue,
+            &PendingEntries::default(),
+            at_once,
+        ) {
+            let fact = Fact::Settled {
+                queue,
+                ranges,
+                why: Why::Overflow,
+            };
+            self.journal_and_apply(cx, fact, durable);
+        }
+    }
+}
+
+impl Queues {
+    /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
+    pub(crate) fn suspend_if_over_limit(&mut self, id: QueueId, slot: SlotIndex) {
+        let queue = self.by_id.get_by_slot(slot, id);
+        if queue.is_some_and(|queue| {
+            queue.drops_head_on_overflow() && queue.would_exceed_length_limit(0, 0)
+        }) {
+            self.over_limit.suspend_deliveries(id);
+        }
+    }
+}
+
+impl Queue {
+    /// Whether the queue is over its limit and can be trimmed. It cannot be while its pending dead
+    /// letters are at their limit and blocked by a queue that refuses them.
+    fn needs_trim_to_length_limit(&self) -> bool {
+        let waits = |queue: &Self| {
+            let pending_letters = queue.pending_dead_letters.as_deref();
+            pending_letters.is_some_and(PendingDeadLetters::is_blocked_by_full_targets)
+        };
+        self.drops_head_on_overflow()
+            && self.would_exceed_length_limit(0, 0)
+            && !(self.has_dead_letter_exchange() && waits(self))
+    }
+}

@@ -1,0 +1,115 @@
+//! Follower mode: a shard that applies the committed facts of a leader and decides nothing.
+//!
+//! A follower stores every journal record with a reference count of zero, and derives the counts by
+//! applying the facts. Invariant: after [`Shard::finish_following`] has returned false, the counts
+//! reported to the log equal those of [`Shard::needs`].
+
+use menzil_model::fact::{Chunks, Origin};
+use menzil_model::{Fact, QueueId};
+
+use crate::api::Log;
+use crate::shard::apply::resets_virtual_host;
+use crate::shard::declare::policy::policy_refresh_batch_size;
+use crate::shard::{Queues, Shard};
+
+impl Shard {
+    /// Makes a recovered shard a replication follower. Call it once, after the last
+    /// [`Shard::apply`] and after [`Shard::needs`]. [`Shard::start`] promotes it to leader.
+    pub fn start_following(&mut self) {
+        self.queues.releases.enable_reference_release();
+    }
+
+    /// Applies a journal fact that the leader committed, and reports to `log` the references to
+    /// journal records that it creates. Appends nothing.
+    pub fn follow(&mut self, index: u64, fact: Fact, log: &mut dyn Log) {
+        let Fact::Group(facts) = fact else {
+            self.apply_replicated_change(Origin { index, part: 0 }, fact, log);
+            return;
+        };
+        for (part, fact) in (0..).zip(facts) {
+            self.apply_replicated_change(Origin { index, part }, fact, log);
+        }
+    }
+
+    fn apply_replicated_change(&mut self, origin: Origin, fact: Fact, log: &mut dyn Log) {
+        if let Fact::Published(published) = &fact {
+            if published.entries.iter().any(|entry| entry.durable) {
+                let count = u32::try_from(published.entries.len()).unwrap_or(u32::MAX);
+                add_journal_references(log, origin.index, published.extent.chunks, count);
+            }
+        } else if let Fact::Copied { queue, entries } | Fact::Page { queue, entries } = &fact {
+            self.queues.ensure_retention_queue(
+                &self.settings,
+                &self.topology,
+                &mut self.sweep,
+                *queue,
+            );
+            if self.queues.by_id.contains_key(queue) {
+                entries.needs(&mut |first, count| log.retain_run(first, count));
+            }
+        } else if let Fact::Retained {
+            kept: Some(kept), ..
+        } = &fact
+        {
+            let earlier = Some(kept.origin.index).filter(|index| *index != 0);
+            add_journal_references(log, earlier.unwrap_or(origin.index), kept.extent.chunks, 1);
+        } else if let Fact::Returned { queue, .. } | Fact::Dying { queue, .. } = &fact {
+            self.queues.compact_queue_on_follower(*queue);
+        } else if resets_virtual_host(&self.name, &fact) {
+            self.needs(&mut |first, count, _| log.release_run(first, count));
+            while self.finish_following(log) {}
+            self.apply_state_change(origin, fact);
+            self.start_following();
+            return;
+        }
+        self.apply_state_change(origin, fact);
+    }
+
+    /// Tells `log` about a bounded number of records that are no longer needed, and does a
+    /// follower's housekeeping. Call it after each batch of [`Shard::follow`] calls, and again
+    /// while it returns true.
+    pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
+        self.topology.run_cleanup();
+        // The time does not matter here: promotion to leader restarts each queue's `x-expires`.
+        let count = policy_refresh_batch_size(&self.policies);
+        self.policy_applier().refresh_object_settings(0, count);
+        // `start` processes every queue, so a follower need not track which ones changed.
+        self.queues.scheduled_queues.clear();
+        self.take_discards();
+        self.take_warnings();
+        self.queues
+            .releases
+            .release_next_batch(log, &self.queues.page_budget);
+        self.queues.releases.has_pending_releases()
+            || self.topology.has_pending_cleanup()
+            || !self.sweep.is_up_to_date()
+    }
+
+    /// Drops a shard that is no longer needed, without writing anything. Its paged-out messages are
+    /// freed at once, and its queue indexes unless a checkpoint snapshot still shares them.
+    pub fn discard(self) {
+        drop(self);
+    }
+}
+
+impl Queues {
+    /// Frees the memory that earlier requeues and dead letters left behind in a follower's queue. A
+    /// leader does that when it delivers from the queue.
+    fn compact_queue_on_follower(&mut self, id: QueueId) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        queue.prune_settled_dead_letters();
+        if queue.groups.is_none() {
+            queue.index.compact_requeued_entries();
+        }
+    }
+}
+
+/// Adds `count` references to a message's record and to each chunk of its body.
+fn add_journal_references(log: &mut dyn Log, index: u64, chunks: Chunks, count: u32) {
+    log.retain(index, count);
+    for chunk in chunks.indexes() {
+        log.retain(chunk, count);
+    }
+}

@@ -1,0 +1,109 @@
+//! The handoff: the state that a planned change of leader sends to the successor, because the
+//! journal lacks it (ADR 0037). Exchanges, queues, bindings and subscriptions are in the journal.
+//!
+//! ```text
+//! handoff := version:u8 state messages
+//! ```
+//!
+//! A handoff is valid only for a shard that has applied exactly the old leader's log. A connection
+//! that does not move is treated as after a crash, so its deliveries are requeued.
+//!
+//! Invariant: an import changes nothing until the whole handoff has been validated.
+
+mod export;
+mod import;
+mod messages;
+mod state;
+mod validate;
+mod wire;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_model::wire::Reader;
+use menzil_model::{ConnectionId, Message, Name, Sequence};
+
+use crate::api::{Context, FetchRequest, Log};
+use crate::shard::Shard;
+use messages::MessageTable;
+use state::State;
+pub(crate) use state::{MovedSession, MovedSessionClient};
+use wire::Wire as _;
+
+const VERSION: u8 = 1;
+
+/// A handoff on the old leader. Some of its messages may still have to be read from disk.
+#[derive(Debug)]
+pub struct Export {
+    state: State,
+    messages: MessageTable,
+}
+
+/// A handoff on the successor.
+#[derive(Debug)]
+pub struct Handoff {
+    state: State,
+    messages: Vec<Arc<Message>>,
+}
+
+impl Export {
+    /// The connections that move.
+    pub fn connections(&self) -> Vec<ConnectionId> {
+        self.state.connections.iter().map(|one| one.id).collect()
+    }
+
+    /// The messages to read for [`Export::encode`]. They can be read as long as the shard exists.
+    pub fn unread(&self) -> &[FetchRequest] {
+        &self.messages.unread
+    }
+
+    /// Encodes the handoff. `read` answers [`Export::unread`], as in [`crate::Command::Fetched`].
+    pub fn encode(self, read: Vec<(Sequence, Option<Arc<Message>>)>) -> Result<Vec<u8>, String> {
+        let mut out = vec![VERSION];
+        self.state.write(&mut out);
+        out.reserve(usize::try_from(self.messages.bytes).unwrap_or_default());
+        self.messages.encode(read, &mut out)?;
+        Ok(out)
+    }
+}
+
+impl Handoff {
+    /// The inverse of [`Export::encode`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+        let reader = &mut Reader::new(bytes);
+        if reader.u8() != Ok(VERSION) {
+            return Err("the handoff has an unknown version".to_owned());
+        }
+        let parts = State::read(reader).zip(messages::read_messages(reader));
+        match parts {
+            Some((state, messages)) if reader.is_empty() => Ok(Self { state, messages }),
+            Some(_) | None => Err("the handoff is malformed".to_owned()),
+        }
+    }
+}
+
+impl Shard {
+    /// Like [`Shard::start`], but continues from the previous leader's handoff. `ids` gives the new
+    /// id of each connection that moves. None has delivery credit until it gets a
+    /// [`crate::Command::Drained`] with [`crate::shard::ShardSettings::credit_bytes`].
+    ///
+    /// The shard starts even if this fails, and is then as after a crash.
+    #[doc(hidden)]
+    pub fn start_after_move(
+        &mut self,
+        now: u64,
+        name: &Name,
+        mut handoff: Handoff,
+        ids: &BTreeMap<ConnectionId, ConnectionId>,
+        log: &mut dyn Log,
+    ) -> Result<(), String> {
+        let effects = &mut Vec::new();
+        let mut cx = Context { now, log, effects };
+        self.recover_state(&mut cx, name);
+        handoff.state.rename_connections(ids);
+        let validated = self.validate_handoff(&handoff);
+        let result = validated.map(|holders| self.import(&mut cx, handoff, &holders));
+        self.begin_service(&mut cx);
+        result.map_err(|why| format!("the handoff does not match the log: {why}"))
+    }
+}

@@ -1,0 +1,263 @@
+//! The content of a handoff, apart from its messages. A `usize` is the position of a message.
+//!
+//! Slots, sizes and counts that follow from other values are left out; the import computes them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use bytes::Bytes;
+use menzil_model::fact::{SeenKey, Shift};
+use menzil_model::wire::Reader;
+use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Name, QueueId, Sequence, Table};
+
+use super::wire::{Wire, wire_struct};
+use crate::api::ChannelKey;
+use crate::api::resume::{ClientId, Progress};
+use crate::delivery::{AckTimeout, ConsumerId, Settlement};
+use crate::headers::DeadLetterReason;
+use crate::mqtt::{Options, RetainedDeliveryCursor, SharedMessageAssignment, TopicRights};
+use crate::queue::{MovedEntry, RecoveredMarks};
+use crate::stream::ConsumerOffsetTracker;
+
+#[derive(Debug)]
+pub(super) struct State {
+    pub(super) next_queue: u64,
+    pub(super) next_consumer: u64,
+    pub(super) connections: Vec<MovedConnection>,
+    /// The consumers of each queue are in dispatch order.
+    pub(super) consumers: Vec<MovedConsumer>,
+    pub(super) readers: Vec<MovedReader>,
+    /// Every queue except streams and the backlogs of collections, in the order of their ids.
+    pub(super) queues: Vec<MovedQueue>,
+    /// The filter of each shared subscription, and its connected members in round-robin order.
+    pub(super) rotations: Vec<(Bytes, Vec<QueueId>)>,
+    pub(super) refused: Vec<MovedRefusal>,
+}
+
+#[derive(Debug)]
+pub(super) struct MovedConnection {
+    pub(super) id: ConnectionId,
+    pub(super) client: ClientId,
+    /// As in [`crate::resume::ClientState`].
+    pub(super) openings: u64,
+    /// The counts of the open channels, which may be ahead of those in the client's record.
+    pub(super) progress: Progress,
+    pub(super) user: Name,
+    pub(super) is_impersonator: bool,
+    pub(super) cancel_notify: bool,
+    pub(super) dispatch_count: u64,
+    pub(super) channels: BTreeMap<ChannelId, MovedChannel>,
+}
+
+#[derive(Debug)]
+pub(super) struct MovedChannel {
+    pub(super) last_tag: u64,
+    pub(super) prefetch_next: u64,
+    pub(super) prefetch_channel: u64,
+    pub(super) last_confirm: Option<u64>,
+    pub(super) transaction: Option<MovedTransaction>,
+    pub(super) reads_streams: bool,
+    pub(super) last_queue: Option<Name>,
+    /// The consumer tag and the address of the direct reply-to consumer.
+    pub(super) replies: Option<(Name, Name)>,
+    pub(super) deliveries: Vec<MovedDelivery>,
+    pub(super) get_timeouts: BTreeMap<QueueId, AckTimeout>,
+}
+
+/// An unacknowledged delivery. Its queue may be deleted, and its consumer cancelled.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MovedDelivery {
+    pub(super) tag: DeliveryTag,
+    pub(super) queue: QueueId,
+    pub(super) sequence: Sequence,
+    pub(super) consumer: Option<ConsumerId>,
+}
+
+#[derive(Debug)]
+pub(super) struct MovedTransaction {
+    pub(super) publishes: Vec<MovedPublish>,
+    pub(super) settles: Vec<(MovedDelivery, Settlement)>,
+    pub(super) bytes: u64,
+}
+
+/// A [`crate::delivery::RoutedPublish`] of a transaction.
+#[derive(Debug)]
+pub(super) struct MovedPublish {
+    pub(super) message: usize,
+    pub(super) persistent: bool,
+    pub(super) ttl: Option<u64>,
+    pub(super) priority: u8,
+    pub(super) delay: u64,
+    pub(super) targets: Vec<QueueId>,
+    pub(super) sessions: Vec<(QueueId, Options)>,
+    pub(super) groups: Vec<QueueId>,
+    pub(super) retain: bool,
+    pub(super) replies: Vec<Name>,
+    pub(super) unroutable: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct MovedConsumer {
+    pub(super) id: ConsumerId,
+    pub(super) channel: ChannelKey,
+    pub(super) tag: Name,
+    pub(super) queue: QueueId,
+    pub(super) no_ack: bool,
+    pub(super) exclusive: bool,
+    pub(super) priority: i64,
+    pub(super) prefetch: u64,
+    pub(super) last_served: u64,
+    pub(super) ack_timeout: Option<Box<AckTimeout>>,
+    pub(super) arguments: Table,
+}
+
+/// The position of an AMQP consumer in a stream. A named consumer may already be cancelled.
+#[derive(Debug)]
+pub(super) struct MovedReader {
+    pub(super) stream: QueueId,
+    pub(super) consumer: ConsumerId,
+    pub(super) next: u64,
+    pub(super) delivered: u64,
+    pub(super) progress: Option<ConsumerOffsetTracker>,
+}
+
+#[derive(Debug)]
+pub(super) struct MovedQueue {
+    pub(super) id: QueueId,
+    /// The queue is exclusive, or a session that ends with its connection.
+    pub(super) ends_with_owner: bool,
+    /// The connection that owns the queue or is attached to the session, if it moves.
+    pub(super) owner: Option<ConnectionId>,
+    pub(super) next_sequence: u64,
+    /// `None` if the queue has consumers.
+    pub(super) unused_since: Option<u64>,
+    pub(super) recovered: RecoveredMarks,
+    /// In the order of their sequences.
+    pub(super) entries: Vec<MovedEntry>,
+    /// The encoded arrival times of all entries.
+    pub(super) arrivals: Vec<Bytes>,
+    /// The pending dead letters that the journal records, in order.
+    pub(super) journaled_letters: Vec<(Sequence, DeadLetterReason)>,
+    /// The pending dead letters that follow those.
+    pub(super) other_letters: Vec<(Sequence, DeadLetterReason)>,
+    /// The deduplication keys of transient messages, oldest first.
+    pub(super) keys: Vec<SeenKey>,
+    pub(super) session: Option<Box<MovedSession>>,
+}
+
+/// The fields of a [`crate::mqtt::Session`] that the journal lacks, or has only in part.
+#[derive(Debug)]
+pub(crate) struct MovedSession {
+    pub(crate) client: Option<MovedSessionClient>,
+    pub(crate) revoked_below: Sequence,
+    pub(crate) had_will: bool,
+    pub(crate) assigned: BTreeMap<Sequence, SharedMessageAssignment>,
+    pub(crate) last_group: QueueId,
+    pub(crate) retained_cursors: BTreeMap<Bytes, RetainedDeliveryCursor>,
+    pub(crate) retained_ids: Vec<(Range<Sequence>, u32)>,
+    /// The entries in flight, each with whether its PUBREL was sent.
+    pub(crate) in_flight: BTreeMap<Sequence, bool>,
+    pub(crate) shifts: Vec<Shift>,
+    /// The identifiers that await PUBREL, each with whether its message is in the journal.
+    pub(crate) received: BTreeMap<u16, bool>,
+    pub(crate) released: BTreeSet<Sequence>,
+    pub(crate) ordered_until: Sequence,
+    pub(crate) dropped_offline: u64,
+}
+
+/// The limits and topic permissions of a session's connection.
+#[derive(Debug)]
+pub(crate) struct MovedSessionClient {
+    pub(crate) receive_max: u16,
+    pub(crate) repeats_refused: bool,
+    pub(crate) rights: Option<TopicRights>,
+}
+
+/// A refused publish that waits to be dead-lettered.
+#[derive(Debug)]
+pub(super) struct MovedRefusal {
+    pub(super) by: QueueId,
+    pub(super) message: usize,
+    pub(super) was_durable: bool,
+}
+
+wire_struct! {
+    State { next_queue, next_consumer, connections, consumers, readers, queues, rotations, refused }
+    MovedConnection {
+        id, client, openings, progress, user, is_impersonator, cancel_notify, dispatch_count,
+        channels,
+    }
+    MovedChannel {
+        last_tag, prefetch_next, prefetch_channel, last_confirm, transaction, reads_streams,
+        last_queue, replies, deliveries, get_timeouts,
+    }
+    MovedDelivery { tag, queue, sequence, consumer }
+    MovedTransaction { publishes, settles, bytes }
+    MovedPublish {
+        message, persistent, ttl, priority, delay, targets, sessions, groups, retain, replies,
+        unroutable,
+    }
+    MovedConsumer {
+        id, channel, tag, queue, no_ack, exclusive, priority, prefetch, last_served, ack_timeout,
+        arguments,
+    }
+    MovedReader { stream, consumer, next, delivered, progress }
+    MovedQueue {
+        id, ends_with_owner, owner, next_sequence, unused_since, recovered, entries, arrivals,
+        journaled_letters, other_letters, keys, session,
+    }
+    MovedSession {
+        client, revoked_below, had_will, assigned, last_group, retained_cursors, retained_ids,
+        in_flight, shifts, received, released, ordered_until, dropped_offline,
+    }
+    MovedSessionClient { receive_max, repeats_refused, rights }
+    MovedRefusal { by, message, was_durable }
+}
+
+impl State {
+    /// Gives the connections their new ids, and removes those without one.
+    pub(super) fn rename_connections(&mut self, ids: &BTreeMap<ConnectionId, ConnectionId>) {
+        let rename = |id: &mut ConnectionId| ids.get(id).map(|new| *id = *new).is_some();
+        self.connections.retain_mut(|one| rename(&mut one.id));
+        self.consumers
+            .retain_mut(|one| rename(&mut one.channel.connection));
+        for queue in &mut self.queues {
+            queue.owner.take_if(|owner| !rename(owner));
+        }
+        if !self.readers.is_empty() {
+            let mut used: BTreeSet<_> = self
+                .connections
+                .iter()
+                .flat_map(|one| one.channels.values())
+                .flat_map(MovedChannel::all_deliveries)
+                .filter_map(|one| one.consumer)
+                .collect();
+            used.extend(self.consumers.iter().map(|one| one.id));
+            self.readers.retain(|one| used.contains(&one.consumer));
+        }
+    }
+
+    pub(super) fn queue(&self, id: QueueId) -> Option<&MovedQueue> {
+        let at = self.queues.binary_search_by_key(&id, |one| one.id).ok()?;
+        self.queues.get(at)
+    }
+}
+
+impl MovedChannel {
+    /// Iterates over the unacknowledged deliveries, including those that a transaction settles.
+    pub(super) fn all_deliveries(&self) -> impl Iterator<Item = &MovedDelivery> {
+        let settles = self.transaction.iter().flat_map(|open| &open.settles);
+        self.deliveries
+            .iter()
+            .chain(settles.map(|(delivery, _)| delivery))
+    }
+}
+
+impl MovedQueue {
+    pub(super) fn entry(&self, sequence: Sequence) -> Option<&MovedEntry> {
+        let at = self
+            .entries
+            .binary_search_by_key(&sequence, |entry| entry.sequence);
+        self.entries.get(at.ok()?)
+    }
+}

@@ -1,0 +1,118 @@
+//! What a shard does differently as the leader of its replicas in a cluster.
+
+use menzil_model::fact::Chunks;
+use menzil_model::{ConnectionId, ExchangeId, Properties, QueueId};
+
+use crate::queue::{Queue, QueueItem};
+use crate::shard::publish::route::Router;
+use crate::shard::{Clients, Queues, Shard};
+use crate::topology::{HasLocalConsumer, Routed, RoutingKeys, Targets};
+
+impl Shard {
+    /// Makes the shard the leader of a replicated group. Call it before [`Shard::start`].
+    ///
+    /// Deliveries then wait until their messages' records are committed, because a new leader may
+    /// discard records that are not. New records refer only to records that followers keep too, and
+    /// `x-local-random` prefers queues with a consumer on the publisher's node.
+    pub fn set_replicated(&mut self) {
+        self.queues.is_replicated = true;
+        let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
+        for id in ids {
+            if let Some(queue) = self.queues.by_id.get_mut(&id) {
+                queue.moved.hold_deliveries_until_commit();
+            }
+        }
+    }
+
+    /// Sets whether quorum queues order new messages by priority, which is the default. Turn it off
+    /// while a replica runs a release before 0.3.0, which would misread their sequences.
+    #[doc(hidden)]
+    pub fn set_quorum_priorities(&mut self, is_enabled: bool) {
+        if std::mem::replace(&mut self.queues.has_quorum_priorities, is_enabled) == is_enabled {
+            return;
+        }
+        let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
+        for id in ids {
+            if let Some(queue) = self.queues.by_id.get_mut(&id) {
+                queue.set_quorum_priorities(is_enabled);
+            }
+        }
+    }
+
+    /// Sets the node that the client of an open connection is connected to. The default is 0.
+    pub fn set_connection_node(&mut self, connection: ConnectionId, node: u64) {
+        if let Some(connection) = self.clients.connections.get_mut(&connection) {
+            connection.node = node;
+        }
+    }
+}
+
+impl Router<'_> {
+    /// Routes a publisher's message. If `is_delayed`, routing stops at exchanges that delay
+    /// messages.
+    pub(crate) fn route_for_publisher(
+        &self,
+        publisher: Option<ConnectionId>,
+        request: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
+        is_delayed: bool,
+        targets: &mut Targets,
+    ) -> Routed {
+        let is_local = self
+            .clients
+            .local_consumer_predicate(self.queues, publisher);
+        let is_local = self
+            .queues
+            .is_replicated
+            .then_some::<HasLocalConsumer<'_>>(&is_local);
+        self.topology
+            .route_client_publish(request, is_delayed, is_local, targets)
+    }
+}
+
+impl Clients {
+    /// Returns a predicate for whether a queue has a consumer on the publisher's node.
+    fn local_consumer_predicate(
+        &self,
+        queues: &Queues,
+        publisher: Option<ConnectionId>,
+    ) -> impl Fn(QueueId) -> bool {
+        let node_of = |connection| Some(self.connections.get(&connection)?.node);
+        move |queue| {
+            let (Some(node), Some(queue)) = (publisher.and_then(node_of), queues.by_id.get(&queue))
+            else {
+                return false;
+            };
+            let all = queue.consumers.iter_all();
+            all.filter_map(|one| self.consumers.get_by_slot(one.slot, one.consumer))
+                .any(|consumer| node_of(consumer.channel.connection) == Some(node))
+        }
+    }
+}
+
+impl Queues {
+    /// Whether a new journal record must contain the entry's message instead of referring to its
+    /// existing record: the message is paged out, or the entry is transient, so that followers may
+    /// have freed its record.
+    pub(crate) fn must_copy_message_to_journal(&self, item: &QueueItem) -> bool {
+        item.is_paged_out() || self.is_replicated && item.is_on_disk() && !item.durable
+    }
+
+    /// Returns the body chunks that a new journal record may refer to when the entry's message
+    /// moves to another queue.
+    pub(crate) fn reusable_body_chunks(&self, item: &QueueItem) -> Chunks {
+        if self.must_copy_message_to_journal(item) {
+            Chunks::default()
+        } else {
+            item.extent.chunks
+        }
+    }
+
+    /// Adds a new queue of any kind.
+    pub(crate) fn add_queue(&mut self, mut queue: Queue) {
+        if self.is_replicated {
+            queue.moved.hold_deliveries_until_commit();
+        }
+        queue.set_quorum_priorities(self.has_quorum_priorities);
+        self.by_id.insert(queue.definition.id, queue);
+    }
+}

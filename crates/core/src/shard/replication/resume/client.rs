@@ -1,0 +1,248 @@
+//! Creates, describes and removes the records of a leader's connections.
+
+use menzil_model::fact::Subscription;
+use menzil_model::{ChannelId, ConnectionId, Name, QueueId, Table};
+
+use super::change::Change;
+use super::progress::{Counts, TrackedClient};
+use super::record::{ChannelExtras, CleanSession, Record};
+use crate::api::resume::{
+    ChannelProgress, ChannelState, ClientId, ClientState, ConsumerState, Progress,
+};
+use crate::api::{ChannelKey, DIRECT_REPLY_TO, Log};
+use crate::delivery::{Channel, ChannelMode};
+use crate::shard::Shard;
+
+impl Shard {
+    /// Makes an open connection resumable, with the channels, queues and session that it has.
+    /// Returns the index of its record. `None` means that its progress will not be reported.
+    #[doc(hidden)]
+    pub fn register_client(
+        &mut self,
+        connection: ConnectionId,
+        client: ClientId,
+        log: &mut dyn Log,
+    ) -> Option<u64> {
+        if let Some(known) = self.tracked(connection) {
+            return (known.id == client).then_some(known.index);
+        }
+        if !self.resume.is_wanted {
+            return None;
+        }
+        self.start_table_if_possible(log);
+        let open = self.clients.connections.get(&connection)?;
+        if self.resume.table.records.contains_key(&client)
+            || self.resume.pending.contains_key(&client)
+        {
+            return None;
+        }
+        let mut tracked = TrackedClient {
+            id: client,
+            openings: open.channels.len() as u64,
+            channels: Vec::new(),
+            index: 0,
+        };
+        if open.session.is_some() {
+            tracked.set_counts(Counts::new(ChannelProgress::default(), 0));
+        }
+        for (opening, channel) in (1..).zip(&open.channels) {
+            let state = self.open_channel_of(connection, channel.number());
+            let publishes = state.map_or(0, |state| state.publishes.published);
+            let progress = ChannelProgress {
+                channel: channel.number(),
+                opening,
+                publishes,
+                ..ChannelProgress::default()
+            };
+            tracked.set_counts(Counts::new(progress, publishes));
+        }
+        self.clients
+            .tracker
+            .as_mut()?
+            .clients
+            .insert(connection, tracked);
+        let mut changes = Vec::new();
+        self.record_of(connection)?
+            .describe(client, &mut |change| changes.push(change));
+        let mut index = self.resume.report_after;
+        for change in changes {
+            index = index.max(self.record_change(log, change));
+        }
+        let tracker = self.clients.tracker.as_mut()?;
+        tracker.clients.get_mut(&connection)?.index = index;
+        Some(index)
+    }
+
+    /// The client that a resumable connection belongs to.
+    #[doc(hidden)]
+    pub fn client_of(&self, connection: ConnectionId) -> Option<ClientId> {
+        Some(self.tracked(connection)?.id)
+    }
+
+    /// The open channels of a resumable connection. An MQTT connection has only channel 0.
+    #[doc(hidden)]
+    pub fn describe_client(&self, connection: ConnectionId) -> Option<ClientState> {
+        let tracked = self.tracked(connection)?;
+        let channels = tracked.channels.iter().filter_map(|counts| {
+            if counts.progress.channel == 0 {
+                return Some(ChannelState {
+                    progress: counts.progress.clone(),
+                    ..ChannelState::default()
+                });
+            }
+            let open = self.open_channel_of(connection, counts.progress.channel)?;
+            Some(self.describe_channel(open, counts))
+        });
+        Some(ClientState {
+            openings: tracked.openings,
+            channels: channels.collect(),
+        })
+    }
+
+    fn describe_channel(&self, open: &Channel, counts: &Counts) -> ChannelState {
+        let mut state = ChannelState {
+            progress: counts.progress_at(Some(open.publishes.published)),
+            last_tag: open.last_tag,
+            has_open_work: open.deliveries.len() > 0,
+            prefetch_next: open.prefetch_next,
+            prefetch_channel: open.prefetch_channel,
+            last_queue: open.last_queue.clone(),
+            ..ChannelState::default()
+        };
+        match &open.mode {
+            ChannelMode::Plain => {}
+            ChannelMode::Confirm { last } => state.last_confirm = Some(*last),
+            ChannelMode::Transaction(transaction) => {
+                state.is_transactional = true;
+                state.has_open_work |=
+                    !transaction.publishes.is_empty() || !transaction.settles.is_empty();
+            }
+        }
+        let mut ids: Vec<_> = open.consumers.values().collect();
+        ids.sort_unstable();
+        let consumers = ids.into_iter().filter_map(|id| {
+            let consumer = self.clients.consumers.get(id)?;
+            let queue = self.queues.by_id.get(&consumer.queue)?;
+            Some(ConsumerState {
+                tag: consumer.tag.clone(),
+                queue: queue.definition.name.clone(),
+                no_ack: consumer.no_ack,
+                exclusive: consumer.exclusive,
+                prefetch: consumer.prefetch,
+                arguments: consumer.arguments.clone(),
+            })
+        });
+        let of_replies = open.replies.iter().map(|replies| ConsumerState {
+            tag: replies.consumer_tag.clone(),
+            queue: Name::cut(DIRECT_REPLY_TO),
+            no_ack: true,
+            exclusive: false,
+            prefetch: 0,
+            arguments: Table::empty(),
+        });
+        state.consumers = consumers.chain(of_replies).collect();
+        state
+    }
+
+    /// Builds the record of a resumable connection from the leader's state.
+    pub(super) fn record_of(&self, connection: ConnectionId) -> Option<Record> {
+        let open = self.clients.connections.get(&connection)?;
+        let mut record = Record::default();
+        let mut channels = Vec::new();
+        for counts in &self.tracked(connection)?.channels {
+            let channel = self.open_channel_of(connection, counts.progress.channel);
+            channels.push(counts.progress_at(channel.map(|one| one.publishes.published)));
+            let extras = channel.map(|channel| extras_of(channel, counts));
+            if let Some(extras) =
+                extras.filter(|one| one.announces_ids || one.reply_address.is_some())
+            {
+                record.set_extras(extras);
+            }
+        }
+        record.progress = Progress { channels };
+        record.queues.clone_from(&open.owned);
+        record.session = open.session.map(|(id, _)| id);
+        record.clean_session = record
+            .session
+            .and_then(|id| self.clean_session(id).map(Box::new));
+        Some(record)
+    }
+
+    fn clean_session(&self, id: QueueId) -> Option<CleanSession> {
+        let queue = self.queues.by_id.get(&id)?;
+        let session = queue.role.session().filter(|_| !queue.is_durable())?;
+        let subscriptions = session
+            .subscriptions
+            .iter()
+            .map(|(filter, subscribed)| Subscription {
+                filter: filter.clone(),
+                options: subscribed.options.0,
+                id: subscribed.id,
+            });
+        Some(CleanSession {
+            client_id: session.client_id.clone(),
+            user: session.user.clone(),
+            state: session.state.clone(),
+            subscriptions: subscriptions.collect(),
+        })
+    }
+
+    /// Records what the client does not know of its channel, with the direct reply-to address that
+    /// the channel is about to get, if any.
+    pub(crate) fn record_channel_extras(
+        &mut self,
+        log: &mut dyn Log,
+        key: ChannelKey,
+        new_address: Option<Name>,
+    ) {
+        let (Some(tracked), Some(open)) = (
+            self.tracked(key.connection),
+            self.clients.channels.get(&key),
+        ) else {
+            return;
+        };
+        let Some(counts) = tracked.counts(key.channel.number()) else {
+            return;
+        };
+        let mut extras = extras_of(open, counts);
+        extras.reply_address = extras.reply_address.or(new_address);
+        let record = self.resume.table.records.get(&tracked.id);
+        if record.and_then(|record| record.extras_of(&counts.progress)) != Some(&extras) {
+            let index = self.record_change(log, Change::Extras(tracked.id, extras));
+            self.topology_index = self.topology_index.max(index);
+        }
+    }
+
+    /// Removes the record of a connection that is closing.
+    pub(crate) fn unregister_client(&mut self, log: &mut dyn Log, connection: ConnectionId) {
+        let tracker = self.clients.tracker.as_mut();
+        if let Some(client) = tracker.and_then(|tracker| tracker.clients.remove(&connection)) {
+            self.record_closing(log, client.id);
+        }
+    }
+
+    fn tracked(&self, connection: ConnectionId) -> Option<&TrackedClient> {
+        self.clients.tracker.as_ref()?.clients.get(&connection)
+    }
+
+    pub(super) fn open_channel_of(
+        &self,
+        connection: ConnectionId,
+        number: u16,
+    ) -> Option<&Channel> {
+        let channel = ChannelId::new(number)?;
+        self.clients.channels.get(&ChannelKey {
+            connection,
+            channel,
+        })
+    }
+}
+
+fn extras_of(open: &Channel, counts: &Counts) -> ChannelExtras {
+    ChannelExtras {
+        channel: counts.progress.channel,
+        opening: counts.progress.opening,
+        announces_ids: open.publish_ids.is_some(),
+        reply_address: open.replies.as_ref().map(|replies| replies.name.clone()),
+    }
+}

@@ -1,0 +1,357 @@
+//! Counts the input that a leader has executed for each resumable client.
+//!
+//! A publish costs nothing here. Its channel counts it anyway, and each lookup of another channel
+//! than the last notes that channel. The counts of the noted channels are read when the batch ends.
+
+use menzil_model::{ChannelId, ConnectionId, Map};
+
+use super::change::Change;
+use super::record::{limit_outcomes, put};
+use crate::api::resume::{ChannelProgress, ClientId, Outcome, Progress};
+use crate::api::{ChannelKey, Log};
+use crate::delivery::ChannelMode;
+use crate::shard::clients::method_ids::{ACK, IDENTIFY, NACK, PUBLISH, REJECT};
+use crate::shard::{Clients, Shard};
+
+/// The progress of a leader's resumable clients.
+#[derive(Debug, Default)]
+pub(crate) struct Tracker {
+    pub(super) clients: Map<ConnectionId, TrackedClient>,
+    /// The channels that this batch may have changed, with repetitions.
+    touched: Vec<(ConnectionId, u16)>,
+    /// How many of a channel's next publishes the previous leader may have executed.
+    pub(super) resent: Map<ChannelKey, u64>,
+    reports: Vec<(ConnectionId, u64, Progress)>,
+}
+
+#[derive(Debug)]
+pub(super) struct TrackedClient {
+    pub(super) id: ClientId,
+    pub(super) openings: u64,
+    /// By channel number.
+    pub(super) channels: Vec<Counts>,
+    /// The index of the last fact with its progress.
+    pub(super) index: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Counts {
+    pub(super) progress: ChannelProgress,
+    /// `progress.publishes` minus the open channel's own counter, modulo 2⁶⁴.
+    base: u64,
+    /// `progress.publishes` at the last report.
+    reported: u64,
+    /// Whether the next leader must know of a change, even if the batch writes nothing else.
+    needs_fact: bool,
+}
+
+impl Counts {
+    /// Continues from `progress`, for a channel whose own counter is at `published`.
+    pub(super) fn new(progress: ChannelProgress, published: u64) -> Self {
+        Self {
+            base: progress.publishes.wrapping_sub(published),
+            reported: progress.publishes,
+            needs_fact: false,
+            progress,
+        }
+    }
+
+    /// The counts for a channel whose own counter is at `published`.
+    pub(super) fn progress_at(&self, published: Option<u64>) -> ChannelProgress {
+        let counted = published.map(|published| self.base.wrapping_add(published));
+        ChannelProgress {
+            publishes: counted.unwrap_or(self.progress.publishes),
+            ..self.progress.clone()
+        }
+    }
+
+    /// Sets the outcome of the last publish.
+    fn set_outcome(&mut self, code: u8) {
+        self.needs_fact = true;
+        let number = self.progress.publishes;
+        let outcomes = &mut self.progress.outcomes;
+        if let Some(mut earlier) = outcomes.pop_if(|last| last.last == number)
+            && earlier.first < number
+        {
+            earlier.last -= 1;
+            outcomes.push(earlier);
+        }
+        match outcomes.last_mut() {
+            Some(last) if last.code == code && last.last + 1 == number => last.last = number,
+            Some(_) | None => outcomes.push(Outcome {
+                first: number,
+                last: number,
+                code,
+            }),
+        }
+        limit_outcomes(&mut self.progress);
+    }
+}
+
+impl TrackedClient {
+    fn position_of(&self, channel: u16) -> Result<usize, usize> {
+        self.channels
+            .binary_search_by_key(&channel, |counts| counts.progress.channel)
+    }
+
+    pub(super) fn counts(&self, channel: u16) -> Option<&Counts> {
+        self.channels.get(self.position_of(channel).ok()?)
+    }
+
+    fn counts_mut(&mut self, channel: u16) -> Option<&mut Counts> {
+        let at = self.position_of(channel).ok()?;
+        self.channels.get_mut(at)
+    }
+
+    pub(super) fn set_counts(&mut self, counts: Counts) {
+        let at = self.position_of(counts.progress.channel);
+        put(&mut self.channels, at, counts);
+    }
+}
+
+impl Tracker {
+    /// Notes that the channel's counts may change in this batch.
+    #[inline(never)]
+    pub(crate) fn touch(&mut self, connection: ConnectionId, channel: u16) {
+        if self.touched.last() != Some(&(connection, channel)) {
+            self.touched.push((connection, channel));
+        }
+    }
+
+    fn counts_mut(&mut self, connection: ConnectionId, channel: u16) -> Option<&mut Counts> {
+        self.touch(connection, channel);
+        self.clients.get_mut(&connection)?.counts_mut(channel)
+    }
+
+    /// Whether the channel's next publish is one that its entry node sends again.
+    pub(super) fn take_resent_publish(&mut self, key: ChannelKey) -> bool {
+        match self.resent.get_mut(&key) {
+            None => false,
+            Some(0) => self.resent.remove(&key).is_none(),
+            Some(left) => {
+                *left -= 1;
+                true
+            }
+        }
+    }
+}
+
+impl Clients {
+    /// The current counts of an open channel of a resumable client.
+    fn current_counts(&mut self, key: ChannelKey) -> Option<&mut Counts> {
+        let tracker = self.tracker.as_mut()?;
+        let published = self.channels.get(&key)?.publishes.published;
+        let counts = tracker.counts_mut(key.connection, key.channel.number())?;
+        counts.progress.publishes = counts.base.wrapping_add(published);
+        Some(counts)
+    }
+
+    pub(crate) fn count_channel_opening(&mut self, key: ChannelKey) {
+        let Some(tracker) = &mut self.tracker else {
+            return;
+        };
+        if let Some(client) = tracker.clients.get_mut(&key.connection) {
+            client.openings += 1;
+            let progress = ChannelProgress {
+                channel: key.channel.number(),
+                opening: client.openings,
+                ..ChannelProgress::default()
+            };
+            client.set_counts(Counts {
+                needs_fact: true,
+                ..Counts::new(progress, 0)
+            });
+            tracker.touch(key.connection, key.channel.number());
+        }
+    }
+
+    /// Takes the final counts of a channel that is about to be removed.
+    pub(crate) fn count_channel_closing(&mut self, key: ChannelKey) {
+        self.current_counts(key);
+        if let Some(tracker) = &mut self.tracker {
+            tracker.resent.remove(&key);
+        }
+    }
+
+    /// Takes back the channel's last publish, which closes the channel.
+    pub(crate) fn uncount_publish(&mut self, key: ChannelKey) {
+        if let Some(counts) = self.current_counts(key) {
+            counts.base = counts.base.wrapping_sub(1);
+        }
+    }
+
+    /// Notes that the channel's last publish gets a nack.
+    pub(crate) fn count_nack(&mut self, key: ChannelKey) {
+        if let Some(counts) = self.current_counts(key) {
+            counts.set_outcome(Outcome::NACKED);
+        }
+    }
+
+    /// Counts a `basic.return`. Outside a transaction it is that of the last publish.
+    pub(crate) fn count_return(&mut self, key: ChannelKey, is_of_last: bool) {
+        if let Some(counts) = self.current_counts(key) {
+            counts.progress.returned += 1;
+            counts.needs_fact = true;
+            if is_of_last {
+                counts.set_outcome(Outcome::RETURNED);
+            }
+        }
+    }
+
+    /// Whether the previous leader may have executed the channel's next commit.
+    pub(crate) fn take_resent_commit(&mut self, key: ChannelKey) -> bool {
+        self.tracker.as_mut().is_some_and(|tracker| {
+            let left = tracker.resent.get(&key).copied();
+            if left == Some(0) {
+                tracker.resent.remove(&key);
+            }
+            left.is_some()
+        })
+    }
+
+    /// Counts a PUBLISH of an MQTT client. With `is_answered`, the batch writes the progress even
+    /// if it writes nothing else. `code` is the reason code, unless it is plain success.
+    #[inline]
+    pub(crate) fn count_session_publish(
+        &mut self,
+        connection: ConnectionId,
+        is_answered: bool,
+        code: Option<u8>,
+    ) {
+        if let Some(counts) = self.session_counts(connection) {
+            counts.progress.publishes += 1;
+            counts.needs_fact |= is_answered;
+            if let Some(code) = code {
+                counts.set_outcome(code);
+            }
+        }
+    }
+
+    /// Counts another packet of an MQTT client.
+    #[inline]
+    pub(crate) fn count_session_request(&mut self, connection: ConnectionId) {
+        if let Some(counts) = self.session_counts(connection) {
+            counts.progress.requests += 1;
+            counts.needs_fact = true;
+        }
+    }
+
+    #[inline]
+    fn session_counts(&mut self, connection: ConnectionId) -> Option<&mut Counts> {
+        self.tracker.as_mut()?.counts_mut(connection, 0)
+    }
+
+    /// Takes the changed counts of some channels of one connection, as its report and as its fact.
+    /// The flag says whether the fact is needed even if the batch has written nothing.
+    fn take_changes(&mut self, touched: &[(ConnectionId, u16)]) -> (Progress, Progress, bool) {
+        let mut report = Progress::default();
+        let mut written = Progress::default();
+        let mut needs_fact = false;
+        for &(connection, number) in touched {
+            let tracker = self.tracker.as_mut();
+            let client = tracker.and_then(|tracker| tracker.clients.get_mut(&connection));
+            let Some(counts) = client.and_then(|client| client.counts_mut(number)) else {
+                continue;
+            };
+            let open = ChannelId::new(number).and_then(|channel| {
+                self.channels.get(&ChannelKey {
+                    connection,
+                    channel,
+                })
+            });
+            if let Some(open) = open {
+                counts.progress.publishes = counts.base.wrapping_add(open.publishes.published);
+            }
+            let reported = std::mem::replace(&mut counts.reported, counts.progress.publishes);
+            if reported == counts.reported && !counts.needs_fact {
+                continue;
+            }
+            let is_plain = open.map_or(number == 0, |open| matches!(open.mode, ChannelMode::Plain));
+            needs_fact |= std::mem::take(&mut counts.needs_fact) || !is_plain;
+            let outcomes = counts.progress.outcomes.iter();
+            written.channels.push(ChannelProgress {
+                outcomes: outcomes
+                    .filter(|one| one.last > reported)
+                    .copied()
+                    .collect(),
+                ..counts.progress
+            });
+            report.channels.push(counts.progress.clone());
+        }
+        (report, written, needs_fact)
+    }
+}
+
+impl Shard {
+    /// Counts a request that has succeeded, unless it has parked or closed its channel.
+    #[inline(never)]
+    pub(crate) fn count_request(&mut self, log: &mut dyn Log, key: ChannelKey, method: (u16, u16)) {
+        if matches!(method, PUBLISH | ACK | REJECT | NACK)
+            || self
+                .clients
+                .channels
+                .get(&key)
+                .is_none_or(|open| open.blocked.is_some())
+        {
+            return;
+        }
+        if let Some(counts) = self.clients.current_counts(key) {
+            counts.progress.requests += 1;
+            counts.needs_fact = true;
+            if method == IDENTIFY {
+                self.record_channel_extras(log, key, None);
+            }
+        }
+    }
+
+    /// Writes the progress of this batch, and prepares its reports.
+    pub(super) fn record_progress(&mut self, log: &mut dyn Log, has_appended: bool) {
+        // The next batch must note its first channel.
+        self.clients.last_channel = None;
+        let Some(tracker) = &mut self.clients.tracker else {
+            return;
+        };
+        let mut touched = std::mem::take(&mut tracker.touched);
+        touched.sort_unstable();
+        touched.dedup();
+        for of_client in touched.chunk_by(|a, b| a.0 == b.0) {
+            let Some(&(connection, _)) = of_client.first() else {
+                continue;
+            };
+            let (report, written, needs_fact) = self.clients.take_changes(of_client);
+            let Some(id) = self
+                .client_of(connection)
+                .filter(|_| !report.channels.is_empty())
+            else {
+                continue;
+            };
+            let mut index = 0;
+            if needs_fact || has_appended {
+                index = self.record_change(log, Change::Progress(id, written));
+            }
+            if let Some(tracker) = &mut self.clients.tracker
+                && let Some(client) = tracker.clients.get_mut(&connection)
+            {
+                client.index = client.index.max(index);
+                let after = client.index.max(self.resume.report_after);
+                tracker.reports.push((connection, after, report));
+            }
+        }
+        if let Some(tracker) = &mut self.clients.tracker {
+            touched.clear();
+            tracker.touched = touched;
+        }
+    }
+
+    /// Takes the progress since the last call. Call it after each [`Shard::finish`]. A report may
+    /// go to its entry node once its index is committed: the next leader then has this progress,
+    /// except for transient publishes without confirms, or resumes no client.
+    #[doc(hidden)]
+    #[inline]
+    pub fn take_progress(&mut self) -> Vec<(ConnectionId, u64, Progress)> {
+        self.clients
+            .tracker
+            .as_mut()
+            .map_or_else(Vec::new, |tracker| std::mem::take(&mut tracker.reports))
+    }
+}

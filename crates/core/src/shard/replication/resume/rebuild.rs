@@ -1,0 +1,307 @@
+//! Rebuilds the connection of a pending client, with its channels and consumers.
+
+use std::sync::Arc;
+
+use menzil_model::{ChannelId, ConnectionId, Name};
+
+use super::change::Change;
+use super::progress::{Counts, TrackedClient};
+use super::record::{Record, limit_outcomes};
+use crate::api::resume::{ChannelState, ClientId, ClientState, ConsumerState, Progress};
+use crate::api::{
+    ChannelKey, Consume, Context, DIRECT_REPLY_TO, Effects, Log, Object, Output, Refusal,
+    forwarding,
+};
+use crate::delivery::{Channel, ChannelMode, DirectReplyConsumer, Transaction};
+use crate::shard::Shard;
+use crate::shard::clients::lifecycle::{NACK_ON_CLOSE, has_nack_on_close};
+use crate::shard::clients::method_ids::NO_METHOD;
+
+/// No real counter gets this high, and adding to it cannot overflow.
+const COUNT_MAX: u64 = 1 << 62;
+
+const LOST: &str = "its state was lost when the virtual host's leader changed";
+
+impl Shard {
+    /// Continues a pending AMQP 0-9-1 client on a new connection, after a crash. The connection has
+    /// no delivery credit until a [`crate::Command::Drained`] gives it some. A consumer that cannot
+    /// continue is cancelled, or its channel is closed if the client lacks `cancel_notify`.
+    ///
+    /// # Errors
+    /// The reason, if nothing was changed because the client is not pending or `state` is invalid.
+    #[doc(hidden)]
+    pub fn resume_client(
+        &mut self,
+        now: u64,
+        (connection, client): (ConnectionId, ClientId),
+        (user, cancel_notify): (Name, bool),
+        state: &ClientState,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<(), &'static str> {
+        let record = self
+            .resume
+            .pending
+            .get(&client)
+            .map(Arc::clone)
+            .filter(|record| record.session.is_none())
+            .ok_or("the new leader has no record of the connection")?;
+        if !is_valid(state) || self.clients.connections.contains_key(&connection) {
+            return Err("the connection's state is invalid");
+        }
+        let cx = &mut Context { now, log, effects };
+        self.clients
+            .open_connection(&self.settings, connection, user, cancel_notify);
+        if let Some(open) = self.clients.connections.get_mut(&connection) {
+            open.credit = 0;
+        }
+        for (key, channel) in channels_of(connection, state) {
+            self.restore_channel(key, channel);
+        }
+        self.adopt_record(cx, connection, client, state);
+        for (key, channel) in channels_of(connection, state) {
+            self.resume_channel(cx, key, channel, &record, cancel_notify);
+        }
+        self.delete_unclaimed_queues(cx);
+        self.process_pending_work(cx);
+        Ok(())
+    }
+
+    /// Gives an open connection the record and exclusive queues of a pending client, and continues
+    /// from the counts in `state`. Returns false if the client is not pending.
+    ///
+    /// The caller has created the channels. It adds the consumers or attaches the session, and
+    /// then calls [`Shard::delete_unclaimed_queues`].
+    pub(crate) fn adopt_record(
+        &mut self,
+        cx: &mut Context<'_>,
+        connection: ConnectionId,
+        client: ClientId,
+        state: &ClientState,
+    ) -> bool {
+        let Some(record) = self.take_pending_client(client) else {
+            return false;
+        };
+        if let Some(open) = self.clients.connections.get_mut(&connection) {
+            open.node = client.node;
+            for id in &record.queues {
+                if let Some(queue) = self.queues.by_id.get_mut(id) {
+                    queue.owner = Some(connection);
+                    open.owned.insert(*id);
+                }
+            }
+        }
+        let mut channels: Vec<_> = state
+            .channels
+            .iter()
+            .map(|one| one.progress.clone())
+            .collect();
+        channels.iter_mut().for_each(limit_outcomes);
+        let mut tracked = TrackedClient {
+            id: client,
+            openings: state.openings,
+            channels: Vec::new(),
+            index: 0,
+        };
+        for progress in record.progress.channels.iter().chain(&channels) {
+            let open = self.open_channel_of(connection, progress.channel);
+            let published = open.map_or(0, |open| open.publishes.published);
+            tracked.set_counts(Counts::new(progress.clone(), published));
+        }
+        if !channels
+            .iter()
+            .all(|one| record.progress.channels.contains(one))
+        {
+            let change = Change::Progress(client, Progress { channels });
+            tracked.index = self.record_change(cx.log, change);
+        }
+        let tracker = self.clients.tracker.get_or_insert_default();
+        tracker.clients.insert(connection, tracked);
+        true
+    }
+
+    /// Opens a channel without a reply, and without its consumers.
+    pub(crate) fn restore_channel(&mut self, key: ChannelKey, state: &ChannelState) {
+        let mode = match state.last_confirm {
+            Some(last) => ChannelMode::Confirm { last },
+            None if state.is_transactional => ChannelMode::Transaction(Transaction::default()),
+            None => ChannelMode::Plain,
+        };
+        let mut channel = Channel {
+            last_tag: state.last_tag,
+            earlier_tags: state.last_tag,
+            prefetch_next: state.prefetch_next,
+            prefetch_channel: state.prefetch_channel,
+            last_queue: state.last_queue.clone(),
+            mode,
+            ..Channel::default()
+        };
+        // The entry node does not know that a global `basic.qos` then acts for each consumer.
+        if state.prefetch_channel != 0 && self.settings.rules.disables("global_qos") {
+            channel.prefetch_next = state.prefetch_channel;
+            channel.prefetch_channel = 0;
+        }
+        if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
+            connection.channels.insert(key.channel);
+        }
+        self.queues.counters.channels_opened += 1;
+        self.clients.last_channel = None;
+        self.clients.channels.insert(key, channel);
+        self.watch
+            .emit_channel_event(&self.settings, "channel.created", key);
+    }
+
+    fn resume_channel(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        state: &ChannelState,
+        record: &Record,
+        cancel_notify: bool,
+    ) {
+        let extras = record.extras_of(&state.progress);
+        if extras.is_some_and(|extras| extras.announces_ids) {
+            let refusal = lost(Object::Exchange(Name::empty()), "confirm.identify");
+            return self.refuse_request(cx, key, refusal, NO_METHOD);
+        }
+        if let Some(tracker) = self.clients.tracker.as_mut().filter(|_| state.resent > 0) {
+            tracker.resent.insert(key, state.resent);
+        }
+        let address = extras.and_then(|extras| extras.reply_address.as_ref());
+        let is_per_consumer = self.settings.rules.disables("global_qos");
+        for mut consumer in state.consumers.iter().cloned() {
+            if is_per_consumer && consumer.prefetch == 0 {
+                consumer.prefetch = state.prefetch_channel;
+            }
+            let restored = self
+                .check_consumer_position(&consumer)
+                .and_then(|()| self.restore_consumer(cx, key, &consumer, address));
+            match restored {
+                Ok(()) => {}
+                Err(_) if cancel_notify => {
+                    let consumer_tag = consumer.tag;
+                    cx.send_to_channel(
+                        key,
+                        self.topology_index,
+                        Output::Cancelled { consumer_tag },
+                    );
+                }
+                Err(refusal) => return self.refuse_request(cx, key, refusal, NO_METHOD),
+            }
+        }
+    }
+
+    /// Refuses a consumer that depends on what it was sent before the crash.
+    fn check_consumer_position(&self, consumer: &ConsumerState) -> Result<(), Refusal> {
+        let queue = self
+            .queue_id(consumer.queue.as_bytes())
+            .and_then(|id| self.queues.by_id.get(&id));
+        let argument = if queue.is_some_and(|queue| queue.role.is_stream()) {
+            "x-stream-offset"
+        } else if consumer
+            .arguments
+            .find(forwarding::ARGUMENT.as_bytes())
+            .is_some()
+        {
+            forwarding::ARGUMENT
+        } else if has_nack_on_close(&consumer.arguments)
+            && queue.is_some_and(|queue| {
+                !queue.definition.auto_delete && queue.settings.expires.is_none()
+            })
+        {
+            // Nothing else tells it that acknowledgements may be lost. A queue that is auto-delete
+            // or expires might not outlast the cancellation.
+            NACK_ON_CLOSE
+        } else {
+            return Ok(());
+        };
+        Err(lost(Object::Queue(consumer.queue.clone()), argument))
+    }
+
+    /// Adds a consumer to a restored channel, without a reply. A consumer of direct replies needs
+    /// its address.
+    pub(crate) fn restore_consumer(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        consumer: &ConsumerState,
+        reply_address: Option<&Name>,
+    ) -> Result<(), Refusal> {
+        let Some(channel) = self.clients.channels.get_mut(&key) else {
+            return Ok(());
+        };
+        if consumer.queue.as_bytes() == DIRECT_REPLY_TO {
+            let name = reply_address
+                .filter(|_| channel.replies.is_none())
+                .ok_or(Refusal::NoReplyConsumer)?;
+            self.queues.has_transient_messages = true;
+            self.clients.reply_consumers.insert(name.clone(), key);
+            channel.replies = Some(Box::new(DirectReplyConsumer {
+                consumer_tag: consumer.tag.clone(),
+                name: name.clone(),
+            }));
+            return Ok(());
+        }
+        let prefetch_next = std::mem::replace(&mut channel.prefetch_next, consumer.prefetch);
+        let consume = Consume {
+            queue: consumer.queue.clone(),
+            consumer_tag: consumer.tag.clone(),
+            no_local: false,
+            no_ack: consumer.no_ack,
+            exclusive: consumer.exclusive,
+            nowait: true,
+            arguments: consumer.arguments.clone(),
+            entropy: u128::from(cx.now) << 64 | u128::from(key.connection.0),
+            reply_entropy: 0,
+        };
+        let added = self.handle_basic_consume(cx, key, consume);
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
+            channel.prefetch_next = prefetch_next;
+        }
+        added
+    }
+}
+
+fn channels_of(
+    connection: ConnectionId,
+    state: &ClientState,
+) -> impl Iterator<Item = (ChannelKey, &ChannelState)> {
+    state.channels.iter().filter_map(move |state| {
+        let channel = ChannelId::new(state.progress.channel)?;
+        let key = ChannelKey {
+            connection,
+            channel,
+        };
+        Some((key, state))
+    })
+}
+
+/// Checks what another node has sent: distinct channels, and counts that leave room to grow.
+fn is_valid(state: &ClientState) -> bool {
+    let mut numbers = menzil_model::Set::default();
+    state.openings < COUNT_MAX
+        && state.channels.iter().all(|channel| {
+            let progress = &channel.progress;
+            let counts = [
+                progress.publishes,
+                progress.requests,
+                progress.returned,
+                channel.last_tag,
+                channel.last_confirm.unwrap_or(0),
+            ];
+            numbers.insert(progress.channel)
+                && counts.iter().all(|count| *count < COUNT_MAX)
+                && progress
+                    .outcomes
+                    .iter()
+                    .all(|one| one.last <= progress.publishes)
+        })
+}
+
+fn lost(object: Object, argument: &'static str) -> Refusal {
+    Refusal::InvalidArgument {
+        object,
+        argument: Name::from(argument),
+        reason: LOST.to_owned(),
+    }
+}

@@ -1,0 +1,262 @@
+//! The table of resumable clients and transient objects, which all replicas have alike.
+//!
+//! A follower keeps transient objects only here, so that one change can drop them all.
+//! Invariant: an inactive table is empty.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_model::fact::{Destination, ExchangeDefinition, QueueDefinition, SessionChange};
+use menzil_model::{ExchangeId, Fact, Map, QueueId};
+
+use super::bindings::TransientBindings;
+use super::change::Change;
+use super::record::{Record, describes_clean_session};
+use crate::api::resume::ClientId;
+
+/// An upper bound on the size of an object's fact in a checkpoint, without its arguments.
+const OBJECT_BYTES: usize = 384;
+
+#[derive(Debug, Default)]
+pub(crate) struct Table {
+    pub(crate) is_active: bool,
+    /// The table was active, and has been dropped.
+    pub(super) is_stopped: bool,
+    /// The log ends in the middle of a batch, so the records may lack its progress.
+    pub(super) is_split: bool,
+    pub(super) has_transient_messages: bool,
+    pub(super) records: BTreeMap<ClientId, Arc<Record>>,
+    /// The clients of the MQTT sessions in `records`.
+    session_owners: Map<QueueId, ClientId>,
+    pub(super) exchanges: BTreeMap<ExchangeId, ExchangeDefinition>,
+    pub(super) queues: BTreeMap<QueueId, TransientQueue>,
+    bindings: TransientBindings,
+    /// The sum of [`Record::checkpoint_bytes`] over `records`.
+    record_bytes: u64,
+    /// The total size of the arguments in `exchanges` and `queues`.
+    arguments_bytes: usize,
+}
+
+/// What a checkpoint writes of a table.
+#[derive(Debug, Default)]
+pub(crate) struct TableSnapshot {
+    changes: Vec<Change>,
+    records: Vec<(ClientId, Arc<Record>)>,
+}
+
+#[derive(Debug)]
+pub(super) struct TransientQueue {
+    pub(super) definition: QueueDefinition,
+    /// The owner of an exclusive queue, if it has a record.
+    pub(super) owner: Option<ClientId>,
+    /// Set only for an auto-delete queue.
+    pub(super) has_had_consumer: bool,
+}
+
+impl Table {
+    pub(super) fn apply(&mut self, change: Change) {
+        match change {
+            Change::Started | Change::Stopped => {
+                *self = Self {
+                    is_active: matches!(change, Change::Started),
+                    is_stopped: matches!(change, Change::Stopped),
+                    ..Self::default()
+                };
+            }
+            _ if !self.is_active => {}
+            Change::Split(is_split) => self.is_split = is_split,
+            Change::TransientMessages(has_any) => self.has_transient_messages = has_any,
+            Change::Opened(client) => {
+                self.remove_record(client);
+                let record = Record::default();
+                self.record_bytes += record.checkpoint_bytes();
+                self.records.insert(client, Arc::new(record));
+            }
+            Change::Closed(client) => self.remove_record(client),
+            Change::Progress(client, progress) => self.change_record(client, |record| {
+                for channel in progress.channels {
+                    record.add_progress(channel);
+                }
+            }),
+            Change::Extras(client, extras) => {
+                self.change_record(client, |record| record.set_extras(extras));
+            }
+            Change::Owned(client, id) => {
+                if self.records.contains_key(&client)
+                    && let Some(queue) = self.queues.get_mut(&id)
+                {
+                    queue.owner = Some(client);
+                    self.change_record(client, |record| {
+                        record.queues.insert(id);
+                    });
+                }
+            }
+            Change::Session(client, session) => {
+                if self.records.contains_key(&client) {
+                    self.change_record(client, |record| record.session = Some(session));
+                    self.session_owners.insert(session, client);
+                }
+            }
+            Change::Consumed(id) => {
+                if let Some(queue) = self.queues.get_mut(&id) {
+                    queue.has_had_consumer = true;
+                }
+            }
+            Change::Transient(fact) => self.apply_transient(fact),
+        }
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "others are not recorded")]
+    fn apply_transient(&mut self, fact: Fact) {
+        match fact {
+            Fact::ExchangeDeclared(exchange) => {
+                self.arguments_bytes += exchange.arguments.as_bytes().len();
+                if let Some(old) = self.exchanges.insert(exchange.id, exchange) {
+                    self.arguments_bytes -= old.arguments.as_bytes().len();
+                }
+            }
+            Fact::QueueDeclared(definition) => {
+                self.arguments_bytes += definition.arguments.as_bytes().len();
+                let queue = TransientQueue {
+                    definition,
+                    owner: None,
+                    has_had_consumer: false,
+                };
+                if let Some(old) = self.queues.insert(queue.definition.id, queue) {
+                    self.arguments_bytes -= old.definition.arguments.as_bytes().len();
+                }
+            }
+            Fact::ExchangeDeleted { id } => self.remove_exchange(id),
+            Fact::QueueDeleted { id } => self.remove_queue(id),
+            Fact::Bound(binding) => self.bindings.add(binding),
+            Fact::Unbound(binding) => self.bindings.remove(binding),
+            Fact::Session { session, change } => self.change_session(session, &change),
+            _ => {}
+        }
+    }
+
+    fn change_record(&mut self, client: ClientId, change: impl FnOnce(&mut Record)) {
+        if let Some(record) = self.records.get_mut(&client) {
+            self.record_bytes -= record.checkpoint_bytes();
+            change(Arc::make_mut(record));
+            self.record_bytes += record.checkpoint_bytes();
+        }
+    }
+
+    fn remove_record(&mut self, client: ClientId) {
+        let Some(record) = self.records.remove(&client) else {
+            return;
+        };
+        self.record_bytes -= record.checkpoint_bytes();
+        for id in &record.queues {
+            if let Some(queue) = self.queues.get_mut(id) {
+                queue.owner = None;
+            }
+        }
+        if let Some(session) = record.session {
+            self.session_owners.remove(&session);
+        }
+    }
+
+    /// Forgets a durable or transient exchange, with its bindings.
+    pub(crate) fn remove_exchange(&mut self, id: ExchangeId) {
+        if let Some(exchange) = self.exchanges.remove(&id) {
+            self.arguments_bytes -= exchange.arguments.as_bytes().len();
+        }
+        self.bindings.remove_end(Destination::Exchange(id));
+    }
+
+    /// Forgets a durable or transient queue, with its bindings.
+    pub(crate) fn remove_queue(&mut self, id: QueueId) {
+        if let Some(queue) = self.queues.remove(&id) {
+            self.arguments_bytes -= queue.definition.arguments.as_bytes().len();
+            if let Some(owner) = queue.owner {
+                self.change_record(owner, |record| {
+                    record.queues.remove(&id);
+                });
+            }
+        }
+        self.bindings.remove_end(Destination::Queue(id));
+    }
+
+    /// Follows a change of any MQTT session. Those that concern a will are durable facts.
+    pub(crate) fn change_session(&mut self, id: QueueId, change: &SessionChange) {
+        if *change == SessionChange::Ended {
+            if let Some(owner) = self.session_owners.remove(&id) {
+                self.change_record(owner, |record| {
+                    record.session = None;
+                    record.clean_session = None;
+                });
+            }
+        } else if describes_clean_session(change)
+            && let Some(owner) = self.session_owners.get(&id)
+        {
+            self.change_record(*owner, |record| record.change_session(change));
+        }
+    }
+
+    pub(super) fn has_session(&self, id: QueueId) -> bool {
+        self.session_owners.contains_key(&id)
+    }
+
+    /// The facts that create the exchanges, queues and bindings.
+    pub(super) fn topology_facts(&self) -> impl Iterator<Item = Fact> {
+        let exchanges = self.exchanges.values().cloned().map(Fact::ExchangeDeclared);
+        let queues = self.queues.values().map(|queue| queue.definition.clone());
+        exchanges
+            .chain(queues.map(Fact::QueueDeclared))
+            .chain(self.bindings.iter().cloned().map(Fact::Bound))
+    }
+
+    pub(crate) fn snapshot(&self) -> TableSnapshot {
+        let mut snapshot = TableSnapshot::default();
+        let changes = &mut snapshot.changes;
+        if self.is_stopped {
+            changes.push(Change::Stopped);
+        }
+        if self.is_active {
+            changes.push(Change::Started);
+            changes.push(Change::Split(self.is_split));
+            changes.push(Change::TransientMessages(self.has_transient_messages));
+            changes.extend(self.topology_facts().map(Change::Transient));
+            let consumed = self.queues.iter().filter(|(_, one)| one.has_had_consumer);
+            changes.extend(consumed.map(|(id, _)| Change::Consumed(*id)));
+            let records = self.records.iter();
+            snapshot.records = records.map(|(id, one)| (*id, Arc::clone(one))).collect();
+        }
+        snapshot
+    }
+
+    /// An upper bound on the size of [`TableSnapshot::write_to_checkpoint`]'s facts.
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        let objects = self.exchanges.len() + self.queues.len() + self.bindings.count();
+        let arguments = self.arguments_bytes + self.bindings.arguments_bytes();
+        (OBJECT_BYTES * objects + arguments) as u64 + self.record_bytes
+    }
+
+    /// Asserts that the running totals are exact.
+    pub(crate) fn check_invariants(&self) {
+        let objects = self
+            .exchanges
+            .values()
+            .map(|one| &one.arguments)
+            .chain(self.queues.values().map(|one| &one.definition.arguments))
+            .chain(self.bindings.iter().map(|one| &one.arguments))
+            .map(|one| (OBJECT_BYTES + one.as_bytes().len()) as u64);
+        let records = self.records.values().map(|one| one.checkpoint_bytes());
+        assert_eq!(self.checkpoint_bytes(), objects.chain(records).sum::<u64>());
+        for record in self.records.values() {
+            record.check_invariants();
+        }
+    }
+}
+
+impl TableSnapshot {
+    pub(crate) fn write_to_checkpoint(self, sink: &mut dyn FnMut(&Fact)) {
+        let mut put = |change: Change| sink(&change.to_fact().0);
+        self.changes.into_iter().for_each(&mut put);
+        for (client, record) in self.records {
+            record.describe(client, &mut put);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Replicates transient objects, and notes transient messages, which are not replicated.
+
+use menzil_model::fact::SessionChange;
+use menzil_model::{ConnectionId, Fact, QueueId};
+
+use super::change::Change;
+use super::record::describes_clean_session;
+use crate::api::{ChannelKey, Log};
+use crate::routing::Route;
+use crate::shard::Shard;
+
+impl Shard {
+    /// Writes the parts of a fact that is not durable to the table. Returns the index that a reply
+    /// waits for, or 0.
+    #[inline(never)]
+    pub(crate) fn record_transient_fact(&mut self, log: &mut dyn Log, fact: &Fact) -> u64 {
+        let mut index = 0;
+        for part in fact.parts() {
+            let is_topology = matches!(
+                part,
+                Fact::ExchangeDeclared(_)
+                    | Fact::ExchangeDeleted { .. }
+                    | Fact::QueueDeclared(_)
+                    | Fact::QueueDeleted { .. }
+                    | Fact::Bound(_)
+                    | Fact::Unbound(_)
+            );
+            if is_topology || self.changes_recorded_session(part) {
+                index = index.max(self.record_change(log, Change::Transient(part.clone())));
+            }
+            if is_topology {
+                self.topology_index = self.topology_index.max(index);
+            }
+        }
+        index
+    }
+
+    fn changes_recorded_session(&self, fact: &Fact) -> bool {
+        let Fact::Session { session, change } = fact else {
+            return false;
+        };
+        (describes_clean_session(change) || *change == SessionChange::Ended)
+            && self.resume.table.has_session(*session)
+    }
+
+    /// Records the owner of a new exclusive queue.
+    pub(crate) fn record_queue_owner(
+        &mut self,
+        log: &mut dyn Log,
+        connection: ConnectionId,
+        queue: QueueId,
+    ) {
+        if let Some(client) = self.client_of(connection) {
+            self.record_change(log, Change::Owned(client, queue));
+        }
+    }
+
+    /// Records that a queue has a consumer, if it is to be deleted with its last one.
+    pub(crate) fn record_queue_consumer(&mut self, log: &mut dyn Log, id: QueueId) {
+        let queue = self.resume.table.queues.get(&id);
+        if queue.is_some_and(|queue| queue.definition.auto_delete && !queue.has_had_consumer) {
+            self.record_change(log, Change::Consumed(id));
+        }
+    }
+
+    /// Prepares a publish to a replicated shard. Returns whether the previous leader may have
+    /// delivered the message already.
+    #[inline(never)]
+    pub(crate) fn begin_replicated_publish(&mut self, key: ChannelKey, route: &Route) -> bool {
+        // The fast path notes only the messages that no queue stores.
+        if !self.queues.has_transient_messages {
+            let mut queues = route.target_queues();
+            self.queues.has_transient_messages = queues.any(|id| {
+                self.queues
+                    .by_id
+                    .get(&id)
+                    .is_some_and(|one| !one.is_durable())
+            });
+        }
+        self.clients
+            .tracker
+            .as_mut()
+            .is_some_and(|tracker| tracker.take_resent_publish(key))
+    }
+
+    /// Whether the previous leader may have held transient messages or `no-ack` deliveries, which
+    /// only a handoff keeps. It is known after [`Shard::start`], and true if that leader was
+    /// not resumable, or if an MQTT client was pending at the start.
+    #[doc(hidden)]
+    pub fn may_have_lost_transient_messages(&self) -> bool {
+        self.resume.may_have_lost_messages
+    }
+}

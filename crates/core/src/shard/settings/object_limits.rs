@@ -1,0 +1,154 @@
+//! Limits on the queues and exchanges of all virtual hosts together.
+//!
+//! Invariant: a shard adds its objects to the shared counts before each check and after each batch
+//! of commands, and subtracts them when it is dropped. The limits affect decisions, never `apply`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use menzil_model::Name;
+
+use crate::api::{Object, Refusal};
+use crate::shard::Shard;
+
+/// The limits and counts that a node's shards share.
+#[derive(Debug)]
+pub struct ObjectLimits {
+    /// Queues, counted as for `max-queues`.
+    pub queues: ObjectLimit,
+    /// Exchanges, including the predeclared ones.
+    pub exchanges: ObjectLimit,
+}
+
+/// The limit and count of one kind of object.
+#[derive(Debug)]
+pub struct ObjectLimit {
+    limit: u64,
+    here: AtomicU64,
+    elsewhere: AtomicU64,
+}
+
+impl ObjectLimit {
+    /// Creates a limit with a count of zero.
+    pub fn new(limit: u64) -> Self {
+        Self {
+            limit,
+            here: AtomicU64::new(0),
+            elsewhere: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the count of this node's shards.
+    pub fn here(&self) -> u64 {
+        self.here.load(Ordering::Relaxed)
+    }
+
+    /// Sets the count of the virtual hosts that other nodes lead.
+    pub fn set_elsewhere(&self, count: u64) {
+        self.elsewhere.store(count, Ordering::Relaxed);
+    }
+
+    fn room(&self) -> u64 {
+        let elsewhere = self.elsewhere.load(Ordering::Relaxed);
+        self.limit
+            .saturating_sub(self.here())
+            .saturating_sub(elsewhere)
+    }
+
+    /// Checks that there is room for `object` after `planned` others.
+    fn check(&self, planned: usize, object: Object) -> Result<(), Refusal> {
+        if self.room() > planned as u64 {
+            return Ok(());
+        }
+        let limit = self.limit;
+        Err(Refusal::ClusterLimit { object, limit })
+    }
+
+    fn replace(&self, counted: &mut u64, count: usize) {
+        let before = std::mem::replace(counted, count as u64);
+        if before != *counted {
+            self.here
+                .fetch_add(counted.wrapping_sub(before), Ordering::Relaxed);
+        }
+    }
+}
+
+/// What one shard has added to the shared counts.
+#[derive(Debug)]
+pub(crate) struct CountedObjects {
+    limits: Arc<ObjectLimits>,
+    queues: u64,
+    exchanges: u64,
+}
+
+impl CountedObjects {
+    fn set(&mut self, queues: usize, exchanges: usize) {
+        self.limits.queues.replace(&mut self.queues, queues);
+        self.limits
+            .exchanges
+            .replace(&mut self.exchanges, exchanges);
+    }
+}
+
+impl Drop for CountedObjects {
+    fn drop(&mut self) {
+        self.set(0, 0);
+    }
+}
+
+impl Shard {
+    /// Includes this shard in the counts. Only a shard that serves clients is counted.
+    pub(crate) fn start_counting_objects(&mut self) {
+        self.counted = self.counted.take().or_else(|| {
+            Some(CountedObjects {
+                limits: self.settings.rules.object_limits.clone()?,
+                queues: 0,
+                exchanges: 0,
+            })
+        });
+        self.count_objects();
+    }
+
+    /// Updates the shared counts and returns them, if there are limits.
+    pub(crate) fn count_objects(&mut self) -> Option<&ObjectLimits> {
+        self.counted.as_ref()?;
+        let queues = self.queue_count_for_limit();
+        let exchanges = self.topology.exchange_count();
+        let counted = self.counted.as_mut()?;
+        counted.set(queues, exchanges);
+        Some(&counted.limits)
+    }
+
+    /// Checks that the virtual host and the cluster have room for `queue` after `planned` others.
+    pub(crate) fn check_room_for_queue(
+        &mut self,
+        planned: usize,
+        queue: &Name,
+    ) -> Result<(), Refusal> {
+        self.terms
+            .check_queue_limit(self.queue_count_for_limit() + planned, queue)?;
+        self.count_objects().map_or(Ok(()), |limits| {
+            limits.queues.check(planned, Object::Queue(queue.clone()))
+        })
+    }
+
+    /// Checks that the cluster has room for `exchange`.
+    pub(crate) fn check_room_for_exchange(&mut self, exchange: &Name) -> Result<(), Refusal> {
+        self.count_objects().map_or(Ok(()), |limits| {
+            limits
+                .exchanges
+                .check(0, Object::Exchange(exchange.clone()))
+        })
+    }
+
+    /// Returns how many more queues the virtual host and the cluster allow; `None` is any number.
+    pub(crate) fn room_for_queues(&mut self) -> Option<u64> {
+        let count = self.queue_count_for_limit() as u64;
+        let in_vhost = self
+            .terms
+            .queues_max
+            .map(|limit| limit.saturating_sub(count));
+        let in_cluster = self.count_objects().map(|limits| limits.queues.room());
+        in_vhost.into_iter().chain(in_cluster).min()
+    }
+}

@@ -1,0 +1,222 @@
+//! What the server's settings add to every virtual host: defaults, disabled features, and stamps
+//! on messages.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{ExchangeKind, PolicyDefinition};
+use menzil_model::table::write_value;
+use menzil_model::wire::Writer as _;
+use menzil_model::{Fact, Name, Properties, Table, Value};
+
+use crate::api::{Context, Object, QueueDeclare, Refusal};
+use crate::policy::Pattern;
+use crate::queue::queue_type;
+use crate::shard::{ObjectLimits, Shard, ShardSettings};
+
+const QUEUE_TYPE: &str = "x-queue-type";
+const MASTER_LOCATOR: &str = "x-queue-master-locator";
+
+/// Defaults and restrictions from the server's settings.
+#[derive(Clone, Debug, Default)]
+pub struct ShardRules {
+    /// The acknowledgement timeout of queues that have none, except streams.
+    pub consumer_timeout_ms: Option<u64>,
+    /// Policies that a new virtual host gets if the pattern matches its name.
+    pub first_policies: Vec<(Pattern, PolicyDefinition)>,
+    /// The setting `disabled_features`.
+    pub disabled: Vec<String>,
+    /// What is added to each published message, if anything.
+    pub stamps: Option<Box<Stamps>>,
+    /// Whether the I/O driver passes deliveries through [`ShardRules::with_sent_time`].
+    pub stamps_deliveries: bool,
+    /// The limits for all virtual hosts together, if there are any.
+    pub object_limits: Option<Arc<ObjectLimits>>,
+    /// The most messages in a transaction, whose commit cannot be split into slices.
+    pub transaction_messages_max: Option<u64>,
+    /// The most partitions of a super stream. `None` is RabbitMQ's default.
+    pub partitions_max: Option<usize>,
+    /// The limit of a sub-entry batch once it is decompressed, if it is below the built-in one.
+    pub batch_bytes_max: Option<u32>,
+    /// The virtual host that has `amq.rabbitmq.log`.
+    pub log_virtual_host: Option<Name>,
+    /// Drops a large structure on another thread. With `None`, the shard frees it itself.
+    pub disposer: Option<fn(Box<dyn Send>)>,
+}
+
+/// The equivalent of RabbitMQ's interceptors for incoming messages.
+#[derive(Clone, Debug)]
+pub struct Stamps {
+    /// The property `timestamp` and the header `timestamp_in_ms`.
+    pub timestamp: Stamp,
+    /// The header `x-routed-by`.
+    pub node: Stamp,
+    /// The value of that header.
+    pub node_name: String,
+    /// The header `x-opt-mqtt-client-id`.
+    pub mqtt_client_id: Stamp,
+}
+
+/// When a stamp is set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stamp {
+    /// Never.
+    Off,
+    /// Unless the publisher has set it.
+    IfMissing,
+    /// Always.
+    Overwrite,
+}
+
+impl Stamp {
+    fn applies(self, is_present: bool) -> bool {
+        self == Self::Overwrite || self == Self::IfMissing && !is_present
+    }
+}
+
+impl ShardRules {
+    /// Returns the properties of a delivery with the header `x-opt-rabbitmq-sent-time`.
+    pub fn with_sent_time(stored: &[u8], wall_clock_ms: u64) -> Vec<u8> {
+        let mut properties = Properties::of_stored(stored);
+        let time = Value::I64(wall_clock_ms.cast_signed());
+        let headers = headers_with(&properties, &[(b"x-opt-rabbitmq-sent-time", time)]);
+        properties.headers = Some(&headers);
+        properties.replacing(stored)
+    }
+
+    pub(crate) fn disables(&self, feature: &str) -> bool {
+        self.disabled.iter().any(|one| one == feature)
+    }
+
+    /// Refuses a client's new queue if it needs a disabled feature.
+    pub(crate) fn check_queue(&self, declare: &QueueDeclare) -> Result<(), Refusal> {
+        if self.disabled.is_empty() {
+            return Ok(());
+        }
+        let of_type = format!("{}_queues", queue_type(&declare.arguments));
+        let has_locator = declare.arguments.find(MASTER_LOCATOR.as_bytes()).is_some();
+        let is_transient = !declare.durable && !declare.exclusive;
+        for (is_used, argument, feature) in [
+            (true, QUEUE_TYPE, of_type.as_str()),
+            (is_transient, "durable", "transient_queues"),
+            (has_locator, MASTER_LOCATOR, "queue_master_locator"),
+        ] {
+            if is_used && self.disables(feature) {
+                let object = Object::Queue(declare.queue.clone());
+                return Err(disabled(object, argument, feature));
+            }
+        }
+        Ok(())
+    }
+
+    /// The same for a new exchange.
+    pub(crate) fn check_exchange(&self, name: &Name, kind: &[u8]) -> Result<(), Refusal> {
+        let feature = "local_random_exchanges";
+        if kind == ExchangeKind::LocalRandom.name().as_bytes() && self.disables(feature) {
+            return Err(disabled(Object::Exchange(name.clone()), "type", feature));
+        }
+        Ok(())
+    }
+
+    /// Without the type check, a quorum queue may be redeclared as a classic queue.
+    pub(crate) fn relax_redeclaration(&self, current: &Table, declare: &mut QueueDeclare) {
+        if !self.disables("queue_type_check")
+            || (queue_type(current), queue_type(&declare.arguments)) != ("quorum", "classic")
+        {
+            return;
+        }
+        let others = declare.arguments.without(QUEUE_TYPE.as_bytes());
+        let mut content = others.as_bytes().to_vec();
+        content.put_short_string(QUEUE_TYPE.as_bytes());
+        write_value(&mut content, Value::LongString(b"quorum"));
+        if let Ok(arguments) = Table::copy_from(&content) {
+            declare.arguments = arguments;
+            declare.auto_delete = false;
+        }
+    }
+}
+
+fn disabled(object: Object, argument: &'static str, feature: &str) -> Refusal {
+    Refusal::InvalidArgument {
+        object,
+        argument: Name::from(argument),
+        reason: format!("the server's setting disabled_features lists {feature}"),
+    }
+}
+
+impl Shard {
+    /// Gives a virtual host that was just created its operator policies.
+    pub(crate) fn add_first_policies(&mut self, cx: &mut Context<'_>, name: &Name) {
+        for (pattern, policy) in self.settings.rules.first_policies.clone() {
+            if pattern.is_match(name.as_bytes()) {
+                self.journal_and_apply(cx, Fact::PolicySet(policy), true);
+            }
+        }
+    }
+}
+
+impl ShardSettings {
+    /// Returns the properties of a published message with its stamps, or `None` if none are
+    /// configured.
+    #[inline]
+    pub(crate) fn stamped(
+        &self,
+        now: u64,
+        properties: &[u8],
+        client_id: Option<&[u8]>,
+    ) -> Option<Vec<u8>> {
+        let stamps = self.rules.stamps.as_ref()?;
+        Some(stamps.add(
+            now.saturating_sub(self.clock_lead_ms),
+            properties,
+            client_id,
+        ))
+    }
+}
+
+impl Stamps {
+    #[cold]
+    fn add(&self, wall_clock_ms: u64, stored: &[u8], client_id: Option<&[u8]>) -> Vec<u8> {
+        let mut properties = Properties::of_stored(stored);
+        let mut added = Vec::new();
+        let time = Value::I64(wall_clock_ms.cast_signed());
+        let node = Value::LongString(self.node_name.as_bytes());
+        let wanted: [(Stamp, &[u8], _); 3] = [
+            (self.timestamp, b"timestamp_in_ms", Some(time)),
+            (self.node, b"x-routed-by", Some(node)),
+            (
+                self.mqtt_client_id,
+                b"x-opt-mqtt-client-id",
+                client_id.map(Value::LongString),
+            ),
+        ];
+        for (stamp, name, value) in wanted {
+            let is_present = properties.header_fields().any(|(own, _)| own == name);
+            if let Some(value) = value.filter(|_| stamp.applies(is_present)) {
+                added.push((name, value));
+            }
+        }
+        let headers = headers_with(&properties, &added);
+        if !headers.is_empty() {
+            properties.headers = Some(&headers);
+        }
+        if self.timestamp.applies(properties.timestamp.is_some()) {
+            properties.timestamp = Some(wall_clock_ms / 1000);
+        }
+        properties.replacing(stored)
+    }
+}
+
+/// Encodes the message's headers and the added ones, which replace those of the same name.
+fn headers_with(properties: &Properties<'_>, added: &[(&[u8], Value<'_>)]) -> Vec<u8> {
+    let mut headers = Vec::new();
+    for (name, encoded) in properties.header_fields().encoded() {
+        if added.iter().all(|(new, _)| *new != name) {
+            headers.put(encoded);
+        }
+    }
+    for (name, value) in added {
+        headers.put_short_string(name);
+        write_value(&mut headers, *value);
+    }
+    headers
+}

@@ -1,0 +1,224 @@
+//! Timer-driven work, such as message TTL and the expiry of unused queues.
+
+use menzil_model::fact::Why;
+use menzil_model::{Fact, QueueId};
+
+use super::{Queues, Shard, ShardSettings};
+use crate::api::{Context, Effects, Log};
+use crate::delivery::sequences_to_ranges;
+use crate::headers::DeadLetterReason;
+use crate::queue::{Queue, QueueItem};
+
+/// The maximum number of entries or consumers that expire in one call into the shard.
+pub(crate) const EXPIRED_PER_CALL: usize = 1000;
+
+impl QueueItem {
+    /// Whether the entry's TTL has passed. In the millisecond of expiry a first delivery is still
+    /// allowed, so that a TTL of 0 reaches a waiting consumer, but a redelivery is not.
+    #[inline]
+    pub(crate) fn has_expired(&self, now: u64) -> bool {
+        self.expires_at
+            .is_some_and(|at| at < now || at == now && self.redelivered)
+    }
+}
+
+impl Shard {
+    /// Returns when [`Shard::expire`] must next be called, in milliseconds since 1970.
+    pub fn deadline(&self) -> Option<u64> {
+        if self.queues.releases.has_pending_releases()
+            || self.dead_letter_state.has_pending_work()
+            || !self.queues.grown.is_empty()
+            || !self.streams.unfinished.is_empty()
+            || self.replays.can_advance()
+            || self.is_applying_policies()
+            || self.resume.has_unclaimed_queues()
+            || self.lockout.has_timers_to_restart()
+        {
+            return Some(0);
+        }
+        let of_consumers = self.clients.consumer_timers.first().map(|(at, _)| *at);
+        let of_queues = self.queues.timers.first().map(|(at, _)| *at);
+        let of_channels = self.clients.channel_timers.first().map(|(at, _)| *at);
+        of_queues
+            .into_iter()
+            .chain(of_consumers)
+            .chain(of_channels)
+            .chain(self.queues.content.page_out_retry_at())
+            .chain(self.topology.cleanup_deadline())
+            .chain(self.sessions.retained_deadline())
+            .min()
+    }
+
+    /// Whether any recovered message or deduplication key would live longer if the clock went back.
+    pub fn depends_on_time(&self) -> bool {
+        self.sessions.retained_deadline().is_some()
+            || self.queues.by_id.values().any(|queue| {
+                queue.index.next_expiry().is_some() && !queue.role.is_database_ingest_queue()
+                    || queue.index.delayed_count() > 0
+                    || queue.durable_dedup_key_count() > 0
+                    || queue.role.is_delay_or_retention_queue() && queue.index.len() > 0
+            })
+    }
+
+    /// Sets how far the shard's clock is ahead of the wall clock; known only after recovery.
+    pub fn set_clock_lead(&mut self, lead_ms: u64) {
+        self.settings.clock_lead_ms = lead_ms;
+    }
+
+    /// Runs a bounded amount of the work that is due. [`Shard::deadline`] reports whether more
+    /// remains.
+    pub fn expire(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
+        let mut cx = Context { now, log, effects };
+        self.topology.run_cleanup_if_due(now);
+        self.apply_policies(&mut cx);
+        self.delete_unclaimed_queues(&mut cx);
+        self.restart_session_timers(&mut cx);
+        let due: Vec<QueueId> = self
+            .queues
+            .timers
+            .iter()
+            .take_while(|(at, _)| *at <= now)
+            .take(EXPIRED_PER_CALL)
+            .map(|(_, queue)| *queue)
+            .collect();
+        for queue in due {
+            self.handle_session_timer(&mut cx, queue);
+            self.enforce_stream_age_limit(&mut cx, queue);
+            if self.expire_due_entries(&mut cx, queue)
+                || self.queues.has_dead_letters_or_retries(queue)
+            {
+                self.queues.schedule_queue(queue);
+            }
+            if self.queues.is_queue_expired(queue, now) {
+                self.expire_queue(&mut cx, queue);
+            } else {
+                self.queues.reset_queue_timer(queue);
+            }
+        }
+        for stream in self.streams.take_streams_to_dispatch() {
+            self.queues.schedule_queue(stream);
+        }
+        self.time_out_consumers(&mut cx);
+        self.time_out_unacked_basic_gets(&mut cx);
+        self.expire_retained(&mut cx);
+        self.resume_retained_searches(&mut cx);
+        for queue in self.dead_letter_state.take_unfinished_queues() {
+            self.resume_blocked_basic_gets(&mut cx, queue);
+            self.queues.schedule_queue(queue);
+        }
+        self.queues.retry_paging_out(now);
+        self.advance_replays(&mut cx);
+        self.process_pending_work(&mut cx);
+        self.finish(cx.log);
+    }
+
+    /// Expires ready entries whose TTL has passed. Returns true if any did, since the new head may
+    /// be deliverable.
+    pub(crate) fn expire_due_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
+        if id.is_store()
+            && self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(Queue::holds_delayed_messages)
+        {
+            self.route_due_messages(cx, id);
+            return false;
+        }
+        let has_aged = id.is_store() && self.drop_expired_retained_messages(cx.log, id, cx.now);
+        self.expire_ready_entries(cx, id) || has_aged
+    }
+
+    fn expire_ready_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
+        let Some(queue) = self.queues.by_id.get_mut(&id) else {
+            return false;
+        };
+        if queue.next_expiry().is_none_or(|at| at > cx.now) {
+            return false;
+        }
+        let room = if queue.has_dead_letter_exchange() {
+            queue.remaining_dead_letter_slots()
+        } else {
+            EXPIRED_PER_CALL
+        };
+        if room == 0 {
+            return false;
+        }
+        let expired = queue.index.expired_entries(cx.now, room);
+        if expired.is_empty() {
+            return false;
+        }
+        if queue.has_dead_letter_exchange() {
+            self.queues
+                .mark_ready_entries_as_dead(id, expired, DeadLetterReason::Expired);
+            return true;
+        }
+        let durable = queue.definition.durable;
+        let ranges = sequences_to_ranges(expired);
+        self.journal_without_fsync(
+            cx.log,
+            Fact::Settled {
+                queue: id,
+                ranges,
+                why: Why::Expired,
+            },
+            durable,
+        );
+        true
+    }
+
+    /// Like [`Shard::journal_and_apply`], but does not request a disk sync. For facts that no reply
+    /// waits for, such as the removal of entries.
+    pub(crate) fn journal_without_fsync(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
+        if durable {
+            self.queues.settle_batch.write_to_journal(log);
+            log.append_lazy(&fact);
+        }
+        self.apply(0, fact);
+    }
+}
+
+impl ShardSettings {
+    /// Converts the shard's time to the wall-clock time that clients see.
+    pub(crate) fn to_wall_clock(&self, at: u64) -> u64 {
+        at.saturating_sub(self.clock_lead_ms)
+    }
+}
+
+impl Queues {
+    fn has_dead_letters_or_retries(&self, id: QueueId) -> bool {
+        let queue = self.by_id.get(&id);
+        queue.is_some_and(|queue| {
+            queue.pending_dead_letters.is_some() || queue.index.has_delayed_retries()
+        })
+    }
+
+    fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
+        self.by_id.get(&id).is_some_and(|queue| {
+            queue.consumers.has_no_consumers()
+                && queue.role.shared_subscription_filter().is_none()
+                && queue
+                    .settings
+                    .expires
+                    .is_some_and(|time| queue.unused_since + time <= now)
+        })
+    }
+
+    /// Updates the queue's deadline in the shard's timers.
+    pub(crate) fn reset_queue_timer(&mut self, id: QueueId) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        let deadline = queue.next_timer_deadline();
+        if queue.timer == deadline {
+            return;
+        }
+        if let Some(at) = queue.timer.take() {
+            self.timers.remove(&(at, id));
+        }
+        if let Some(at) = deadline {
+            self.timers.insert((at, id));
+            queue.timer = Some(at);
+        }
+    }
+}

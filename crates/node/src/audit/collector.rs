@@ -1,0 +1,210 @@
+//! Moves audit records from the outboxes of virtual hosts to the catalog (ADR 0040).
+//!
+//! Invariant: only committed records are moved. The catalog stores each outbox's cursor together
+//! with its records, so a crash or a failover neither loses nor repeats one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use menzil_core::Shard;
+use menzil_model::Name;
+use tokio::time::timeout;
+
+use crate::audit::state::DeferredRecords;
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::metadata::catalog::audit::{Record, Stage, Trail};
+use crate::metadata::changes::{CatalogLock, ChangeError};
+
+const SERVICE: &str = "audit-collect";
+/// The shortest time between two changes of the catalog, however many records arrive.
+const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a request waits for records, and the collector for a commit.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long an action waits for its record. An operator must be able to act on a node that cannot commit.
+const COMMIT_PATIENCE: Duration = Duration::from_secs(5);
+/// The approximate journal space for a record and the eviction that it causes.
+const RECORD_BYTES: usize = 512;
+
+type Outbox = (Arc<ShardDriver>, Vec<(u64, Bytes)>);
+
+/// Appends a record to the log of a virtual host, without waiting for a commit. Returns false if
+/// it is kept in memory instead.
+pub fn append(node: &Node, shard: Option<&ShardDriver>, record: &Record) -> bool {
+    let bytes = record.encode();
+    let is_added = shard.is_some_and(|shard| {
+        shard.with_batch(node, |batch, touched| {
+            batch.add_audit_record(&bytes, touched)
+        })
+    });
+    if !is_added {
+        node.defer_audit_record(record.clone());
+    } else if record.stage() != Stage::Begun {
+        node.audit.added.notify_one();
+    }
+    is_added
+}
+
+/// Commits a record in the log of a virtual host, or else in the catalog. Returns false if that is
+/// not possible now; the record then waits in memory.
+pub async fn commit(node: &Arc<Node>, shard: Option<&ShardDriver>, record: Record) -> bool {
+    let committed = async {
+        if append(node, shard, &record)
+            && let Some(shard) = shard
+        {
+            if node.log.sync(&shard.marks).await.is_ok() {
+                return true;
+            }
+            node.defer_audit_record(record);
+        }
+        has_current_catalog(node) && collect_here(node).await
+    };
+    timeout(COMMIT_PATIENCE, committed).await.unwrap_or(false)
+}
+
+/// Writes the records that still wait in memory to the server's log. Call it at the end of a stop.
+pub fn discard_deferred(node: &Node) {
+    *node.audit.deferred.lock() = DeferredRecords::default();
+}
+
+fn has_current_catalog(node: &Node) -> bool {
+    let cluster = node.cluster.as_ref();
+    cluster.is_none_or(|cluster| cluster.check_catalog(node.clock.uptime_ms()).is_ok())
+}
+
+/// Waits briefly until the catalog has the records of all actions so far, from every node.
+pub async fn collect(node: &Arc<Node>) {
+    let others = async {
+        if let Some(cluster) = node.cluster.as_ref().filter(|_| node.is_auditing()) {
+            let nodes = cluster.view().alive.clone();
+            cluster.ask::<bool>(&nodes, SERVICE, &(), PATIENCE).await;
+        }
+    };
+    let both = async { tokio::join!(collect_here(node), others) };
+    let _ = timeout(PATIENCE, both).await;
+}
+
+/// Moves records to the catalog until the server stops.
+pub(crate) async fn collect_loop(node: Arc<Node>) {
+    if let Some(cluster) = &node.cluster {
+        let node = Arc::clone(&node);
+        cluster.peers.answer(SERVICE, move |_, (): ()| {
+            let node = Arc::clone(&node);
+            async move { timeout(PATIENCE, collect_here(&node)).await.is_ok() }
+        });
+    }
+    while node
+        .until_stopped(node.audit.added.notified())
+        .await
+        .is_some()
+    {
+        // A single node's commit must end before its journal closes. A cluster's may never end.
+        let is_done = if node.cluster.is_some() {
+            node.until_stopped(collect_here(&node)).await == Some(true)
+        } else {
+            collect_here(&node).await
+        };
+        if !is_done {
+            node.audit.added.notify_one();
+        }
+        if !node.sleep(if is_done { PAUSE } else { RETRY_PAUSE }).await {
+            break;
+        }
+    }
+}
+
+/// Returns false if records remain. A round that has begun runs to its end.
+async fn collect_here(node: &Arc<Node>) -> bool {
+    let turn = Arc::clone(&node.audit.turn).lock_owned().await;
+    let node = Arc::clone(node);
+    let round = tokio::spawn(async move {
+        let _turn = turn;
+        // Taken first, so that no record of a later round is older than these.
+        let mut deferred = std::mem::take(&mut *node.audit.deferred.lock());
+        let (outboxes, is_complete) = committed_outboxes(&node).await;
+        if outboxes.is_empty() && deferred.0.is_empty() {
+            return is_complete;
+        }
+        let stored = tokio::task::spawn_blocking(move || {
+            let is_stored = store(&node, &outboxes, &deferred).is_ok();
+            if is_stored {
+                deferred.0.clear();
+            } else {
+                let records_max = node.settings.audit_records_max;
+                node.audit.deferred.lock().restore(deferred, records_max);
+            }
+            is_stored
+        });
+        stored.await.unwrap_or(false) && is_complete
+    });
+    round.await.unwrap_or(false)
+}
+
+/// The outboxes that have records and could commit them, and whether all could.
+async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
+    let mut outboxes = Vec::new();
+    let mut is_complete = true;
+    for shard in node.shards.all().collect::<Vec<_>>() {
+        let records = shard.inspect(Shard::audit_records);
+        if records.is_empty() {
+            continue;
+        }
+        let synced = timeout(PATIENCE, node.log.sync(&shard.marks)).await;
+        if matches!(synced, Ok(Ok(()))) {
+            outboxes.push((shard, records));
+        } else {
+            is_complete = false;
+        }
+    }
+    (outboxes, is_complete)
+}
+
+/// Commits the records to the catalog, without using a full disk's reserve. Blocks the thread.
+fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result<(), ChangeError> {
+    let counts = outboxes
+        .iter()
+        .map(|(_, records)| records.len())
+        .chain(deferred.0.values().map(|waiting| waiting.records.len()));
+    let bytes = (counts.sum::<usize>() + 8) * RECORD_BYTES;
+    if !node.journal.make_room(bytes as u64) {
+        return Err(ChangeError::NoRoom);
+    }
+    let lock = CatalogLock::take(node, &Name::empty());
+    lock.check_granted()?;
+    let mut draft = lock.draft();
+    let trail = &mut draft.catalog.audit;
+    let mut new = Vec::new();
+    // A deleted virtual host has no cursor, and a deposed leader's successor has its records.
+    for outbox in outboxes.iter().filter(|(shard, _)| !shard.is_deleted()) {
+        take_new_records(trail, outbox, &mut new);
+    }
+    for (category, waiting) in &deferred.0 {
+        trail.add_evictions(*category, waiting.lost);
+        new.extend(waiting.records.iter().cloned());
+    }
+    trail.merge(new);
+    if node.is_auditing() {
+        trail.trim(node.settings.audit_records_max, usize::MAX);
+    }
+    lock.commit(draft)?;
+    drop(lock);
+    for (shard, records) in outboxes.iter().filter(|(shard, _)| !shard.is_deleted()) {
+        if let Some((last, _)) = records.last() {
+            shard.with_batch(node, |batch, touched| {
+                batch.remove_audit_records(*last, touched);
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Adds the records after the outbox's cursor to `new`, and advances the cursor.
+fn take_new_records(trail: &mut Trail, (shard, records): &Outbox, new: &mut Vec<Record>) {
+    let cursor = trail.cursors.get([&shard.name]).copied().unwrap_or(0);
+    for (number, bytes) in records.iter().filter(|(number, _)| *number > cursor) {
+        new.extend(Record::decode(bytes));
+        trail.cursors.set([shard.name.clone()], *number);
+    }
+}

@@ -1,0 +1,104 @@
+//! The volatile state of a node's audit trail.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use menzil_base::log;
+use menzil_model::{ConnectionId, Map};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::metadata::catalog::audit::eviction::{self, FULL_SHARES_MAX};
+use crate::metadata::catalog::audit::{Actor, Category, Counts, Record, Stage};
+
+#[derive(Default)]
+pub(crate) struct AuditState {
+    /// Notified when a record waits for the catalog.
+    pub(crate) added: Notify,
+    /// Held while records move to the catalog.
+    pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
+    /// The users of the in-process clients that serve HTTP requests.
+    pub(crate) actors: Mutex<Map<ConnectionId, Actor>>,
+    pub(crate) deferred: Mutex<DeferredRecords>,
+}
+
+/// Records that no outbox could take. Those that are still here when it is dropped are logged.
+#[derive(Default)]
+pub(crate) struct DeferredRecords(pub(crate) BTreeMap<Category, DeferredCategory>);
+
+#[derive(Default)]
+pub(crate) struct DeferredCategory {
+    pub(crate) records: Vec<Record>,
+    /// The records that did not fit here either.
+    pub(crate) lost: Counts,
+}
+
+impl DeferredRecords {
+    pub(crate) fn push(&mut self, record: Record, records_max: u64) {
+        let category = self.0.entry(record.category()).or_default();
+        category.add(record);
+        // Trimming visits every record, so it waits until there is a whole share too many.
+        if (category.records.len() / (FULL_SHARES_MAX + 1)) as u64 >= records_max {
+            category.trim(records_max);
+        }
+    }
+
+    /// Puts back records that were taken earlier and could not be stored.
+    pub(crate) fn restore(&mut self, earlier: Self, records_max: u64) {
+        let recent = std::mem::take(&mut self.0);
+        *self = earlier;
+        for (category, later) in recent {
+            let all = self.0.entry(category).or_default();
+            all.lost.add_evictions(later.lost);
+            for record in later.records {
+                all.add(record);
+            }
+        }
+        for category in self.0.values_mut() {
+            category.trim(records_max);
+        }
+    }
+}
+
+impl Drop for DeferredRecords {
+    fn drop(&mut self) {
+        let records = self.0.values().flat_map(|category| &category.records);
+        for record in records.filter(|record| record.stage() != Stage::Withdrawn) {
+            log::warn(
+                "an audit record could not be committed before the stop",
+                &[("record", &serde_json::json!(record))],
+            );
+        }
+    }
+}
+
+impl DeferredCategory {
+    fn add(&mut self, record: Record) {
+        if record.revision.is_some()
+            && record.stage() != Stage::Begun
+            && let Some(first) = self
+                .records
+                .iter()
+                .rposition(|one| one.request() == record.request())
+        {
+            self.records.remove(first);
+            if record.stage() == Stage::Withdrawn {
+                return;
+            }
+        }
+        self.records.push(record);
+    }
+
+    fn trim(&mut self, records_max: u64) {
+        let evicted: BTreeSet<_> = eviction::choose(self.records.iter(), records_max)
+            .into_iter()
+            .collect();
+        for (position, record) in std::mem::take(&mut self.records).into_iter().enumerate() {
+            if evicted.contains(&position) {
+                self.lost.count_eviction(record.time_ms);
+            } else {
+                self.records.push(record);
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! The permissions on the queue of an MQTT shared subscription.
+//!
+//! Invariant: reading or deleting `mqtt.share/GROUP/FILTER` needs what reading its filter needs.
+//! Connections, the HTTP API and owners all ask through [`BacklogAuthority`].
+
+use std::sync::Arc;
+
+use menzil_core::{TopicRights, plain_filter, shared_filter_of_name};
+use menzil_model::Name;
+
+use super::authority::Lookup;
+use super::{Authority, Identity, PermissionCheck, Right, Subject};
+use crate::auth::topic_rules::TopicAccess;
+use crate::auth::users::Users;
+
+/// Adds the checks of a shared subscription's filter to a user's authority.
+pub(super) struct BacklogAuthority {
+    inner: Arc<dyn Authority>,
+    topics: Arc<TopicAccess>,
+    /// `None` for the owner of the data directory, to whom no topic rules apply.
+    user: Option<Name>,
+}
+
+impl BacklogAuthority {
+    pub(super) fn new(users: &Users, identity: &Identity) -> Self {
+        Self {
+            inner: Arc::clone(&identity.authority),
+            topics: Arc::clone(&users.topics),
+            user: (!identity.is_owner).then(|| identity.name.clone()),
+        }
+    }
+
+    pub(super) fn topic_rights(&self) -> Option<TopicRights> {
+        self.topics.rights_of(self.user.as_ref()?.as_bytes())
+    }
+
+    /// The key for the topic permission, or `None` if the topic rules refuse the subscription.
+    fn permitted_key(&self, subject: Subject<'_>, filter: &[u8]) -> Option<Vec<u8>> {
+        // A name that is truncated before the first level may hide a `$` topic, which `#` omits.
+        let is_hidden =
+            plain_filter(filter) == b"#" && !matches!(subject, Subject::Queue([.., b'#'], _));
+        if self
+            .topic_rights()
+            .is_some_and(|rights| is_hidden || rights.refusal(filter).is_some())
+        {
+            return None;
+        }
+        Some(self.topics.key_of(plain_filter(filter)))
+    }
+
+    /// The check of the queue, followed by those of a binding with this key.
+    fn checks<'a>(&'a self, ask: PermissionCheck<'a>, key: &'a [u8]) -> [PermissionCheck<'a>; 3] {
+        let exchange = self.topics.exchange.as_bytes();
+        let right = Right::Read;
+        let topic = Subject::Topic {
+            exchange,
+            key,
+            right,
+        };
+        [ask.subject, Subject::exchange(exchange, right), topic]
+            .map(|subject| PermissionCheck { subject, ..ask })
+    }
+
+    async fn ask_inner(&self, ask: PermissionCheck<'_>) -> Option<bool> {
+        match self.inner.answer(ask) {
+            Some(answer) => Some(answer),
+            None => self.inner.look_up(ask).await,
+        }
+    }
+}
+
+impl Authority for BacklogAuthority {
+    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool> {
+        let Some(filter) = guarded_filter(ask.subject) else {
+            return self.inner.answer(ask);
+        };
+        let Some(key) = self.permitted_key(ask.subject, &filter) else {
+            return Some(false);
+        };
+        for check in self.checks(ask, &key) {
+            if !self.inner.answer(check)? {
+                return Some(false);
+            }
+        }
+        Some(true)
+    }
+
+    fn look_up<'a>(&'a self, ask: PermissionCheck<'a>) -> Lookup<'a> {
+        let Some(filter) = guarded_filter(ask.subject) else {
+            return self.inner.look_up(ask);
+        };
+        Box::pin(async move {
+            let Some(key) = self.permitted_key(ask.subject, &filter) else {
+                return Some(false);
+            };
+            for check in self.checks(ask, &key) {
+                if !self.ask_inner(check).await? {
+                    return Some(false);
+                }
+            }
+            Some(true)
+        })
+    }
+
+    fn allows_everything(&self, vhost: &[u8]) -> bool {
+        let has_rules = self.user.is_some() && self.topics.has_rules();
+        !has_rules && self.inner.allows_everything(vhost)
+    }
+
+    fn allows_every_topic(&self, vhost: &[u8], exchange: &[u8]) -> bool {
+        self.inner.allows_everything(vhost) || self.inner.allows_every_topic(vhost, exchange)
+    }
+}
+
+/// The shared subscription whose messages this permission would reveal or destroy.
+pub(super) fn guarded_filter(subject: Subject<'_>) -> Option<Vec<u8>> {
+    let Subject::Queue(name, Right::Read | Right::Configure) = subject else {
+        return None;
+    };
+    shared_filter_of_name(name)
+}

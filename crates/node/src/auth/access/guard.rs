@@ -1,0 +1,394 @@
+//! A connection's cache of permission checks. A user with full access needs none.
+//!
+//! Invariants: it is trimmed only between reads, so a request never loses an answer it waited for.
+//! A failure of the backend is not an answer, so the permission stays unknown.
+
+use std::collections::{HashMap, VecDeque};
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use menzil_base::login::LoginRefused;
+use menzil_model::Name;
+use menzil_model::wire::{Reader, Writer as _};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::backlog::BacklogAuthority;
+use super::recheck::Recheck;
+use super::review::{Key, Progress, Review};
+use super::{Authority, Identity, PermissionCheck, Right, Subject};
+use crate::auth::users::Users;
+
+/// A connection's cache of permission checks. It is replaced when the user's permissions change.
+pub struct PermissionCache {
+    authority: Arc<dyn Authority>,
+    vhost: Name,
+    client_id: Option<Bytes>,
+    /// Cached answers, keyed by the encoding of [`write_subject`].
+    answers: HashMap<Box<[u8]>, bool>,
+    /// For each exchange, whether the user may publish to it with any routing key.
+    exchanges: HashMap<Name, bool>,
+    /// The last exchange found to allow any routing key.
+    last_open: Option<Name>,
+    /// The approximate size of both maps, and when they were last cleared.
+    bytes: usize,
+    since_ms: u64,
+    /// Checks that need a lookup in the backend.
+    unknown: VecDeque<Key>,
+    /// The task that looks up the first of them.
+    lookup: Option<JoinSet<Option<bool>>>,
+    scratch: Vec<u8>,
+    /// While a review makes its checks: how many of `unknown` belong to the client's requests.
+    review_start: Option<usize>,
+    review: Option<Box<Review>>,
+    /// Present while a filter of the session is denied.
+    recheck: Option<Box<Recheck>>,
+}
+
+impl PermissionCache {
+    /// Creates the cache, or returns `None` if the user has full access to the virtual host.
+    pub fn of(
+        users: &Users,
+        identity: &Identity,
+        vhost: &Name,
+        client_id: Option<Bytes>,
+        now_ms: u64,
+    ) -> Option<Box<Self>> {
+        // An MQTT client cannot name a queue, and its subscriptions have their own checks.
+        let authority: Arc<dyn Authority> = match client_id {
+            Some(_) => Arc::clone(&identity.authority),
+            None => Arc::new(BacklogAuthority::new(users, identity)),
+        };
+        (!authority.allows_everything(vhost.as_bytes())).then(|| {
+            Box::new(Self {
+                authority,
+                vhost: vhost.clone(),
+                client_id,
+                answers: HashMap::new(),
+                exchanges: HashMap::new(),
+                last_open: None,
+                bytes: 0,
+                since_ms: now_ms,
+                unknown: VecDeque::new(),
+                lookup: None,
+                scratch: Vec::new(),
+                review_start: None,
+                review: None,
+                recheck: None,
+            })
+        })
+    }
+
+    /// Checks a permission. `None` means that [`PermissionCache::look_up`] must fetch the answer first.
+    pub fn may(&mut self, subject: Subject<'_>) -> Option<bool> {
+        write_subject(subject, &mut self.scratch);
+        if let Some(answer) = self.answers.get(self.scratch.as_slice()) {
+            return Some(*answer);
+        }
+        if self.review_start.is_some()
+            && let Some(review) = &self.review
+            && let Some(answer) = review.answers.get(self.scratch.as_slice())
+        {
+            return Some(*answer);
+        }
+        let key = self.scratch.as_slice().into();
+        let answer = self.authority.answer(self.ask(subject));
+        match answer {
+            Some(answer) => self.remember(key, answer),
+            None => self.unknown.push_back(key),
+        }
+        answer
+    }
+
+    /// Whether the user is known to be allowed to publish to the exchange with any routing key.
+    #[inline]
+    pub fn is_open(&mut self, exchange: &[u8]) -> bool {
+        self.last_open
+            .as_ref()
+            .is_some_and(|last| last.as_bytes() == exchange)
+            || self.is_other_open(exchange)
+    }
+
+    fn is_other_open(&mut self, exchange: &[u8]) -> bool {
+        if let Some(is_open) = self.exchanges.get(exchange) {
+            return *is_open;
+        }
+        // The permissions of an import depend on its message, and a review's answers may be old.
+        if exchange == menzil_core::import::EXCHANGE.as_bytes() || self.review_start.is_some() {
+            return false;
+        }
+        let Some(may_write) = self.may(Subject::exchange(exchange, Right::Write)) else {
+            return false;
+        };
+        let is_open = may_write
+            && self
+                .authority
+                .allows_every_topic(self.vhost.as_bytes(), exchange);
+        let name = Name::cut(exchange);
+        if is_open {
+            self.last_open = Some(name.clone());
+        }
+        self.exchanges.insert(name, is_open);
+        is_open
+    }
+
+    /// Whether any check still needs a lookup.
+    pub fn has_unknown(&self) -> bool {
+        !self.unknown.is_empty()
+    }
+
+    /// Fetches the missing answers from the backend. If that stays unavailable, the caller must
+    /// end its request or connection with a temporary error.
+    pub async fn look_up(&mut self) -> Result<(), LoginRefused> {
+        poll_fn(|cx| self.poll_unknown(cx)).await
+    }
+
+    /// As [`Self::look_up`], for a caller that handles other events meanwhile.
+    pub fn poll_unknown(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LoginRefused>> {
+        while let Some(key) = self.unknown.front().cloned() {
+            if !self.answers.contains_key(&key) {
+                let Some(answer) = ready!(self.poll_answer(cx, &key)) else {
+                    self.lookup = None;
+                    self.unknown.clear();
+                    return Poll::Ready(Err(LoginRefused::Unreachable));
+                };
+                self.remember(key, answer);
+            }
+            self.lookup = None;
+            self.unknown.pop_front();
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_answer(&mut self, cx: &mut Context<'_>, key: &Key) -> Poll<Option<bool>> {
+        let lookup = self.lookup.get_or_insert_with(JoinSet::new);
+        if lookup.is_empty() {
+            lookup.spawn(look_up_with_retries(
+                Arc::clone(&self.authority),
+                self.vhost.clone(),
+                self.client_id.clone(),
+                key.clone(),
+            ));
+        }
+        lookup.poll_join_next(cx).map(|outcome| outcome?.ok()?)
+    }
+
+    /// Begins the checks of all that the connection holds.
+    pub fn begin_review(&mut self) {
+        self.review_start = Some(self.unknown.len());
+    }
+
+    /// Leaves the review's unanswered checks to [`Self::poll_review`]. Returns whether the
+    /// review is overdue.
+    pub fn end_review(&mut self) -> bool {
+        let Some(start) = self
+            .review_start
+            .take()
+            .filter(|start| *start < self.unknown.len())
+        else {
+            self.review = None;
+            return false;
+        };
+        let review = self.review.get_or_insert_with(|| Box::new(Review::new()));
+        review.unknown = self.unknown.drain(start..).collect();
+        review.is_overdue
+    }
+
+    /// Makes [`Self::look_up`] fetch the review's answers, as it does those of a request.
+    pub fn require_review(&mut self) {
+        if let Some(review) = &mut self.review {
+            self.unknown.extend(std::mem::take(&mut review.unknown));
+        }
+    }
+
+    /// Keeps the deadline of an unfinished review, so that a reload does not extend it.
+    pub fn continue_review_of(&mut self, replaced: &Self) {
+        // Input that waits for the backend continues only at the end of a lookup.
+        self.unknown.extend(replaced.unknown.front().cloned());
+        self.review = replaced
+            .review
+            .as_ref()
+            .map(|one| Box::new(one.restarted()));
+    }
+
+    /// Records the denied filters of a complete review. Returns whether the session may discard
+    /// their messages.
+    pub(crate) fn confirm_denials(
+        &mut self,
+        denied: Vec<Bytes>,
+        has_permitted_filter: bool,
+    ) -> bool {
+        if denied.is_empty() {
+            self.recheck = None;
+            return true;
+        }
+        let recheck = self.recheck.get_or_insert_default();
+        recheck.confirm(denied, has_permitted_filter)
+    }
+
+    /// Forgets all answers if another review could confirm denials. Returns whether it did.
+    pub fn begin_recheck(&mut self) -> bool {
+        let Some(recheck) = self.recheck.as_mut().filter(|one| one.can_confirm()) else {
+            return false;
+        };
+        recheck.begin();
+        self.clear();
+        true
+    }
+
+    /// Has unconfirmed denials checked soon, because a new subscription's messages wait for that.
+    pub(crate) fn expedite_recheck(&mut self) {
+        if let Some(recheck) = &mut self.recheck {
+            recheck.expedite();
+        }
+    }
+
+    /// Runs the lookups of a review. It is ready when the connection must repeat the checks.
+    #[inline]
+    pub fn poll_review(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.review.is_some() {
+            self.poll_lookups(cx)
+        } else if let Some(recheck) = &mut self.recheck
+            && self.unknown.is_empty()
+        {
+            ready!(recheck.poll(cx));
+            self.clear();
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    }
+
+    fn poll_lookups(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while let Some(review) = &mut self.review {
+            let look_up = |key: Key| {
+                let authority = Arc::clone(&self.authority);
+                let vhost = self.vhost.clone();
+                let client_id = self.client_id.clone();
+                async move {
+                    let ask = PermissionCheck {
+                        vhost: vhost.as_bytes(),
+                        subject: read_subject(&key)?,
+                        client_id: client_id.as_deref(),
+                    };
+                    authority.look_up(ask).await
+                }
+            };
+            match ready!(review.poll(cx, look_up)) {
+                Progress::Answer(key, true) => self.remember(key, true),
+                Progress::Answer(key, false) => {
+                    self.remember(key, false);
+                    break;
+                }
+                Progress::Changed => break,
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// Clears the cache when it is too large or too old, because backends do not announce changes.
+    /// Call it only between reads, so that no request loses the answers that it waited for.
+    pub fn trim(&mut self, now_ms: u64) {
+        if self.bytes > BYTES_MAX || now_ms >= self.since_ms + AGE_MS_MAX {
+            self.clear();
+            self.since_ms = now_ms;
+        }
+    }
+
+    fn clear(&mut self) {
+        (self.answers, self.exchanges, self.last_open) = Default::default();
+        self.bytes = 0;
+    }
+
+    fn remember(&mut self, key: Box<[u8]>, answer: bool) {
+        if let Some(older) = self
+            .review
+            .as_mut()
+            .and_then(|one| one.answers.get_mut(&key))
+        {
+            *older = answer;
+        }
+        self.bytes += key.len() + ENTRY_BYTES;
+        self.answers.insert(key, answer);
+    }
+
+    fn ask<'a>(&'a self, subject: Subject<'a>) -> PermissionCheck<'a> {
+        PermissionCheck {
+            vhost: self.vhost.as_bytes(),
+            subject,
+            client_id: self.client_id.as_deref(),
+        }
+    }
+}
+
+/// Returns `None` if the backend stays unavailable.
+async fn look_up_with_retries(
+    authority: Arc<dyn Authority>,
+    vhost: Name,
+    client_id: Option<Bytes>,
+    key: Key,
+) -> Option<bool> {
+    let Some(subject) = read_subject(&key) else {
+        return Some(false);
+    };
+    let ask = PermissionCheck {
+        vhost: vhost.as_bytes(),
+        subject,
+        client_id: client_id.as_deref(),
+    };
+    let mut failed_at = None;
+    loop {
+        let answer = authority.look_up(ask).await;
+        if answer.is_some() || failed_at.get_or_insert_with(Instant::now).elapsed() >= RETRY_PERIOD
+        {
+            return answer;
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Encodes a subject as a cache key, so that a lookup needs no allocation.
+fn write_subject(subject: Subject<'_>, out: &mut Vec<u8>) {
+    let (kind, right, name, key): (u8, _, &[u8], &[u8]) = match subject {
+        Subject::VirtualHost => (b'v', Right::Read, &[], &[]),
+        Subject::Queue(name, right) => (b'q', right, name, &[]),
+        Subject::Exchange(name, right) => (b'e', right, name, &[]),
+        Subject::Topic {
+            exchange,
+            key,
+            right,
+        } => (b't', right, exchange, key),
+    };
+    out.clear();
+    out.put(&[kind, right as u8]);
+    out.put_long_string(name);
+    out.put(key);
+}
+
+fn read_subject(bytes: &[u8]) -> Option<Subject<'_>> {
+    let ([kind, number], rest) = bytes.split_first_chunk()?;
+    let right = [Right::Configure, Right::Write, Right::Read]
+        .into_iter()
+        .find(|right| *right as u8 == *number)?;
+    let mut reader = Reader::new(rest);
+    let name = reader.long_string().ok()?;
+    Some(match kind {
+        b'v' => Subject::VirtualHost,
+        b'q' => Subject::Queue(name, right),
+        b'e' => Subject::Exchange(name, right),
+        _ => Subject::Topic {
+            exchange: name,
+            key: reader.rest(),
+            right,
+        },
+    })
+}
+
+const BYTES_MAX: usize = 128 << 10;
+const ENTRY_BYTES: usize = 48;
+const AGE_MS_MAX: u64 = 60_000;
+const RETRY_PERIOD: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,0 +1,138 @@
+//! An authenticated user: the result of a login, whichever backend accepted it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use menzil_base::clock::Clock;
+use menzil_model::Name;
+
+use super::backlog::{BacklogAuthority, guarded_filter};
+use super::internal::Everything;
+use super::{Authority, PermissionCheck};
+use crate::auth::users::PasswordFingerprint;
+use crate::auth::users::Tags;
+use crate::auth::users::Users;
+
+/// An authenticated user. Cheap to clone.
+#[derive(Clone)]
+pub struct Identity {
+    pub name: Name,
+    pub tags: Tags,
+    /// When the credentials expire, by the node's clock.
+    pub expires_at_ms: Option<u64>,
+    pub authority: Arc<dyn Authority>,
+    /// For an internal user, the fingerprint of the stored password at login.
+    pub stamp: Option<PasswordFingerprint>,
+    /// The client gave no credentials, and `name` is the name used for anonymous clients.
+    pub is_anonymous: bool,
+    /// The user name that an anonymous client gave, if topic rules apply by it.
+    pub unverified_name: Option<Name>,
+    /// An MQTT client whose certificate has a name that is not a user.
+    pub is_certificate_only: bool,
+    /// The MQTT listener of the login, if that has access rules of its own; otherwise empty.
+    pub scope: Name,
+    /// Whether the limits of the user with this name apply.
+    pub has_user_limits: bool,
+    /// The client connected through the Unix socket in the data directory.
+    pub is_owner: bool,
+}
+
+impl Identity {
+    /// An identity whose permissions come from `authority`.
+    pub(crate) fn new(name: Name, tags: Tags, authority: Arc<dyn Authority>) -> Self {
+        Self {
+            name,
+            tags,
+            expires_at_ms: None,
+            authority,
+            stamp: None,
+            is_anonymous: false,
+            unverified_name: None,
+            is_certificate_only: false,
+            scope: Name::empty(),
+            has_user_limits: true,
+            is_owner: false,
+        }
+    }
+
+    /// The owner of the data directory, who has all permissions.
+    pub fn owner() -> Self {
+        let tags = Tags::from_iter(["administrator", "impersonator"]);
+        Self {
+            is_owner: true,
+            ..Self::new(Name::from("menzil-ctl"), tags, Arc::new(Everything))
+        }
+    }
+
+    /// Whether two logins on one node may share one identity: they are equal in every field, and
+    /// have their permissions from the same account in the catalog.
+    pub fn is_interchangeable_with(&self, other: &Self) -> bool {
+        let Self {
+            name,
+            tags,
+            expires_at_ms,
+            authority,
+            stamp,
+            is_anonymous,
+            unverified_name,
+            is_certificate_only,
+            scope,
+            has_user_limits,
+            is_owner,
+        } = self;
+        authority
+            .account()
+            .is_some_and(|own| other.authority.account() == Some(own))
+            && *name == other.name
+            && *tags == other.tags
+            && *expires_at_ms == other.expires_at_ms
+            && *stamp == other.stamp
+            && *is_anonymous == other.is_anonymous
+            && *unverified_name == other.unverified_name
+            && *is_certificate_only == other.is_certificate_only
+            && *scope == other.scope
+            && *has_user_limits == other.has_user_limits
+            && *is_owner == other.is_owner
+    }
+
+    /// Checks a permission, waiting for a backend if needed. `None` if the backend is unreachable.
+    pub async fn may(&self, users: &Users, ask: PermissionCheck<'_>) -> Option<bool> {
+        let authority = BacklogAuthority::new(users, self);
+        match authority.answer(ask) {
+            Some(answer) => Some(answer),
+            None => authority.look_up(ask).await,
+        }
+    }
+
+    /// Checks a permission without waiting. Denies it if a backend or the topic rules would have to
+    /// be asked.
+    pub fn may_now(&self, ask: PermissionCheck<'_>) -> bool {
+        guarded_filter(ask.subject).is_none() && self.authority.answer(ask) == Some(true)
+    }
+
+    /// Returns this identity with its current tags. `None` if it has expired, or if its user was
+    /// deleted or has a new password.
+    pub fn renewed(&self, users: &Users, clock: &Clock) -> Option<Self> {
+        let is_same = self.stamp.is_none() || self.stamp == users.stamp(self.name.as_bytes());
+        (is_same && !self.has_expired(clock)).then(|| Self {
+            tags: self.tags_now(),
+            ..self.clone()
+        })
+    }
+
+    /// The current tags. Those of an internal user can change after the login.
+    pub fn tags_now(&self) -> Tags {
+        self.authority.tags().unwrap_or_else(|| self.tags.clone())
+    }
+
+    pub fn has_expired(&self, clock: &Clock) -> bool {
+        self.expires_at_ms
+            .is_some_and(|at_ms| at_ms <= clock.now_ms())
+    }
+}
+
+impl fmt::Debug for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Identity({:?})", self.name)
+    }
+}

@@ -1,0 +1,202 @@
+//! Permissions of the node's own users. Invariant: every answer comes from the current catalog.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use menzil_base::config::Protocol;
+use menzil_base::login::LoginRefused;
+use menzil_model::Name;
+use parking_lot::Mutex;
+
+use super::Identity;
+use super::{Authority, AuthorityKind, PermissionCheck, Right, Subject};
+use crate::auth::users::Tags;
+use crate::auth::users::{Directory, Users};
+use crate::metadata::catalog::{Expression, Permission};
+
+/// An authority that allows everything.
+pub(super) struct Everything;
+
+impl Authority for Everything {
+    fn answer(&self, _: PermissionCheck<'_>) -> Option<bool> {
+        Some(true)
+    }
+
+    fn allows_everything(&self, _: &[u8]) -> bool {
+        true
+    }
+}
+
+/// An authority that answers from the current catalog.
+pub(super) struct Internal {
+    users: Arc<Users>,
+    user: Name,
+    is_anonymous: bool,
+    /// The last expression with its variables substituted, cached to avoid compiling it again.
+    filled: Mutex<Option<Expression>>,
+}
+
+impl Internal {
+    pub(super) fn of(users: &Arc<Users>, user: &Name, is_anonymous: bool) -> Arc<dyn Authority> {
+        Arc::new(Self {
+            users: Arc::clone(users),
+            user: user.clone(),
+            is_anonymous,
+            filled: Mutex::default(),
+        })
+    }
+
+    fn permission<'a>(&self, all: Directory<'a>, vhost: &[u8]) -> Option<&'a Permission> {
+        if self.is_anonymous {
+            all.anonymous_permission(self.user.as_bytes(), vhost)
+        } else {
+            all.permission(self.user.as_bytes(), vhost)
+        }
+    }
+
+    fn allows(&self, all: Directory<'_>, ask: PermissionCheck<'_>) -> bool {
+        let Some(permission) = self.permission(all, ask.vhost) else {
+            return false;
+        };
+        match ask.subject {
+            Subject::VirtualHost => true,
+            Subject::Queue(name, right) | Subject::Exchange(name, right) => {
+                permission.allows(right, name)
+            }
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            } => {
+                let said =
+                    all.catalog
+                        .topic_permissions
+                        .get([self.user.as_bytes(), ask.vhost, exchange]);
+                let expression = said.map(|said| {
+                    if right == Right::Read {
+                        &said.read
+                    } else {
+                        &said.write
+                    }
+                });
+                expression.is_none_or(|expression| self.allows_key(expression, ask, key))
+            }
+        }
+    }
+
+    fn allows_key(&self, expression: &Expression, ask: PermissionCheck<'_>, key: &[u8]) -> bool {
+        if !expression.has_variables() {
+            return expression.is_match(key);
+        }
+        let client_id = ask.client_id.filter(|id| id.len() <= Name::BYTES_MAX);
+        let filled = expression.filled([Some(self.user.as_bytes()), Some(ask.vhost), client_id]);
+        let mut last = self.filled.lock();
+        last.take_if(|last| *last != filled);
+        last.get_or_insert(filled).is_match(key)
+    }
+}
+
+impl Authority for Internal {
+    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool> {
+        Some(self.users.look(|all| self.allows(all, ask)))
+    }
+
+    fn tags(&self) -> Option<Tags> {
+        (!self.is_anonymous).then(|| self.users.tags(self.user.as_bytes()))
+    }
+
+    fn account(&self) -> Option<(&Name, bool)> {
+        Some((&self.user, self.is_anonymous))
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) -> Option<AuthorityKind> {
+        out.push(self.is_anonymous.into());
+        out.extend_from_slice(self.user.as_bytes());
+        Some(AuthorityKind::Account)
+    }
+
+    fn is_at_hand(&self) -> bool {
+        true
+    }
+
+    fn allows_everything(&self, vhost: &[u8]) -> bool {
+        self.users.look(|all| {
+            let mut topics = all.catalog.topic_permissions.under(self.user.as_bytes());
+            self.permission(all, vhost)
+                .is_some_and(Permission::is_everything)
+                && topics.all(|([_, other, _], _)| other.as_bytes() != vhost)
+        })
+    }
+
+    fn allows_some_name(&self, vhost: &[u8], right: Right) -> bool {
+        self.users.look(|all| {
+            self.permission(all, vhost)
+                .is_some_and(|permission| !permission.of(right).is_nothing())
+        })
+    }
+
+    fn allows_every_topic(&self, vhost: &[u8], exchange: &[u8]) -> bool {
+        let key = [self.user.as_bytes(), vhost, exchange];
+        self.users
+            .look(|all| all.catalog.topic_permissions.get(key).is_none())
+    }
+}
+
+/// The inverse of [`Authority::encode`] for [`AuthorityKind::Account`].
+pub(crate) fn restore_account(users: &Arc<Users>, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+    let (is_anonymous, user) = encoded.split_first()?;
+    Some(Internal::of(users, &Name::new(user)?, *is_anonymous != 0))
+}
+
+/// The identity of an internal user who is already authenticated.
+pub fn known(
+    users: &Arc<Users>,
+    user: &[u8],
+    from: IpAddr,
+    protocol: Protocol,
+) -> Result<Identity, LoginRefused> {
+    let stamp = users.stamp(user).ok_or(LoginRefused::Credentials)?;
+    users.check_source_address(user, from)?;
+    if !protocol.is_mqtt() && users.is_mqtt_only(user) {
+        return Err(LoginRefused::MqttOnly);
+    }
+    let name = Name::cut(user);
+    let authority = Internal::of(users, &name, false);
+    Ok(Identity {
+        stamp: Some(stamp),
+        ..Identity::new(name, users.tags(user), authority)
+    })
+}
+
+/// An MQTT client without a user name, listed as `user`. It has that user's permissions and limits
+/// only if `has_user`.
+pub fn anonymous(users: &Arc<Users>, user: Name, has_user: bool) -> Identity {
+    // No user has the empty name.
+    let account = if has_user {
+        user.clone()
+    } else {
+        Name::empty()
+    };
+    let authority = Internal::of(users, &account, true);
+    Identity {
+        is_anonymous: true,
+        has_user_limits: has_user,
+        ..Identity::new(user, Tags::default(), authority)
+    }
+}
+
+/// An MQTT client that only its certificate identifies. Like an anonymous client, it is limited
+/// by permissions only if a user of that name is created.
+pub(crate) fn certificate_only(users: &Arc<Users>, name: &Name) -> Identity {
+    let authority = Internal::of(users, name, true);
+    Identity {
+        is_certificate_only: true,
+        ..Identity::new(name.clone(), Tags::default(), authority)
+    }
+}
+
+/// The identity of an internal user who is not logged in, for permission checks.
+pub fn absent(users: &Arc<Users>, user: &Name) -> Identity {
+    let authority = Internal::of(users, user, false);
+    Identity::new(user.clone(), Tags::default(), authority)
+}

@@ -1,0 +1,259 @@
+//! The user on whose behalf a link, an ingest rule, a capture, a trace or a query acts (ADR 0019).
+//!
+//! Invariant: the same checks decide whether a definition is accepted and whether it keeps running,
+//! and they ask the authority that the user's client would.
+
+mod topics;
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use menzil_core::{Inclusion, Pattern, TopicRights, shared_queue_hint};
+use menzil_model::{Escaped, Name};
+use tokio::runtime::Handle;
+
+use super::backlog::BacklogAuthority;
+use super::{Authority as _, Identity, PermissionCheck, Right, Subject, absent};
+use crate::auth::users::{Tag, Users};
+
+/// A user with the current tags and permissions.
+pub struct Owner {
+    identity: Identity,
+    users: Arc<Users>,
+    authority: BacklogAuthority,
+    topic_rights: OnceLock<Option<TopicRights>>,
+    /// What a [`Denial`] calls the user.
+    role: &'static str,
+}
+
+/// Why an [`Owner`] may not do something.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Denial {
+    /// A permission is missing; the text names it.
+    Refused(String),
+    /// The user's authorization backend does not answer.
+    Unreachable,
+}
+
+impl Owner {
+    /// The creator of a stored definition. Without one, it belongs to the administrators.
+    pub fn stored(users: &Arc<Users>, creator: Option<&str>) -> Self {
+        let user = creator.map(|user| Name::cut(user.as_bytes()));
+        let identity = user.map_or_else(Identity::owner, |user| absent(users, &user));
+        Self {
+            role: "its creator",
+            ..Self::present(users, &identity)
+        }
+    }
+
+    /// A user who has logged in. Checks may wait for a backend, so async tasks must not make them.
+    pub fn present(users: &Arc<Users>, identity: &Identity) -> Self {
+        Self {
+            identity: Identity {
+                tags: identity.tags_now(),
+                ..identity.clone()
+            },
+            users: Arc::clone(users),
+            authority: BacklogAuthority::new(users, identity),
+            topic_rights: OnceLock::new(),
+            role: "user",
+        }
+    }
+
+    /// The creator to store with a definition of this user. Only the permissions of users that
+    /// Menzil stores can be checked after a login has ended.
+    pub fn creator(&self) -> Result<Option<String>, Denial> {
+        let identity = &self.identity;
+        if identity.stamp.is_some() && identity.authority.tags().is_some() {
+            return Ok(Some(menzil_model::text_of(identity.name.as_bytes())));
+        }
+        self.check_tag(Tag::Administrator)
+            .map(|()| None)
+            .map_err(|_| {
+                self.refuse(
+                    "comes from an authentication backend, and this definition outlives the login: \
+                 use an administrator, or a user that is stored in Menzil",
+                )
+            })
+    }
+
+    pub fn is_administrator(&self) -> bool {
+        self.identity.tags.has(Tag::Administrator)
+    }
+
+    /// Whether every permission check in a virtual host passes.
+    pub(crate) fn may_do_everything(&self, vhost: &[u8]) -> bool {
+        self.identity.authority.allows_everything(vhost)
+    }
+
+    /// Whether the user may read every queue of a virtual host, including future ones.
+    pub(crate) fn reads_everything(&self, vhost: &[u8]) -> bool {
+        self.may_do_everything(vhost)
+            || self.users.look(|all| {
+                let permission = all.permission(self.identity.name.as_bytes(), vhost);
+                permission.is_some_and(|permission| permission.read.is_everything())
+            })
+    }
+
+    /// Read permission on every name that a pattern matches, including those of future objects.
+    pub fn check_reads_all(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
+        if self.may_do_everything(vhost) {
+            return Ok(());
+        }
+        self.creator()?;
+        let read = self
+            .users
+            .look(|all| {
+                let permission = all.permission(self.identity.name.as_bytes(), vhost);
+                permission.map(|permission| permission.read.clone())
+            })
+            .ok_or_else(|| self.lacks(vhost, Subject::VirtualHost))?;
+        if read.is_everything() {
+            return Ok(());
+        }
+        let own = if read.is_nothing() { "^$" } else { read.text() };
+        let why = match Inclusion::of(pattern, own.as_bytes()) {
+            Inclusion::Complete => return Ok(()),
+            Inclusion::Lacks(name) => format!(
+                "also matches names such as '{}': narrow it (with ^ and \\.), or extend the \
+                 permission with `menzil ctl set_permissions`",
+                Escaped(&name)
+            ),
+            Inclusion::Unknown => "is too complex to compare with it: use the permission's own \
+                                   pattern, remove the look-around, or ask an administrator"
+                .to_owned(),
+        };
+        Err(self.refuse(format_args!(
+            "has the read permission '{own}' in vhost '{}', and the pattern {why}",
+            Escaped(vhost)
+        )))
+    }
+
+    /// The topic permission to bind with `#` to every exchange whose name a pattern matches.
+    pub fn check_reads_all_topics(&self, vhost: &[u8], pattern: &[u8]) -> Result<(), Denial> {
+        let restricted: Vec<Name> = self.users.look(|all| {
+            let own = all
+                .catalog
+                .topic_permissions
+                .under(self.identity.name.as_bytes());
+            own.filter(|([_, other, _], _)| other.as_bytes() == vhost)
+                .map(|([.., exchange], _)| exchange.clone())
+                .collect()
+        });
+        let pattern = Pattern::stored(pattern);
+        restricted
+            .iter()
+            .map(Name::as_bytes)
+            .filter(|exchange| pattern.is_match(exchange))
+            .try_for_each(|exchange| self.check_binds(vhost, exchange, b"#"))
+    }
+
+    /// Checks that the user may create definitions in a virtual host.
+    pub fn check_defines(&self, vhost: &[u8]) -> Result<(), Denial> {
+        self.check_enters(vhost)?;
+        self.check_tag(Tag::Policymaker)
+    }
+
+    /// Checks access to a virtual host. An administrator always passes, as in the HTTP API.
+    pub fn check_enters(&self, vhost: &[u8]) -> Result<(), Denial> {
+        if self.is_administrator() {
+            return Ok(());
+        }
+        self.check(vhost, Subject::VirtualHost)
+    }
+
+    pub fn check_tag(&self, tag: Tag) -> Result<(), Denial> {
+        if self.identity.tags.has(tag) {
+            return Ok(());
+        }
+        let tag = format!("{tag:?}").to_lowercase();
+        Err(self.refuse(format_args!(
+            "lacks the tag {tag}: add it with `menzil ctl set_user_tags`"
+        )))
+    }
+
+    /// The permissions that binding to an exchange with that key needs.
+    pub fn check_binds(&self, vhost: &[u8], exchange: &[u8], key: &[u8]) -> Result<(), Denial> {
+        let right = Right::Read;
+        self.check(vhost, Subject::exchange(exchange, right))?;
+        self.check(
+            vhost,
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            },
+        )
+    }
+
+    pub fn check(&self, vhost: &[u8], subject: Subject<'_>) -> Result<(), Denial> {
+        let ask = PermissionCheck {
+            subject,
+            ..PermissionCheck::virtual_host(vhost)
+        };
+        let look_up = || {
+            Handle::try_current()
+                .ok()?
+                .block_on(self.authority.look_up(ask))
+        };
+        match self.authority.answer(ask).or_else(look_up) {
+            Some(true) => Ok(()),
+            Some(false) => Err(self.lacks(vhost, subject)),
+            None => Err(Denial::Unreachable),
+        }
+    }
+
+    /// Builds a denial that names the user, followed by `what`.
+    pub fn refuse(&self, what: impl fmt::Display) -> Denial {
+        Denial::Refused(format!("{} '{}' {what}", self.role, self.identity.name))
+    }
+
+    fn lacks(&self, vhost: &[u8], subject: Subject<'_>) -> Denial {
+        let permission =
+            |right: Right, name| format!("{} permission on '{}'", right.name(), Escaped(name));
+        let (what, command) = match subject {
+            Subject::VirtualHost => ("access to".to_owned(), "set_permissions"),
+            Subject::Queue(name, right) | Subject::Exchange(name, right) => {
+                (format!("{} in", permission(right, name)), "set_permissions")
+            }
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            } => (
+                format!(
+                    "topic {} of exchange '{}' in",
+                    permission(right, key),
+                    Escaped(exchange)
+                ),
+                "set_topic_permissions",
+            ),
+        };
+        let hint = match subject {
+            Subject::Queue(name, _) => shared_queue_hint(name),
+            Subject::VirtualHost | Subject::Exchange(..) | Subject::Topic { .. } => "",
+        };
+        let vhost = Escaped(vhost);
+        let is_known = self
+            .users
+            .look(|all| all.account(self.identity.name.as_bytes()).is_some());
+        if is_known {
+            self.refuse(format_args!(
+                "has no {what} vhost '{vhost}': grant it with `menzil ctl {command}`{hint}"
+            ))
+        } else {
+            self.refuse(format_args!(
+                "has no {what} vhost '{vhost}', and was deleted or is not stored in Menzil"
+            ))
+        }
+    }
+}
+
+impl fmt::Display for Denial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Refused(why) => why,
+            Self::Unreachable => "the authorization backend is unreachable",
+        })
+    }
+}

@@ -1,0 +1,233 @@
+//! The chain of `auth_backends`. The first backend that accepts a login decides it.
+//!
+//! Invariant: an unavailable backend never counts as accepting.
+
+#[cfg(feature = "auth-http")]
+mod http;
+mod internal;
+#[cfg(feature = "auth-ldap")]
+mod ldap;
+mod oauth2;
+pub(crate) mod rehash;
+pub(crate) mod scopes;
+mod secret;
+
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use menzil_base::Secret;
+use menzil_base::clock::Clock;
+use menzil_base::config::{Protocol, Settings};
+use menzil_base::login::LoginRefused;
+
+use crate::auth::access::{Authority, AuthorityKind, Identity};
+use crate::auth::users::Users;
+use internal::Internal;
+pub use oauth2::{AuthorizationServer, Grant, TokenError, Tokens};
+use rehash::Rehashes;
+
+/// The configured authentication and authorization backends, in order.
+pub(crate) struct Backends {
+    steps: Vec<Step>,
+    /// The chain of `http_auth_backends`. If it is empty, HTTP logins use `steps`.
+    http_steps: Vec<Step>,
+    internal: Internal,
+    pub(crate) authorization_servers: Vec<AuthorizationServer>,
+}
+
+/// An entry of `auth_backends`: `ldap`, or `ldap+internal`.
+struct Step {
+    authentication: Box<dyn Backend>,
+    /// The backend that provides tags and permissions, if it is a different one.
+    authorization: Option<Box<dyn Backend>>,
+}
+
+/// The user name and credentials that a client presents.
+#[derive(Clone, Copy)]
+pub(crate) struct Claim<'a> {
+    pub(crate) user: &'a [u8],
+    pub(crate) proof: Proof<'a>,
+    pub(crate) from: IpAddr,
+    pub(crate) protocol: Protocol,
+    #[cfg_attr(
+        not(feature = "auth-http"),
+        expect(dead_code, reason = "only the HTTP backend reads it")
+    )]
+    pub(crate) session: Option<Session<'a>>,
+}
+
+/// What an MQTT client names along with its credentials. The HTTP backend passes it on.
+#[derive(Clone, Copy)]
+pub struct Session<'a> {
+    pub client_id: &'a [u8],
+    pub vhost: &'a [u8],
+}
+
+/// The credentials of a login.
+#[derive(Clone, Copy)]
+pub(crate) enum Proof<'a> {
+    /// A password or a token.
+    Password(&'a Secret),
+    /// The user was authenticated by a certificate or another backend, and only has to exist.
+    AlreadyGiven,
+}
+
+type Verdict<'a> = Pin<Box<dyn Future<Output = Result<Identity, LoginRefused>> + Send + 'a>>;
+
+trait Backend: Send + Sync {
+    fn identify<'a>(&'a self, clock: &'a Clock, claim: Claim<'a>) -> Verdict<'a>;
+
+    /// The inverse of [`Authority::encode`]. `None` unless the backend grants that kind.
+    fn restore(&self, _kind: AuthorityKind, _encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+        None
+    }
+
+    /// `None` unless the backend verifies signatures.
+    fn add_signing_key(&self, _id: &str, _text: &str) -> Option<Result<(), &'static str>> {
+        None
+    }
+}
+
+impl Backends {
+    /// Builds the chain and reads key files, without contacting any server. An error names the
+    /// setting.
+    pub(crate) fn new(settings: &Settings, users: &Arc<Users>) -> Result<Self, String> {
+        if settings.auth_backends.is_empty() {
+            return Err("auth_backends is empty: name at least one, such as [\"internal\"]".into());
+        }
+        let internal = Internal {
+            users: Arc::clone(users),
+            rehashes: Arc::new(Rehashes::new(settings)),
+        };
+        let chain = |entries: &[String]| -> Result<Vec<Step>, String> {
+            entries
+                .iter()
+                .map(|entry| Step::new(entry, settings, &internal))
+                .collect()
+        };
+        let steps = chain(&settings.auth_backends)?;
+        let http_steps = chain(&settings.http_auth_backends)
+            .map_err(|why| format!("http_auth_backends: {why}"))?;
+        Ok(Self {
+            steps,
+            http_steps,
+            internal,
+            authorization_servers: AuthorizationServer::all(settings)?,
+        })
+    }
+
+    pub(crate) fn rehashes(&self) -> &Rehashes {
+        &self.internal.rehashes
+    }
+
+    pub(crate) fn add_signing_key(&self, id: &str, text: &str) -> Result<(), &'static str> {
+        let outcomes = self
+            .steps
+            .iter()
+            .chain(&self.http_steps)
+            .filter_map(|step| step.authentication.add_signing_key(id, text));
+        outcomes
+            .reduce(Result::and)
+            .unwrap_or(Err("auth_backends does not list oauth2"))
+    }
+
+    /// Rebuilds the permissions that another node's backend granted. `None` if no backend in
+    /// `auth_backends` grants that kind.
+    pub(crate) fn restore_authority(
+        &self,
+        kind: AuthorityKind,
+        encoded: &[u8],
+    ) -> Option<Arc<dyn Authority>> {
+        self.steps.iter().find_map(|step| {
+            let backend = step.authorization.as_ref().unwrap_or(&step.authentication);
+            backend.restore(kind, encoded)
+        })
+    }
+
+    /// If all refuse, a temporary refusal wins, because that backend might have accepted the
+    /// login. Otherwise the first specific reason does.
+    pub(crate) async fn identify(
+        &self,
+        clock: &Clock,
+        claim: Claim<'_>,
+    ) -> Result<Identity, LoginRefused> {
+        let mut refused = LoginRefused::Credentials;
+        let is_separate = claim.protocol == Protocol::Http && !self.http_steps.is_empty();
+        let steps = if is_separate {
+            &self.http_steps
+        } else {
+            &self.steps
+        };
+        for step in steps {
+            match step.identify(clock, claim).await {
+                Ok(identity) => {
+                    self.internal
+                        .users
+                        .check_source_address(identity.name.as_bytes(), claim.from)?;
+                    return Ok(identity);
+                }
+                Err(why) if refused == LoginRefused::Credentials || why.is_temporary() => {
+                    refused = why;
+                }
+                Err(_) => {}
+            }
+        }
+        Err(refused)
+    }
+}
+
+impl Step {
+    fn new(entry: &str, settings: &Settings, internal: &Internal) -> Result<Self, String> {
+        let (first, second) = match entry.split_once('+') {
+            Some((_, "oauth2")) => {
+                return Err(format!(
+                    "auth_backends has {entry:?}: oauth2 takes permissions only from a token, so \
+                     it cannot follow +"
+                ));
+            }
+            Some((first, second)) => (first, Some(second)),
+            None => (entry, None),
+        };
+        Ok(Self {
+            authentication: named(first, settings, internal)?,
+            authorization: second
+                .map(|name| named(name, settings, internal))
+                .transpose()?,
+        })
+    }
+
+    async fn identify(&self, clock: &Clock, claim: Claim<'_>) -> Result<Identity, LoginRefused> {
+        let proved = self.authentication.identify(clock, claim).await?;
+        let Some(authorization) = &self.authorization else {
+            return Ok(proved);
+        };
+        let claim = Claim {
+            user: proved.name.as_bytes(),
+            proof: Proof::AlreadyGiven,
+            ..claim
+        };
+        let mut identity = authorization.identify(clock, claim).await?;
+        identity.expires_at_ms = proved.expires_at_ms;
+        identity.stamp = identity.stamp.or(proved.stamp);
+        Ok(identity)
+    }
+}
+
+fn named(name: &str, settings: &Settings, internal: &Internal) -> Result<Box<dyn Backend>, String> {
+    match name {
+        "internal" => Ok(Box::new(internal.clone())),
+        "oauth2" => Ok(Box::new(oauth2::OAuth2::new(settings)?)),
+        #[cfg(feature = "auth-http")]
+        "http" => Ok(Box::new(http::WebService::new(settings)?)),
+        #[cfg(feature = "auth-ldap")]
+        "ldap" => Ok(Box::new(ldap::Directory::new(settings)?)),
+        _ if ["http", "ldap"].contains(&name) => Err(format!(
+            "auth_backends has {name:?}, but this build does not include it: build with \
+             `--features auth-{name}`"
+        )),
+        _ => Err(format!(
+            "auth_backends has {name:?}: valid values are internal, oauth2, http and ldap"
+        )),
+    }
+}

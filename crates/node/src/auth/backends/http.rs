@@ -1,0 +1,227 @@
+//! The HTTP backend, compatible with `rabbitmq_auth_backend_http`. It sends a form to a web
+//! service, which answers `allow` (with tags, for a login) or `deny`. Any other response is a
+//! failure.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use hyper::Uri;
+use menzil_base::clock::Clock;
+use menzil_base::config::Settings;
+use menzil_base::http_client::{self, Failure, Remote};
+use menzil_base::login::LoginRefused::{self, Credentials};
+use menzil_base::tls::ClientOptions;
+use menzil_core::resume::read_name;
+use menzil_model::Name;
+use menzil_model::wire::{Reader, Writer as _};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+
+use super::{Backend, Claim, Proof, Verdict};
+use crate::auth::access::{
+    Authority, AuthorityKind, Identity, Lookup, PermissionCheck, Right, Subject,
+};
+use crate::auth::users::Tags;
+
+/// The client of the authentication web service.
+pub(super) struct WebService {
+    remote: Remote,
+    is_get: bool,
+    user: Uri,
+    vhost: Option<Uri>,
+    resource: Option<Uri>,
+    topic: Option<Uri>,
+}
+
+/// A user whom the web service has accepted.
+struct Admitted {
+    service: Arc<WebService>,
+    name: Name,
+    tags: String,
+    from: IpAddr,
+}
+
+type Form<'a> = Vec<(&'static str, &'a [u8])>;
+
+impl WebService {
+    pub(super) fn new(settings: &Settings) -> Result<Arc<Self>, String> {
+        let own = &settings.auth_http;
+        let url = |key: &str, text: Option<&str>| {
+            text.map(|text| http_client::url(&format!("auth_http.{key}"), text))
+                .transpose()
+        };
+        let gives_rights = settings
+            .auth_backends
+            .iter()
+            .chain(&settings.http_auth_backends)
+            .any(|entry| entry.ends_with("http"));
+        if gives_rights && (own.vhost_path.is_none() || own.resource_path.is_none()) {
+            return Err(
+                "[auth_http] needs vhost_path and resource_path, unless another backend provides \
+                 permissions, as in \"http+internal\""
+                    .into(),
+            );
+        }
+        let tls = ClientOptions {
+            table: "auth_http",
+            ca: own.ca.as_deref(),
+            certificate: own.certificate.as_deref(),
+            key: own.key.as_deref(),
+            key_password: own.key_password.as_deref(),
+        };
+        Ok(Arc::new(Self {
+            remote: Remote::new("http", settings, tls)?.with_pool(),
+            is_get: match own.http_method.as_deref() {
+                None | Some("post") => false,
+                Some("get") => true,
+                Some(_) => return Err("auth_http.http_method must be \"post\" or \"get\"".into()),
+            },
+            user: http_client::url(
+                "auth_http.user_path",
+                own.user_path.as_deref().unwrap_or_default(),
+            )?,
+            vhost: url("vhost_path", own.vhost_path.as_deref())?,
+            resource: url("resource_path", own.resource_path.as_deref())?,
+            topic: url("topic_path", own.topic_path.as_deref())?,
+        }))
+    }
+
+    /// Sends a form to the service, and returns the tags that follow `allow`.
+    async fn ask(&self, url: &Uri, form: Form<'_>) -> Result<Tags, LoginRefused> {
+        let pairs: Vec<String> = form
+            .iter()
+            .map(|(key, value)| format!("{key}={}", percent_encode(value, NON_ALPHANUMERIC)))
+            .collect();
+        self.remote
+            .ask(self.submit(url, pairs.join("&")))
+            .await?
+            .ok_or(Credentials)
+    }
+
+    async fn submit(&self, url: &Uri, form: String) -> Result<Option<Tags>, Failure> {
+        let body = if self.is_get {
+            let joint = if url.query().is_some() { '&' } else { '?' };
+            self.remote
+                .fetch(&format!("{url}{joint}{form}").parse()?, None)
+                .await?
+        } else {
+            self.remote.fetch(url, Some(form)).await?
+        };
+        let text = str::from_utf8(&body)?.to_ascii_lowercase();
+        let mut words = text.split_ascii_whitespace();
+        match words.next() {
+            Some("allow") => Ok(Some(words.collect())),
+            Some("deny") => Ok(None),
+            _ => Err("the response is neither allow nor deny".into()),
+        }
+    }
+}
+
+impl Backend for Arc<WebService> {
+    fn identify<'a>(&'a self, _: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
+        Box::pin(async move {
+            let name = Name::new(claim.user)
+                .filter(|_| !claim.user.is_empty())
+                .ok_or(Credentials)?;
+            let mut form = vec![("username", claim.user)];
+            match claim.proof {
+                // Many form parsers treat an empty field as absent, and an absent password means
+                // "already authenticated".
+                Proof::Password(password) if password.reveal().is_empty() => {
+                    return Err(Credentials);
+                }
+                Proof::Password(password) => form.push(("password", password.reveal())),
+                Proof::AlreadyGiven => {}
+            }
+            if let Some(session) = claim.session {
+                form.extend([("vhost", session.vhost), ("client_id", session.client_id)]);
+            }
+            let tags = self.ask(&self.user, form).await?;
+            let admitted = Admitted {
+                service: Self::clone(self),
+                name: name.clone(),
+                tags: tags.names().join(" "),
+                from: claim.from.to_canonical(),
+            };
+            Ok(Identity::new(name, tags, Arc::new(admitted)))
+        })
+    }
+
+    fn restore(&self, kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+        if kind != AuthorityKind::WebService {
+            return None;
+        }
+        let reader = &mut Reader::new(encoded);
+        Some(Arc::new(Admitted {
+            service: Self::clone(self),
+            name: read_name(reader)?,
+            tags: str::from_utf8(reader.long_string().ok()?).ok()?.to_owned(),
+            from: str::from_utf8(reader.rest()).ok()?.parse().ok()?,
+        }))
+    }
+}
+
+impl Authority for Admitted {
+    fn encode(&self, out: &mut Vec<u8>) -> Option<AuthorityKind> {
+        out.put_short_string(self.name.as_bytes());
+        out.put_long_string(self.tags.as_bytes());
+        out.put(self.from.to_string().as_bytes());
+        Some(AuthorityKind::WebService)
+    }
+
+    fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool> {
+        (matches!(ask.subject, Subject::Topic { .. }) && self.service.topic.is_none())
+            .then_some(true)
+    }
+
+    fn look_up<'a>(&'a self, ask: PermissionCheck<'a>) -> Lookup<'a> {
+        Box::pin(async move {
+            let service = &self.service;
+            let user = self.name.as_bytes();
+            let ip = self.from.to_string();
+            let (url, mut form) = match ask.subject {
+                Subject::VirtualHost => (&service.vhost, vec![("ip", ip.as_bytes())]),
+                Subject::Queue(name, right) => (&service.resource, about(b"queue", name, right)),
+                Subject::Exchange(name, right) => {
+                    (&service.resource, about(b"exchange", name, right))
+                }
+                Subject::Topic {
+                    exchange,
+                    key,
+                    right,
+                } => {
+                    let mut form = about(b"topic", exchange, right);
+                    form.extend([
+                        ("routing_key", key),
+                        ("variable_map.username", user),
+                        ("variable_map.vhost", ask.vhost),
+                    ]);
+                    form.extend(ask.client_id.map(|id| ("variable_map.client_id", id)));
+                    (&service.topic, form)
+                }
+            };
+            form.extend([
+                ("username", user),
+                ("vhost", ask.vhost),
+                ("tags", self.tags.as_bytes()),
+            ]);
+            form.extend(ask.client_id.map(|id| ("client_id", id)));
+            let Some(url) = url else { return Some(false) };
+            match service.ask(url, form).await {
+                Err(LoginRefused::Unreachable) => None,
+                answer => Some(answer.is_ok()),
+            }
+        })
+    }
+
+    fn allows_every_topic(&self, _: &[u8], _: &[u8]) -> bool {
+        self.service.topic.is_none()
+    }
+}
+
+fn about<'a>(resource: &'a [u8], name: &'a [u8], right: Right) -> Form<'a> {
+    vec![
+        ("resource", resource),
+        ("name", name),
+        ("permission", right.name().as_bytes()),
+    ]
+}

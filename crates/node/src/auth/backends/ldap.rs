@@ -1,0 +1,135 @@
+//! The LDAP backend (RFC 4511): a bind checks the password, and group membership grants scopes.
+//!
+//! Invariant: all queries happen at login, so no message waits for the directory.
+
+mod connection;
+mod pattern;
+mod queries;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use menzil_base::clock::Clock;
+use menzil_base::config::Settings;
+use menzil_base::http_client::{Failure, Remote};
+use menzil_base::log;
+use menzil_base::login::LoginRefused::Credentials;
+use menzil_base::tls::ClientOptions;
+use menzil_model::Name;
+use parking_lot::Mutex;
+
+use super::{Backend, Claim, Proof, Verdict, scopes};
+use crate::auth::access::{Authority, AuthorityKind};
+use connection::Connection;
+use queries::Queries;
+
+/// How long a server that failed is tried after the others.
+const DEMOTION: Duration = Duration::from_mins(1);
+
+/// The LDAP servers and the settings for querying them.
+pub(super) struct Directory {
+    servers: Vec<Server>,
+    use_starttls: bool,
+    queries: Queries,
+    remote: Remote,
+}
+
+struct Server {
+    url: String,
+    failed_at: Mutex<Option<Instant>>,
+}
+
+impl Directory {
+    pub(super) fn new(settings: &Settings) -> Result<Self, String> {
+        let own = &settings.ldap;
+        let is_url = |url: &String| matches!(url.split_once("://"), Some(("ldap" | "ldaps", host)) if !host.is_empty());
+        if own.servers.is_empty() || !own.servers.iter().all(is_url) {
+            return Err("ldap.servers must be a list such as [\"ldaps://HOST\"]".into());
+        }
+        let server = |url: &String| Server {
+            url: url.clone(),
+            failed_at: Mutex::default(),
+        };
+        let tls = ClientOptions {
+            table: "ldap",
+            ca: own.ca.as_deref(),
+            certificate: own.certificate.as_deref(),
+            key: own.key.as_deref(),
+            key_password: own.key_password.as_deref(),
+        };
+        Ok(Self {
+            servers: own.servers.iter().map(server).collect(),
+            use_starttls: own.use_starttls,
+            queries: Queries::new(own)?,
+            remote: Remote::new("ldap", settings, tls)?,
+        })
+    }
+
+    /// The user's scopes, from the first server that answers; `None` if the login is refused.
+    async fn consult(&self, user: &str, proof: Proof<'_>) -> Result<Option<Vec<&str>>, Failure> {
+        let mut servers: Vec<&Server> = self.servers.iter().collect();
+        servers.sort_by_cached_key(|server| server.failed_recently());
+        let start = Instant::now();
+        let mut failures = Vec::new();
+        for server in servers {
+            // The servers that have not been tried share the remaining time.
+            let untried = u32::try_from(self.servers.len() - failures.len())?;
+            let share = self.remote.patience.saturating_sub(start.elapsed()) / untried;
+            let asked = Box::pin(self.ask(server, user, proof));
+            let why = match tokio::time::timeout(share, asked).await {
+                Ok(Ok(scopes)) => return Ok(scopes),
+                Ok(Err(failure)) => failure.to_string(),
+                Err(_) => "no response within its share of auth_timeout_seconds".to_owned(),
+            };
+            if server.failed_recently().is_none() && untried > 1 {
+                log::warn(
+                    "an LDAP server failed, trying the next",
+                    &[("server", &server.url), ("why", &why)],
+                );
+            }
+            *server.failed_at.lock() = Some(Instant::now());
+            failures.push(format!("{}: {why}", server.url));
+        }
+        Err(failures.join("; ").into())
+    }
+
+    async fn ask(
+        &self,
+        server: &Server,
+        user: &str,
+        proof: Proof<'_>,
+    ) -> Result<Option<Vec<&str>>, Failure> {
+        let tls = Arc::clone(&self.remote.tls);
+        let mut connection = Connection::open(&server.url, self.use_starttls, tls).await?;
+        self.queries.scopes(&mut connection, user, proof).await
+    }
+}
+
+impl Server {
+    fn failed_recently(&self) -> Option<Instant> {
+        self.failed_at.lock().filter(|at| at.elapsed() < DEMOTION)
+    }
+}
+
+impl Backend for Directory {
+    fn restore(&self, kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+        scopes::restore(kind, encoded)
+    }
+
+    fn identify<'a>(&'a self, _: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
+        Box::pin(async move {
+            let user = str::from_utf8(claim.user)
+                .ok()
+                .filter(|user| !user.is_empty());
+            let (user, name) = user.zip(Name::new(claim.user)).ok_or(Credentials)?;
+            let found = self
+                .remote
+                .ask(self.consult(user, claim.proof))
+                .await?
+                .ok_or(Credentials)?;
+            Ok(scopes::identity(name, &found, &|word| {
+                (word == "username").then(|| user.to_owned())
+            }))
+        })
+    }
+}

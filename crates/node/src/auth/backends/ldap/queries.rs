@@ -1,0 +1,209 @@
+//! What a login asks of one server: the password check, the user's DN and the user's groups.
+
+use ldap3::Scope;
+use menzil_base::config::LdapSettings;
+use menzil_base::http_client::Failure;
+use menzil_base::{Secret, log};
+
+use super::connection::{Connection, GROUPS_MAX};
+use super::pattern::{self, USERNAME};
+use crate::auth::backends::{Proof, scopes, secret};
+
+/// The most groups between a user and a group in the settings.
+const NESTING_MAX: usize = 8;
+
+/// The LDAP queries of a login, as the settings define them.
+pub(super) struct Queries {
+    settings: LdapSettings,
+    /// The passwords to try for `bind_dn`.
+    bind_passwords: Vec<Secret>,
+    /// Whether the user binds first, and then looks up their own DN.
+    looks_up_as_user: bool,
+}
+
+impl Queries {
+    pub(super) fn new(own: &LdapSettings) -> Result<Self, String> {
+        let patterns = [&own.user_dn_pattern, &own.user_bind_pattern];
+        let has_pattern = patterns.iter().any(|one| one.is_some());
+        let mut patterns = patterns.into_iter().flatten();
+        if !patterns.all(|one| pattern::names_user(one))
+            || !has_pattern && own.dn_lookup_base.is_none()
+        {
+            return Err(format!(
+                "[ldap] needs user_dn_pattern or dn_lookup_base, and a pattern must contain \
+                 {USERNAME} or ${{ad_user}}"
+            ));
+        }
+        for scope in own.groups.values().flatten().chain(&own.scopes) {
+            scopes::check("[ldap]", scope)?;
+        }
+        let looks_up_as_user = match own.dn_lookup_bind.as_deref() {
+            None => has_pattern && own.bind_dn.is_none(),
+            Some("as_user") => own.bind_dn.is_none(),
+            Some("anon") => false,
+            Some(_) => return Err("ldap.dn_lookup_bind must be \"as_user\" or \"anon\"".into()),
+        };
+        let queries = Self {
+            settings: own.clone(),
+            bind_passwords: bind_passwords(own)?,
+            looks_up_as_user,
+        };
+        let needs_dn = !own.groups.is_empty() && queries.group_pattern().contains("${user_dn}");
+        if needs_dn && own.dn_lookup_base.is_none() && !pattern::is_dn(queries.dn_pattern()) {
+            log::warn(
+                "ldap.user_dn_pattern is not a DN, so no user is found in ldap.groups: set \
+                 dn_lookup_base and dn_lookup_attribute",
+                &[],
+            );
+        }
+        Ok(queries)
+    }
+
+    /// The user's scopes; `None` if the login is refused.
+    pub(super) async fn scopes(
+        &self,
+        server: &mut Connection,
+        user: &str,
+        proof: Proof<'_>,
+    ) -> Result<Option<Vec<&str>>, Failure> {
+        let dn = match proof {
+            Proof::Password(password) => self.authenticate(server, user, password).await?,
+            Proof::AlreadyGiven => self.find(server, user).await?,
+        };
+        let Some(dn) = dn else { return Ok(None) };
+        let members = self.with_ancestors(server, user, dn).await?;
+        let filter = pattern::group_filter(self.group_pattern(), user, &members);
+        let mut scopes: Vec<&str> = self.settings.scopes.iter().map(String::as_str).collect();
+        for (group, more) in &self.settings.groups {
+            let found = server.find_groups(group, Scope::Base, &filter).await?;
+            if !found.is_empty() {
+                scopes.extend(more.iter().map(String::as_str));
+            }
+        }
+        Ok(Some(scopes))
+    }
+
+    /// The user's DN, if the password is right.
+    async fn authenticate(
+        &self,
+        server: &mut Connection,
+        user: &str,
+        password: &Secret,
+    ) -> Result<Option<String>, Failure> {
+        if self.settings.dn_lookup_base.is_some() && !self.looks_up_as_user {
+            let Some(dn) = self.find(server, user).await? else {
+                return Ok(None);
+            };
+            if !server.bind(&dn, password).await? {
+                return Ok(None);
+            }
+            self.bind_for_searches(server).await?;
+            return Ok(Some(dn));
+        }
+        let own = self.settings.user_bind_pattern.as_deref();
+        let name = pattern::name(own.unwrap_or_else(|| self.dn_pattern()), user);
+        if !server.bind(&name, password).await? {
+            return Ok(None);
+        }
+        self.bind_for_searches(server).await?;
+        Ok(Some(match &self.settings.dn_lookup_base {
+            // As in RabbitMQ, the bind is enough to log in.
+            Some(base) => self.look_up(server, base, user).await?.unwrap_or(name),
+            None => pattern::name(self.dn_pattern(), user),
+        }))
+    }
+
+    /// The DN of a user who has not bound, if the entry exists.
+    async fn find(&self, server: &mut Connection, user: &str) -> Result<Option<String>, Failure> {
+        self.bind_for_searches(server).await?;
+        if let Some(base) = &self.settings.dn_lookup_base {
+            return self.look_up(server, base, user).await;
+        }
+        let dn = pattern::name(self.dn_pattern(), user);
+        server.find_user(&dn, Scope::Base, "(objectClass=*)").await
+    }
+
+    async fn look_up(
+        &self,
+        server: &mut Connection,
+        base: &str,
+        user: &str,
+    ) -> Result<Option<String>, Failure> {
+        let attribute = self.settings.dn_lookup_attribute.as_deref();
+        let value = self.settings.user_dn_pattern.as_deref().unwrap_or(USERNAME);
+        let filter = pattern::user_filter(attribute.unwrap_or("uid"), value, user);
+        server.find_user(base, Scope::Subtree, &filter).await
+    }
+
+    /// `dn`, and the groups under `group_lookup_base` that contain it directly or indirectly.
+    async fn with_ancestors(
+        &self,
+        server: &mut Connection,
+        user: &str,
+        dn: String,
+    ) -> Result<Vec<String>, Failure> {
+        let mut all = vec![dn.clone()];
+        let mut level = vec![dn];
+        let Some(base) = &self.settings.group_lookup_base else {
+            return Ok(all);
+        };
+        for _ in 0..NESTING_MAX {
+            let filter = pattern::group_filter(self.group_pattern(), user, &level);
+            level = server.find_groups(base, Scope::Subtree, &filter).await?;
+            level.retain(|group| !all.contains(group));
+            level.truncate(usize::from(GROUPS_MAX) + 1 - all.len());
+            if level.is_empty() {
+                break;
+            }
+            all.extend_from_slice(&level);
+        }
+        Ok(all)
+    }
+
+    async fn bind_for_searches(&self, server: &mut Connection) -> Result<(), Failure> {
+        let Some(dn) = &self.settings.bind_dn else {
+            return Ok(());
+        };
+        for password in &self.bind_passwords {
+            if server.bind(dn, password).await? {
+                return Ok(());
+            }
+        }
+        Err("the server rejected ldap.bind_dn or its password".into())
+    }
+
+    fn dn_pattern(&self) -> &str {
+        let own = &self.settings;
+        let pattern = own.user_dn_pattern.as_ref();
+        pattern
+            .or(own.user_bind_pattern.as_ref())
+            .map_or(USERNAME, String::as_str)
+    }
+
+    fn group_pattern(&self) -> &str {
+        let own = self.settings.group_filter.as_deref();
+        own.unwrap_or("(member=${user_dn})")
+    }
+}
+
+/// Spaces at the end of a file are usually an accident, but may be part of the password.
+fn bind_passwords(own: &LdapSettings) -> Result<Vec<Secret>, String> {
+    let file = own.bind_password_file.as_deref();
+    let password = secret::read("ldap.bind_password", own.bind_password.as_deref(), file)?;
+    if own.bind_dn.is_some() != password.is_some() {
+        return Err(
+            "[ldap] needs both bind_dn and bind_password (or bind_password_file), or neither"
+                .into(),
+        );
+    }
+    let mut all: Vec<Secret> = password
+        .as_deref()
+        .filter(|_| file.is_some())
+        .map(str::trim_end)
+        .into_iter()
+        .chain(password.as_deref())
+        .map(Secret::new)
+        .collect();
+    all.dedup();
+    Ok(all)
+}

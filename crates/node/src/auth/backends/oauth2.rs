@@ -1,0 +1,248 @@
+//! The OAuth 2.0 backend: the password is an access token, a signed JWT (RFC 7519, RFC 8725).
+//!
+//! Invariant: before the signature is verified, `aud` only selects the resource server, and no other
+//! claim is read. A token selects one of that server's keys and cannot supply its own (`jwk`, `jku`
+//! and `x5u` are ignored).
+
+mod authorization_server;
+mod claims;
+mod details;
+mod key;
+mod key_set;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use base64ct::{Base64UrlUnpadded, Encoding as _};
+use menzil_base::clock::Clock;
+use menzil_base::config::{OAuth2Settings, Settings};
+use menzil_base::http_client::Remote;
+use menzil_base::login::LoginRefused::{self, Credentials, Unproved};
+use menzil_base::tls::ClientOptions;
+use parking_lot::RwLock;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+pub use authorization_server::{AuthorizationServer, Grant, TokenError, Tokens};
+use claims::Expectations;
+use key::{ALGORITHMS, Key};
+use key_set::KeySet;
+
+use super::{Backend, Claim, Proof, Verdict, scopes};
+use crate::auth::access::{Authority, AuthorityKind};
+
+/// The backend that verifies access tokens.
+pub(super) struct OAuth2 {
+    servers: Vec<ResourceServer>,
+}
+
+/// An audience, with the keys and rules for its tokens.
+struct ResourceServer {
+    expectations: Expectations,
+    algorithms: Vec<String>,
+    default_key: Option<String>,
+    own_keys: Arc<[Key]>,
+    /// Keys from `add_signing_key`, by `kid`. They replace others with that `kid`.
+    added_keys: RwLock<BTreeMap<String, Arc<[Key]>>>,
+    published: Option<Arc<KeySet>>,
+}
+
+/// A JWS in compact form (RFC 7515 §7.1).
+struct Signed<'a> {
+    header: Header,
+    payload: &'a str,
+    /// The signed input: the header and payload as received.
+    input: &'a str,
+    signature: Vec<u8>,
+}
+
+#[derive(Deserialize)]
+struct Header {
+    alg: String,
+    kid: Option<String>,
+    crit: Option<IgnoredAny>,
+}
+
+impl OAuth2 {
+    pub(super) fn new(settings: &Settings) -> Result<Self, String> {
+        let servers = settings
+            .oauth2
+            .each()
+            .map(|own| ResourceServer::new(settings, &own));
+        Ok(Self {
+            servers: servers.collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// The one server that `aud` names, or else the one that accepts any audience.
+    fn server_for(&self, token: &Signed<'_>) -> Result<&ResourceServer, LoginRefused> {
+        if let [only] = self.servers.as_slice() {
+            return Ok(only);
+        }
+        let claims = json(token.payload).unwrap_or_default();
+        let all = self.servers.iter();
+        let mut found: Vec<_> = all
+            .clone()
+            .filter(|one| one.expectations.is_audience_of(&claims))
+            .collect();
+        if found.is_empty() {
+            found.extend(all.filter(|one| !one.expectations.verifies_audience()));
+        }
+        match found.as_slice() {
+            [one] => Ok(one),
+            _ => Err(Unproved(
+                "the token's aud must name exactly one of the resource servers",
+            )),
+        }
+    }
+}
+
+impl ResourceServer {
+    fn new(settings: &Settings, own: &OAuth2Settings) -> Result<Self, String> {
+        if !own.resource_servers.is_empty() {
+            return Err("oauth2.resource_servers cannot be nested".into());
+        }
+        if let Some(name) = own
+            .algorithms
+            .iter()
+            .find(|name| !ALGORITHMS.contains(&name.as_str()))
+        {
+            return Err(format!(
+                "oauth2.algorithms has {name:?}: valid values are {}",
+                ALGORITHMS.join(", ")
+            ));
+        }
+        let keys = own
+            .signing_keys
+            .iter()
+            .map(|(id, path)| Key::load(id, path));
+        Ok(Self {
+            expectations: Expectations::new(own)?,
+            algorithms: own.algorithms.clone(),
+            default_key: own.default_key.clone(),
+            own_keys: keys.collect::<Result<_, _>>()?,
+            added_keys: RwLock::default(),
+            published: KeySet::new(settings, own)?.map(Arc::new),
+        })
+    }
+
+    async fn verify(&self, token: &Signed<'_>) -> Result<(), LoginRefused> {
+        let Header { alg, kid, crit } = &token.header;
+        if alg == "ES512" {
+            return Err(Unproved(
+                "the token's alg is ES512, which is not supported: have the issuer sign with \
+                 ES256, ES384 or RS256",
+            ));
+        }
+        if !ALGORITHMS.contains(&alg.as_str()) {
+            return Err(Unproved(
+                "the token's alg is not supported: have the issuer sign with RS256 or ES256",
+            ));
+        }
+        if !self.algorithms.is_empty() && !self.algorithms.contains(alg) {
+            return Err(Unproved("the token's alg is not in oauth2.algorithms"));
+        }
+        if crit.is_some() {
+            return Err(Unproved(
+                "the token's crit header requires unsupported extensions",
+            ));
+        }
+        let id = kid.as_ref().or(self.default_key.as_ref());
+        let is_selected = |key: &Key| key.id.as_ref() == id;
+        let added = id.and_then(|id| self.added_keys.read().get(id).cloned());
+        let keys = match (added, &self.published) {
+            (Some(added), _) => added,
+            (None, Some(published)) if !self.own_keys.iter().any(is_selected) => {
+                published.with(is_selected).await?
+            }
+            _ => Arc::clone(&self.own_keys),
+        };
+        if !keys.iter().any(is_selected) {
+            return Err(Unproved(
+                "no signing key matches the token's kid (or oauth2.default_key, for a token \
+                 without a kid)",
+            ));
+        }
+        let has_signed = |key: &Key| {
+            is_selected(key) && key.verifies(alg, token.input.as_bytes(), &token.signature)
+        };
+        keys.iter()
+            .any(has_signed)
+            .then_some(())
+            .ok_or(Unproved("the token's signature is invalid"))
+    }
+}
+
+impl Backend for OAuth2 {
+    fn identify<'a>(&'a self, clock: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
+        Box::pin(async move {
+            let Proof::Password(password) = claim.proof else {
+                return Err(Credentials);
+            };
+            let token = Signed::read(password.reveal()).ok_or(Credentials)?;
+            let server = self.server_for(&token)?;
+            server.verify(&token).await?;
+            let claims =
+                json(token.payload).ok_or(Unproved("the token's claims are not valid JSON"))?;
+            let mut identity = server
+                .expectations
+                .identity(&claims, menzil_base::clock::system_ms())
+                .map_err(Unproved)?;
+            identity.expires_at_ms = identity
+                .expires_at_ms
+                .map(|at_ms| clock.at_system_ms(at_ms));
+            Ok(identity)
+        })
+    }
+
+    fn restore(&self, kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+        scopes::restore(kind, encoded)
+    }
+
+    fn add_signing_key(&self, id: &str, text: &str) -> Option<Result<(), &'static str>> {
+        let mut added = self.servers.first()?.added_keys.write();
+        if added.len() >= ADDED_KEYS_MAX && !added.contains_key(id) {
+            return Some(Err("100 keys were added already; restart the server"));
+        }
+        Some(Key::parse(id, text).map(|key| {
+            added.insert(id.to_owned(), Arc::new([key]));
+        }))
+    }
+}
+
+impl<'a> Signed<'a> {
+    fn read(bytes: &'a [u8]) -> Option<Self> {
+        let text = str::from_utf8(bytes)
+            .ok()
+            .filter(|text| text.len() <= TOKEN_BYTES_MAX)?;
+        let (input, signature) = text.rsplit_once('.')?;
+        let (header, payload) = input.split_once('.')?;
+        Some(Self {
+            header: json(header)?,
+            payload,
+            input,
+            signature: decoded(signature)?,
+        })
+    }
+}
+
+/// The HTTP client for the issuer's endpoints.
+fn remote(settings: &Settings, own: &OAuth2Settings) -> Result<Remote, String> {
+    let tls = ClientOptions {
+        table: "oauth2",
+        ca: own.ca.as_deref(),
+        ..ClientOptions::default()
+    };
+    Ok(Remote::new("oauth2", settings, tls)?.with_proxy())
+}
+
+fn json<T: DeserializeOwned>(part: &str) -> Option<T> {
+    serde_json::from_slice(&decoded(part)?).ok()
+}
+
+fn decoded(text: &str) -> Option<Vec<u8>> {
+    Base64UrlUnpadded::decode_vec(text.trim_end_matches('=')).ok()
+}
+
+const ADDED_KEYS_MAX: usize = 100;
+const TOKEN_BYTES_MAX: usize = 64 * 1024;

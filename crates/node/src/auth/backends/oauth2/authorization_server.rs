@@ -1,0 +1,298 @@
+//! The client side of the authorization code flow, which the web console uses to log in.
+
+use base64ct::{Base64, Encoding as _};
+use hyper::{StatusCode, Uri};
+use menzil_base::config::{OAuth2Settings, Settings};
+use menzil_base::http_client::{Failure, Remote};
+use menzil_base::login::LoginRefused;
+use menzil_base::rate_limit::RateLimiter;
+use menzil_base::{Secret, clock, log};
+use menzil_model::Name;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::OnceCell;
+
+use super::key_set::{discovery_url, safe_url};
+use crate::auth::backends::secret;
+
+/// The endpoints that issue tokens, and how this broker identifies itself to them.
+pub struct AuthorizationServer {
+    /// Those of its resource server.
+    pub settings: OAuth2Settings,
+    client_id: String,
+    client_secret: Option<Secret>,
+    discovery: Option<Uri>,
+    endpoints: OnceCell<Endpoints>,
+    remote: Remote,
+    lines: RateLimiter,
+}
+
+struct Endpoints {
+    authorization: Uri,
+    token: Uri,
+    end_session: Option<Uri>,
+    /// In the order in which they are tried, because a client is registered for only one.
+    methods: &'static [SecretIn],
+}
+
+/// Where a token request carries the client's secret (RFC 6749 §2.3.1).
+#[derive(Clone, Copy)]
+enum SecretIn {
+    Header,
+    Body,
+}
+
+/// What is exchanged for tokens.
+#[derive(Clone, Copy)]
+pub enum Grant<'a> {
+    /// An authorization code, with the values that it was requested with.
+    Code {
+        code: &'a str,
+        code_verifier: &'a str,
+        redirect_uri: &'a str,
+    },
+    /// A refresh token.
+    Refresh(&'a str),
+}
+
+/// The token endpoint's response. No token has been verified.
+#[derive(Deserialize)]
+pub struct Tokens {
+    pub access_token: String,
+    pub refresh_token: Option<String>,
+    id_token: Option<String>,
+}
+
+/// Why no token was issued. The log has the details.
+pub enum TokenError {
+    /// The grant or the client was refused, with this `error` code.
+    Refused(Name),
+    /// The request may succeed later.
+    Unavailable,
+}
+
+/// An error response (RFC 6749 §5.2).
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Refusal {
+    error: String,
+    error_description: Option<String>,
+}
+
+impl AuthorizationServer {
+    /// One for each resource server that has a `client_id`.
+    pub(crate) fn all(settings: &Settings) -> Result<Vec<Self>, String> {
+        let each = settings.oauth2.each();
+        each.filter_map(|own| Some(Self::new(settings, own.client_id.clone()?, own)))
+            .collect()
+    }
+
+    fn new(settings: &Settings, client_id: String, own: OAuth2Settings) -> Result<Self, String> {
+        let mut backends = settings
+            .auth_backends
+            .iter()
+            .chain(&settings.http_auth_backends);
+        if !backends.any(|entry| entry.starts_with("oauth2")) {
+            return Err("oauth2.client_id is set: add \"oauth2\" to auth_backends".into());
+        }
+        let mut endpoints = None;
+        let mut discovery = None;
+        if own.authorization_endpoint.is_some() && own.token_endpoint.is_some() {
+            endpoints = Some(Endpoints::new(&own, &Value::Null)?);
+        } else if let Some(url) = &own.login_discovery_url {
+            discovery = Some(safe_url("oauth2.login_discovery_url", url)?);
+        } else {
+            discovery = Some(discovery_url(&own)?.ok_or(
+                "oauth2.client_id needs issuer, or both authorization_endpoint and token_endpoint",
+            )?);
+        }
+        let client_secret = secret::read(
+            "oauth2.client_secret",
+            own.client_secret.as_deref(),
+            own.client_secret_file.as_deref(),
+        )?;
+        Ok(Self {
+            client_id,
+            client_secret: client_secret.map(|text| Secret::new(text.trim())),
+            discovery,
+            endpoints: OnceCell::new_with(endpoints),
+            remote: super::remote(settings, &own)?,
+            lines: RateLimiter::default(),
+            settings: own,
+        })
+    }
+
+    /// Where a browser goes to log in. `challenge` is the S256 hash of the code verifier.
+    pub async fn authorization_url(
+        &self,
+        redirect_uri: &str,
+        state: &str,
+        challenge: &str,
+    ) -> Result<String, LoginRefused> {
+        let url = &self.remote.ask(self.endpoints()).await?.authorization;
+        let scope = self.settings.login_scopes.as_deref();
+        let fields = [
+            ("client_id", self.client_id.as_str()),
+            ("response_type", "code"),
+            ("scope", scope.unwrap_or("openid profile")),
+            ("redirect_uri", redirect_uri),
+            ("state", state),
+            ("code_challenge", challenge),
+            ("code_challenge_method", "S256"),
+        ];
+        let query = form(&fields, &self.settings.authorization_params);
+        Ok(with_query(url, &query))
+    }
+
+    /// Where a browser goes to end the session that `tokens` belong to, if that is configured.
+    pub fn logout_url(&self, tokens: &Tokens) -> Option<String> {
+        let url = self.endpoints.get()?.end_session.as_ref()?;
+        let mut fields = vec![("client_id", self.client_id.as_str())];
+        fields.extend(tokens.id_token.as_deref().map(|one| ("id_token_hint", one)));
+        Some(with_query(url, &form(&fields, [])))
+    }
+
+    /// Exchanges a grant for tokens.
+    pub async fn tokens(&self, grant: Grant<'_>) -> Result<Tokens, TokenError> {
+        let answer = self.remote.ask(self.request_tokens(grant)).await;
+        answer.map_err(|_| TokenError::Unavailable)?.map_err(|why| {
+            let error = Name::cut(why.error.as_bytes());
+            let description = Name::cut(why.error_description.unwrap_or_default().as_bytes());
+            if self.lines.take(clock::system_ms()) {
+                log::warn(
+                    "the authorization server refused a token request",
+                    &[("error", &error), ("error_description", &description)],
+                );
+            }
+            TokenError::Refused(error)
+        })
+    }
+
+    /// The outer error is an outage.
+    async fn request_tokens(&self, grant: Grant<'_>) -> Result<Result<Tokens, Refusal>, Failure> {
+        let endpoints = self.endpoints().await?;
+        let mut refusal = Refusal::default();
+        for method in endpoints.methods {
+            let (body, header) = self.token_request(grant, *method);
+            let response = self
+                .remote
+                .post(&endpoints.token, body, header.as_deref())
+                .await?;
+            let status = response.status();
+            if status.is_success() {
+                let tokens = serde_json::from_slice(response.body());
+                return Ok(Ok(tokens.map_err(|_| "the response has no access_token")?));
+            }
+            refusal = serde_json::from_slice(response.body()).unwrap_or_default();
+            let is_temporary =
+                matches!(&*refusal.error, "server_error" | "temporarily_unavailable");
+            if is_temporary || !matches!(status.as_u16(), 400 | 401 | 403) {
+                let description = refusal.error_description.unwrap_or_default();
+                let said = Name::cut(format!("{} {description}", refusal.error).trim().as_bytes());
+                return Err(format!("the server responded with {status} {said}").into());
+            }
+            let blames_client =
+                status == StatusCode::UNAUTHORIZED || refusal.error == "invalid_client";
+            if !blames_client || self.client_secret.is_none() {
+                break;
+            }
+        }
+        Ok(Err(refusal))
+    }
+
+    /// The body and the `Authorization` header.
+    fn token_request(&self, grant: Grant<'_>, method: SecretIn) -> (String, Option<String>) {
+        let mut fields = match grant {
+            Grant::Code {
+                code,
+                code_verifier,
+                redirect_uri,
+            } => vec![
+                ("grant_type", "authorization_code"),
+                ("code", code),
+                ("code_verifier", code_verifier),
+                ("redirect_uri", redirect_uri),
+            ],
+            Grant::Refresh(token) => {
+                vec![("grant_type", "refresh_token"), ("refresh_token", token)]
+            }
+        };
+        let secret = self
+            .client_secret
+            .as_ref()
+            .and_then(|secret| str::from_utf8(secret.reveal()).ok());
+        let mut header = None;
+        if let (Some(secret), SecretIn::Header) = (secret, method) {
+            let parts = [self.client_id.as_str(), secret]
+                .map(|part| form_urlencoded::byte_serialize(part.as_bytes()).collect::<String>());
+            let encoded = Base64::encode_string(parts.join(":").as_bytes());
+            header = Some(format!("Basic {encoded}"));
+        } else {
+            fields.push(("client_id", &self.client_id));
+            fields.extend(secret.map(|secret| ("client_secret", secret)));
+        }
+        (form(&fields, &self.settings.token_params), header)
+    }
+
+    async fn endpoints(&self) -> Result<&Endpoints, Failure> {
+        let discover = || async {
+            let url = self.discovery.as_ref().ok_or("oauth2.issuer is not set")?;
+            let document: Value = serde_json::from_slice(&self.remote.document(url).await?)?;
+            Endpoints::new(&self.settings, &document)
+                .map_err(|why| format!("in the issuer's discovery document, {why}").into())
+        };
+        self.endpoints.get_or_try_init(discover).await
+    }
+}
+
+impl Endpoints {
+    /// Settings take precedence over the discovery document, which may be null.
+    fn new(own: &OAuth2Settings, document: &Value) -> Result<Self, String> {
+        let url = |name: &str, setting: Option<&str>| {
+            let text = setting.or_else(|| document.get(name)?.as_str());
+            safe_url(&format!("oauth2.{name}"), text.unwrap_or_default())
+        };
+        let end_session = match (own.end_session, own.end_session_endpoint.as_deref()) {
+            (Some(false), _) | (None, None) => None,
+            (Some(true), None) => url("end_session_endpoint", None).ok(),
+            (_, given) => Some(url("end_session_endpoint", given)?),
+        };
+        let listed = document
+            .get("token_endpoint_auth_methods_supported")
+            .and_then(Value::as_array);
+        let has = |name: &str| listed.is_some_and(|all| all.iter().any(|one| one == name));
+        let methods: &[_] = match (has("client_secret_post"), has("client_secret_basic")) {
+            (true, false) => &[SecretIn::Body],
+            (false, true) => &[SecretIn::Header],
+            // The default of a discovery document (RFC 8414 §2).
+            (false, false) if !document.is_null() => &[SecretIn::Header, SecretIn::Body],
+            _ => &[SecretIn::Body, SecretIn::Header],
+        };
+        Ok(Self {
+            authorization: url(
+                "authorization_endpoint",
+                own.authorization_endpoint.as_deref(),
+            )?,
+            token: url("token_endpoint", own.token_endpoint.as_deref())?,
+            end_session,
+            methods,
+        })
+    }
+}
+
+/// Encodes `fields`, and those of `more` that have other names.
+fn form<'a>(
+    fields: &[(&str, &str)],
+    more: impl IntoIterator<Item = (&'a String, &'a String)>,
+) -> String {
+    let is_new = |name: &str| fields.iter().all(|(own, _)| *own != name);
+    form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(fields)
+        .extend_pairs(more.into_iter().filter(|(name, _)| is_new(name)))
+        .finish()
+}
+
+fn with_query(url: &Uri, query: &str) -> String {
+    let separator = if url.query().is_some() { '&' } else { '?' };
+    format!("{url}{separator}{query}")
+}

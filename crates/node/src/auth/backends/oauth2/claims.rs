@@ -1,0 +1,199 @@
+//! Checks a token's audience and validity period, and extracts its user name and scopes.
+//!
+//! Invariant: an identity is built only from a token whose signature has been verified.
+
+use std::time::Duration;
+
+use menzil_base::config::OAuth2Settings;
+use menzil_base::log;
+use menzil_base::rate_limit::RateLimiter;
+use menzil_model::Name;
+use serde_json::Value;
+
+use crate::auth::access::Identity;
+use crate::auth::backends::scopes;
+
+/// The settings for checking and interpreting claims.
+pub(super) struct Expectations {
+    settings: OAuth2Settings,
+    audience: String,
+    prefix: String,
+    lines: RateLimiter,
+}
+
+impl Expectations {
+    pub(super) fn new(settings: &OAuth2Settings) -> Result<Self, String> {
+        let audience = settings.resource_server_id.clone().ok_or(
+            "oauth2.resource_server_id is not set: set it to the audience (aud) of the tokens",
+        )?;
+        let prefix = settings
+            .scope_prefix
+            .clone()
+            .unwrap_or_else(|| format!("{audience}."));
+        for scope in settings.scope_aliases.values().flatten() {
+            let bare = scope.strip_prefix(&prefix).ok_or_else(|| {
+                format!("oauth2.scope_aliases has {scope:?}: it must begin with {prefix:?}")
+            })?;
+            scopes::check("oauth2.scope_aliases", bare)?;
+        }
+        Ok(Self {
+            settings: settings.clone(),
+            audience,
+            prefix,
+            lines: RateLimiter::default(),
+        })
+    }
+
+    /// Builds the identity from a token's claims. The error text is meant for the log.
+    pub(super) fn identity(&self, claims: &Value, now_ms: u64) -> Result<Identity, &'static str> {
+        let text = |claim: &str| claims.get(claim)?.as_str().filter(|text| !text.is_empty());
+        let expires_at_ms = match claims.get("exp") {
+            None if self.settings.require_exp == Some(false) => None,
+            exp => Some(exp.and_then(milliseconds).ok_or("the token has no exp")?),
+        };
+        if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+            return Err("the token has expired");
+        }
+        if claims
+            .get("nbf")
+            .is_some_and(|nbf| milliseconds(nbf).is_none_or(|at_ms| at_ms > now_ms + SKEW_MS))
+        {
+            return Err("the token is not valid yet (nbf)");
+        }
+        if let Some(issuer) = self.settings.issuer.as_deref()
+            && self.settings.verify_iss != Some(false)
+            && text("iss") != Some(issuer)
+        {
+            self.log_mismatch(claims, "iss", issuer, now_ms);
+            return Err(
+                "the token's iss does not match oauth2.issuer: set issuer to the token's value \
+                 and add jwks_uri, or set verify_iss = false",
+            );
+        }
+        if self.verifies_audience() && !self.is_audience_of(claims) {
+            self.log_mismatch(claims, "aud", &self.audience, now_ms);
+            return Err("the token's aud does not include oauth2.resource_server_id");
+        }
+        let preferred = self
+            .settings
+            .preferred_username_claims
+            .iter()
+            .map(String::as_str);
+        let name = preferred
+            .chain(["sub", "client_id"])
+            .find_map(text)
+            .and_then(|name| Name::new(name.as_bytes()))
+            .ok_or("the token has no sub or client_id of at most 255 bytes")?;
+        let scopes = self.scopes(claims);
+        let scopes: Vec<&str> = scopes.iter().map(String::as_str).collect();
+        let mut identity = scopes::identity(name, &scopes, &|claim| text(claim).map(str::to_owned));
+        identity.expires_at_ms = expires_at_ms;
+        Ok(identity)
+    }
+
+    pub(super) fn verifies_audience(&self) -> bool {
+        self.settings.verify_aud != Some(false)
+    }
+
+    pub(super) fn is_audience_of(&self, claims: &Value) -> bool {
+        claims
+            .get("aud")
+            .into_iter()
+            .flat_map(texts)
+            .any(|one| one == self.audience)
+    }
+
+    fn log_mismatch(&self, claims: &Value, claim: &str, expected: &str, now_ms: u64) {
+        if self.lines.take(now_ms) {
+            let found: Vec<&str> = claims.get(claim).into_iter().flat_map(texts).collect();
+            let found = Name::cut(found.join(" ").as_bytes());
+            log::warn(
+                "a token's claim does not match the settings",
+                &[
+                    ("claim", &claim),
+                    ("found", &found),
+                    ("expected", &expected),
+                ],
+            );
+        }
+    }
+
+    /// The token's scopes for this broker, without their prefix.
+    fn scopes(&self, claims: &Value) -> Vec<String> {
+        let paths = self
+            .settings
+            .additional_scopes_keys
+            .iter()
+            .map(String::as_str)
+            .chain(["scope", KEYCLOAK_SCOPES]);
+        let mut written = Vec::new();
+        for value in paths.flat_map(|path| at(claims, path)) {
+            // An object has scopes for each resource server, whose name is their implied prefix.
+            let own = value.get(&self.audience);
+            written.extend(texts(own.unwrap_or(value)).map(str::to_owned));
+            let bare = own.into_iter().flat_map(texts);
+            written.extend(bare.map(|scope| format!("{}.{scope}", self.audience)));
+        }
+        if let Some(kind) = &self.settings.resource_server_type {
+            let bare = super::details::scopes(claims, kind, &self.audience);
+            written.extend(bare.iter().map(|one| format!("{}.{one}", self.audience)));
+        }
+        let mut scopes: Vec<String> = written
+            .iter()
+            .flat_map(|scope| self.expanded(scope))
+            .filter_map(|scope| scope.strip_prefix(&self.prefix))
+            .map(str::to_owned)
+            .collect();
+        scopes.sort_unstable();
+        scopes.dedup();
+        scopes
+    }
+
+    fn expanded<'a>(&'a self, scope: &'a str) -> Vec<&'a str> {
+        match self.settings.scope_aliases.get(scope) {
+            Some(meant) => meant.iter().map(String::as_str).collect(),
+            None => vec![scope],
+        }
+    }
+}
+
+/// All values at a dotted path, descending into arrays too. A claim's own name may contain dots.
+fn at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
+    if let Some(list) = value.as_array() {
+        return list.iter().flat_map(|one| at(one, path)).collect();
+    }
+    if let Some(found) = value.get(path) {
+        return vec![found];
+    }
+    path.split_once('.')
+        .and_then(|(first, rest)| Some(at(value.get(first)?, rest)))
+        .unwrap_or_default()
+}
+
+/// The words of a string, or the strings of an array. Array items are not split: a group named "not
+/// admin" must not match the alias "admin".
+fn texts(value: &Value) -> impl Iterator<Item = &str> {
+    let listed = value
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str);
+    value
+        .as_str()
+        .into_iter()
+        .flat_map(|text| text.split(' '))
+        .chain(listed)
+}
+
+fn milliseconds(seconds: &Value) -> Option<u64> {
+    Duration::try_from_secs_f64(seconds.as_f64()?)
+        .ok()?
+        .as_millis()
+        .try_into()
+        .ok()
+}
+
+/// The path of the scopes in a Keycloak requesting party token.
+const KEYCLOAK_SCOPES: &str = "authorization.permissions.scopes";
+/// How far the issuer's clock may be ahead.
+const SKEW_MS: u64 = 60_000;

@@ -1,0 +1,51 @@
+//! The queue for `password_rehash`. It is filled at login, the only time a password is known.
+//!
+//! Invariant: no login waits for a rehash. If the queue is full, a later login tries again.
+
+use std::collections::BTreeMap;
+
+use menzil_base::Secret;
+use menzil_base::config::Settings;
+use menzil_base::password::Hashing;
+use menzil_model::Name;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::auth::access::Identity;
+use crate::auth::users::{Account, PasswordFingerprint, Users};
+
+/// Passwords that wait to be hashed again. No login waits for that.
+pub(crate) struct Rehashes {
+    /// `None` unless `password_rehash` is set.
+    hashing: Option<Hashing>,
+    pub(crate) waiting: Mutex<BTreeMap<Name, (Secret, Option<PasswordFingerprint>)>>,
+    pub(crate) came: Notify,
+}
+
+impl Rehashes {
+    pub(super) fn new(settings: &Settings) -> Self {
+        Self {
+            hashing: settings
+                .password_rehash
+                .then_some(settings.password_hashing),
+            waiting: Mutex::default(),
+            came: Notify::new(),
+        }
+    }
+
+    /// Called after a successful login. If the queue is full, a later login tries again.
+    pub(super) fn offer(&self, users: &Users, identity: &Identity, password: &Secret) {
+        let Some(hashing) = self.hashing else { return };
+        let is_of_other_kind = users.look(|all| {
+            matches!(all.account(identity.name.as_bytes()),
+                Some(Account::Catalog(user)) if user.password.hashing() != hashing)
+        });
+        let mut waiting = self.waiting.lock();
+        if is_of_other_kind && waiting.len() < WAITING_MAX {
+            waiting.insert(identity.name.clone(), (password.clone(), identity.stamp));
+            self.came.notify_one();
+        }
+    }
+}
+
+const WAITING_MAX: usize = 128;

@@ -1,0 +1,240 @@
+//! Permissions and tags written as RabbitMQ scopes: `read:VHOST/NAME/KEY` and `tag:monitoring`.
+//!
+//! In each part, `*` matches anything, `%2F` is `/`, and `{word}` is the virtual host or an
+//! attribute of the user. Invariant: a substituted value is never treated as a pattern. In a key,
+//! which an exchange would treat as one, a value that contains a wildcard matches nothing.
+
+use std::sync::Arc;
+
+use menzil_base::topic_pattern::has_wildcard;
+use menzil_core::resume::{put_list, read_list};
+use menzil_model::Name;
+use menzil_model::wire::{Reader, Writer as _};
+use percent_encoding::percent_decode_str;
+
+use crate::auth::access::{Authority, AuthorityKind, Identity, PermissionCheck, Right, Subject};
+
+/// Resolves a `{word}` variable in a scope.
+pub(crate) type Words<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// Builds an identity from scopes. A scope that is malformed or has an unknown variable grants
+/// nothing.
+pub(crate) fn identity(name: Name, scopes: &[&str], words: Words<'_>) -> Identity {
+    let tags = scopes.iter().filter_map(|scope| scope.strip_prefix("tag:"));
+    let grants = scopes.iter().filter_map(|scope| Grant::read(scope, words));
+    Identity::new(name, tags.collect(), Arc::new(Grants(grants.collect())))
+}
+
+/// The inverse of [`Authority::encode`] for [`AuthorityKind::Scopes`].
+pub(super) fn restore(kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+    if kind != AuthorityKind::Scopes {
+        return None;
+    }
+    let grants = read_list(&mut Reader::new(encoded), Grant::decode)?;
+    Some(Arc::new(Grants(grants)))
+}
+
+/// Validates a scope given in a setting.
+pub(super) fn check(setting: &str, scope: &str) -> Result<(), String> {
+    if scope.starts_with("tag:") || Grant::read(scope, &|_| Some(String::new())).is_some() {
+        return Ok(());
+    }
+    Err(format!(
+        "{setting} has {scope:?}: a scope is tag:NAME, or configure, write or read with :VHOST/NAME or :VHOST/NAME/KEY"
+    ))
+}
+
+/// Whether `text` matches a pattern without variables.
+pub(super) fn matches(pattern: &str, text: &str) -> bool {
+    Pattern::read(pattern, &|_| None).is_some_and(|one| one.matches(text.as_bytes(), b""))
+}
+
+struct Grants(Vec<Grant>);
+
+struct Grant {
+    right: Right,
+    vhost: Pattern,
+    name: Pattern,
+    key: Pattern,
+}
+
+/// A wildcard pattern, stored as the pieces between its `*` characters.
+struct Pattern(Vec<Piece>);
+
+/// Literal fragments, to be joined with the name of the virtual host.
+struct Piece(Vec<Vec<u8>>);
+
+impl Grants {
+    fn within<'a>(&'a self, vhost: &'a [u8]) -> impl Iterator<Item = &'a Grant> {
+        self.0
+            .iter()
+            .filter(move |grant| grant.vhost.matches(vhost, vhost))
+    }
+
+    fn about<'a>(&'a self, vhost: &'a [u8], name: &'a [u8]) -> impl Iterator<Item = &'a Grant> {
+        self.within(vhost)
+            .filter(move |grant| grant.name.matches(name, vhost))
+    }
+}
+
+impl Authority for Grants {
+    fn encode(&self, out: &mut Vec<u8>) -> Option<AuthorityKind> {
+        put_list(&self.0, Grant::encode, out);
+        Some(AuthorityKind::Scopes)
+    }
+
+    fn is_at_hand(&self) -> bool {
+        true
+    }
+
+    fn answer(&self, PermissionCheck { vhost, subject, .. }: PermissionCheck<'_>) -> Option<bool> {
+        Some(match subject {
+            Subject::VirtualHost => self.within(vhost).next().is_some(),
+            Subject::Queue(name, right) | Subject::Exchange(name, right) => {
+                self.about(vhost, name).any(|grant| grant.right == right)
+            }
+            Subject::Topic {
+                exchange,
+                key,
+                right,
+            } => self
+                .about(vhost, exchange)
+                .any(|grant| grant.right == right && grant.key.matches_key(key, vhost)),
+        })
+    }
+
+    fn allows_everything(&self, vhost: &[u8]) -> bool {
+        RIGHTS.into_iter().all(|right| {
+            self.within(vhost)
+                .any(|one| one.right == right && one.name.is_any() && one.key.is_any())
+        })
+    }
+
+    fn allows_some_name(&self, vhost: &[u8], right: Right) -> bool {
+        self.within(vhost).any(|grant| grant.right == right)
+    }
+
+    fn allows_every_topic(&self, vhost: &[u8], exchange: &[u8]) -> bool {
+        [Right::Write, Right::Read].into_iter().all(|right| {
+            self.about(vhost, exchange)
+                .any(|one| one.right == right && one.key.is_any())
+        })
+    }
+}
+
+impl Grant {
+    fn read(scope: &str, words: Words<'_>) -> Option<Self> {
+        let (right, parts) = scope.split_once(':')?;
+        let mut parts = parts.split('/');
+        let of_key = |word: &str| words(word).filter(|value| !has_wildcard(value.as_bytes()));
+        let grant = Self {
+            right: RIGHTS.into_iter().find(|one| one.name() == right)?,
+            vhost: Pattern::read(parts.next()?, words)?,
+            name: Pattern::read(parts.next()?, words)?,
+            key: Pattern::read(parts.next().unwrap_or("*"), &of_key)?,
+        };
+        parts.next().is_none().then_some(grant)
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_short_string(self.right.name().as_bytes());
+        for pattern in [&self.vhost, &self.name, &self.key] {
+            pattern.encode(out);
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let right = reader.short_string().ok()?;
+        Some(Self {
+            right: RIGHTS
+                .into_iter()
+                .find(|one| one.name().as_bytes() == right)?,
+            vhost: Pattern::decode(reader)?,
+            name: Pattern::decode(reader)?,
+            key: Pattern::decode(reader)?,
+        })
+    }
+}
+
+impl Pattern {
+    /// The pieces are encoded, not the text, so that a substituted value stays a literal.
+    fn encode(&self, out: &mut Vec<u8>) {
+        let put = |piece: &Piece, out: &mut Vec<u8>| {
+            put_list(&piece.0, |bytes, out| out.put_long_string(bytes), out);
+        };
+        put_list(&self.0, put, out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let fragment = |reader: &mut Reader<'_>| Some(reader.long_string().ok()?.to_vec());
+        read_list(reader, |reader| read_list(reader, fragment).map(Piece)).map(Self)
+    }
+
+    fn read(text: &str, words: Words<'_>) -> Option<Self> {
+        text.split('*')
+            .map(|piece| Piece::read(piece, words))
+            .collect::<Option<_>>()
+            .map(Self)
+    }
+
+    fn is_any(&self) -> bool {
+        self.0.len() > 1 && self.0.iter().all(|piece| piece.0 == [b""])
+    }
+
+    fn matches_key(&self, key: &[u8], vhost: &[u8]) -> bool {
+        let names_vhost = self.0.iter().any(|piece| piece.0.len() > 1);
+        !(names_vhost && has_wildcard(vhost)) && self.matches(key, vhost)
+    }
+
+    fn matches(&self, text: &[u8], vhost: &[u8]) -> bool {
+        let mut pieces = self.0.iter();
+        let rest = pieces.next().and_then(|first| first.strip(text, vhost));
+        let Some(last) = pieces.next_back() else {
+            return rest == Some(&[]);
+        };
+        // The earliest match of each piece leaves the most text for the rest, so no backtracking is
+        // needed.
+        rest.and_then(|rest| {
+            pieces.try_fold(rest, |rest, piece| {
+                tails(rest).find_map(|tail| piece.strip(tail, vhost))
+            })
+        })
+        .is_some_and(|rest| {
+            tails(rest)
+                .rev()
+                .any(|tail| last.strip(tail, vhost) == Some(&[]))
+        })
+    }
+}
+
+impl Piece {
+    fn read(text: &str, words: Words<'_>) -> Option<Self> {
+        let literal = |mut text: &str| {
+            let mut bytes = Vec::new();
+            while let Some((before, rest)) = text.split_once('{') {
+                let (word, rest) = rest.split_once('}')?;
+                bytes.extend(percent_decode_str(before));
+                bytes.extend(words(word)?.bytes());
+                text = rest;
+            }
+            bytes.extend(percent_decode_str(text));
+            Some(bytes)
+        };
+        text.split("{vhost}")
+            .map(literal)
+            .collect::<Option<_>>()
+            .map(Self)
+    }
+
+    /// Returns the rest of `text` if it starts with this piece.
+    fn strip<'t>(&self, text: &'t [u8], vhost: &[u8]) -> Option<&'t [u8]> {
+        let mut parts = self.0.iter().flat_map(|bytes| [vhost, bytes]).skip(1);
+        parts.try_fold(text, <[u8]>::strip_prefix)
+    }
+}
+
+fn tails(text: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    (0..=text.len()).filter_map(move |at| text.get(at..))
+}
+
+const RIGHTS: [Right; 3] = [Right::Configure, Right::Write, Right::Read];

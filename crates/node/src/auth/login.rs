@@ -1,0 +1,228 @@
+//! Authentication for all protocols: limits guessing, asks the backends and counts the result.
+//!
+//! Invariant: a password counts as a guess until it is verified, so concurrent or abandoned
+//! attempts cannot exceed the limit.
+
+use std::hash::BuildHasher as _;
+use std::net::IpAddr;
+
+use menzil_base::config::Protocol;
+use menzil_base::login::{Attempt, LoginRefused};
+use menzil_base::tls::Certificate;
+use menzil_model::Name;
+
+use crate::auth::access::{Identity, certificate_only};
+pub use crate::auth::backends::{AuthorizationServer, Grant, Session, TokenError, Tokens};
+use crate::auth::backends::{Claim, Proof};
+use crate::auth::users::lane_of;
+use crate::driver::Node;
+
+/// Authenticates a client. Waits if many logins are pending; dropping the future cancels the wait.
+pub async fn login(node: &Node, attempt: Attempt<'_>) -> Result<Identity, LoginRefused> {
+    login_to(node, attempt, None).await
+}
+
+/// As [`login`], for a client that has already named its session.
+pub async fn login_to(
+    node: &Node,
+    attempt: Attempt<'_>,
+    session: Option<Session<'_>>,
+) -> Result<Identity, LoginRefused> {
+    let trial = PendingLogin::begin(node, &attempt)?;
+    let verdict = tokio::select! {
+        biased;
+        verdict = authenticate(node, attempt, session) => verdict,
+        () = node.stopped() => Err(LoginRefused::Busy),
+    };
+    trial.end(verdict)
+}
+
+/// Where browsers log in with OAuth 2, if that is configured.
+pub fn authorization_server(node: &Node) -> Option<&AuthorizationServer> {
+    authorization_servers(node).first()
+}
+
+/// The same for every resource server.
+pub fn authorization_servers(node: &Node) -> &[AuthorizationServer] {
+    &node.backends.authorization_servers
+}
+
+/// Trusts a key for the tokens of the first resource server, until the node stops.
+pub fn add_signing_key(node: &Node, id: &str, text: &str) -> Result<(), &'static str> {
+    node.backends.add_signing_key(id, text)
+}
+
+/// Authenticates through the chain of backends.
+async fn authenticate(
+    node: &Node,
+    attempt: Attempt<'_>,
+    session: Option<Session<'_>>,
+) -> Result<Identity, LoginRefused> {
+    let claim = Claim {
+        user: attempt.user,
+        proof: Proof::Password(&attempt.password),
+        from: attempt.from,
+        protocol: attempt.protocol,
+        session,
+    };
+    node.backends.identify(&node.clock, claim).await
+}
+
+/// As [`login`], for a user who is already authenticated and needs no password.
+pub async fn login_proved(
+    node: &Node,
+    user: &[u8],
+    from: IpAddr,
+    protocol: Protocol,
+) -> Result<Identity, LoginRefused> {
+    let claim = Claim {
+        user,
+        proof: Proof::AlreadyGiven,
+        from,
+        protocol,
+        session: None,
+    };
+    let verdict = node.backends.identify(&node.clock, claim).await;
+    record(
+        node,
+        &Name::cut(user),
+        from,
+        protocol,
+        verdict.as_ref().err().copied(),
+    );
+    verdict
+}
+
+/// As [`login`], with the first of a verified certificate's names that a backend knows. If there is
+/// none and `any_user` is set, an MQTT client is accepted under the first name.
+pub async fn login_certified(
+    node: &Node,
+    certificate: &Certificate,
+    (from, protocol): (IpAddr, Protocol),
+    session: Option<Session<'_>>,
+    any_user: bool,
+) -> Result<Identity, LoginRefused> {
+    let first = certificate
+        .user_names
+        .first()
+        .ok_or(LoginRefused::Unproved(
+            "the client certificate has no name of at most 255 bytes in the field that \
+         tls_login_from selects",
+        ))?;
+    let mut verdict = Err(LoginRefused::Credentials);
+    for name in &certificate.user_names {
+        let claim = Claim {
+            user: name.as_bytes(),
+            proof: Proof::AlreadyGiven,
+            from,
+            protocol,
+            session,
+        };
+        verdict = node.backends.identify(&node.clock, claim).await;
+        if !matches!(verdict, Err(LoginRefused::Credentials)) {
+            break;
+        }
+    }
+    // The owner of a session is stored as a marker byte and the name.
+    let is_storable = first.as_bytes().len() < Name::BYTES_MAX;
+    let is_unknown = matches!(verdict, Err(LoginRefused::Credentials));
+    if is_unknown && any_user && protocol.is_mqtt() && is_storable {
+        let allowed = node.users.check_source_address(first.as_bytes(), from);
+        verdict = allowed.map(|()| certificate_only(&node.users, first));
+    }
+    let user = verdict.as_ref().map_or(first, |identity| &identity.name);
+    record(node, user, from, protocol, verdict.as_ref().err().copied());
+    verdict
+}
+
+/// A login in progress. Its password counts as a guess until it is verified, so that neither
+/// concurrent nor abandoned attempts can exceed the limit.
+pub struct PendingLogin<'a> {
+    node: &'a Node,
+    protocol: Protocol,
+    user: Name,
+    from: IpAddr,
+    /// The key for counting guesses. `None` for tokens, which cannot be guessed and often expire
+    /// many at once.
+    who: Option<u64>,
+    password: u64,
+}
+
+impl<'a> PendingLogin<'a> {
+    /// Fails if the address has used up its guesses for that user.
+    pub fn begin(node: &'a Node, attempt: &Attempt<'_>) -> Result<Self, LoginRefused> {
+        let hasher = &node.logins.hasher;
+        let is_limited = !attempt.user.is_empty()
+            && !is_token(attempt.password.reveal())
+            && node.settings.login_failures_max > 0;
+        let trial = Self {
+            node,
+            protocol: attempt.protocol,
+            user: Name::cut(attempt.user),
+            from: attempt.from,
+            who: is_limited.then(|| hasher.hash_one((lane_of(attempt.from), folded(attempt.user)))),
+            password: hasher.hash_one(attempt.password.reveal()),
+        };
+        if trial.who.is_none_or(|who| {
+            node.logins.count_guess(
+                who,
+                trial.password,
+                node.clock.now_ms(),
+                node.settings.login_failures_max,
+            )
+        }) {
+            Ok(trial)
+        } else {
+            trial.end(Err(LoginRefused::Guessing))
+        }
+    }
+
+    /// Records the verdict and returns it.
+    pub fn end<T>(self, verdict: Result<T, LoginRefused>) -> Result<T, LoginRefused> {
+        if let Some(who) = self.who.filter(|_| verdict.is_ok()) {
+            self.node.logins.forget_guess(who, self.password);
+        }
+        let refused = verdict.as_ref().err().copied();
+        record(self.node, &self.user, self.from, self.protocol, refused);
+        verdict
+    }
+}
+
+/// Counts a login and raises its event. One that the server could not check has not failed.
+fn record(
+    node: &Node,
+    user: &Name,
+    from: IpAddr,
+    protocol: Protocol,
+    refused: Option<LoginRefused>,
+) {
+    if !matches!(
+        refused,
+        Some(LoginRefused::Busy | LoginRefused::Unreachable)
+    ) {
+        node.logins.count(protocol, refused.is_none());
+        node.logins
+            .count_source(from, user, protocol, refused.is_none());
+        node.events
+            .raise_login_event(user, from, protocol, refused.is_none());
+    }
+}
+
+/// Whether a secret is long and has only the token characters of RFC 6750 §2.1. Length alone is not
+/// enough, because a guess can be padded: with the nonce in SCRAM, or with trailing zeros in
+/// PBKDF2.
+fn is_token(secret: &[u8]) -> bool {
+    let is_of_a_token = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(byte);
+    secret.len() >= TOKEN_BYTES_MIN && secret.iter().all(is_of_a_token)
+}
+
+/// Normalizes a user name. LDAP treats `Alice` and ` alice` as one user, so they share a guess
+/// limit.
+fn folded(user: &[u8]) -> Vec<u8> {
+    user.iter()
+        .filter(|byte| !byte.is_ascii_whitespace())
+        .map(u8::to_ascii_lowercase)
+        .collect()
+}
+
+const TOKEN_BYTES_MIN: usize = 128;

@@ -1,0 +1,189 @@
+//! Suspends the ingest rules and stops the captures and traces whose creators have lost the right
+//! to them. The supervisor of links makes the same checks for shovels and federation.
+//!
+//! Invariant: a rule is never deleted here, and a capture keeps its queue.
+
+pub mod traces;
+
+use std::collections::BTreeSet;
+
+use base64ct::{Base64UrlUnpadded, Encoding as _};
+use menzil_base::log;
+use menzil_core::{CAPTURE_PREFIX, Right, Subject};
+use menzil_model::Name;
+use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
+
+use crate::auth::access::{Denial, Owner};
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::metadata::catalog::Catalog;
+use crate::metadata::catalog::link::{CAPTURE, INGEST_RULE};
+use crate::metadata::ingest_rules::{Checker, by_collection};
+
+/// A reload runs beside changes of the catalog, and must not set rules that are out of date.
+static TURN: Mutex<()> = Mutex::new(());
+
+/// The checks of ingest rules on a running node.
+pub fn rule_checker(node: &Node) -> Checker<'_> {
+    Checker {
+        settings: &node.settings,
+        users: &node.users,
+        has_topic_rules: node.topic_rules.lock().is_some(),
+    }
+}
+
+/// The name of a capture's queue, exchange and policy. It has a digest of the exchange's name if
+/// that is too long.
+pub fn capture_name(exchange: &Name) -> Name {
+    Name::new(&[CAPTURE_PREFIX.as_bytes(), exchange.as_bytes()].concat()).unwrap_or_else(|| {
+        let hash = Base64UrlUnpadded::encode_string(digest(&SHA256, exchange.as_bytes()).as_ref());
+        Name::cut(format!("{CAPTURE_PREFIX}{hash}").as_bytes())
+    })
+}
+
+/// A capture gets messages with any key, as a binding with `#` does.
+pub fn check_capture(owner: &Owner, vhost: &Name, exchange: &Name) -> Result<(), Denial> {
+    let vhost = vhost.as_bytes();
+    let name = capture_name(exchange);
+    owner.check_defines(vhost)?;
+    for right in [Right::Configure, Right::Write, Right::Read] {
+        owner.check(vhost, Subject::Queue(name.as_bytes(), right))?;
+        owner.check(vhost, Subject::exchange(name.as_bytes(), right))?;
+    }
+    owner.check_binds(vhost, exchange.as_bytes(), b"#")
+}
+
+/// The exchanges whose captures have a creator who could not start them now.
+pub fn denied_captures(node: &Node, vhost: &Name) -> Vec<(Name, Denial)> {
+    let catalog = node.catalog.read();
+    catalog
+        .creators(vhost, CAPTURE)
+        .filter_map(|(exchange, creator)| {
+            let owner = Owner::stored(&node.users, Some(creator));
+            Some((
+                exchange.clone(),
+                check_capture(&owner, vhost, exchange).err()?,
+            ))
+        })
+        .collect()
+}
+
+/// Applies a change of the catalog to the virtual hosts that it concerns.
+pub(crate) fn after_change(node: &Node, changed: &Catalog) {
+    let users = changed.users_with_changed_rights();
+    let mut vhosts: BTreeSet<&Name> = changed
+        .links
+        .changes()
+        .map(|(key, _)| key)
+        .filter(|[_, component, _]| component.as_bytes() == INGEST_RULE.as_bytes())
+        .map(|[vhost, ..]| vhost)
+        .collect();
+    vhosts.extend(changed.ingest_rules.changes().map(|([vhost, _], _)| vhost));
+    for shard in vhosts
+        .iter()
+        .filter_map(|name| node.shards.get(name.as_bytes()))
+    {
+        if add_ingest_rule(node, &shard, changed).is_none() {
+            set_ingest_rules(node, &shard);
+        }
+    }
+    // A rule of the settings begins to split arrays when the feature level rises.
+    let splits = node
+        .settings
+        .ingest_rules
+        .iter()
+        .any(|rule| rule.split == Some(true));
+    if splits && changed.cluster.changes().next().is_some() {
+        node.shards
+            .all()
+            .for_each(|shard| set_ingest_rules(node, &shard));
+    }
+    if !vhosts.is_empty() || changed.deleted_collections.changes().next().is_some() {
+        node.ingest_changed.notify_one();
+    }
+    if users.is_empty() {
+        return;
+    }
+    for shard in node.shards.all() {
+        traces::stop_recording(node, &shard);
+    }
+    let vhosts: BTreeSet<&Name> = changed
+        .links
+        .iter()
+        .filter(|(_, state)| {
+            state
+                .creator
+                .as_ref()
+                .is_some_and(|user| users.contains(&Name::cut(user.as_bytes())))
+        })
+        .map(|([vhost, ..], _)| vhost)
+        .collect();
+    for shard in vhosts
+        .iter()
+        .filter_map(|name| node.shards.get(name.as_bytes()))
+    {
+        review(node, &shard);
+    }
+}
+
+/// Applies the current rights of all creators to a virtual host. It does not wait for the disk,
+/// because every start and every new leader repeats it.
+pub(crate) fn review(node: &Node, shard: &ShardDriver) {
+    traces::stop_recording(node, shard);
+    let vhost = &shard.name;
+    if node
+        .catalog
+        .read()
+        .creators(vhost, INGEST_RULE)
+        .next()
+        .is_some()
+    {
+        set_ingest_rules(node, shard);
+    }
+    for (rule, why) in rule_checker(node).suspended(vhost) {
+        log::warn(
+            "an ingest rule is suspended, and stores no messages",
+            &[
+                ("virtual_host", vhost),
+                ("rule", &rule),
+                ("why", &why.to_string()),
+            ],
+        );
+    }
+    for (exchange, why) in denied_captures(node, vhost) {
+        let policy = capture_name(&exchange);
+        if shard.with_batch(node, |batch, touched| {
+            batch.clear_policy(&policy, false, touched)
+        }) {
+            // The exchange captures messages until its settings are recomputed.
+            shard.finish_policies(node);
+            log::warn(
+                "a capture was stopped; its queue keeps its messages",
+                &[
+                    ("virtual_host", vhost),
+                    ("exchange", &exchange),
+                    ("why", &why.to_string()),
+                ],
+            );
+        }
+    }
+}
+
+/// Applies a change that only adds one permitted rule, in a time that hardly depends on the others.
+fn add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> Option<()> {
+    let ([vhost, name], rule) = changed.ingest_rules.only_addition()?;
+    let key = [vhost.clone(), Name::from(INGEST_RULE), name.clone()];
+    let is_alone = changed.links.changes().all(|(other, _)| *other == key);
+    let is_alone = is_alone && rule.split != Some(true);
+    let _turn = (is_alone && *vhost == shard.name).then(|| TURN.lock())?;
+    let owner = Owner::stored(&node.users, changed.creator(key));
+    rule_checker(node).check(&owner, vhost, rule).ok()?;
+    shard.add_ingest_rule(node, (by_collection(&[rule]).pop()?, rule.backlog_max));
+    Some(())
+}
+
+pub(crate) fn set_ingest_rules(node: &Node, shard: &ShardDriver) {
+    let _turn = TURN.lock();
+    shard.set_ingest_rules(node, rule_checker(node).in_effect(&shard.name));
+}

@@ -1,0 +1,86 @@
+//! What a message trace needs in order to start and to keep running.
+
+use menzil_core::story::{Trace, TraceKind};
+use menzil_core::{Right, Shard, Subject};
+
+use crate::auth::access::{Denial, Owner};
+use crate::auth::users::Tag;
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::metadata::catalog::MessageTrace;
+
+/// Checks that a user may trace an exchange, a queue or a topic filter.
+pub fn check(owner: &Owner, vhost: &[u8], kind: TraceKind, name: &[u8]) -> Result<(), Denial> {
+    owner.check_tag(Tag::Monitoring)?;
+    match kind {
+        TraceKind::Exchange => owner.check(vhost, Subject::exchange(name, Right::Read)),
+        TraceKind::Queue => owner.check(vhost, Subject::Queue(name, Right::Read)),
+        TraceKind::Topic => owner.check_reads_topic(vhost, name),
+    }
+}
+
+/// The identifier of the exchange or queue with this name, if there is one.
+pub fn object(shard: &ShardDriver, kind: TraceKind, name: &[u8]) -> Option<u64> {
+    shard.inspect(|shard| match kind {
+        TraceKind::Exchange => Some(shard.topology().exchange(name)?.id.0),
+        TraceKind::Queue => Some(shard.topology().queue(name)?.0),
+        TraceKind::Topic => None,
+    })
+}
+
+/// Ends those of a virtual host's traces that must not run any longer. Returns the name of each,
+/// and the reason.
+pub(crate) fn end_invalid(
+    node: &Node,
+    shard: &ShardDriver,
+    traces: &mut [MessageTrace],
+) -> Vec<(String, String)> {
+    let now = shard.system_time_ms(node);
+    let mut ended = Vec::new();
+    for trace in traces.iter_mut().filter(|trace| trace.ends_at > now) {
+        if let Some(why) = reason_to_end(node, shard, trace, now) {
+            trace.ends_at = now;
+            ended.push((trace.name.clone(), why));
+        }
+    }
+    ended
+}
+
+/// Applies a change of rights to a shard at once. The catalog may be locked, so the ends are
+/// stored later.
+pub(super) fn stop_recording(node: &Node, shard: &ShardDriver) {
+    if shard.has_stories() {
+        let mut traces = stored(node, shard);
+        if !end_invalid(node, shard, &mut traces).is_empty() {
+            shard.set_traces(&traces);
+        }
+    }
+}
+
+pub(crate) fn stored(node: &Node, shard: &ShardDriver) -> Vec<MessageTrace> {
+    let catalog = node.catalog.read();
+    catalog.vhost(shard.name.as_bytes()).message_traces.clone()
+}
+
+fn reason_to_end(
+    node: &Node,
+    shard: &ShardDriver,
+    trace: &MessageTrace,
+    now: u64,
+) -> Option<String> {
+    let name = trace.name.as_bytes();
+    let owner = Owner::stored(&node.users, trace.creator.as_deref());
+    if let Err(denial) = check(&owner, shard.name.as_bytes(), trace.kind, name) {
+        return Some(denial.to_string());
+    }
+    let has_object = object(shard, trace.kind, name)
+        .is_some_and(|current| trace.object.is_none_or(|traced| traced == current));
+    if !has_object && trace.kind != TraceKind::Topic {
+        return Some("its queue or exchange was deleted".to_owned());
+    }
+    let is_stopped = |live: &Trace| trace.is_same_as(live) && live.ends_at <= now;
+    let live = shard.inspect(Shard::story_summary).traces;
+    live.iter()
+        .any(is_stopped)
+        .then(|| "its creator had lost the right to it".to_owned())
+}

@@ -1,0 +1,112 @@
+//! MQTT clients without a user name.
+//!
+//! Invariant: their sessions are separate from those of users. They have a user's permissions and
+//! limits only if `mqtt_anonymous_user` names that user.
+
+use menzil_base::config::ANONYMOUS;
+use menzil_core::{SessionClient, SessionOwner, Shard};
+use menzil_model::{Name, QueueId};
+
+use crate::auth::access::{self, Identity};
+use crate::driver::Node;
+
+/// The identity of anonymous clients that are listed under that name.
+pub fn identity(node: &Node, name: Name) -> Identity {
+    let has_user = node.settings.is_mqtt_anonymous_user(name.as_bytes());
+    access::anonymous(&node.users, name, has_user)
+}
+
+/// Adds the unverified user name that an anonymous client gave. `None` if a session record has no
+/// room for both names.
+pub fn unverified(node: &Node, mut identity: Identity, given: &[u8]) -> Option<Identity> {
+    identity.unverified_name = Some(Name::cut(given));
+    let stored = SessionOwner::decode(&owner_of(node, &identity).encode());
+    (stored.unverified_name()?.as_bytes() == given).then_some(identity)
+}
+
+/// Whether anonymous clients are or were listed under that name.
+pub fn is_anonymous_name(node: &Node, name: &Name) -> bool {
+    let name = name.as_bytes();
+    name == ANONYMOUS.as_bytes() || node.settings.is_mqtt_anonymous_user(name)
+}
+
+/// The owner of the sessions that this client opens.
+pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
+    let name = identity.name.clone();
+    if let Some(given) = identity.unverified_name.clone() {
+        SessionOwner::Unverified {
+            listed: name,
+            given,
+        }
+    } else if identity.is_anonymous {
+        SessionOwner::Anonymous(name)
+    } else if identity.is_certificate_only {
+        SessionOwner::Certificate(name)
+    } else if is_anonymous_name(node, &name) || marks_file_user(node, &name, &identity.scope) {
+        SessionOwner::User(name)
+    } else {
+        SessionOwner::Unmarked(name)
+    }
+}
+
+/// Whether the session belongs to this client. Two listeners may have different users of one name.
+pub fn is_owner(node: &Node, identity: &Identity, client: &SessionClient) -> bool {
+    let owner = &client.owner;
+    let scopes = [client.listener.as_bytes(), identity.scope.as_bytes()];
+    owner.admits(&owner_of(node, identity))
+        && (owner.is_anonymous()
+            || !node
+                .users
+                .table()
+                .has_namesake(owner.name().as_bytes(), scopes))
+}
+
+/// The session with that client identifier, if it is offline and belongs to this client.
+pub fn offline_session(
+    node: &Node,
+    shard: &Shard,
+    identity: &Identity,
+    client_id: &[u8],
+) -> Option<QueueId> {
+    let client = shard.session_client(shard.session_id(client_id)?)?;
+    (client.connection.is_none() && is_owner(node, identity, &client)).then_some(client.session)
+}
+
+/// Whether sessions record that a file defines this user. Once it is removed, only that mark tells
+/// it from an external backend's user. Earlier releases cannot continue a marked connection.
+pub(super) fn marks_file_user(node: &Node, name: &Name, scope: &Name) -> bool {
+    /// The marks of the user and the listener, and the length of the listener's name.
+    const MARK_BYTES: usize = 3;
+    node.users.table().defines(name.as_bytes())
+        && name.as_bytes().len() + scope.as_bytes().len() + MARK_BYTES <= Name::BYTES_MAX
+        && node.has_feature_level(3)
+}
+
+/// That owner as a session stores it. `None` if the record has no room for the name and the scope.
+pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
+    let stored = owner_of(node, identity).encode_on(identity.scope.as_bytes())?;
+    let is_internal =
+        identity.stamp.is_some() || identity.authority.account().is_some() || identity.is_owner;
+    if is_internal || !node.has_feature_level(3) {
+        return Some(stored);
+    }
+    Some(SessionOwner::mark_external(stored))
+}
+
+/// Version 0.1.0 stored the sessions of anonymous clients under a plain user name. If no user has
+/// that name, they are marked as anonymous before one can be created. Otherwise a session goes to
+/// whichever of the two resumes it first.
+pub(crate) fn mark_stored_sessions(node: &Node) {
+    let is_unmarked = |stored: &Name| {
+        is_anonymous_name(node, stored)
+            && node
+                .users
+                .look(|all| all.account(stored.as_bytes()).is_none())
+    };
+    for shard in node.shards.all() {
+        shard.change_sessions(node, is_unmarked, |client, batch, touched| {
+            let owner = SessionOwner::Anonymous(client.owner.name().clone());
+            batch.set_session_owner(client.session, &owner, touched);
+        });
+    }
+}

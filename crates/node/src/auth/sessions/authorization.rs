@@ -1,0 +1,263 @@
+//! What an MQTT client may publish and subscribe to.
+//!
+//! Both the topic rules and the user's permissions must allow an operation. Only the server
+//! publishes to `$SYS`, except for the state topics of bridges.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_base::login::LoginRefused;
+use menzil_core::TopicRights;
+use menzil_model::{Name, QueueId};
+use menzil_mqtt::Permission;
+use menzil_mqtt::codec::{ReasonCode, is_bridge_state};
+
+use super::TopicRules;
+use super::permissions::Permissions;
+use super::review::forbids_filter;
+use crate::auth::access::{Identity, PermissionCache, PermissionCheck, Right};
+use crate::connections::slot::close_reason;
+use crate::driver::Node;
+use crate::driver::link::ConnectionHandle;
+use crate::driver::shard_driver::{Batch, FlushList};
+
+/// What the authorization of a client depends on, besides its identity.
+pub struct AccessContext<'a> {
+    /// `None` if there are no topic rules.
+    pub rules: Option<&'a TopicRules>,
+    /// The listener's name if it has rules of its own; otherwise empty.
+    pub scope: &'a [u8],
+    /// The exchange that permissions are checked against.
+    pub exchange: Name,
+    /// `None` until the client has opened a virtual host.
+    pub vhost: Option<&'a Name>,
+}
+
+/// An authenticated client's identity, topic rules and permissions.
+pub struct Authorization {
+    pub identity: Arc<Identity>,
+    /// `None` if there are no topic rules.
+    pub topics: Option<Arc<TopicRights>>,
+    /// `None` where its user may do everything.
+    pub permissions: Option<Box<Permissions>>,
+}
+
+impl Authorization {
+    /// A placeholder: no permission is checked before the login.
+    pub fn before_login() -> Self {
+        Self {
+            identity: Arc::new(Identity {
+                name: Name::empty(),
+                ..Identity::owner()
+            }),
+            topics: None,
+            permissions: None,
+        }
+    }
+
+    /// Applies the current topic rules and permissions to a client.
+    pub fn of(
+        identity: Arc<Identity>,
+        client_id: &Bytes,
+        context: AccessContext<'_>,
+        node: &Node,
+    ) -> Self {
+        let (user, is_anonymous) = match &identity.unverified_name {
+            Some(name) => (name.as_bytes(), false),
+            None => (identity.name.as_bytes(), identity.is_anonymous),
+        };
+        let AccessContext {
+            rules,
+            scope,
+            exchange,
+            vhost,
+        } = context;
+        let topics = rules.and_then(|rules| rules.rights_of(scope, client_id, user, is_anonymous));
+        let now_ms = node.clock.now_ms();
+        let guard = vhost.and_then(|vhost| {
+            PermissionCache::of(
+                &node.users,
+                &identity,
+                vhost,
+                Some(client_id.clone()),
+                now_ms,
+            )
+        });
+        let translation = node.settings.topic_translation();
+        let new = |guard| Permissions::new(guard, exchange, translation, client_id);
+        Self {
+            identity,
+            topics: topics.map(Arc::new),
+            permissions: guard.map(new).map(Box::new),
+        }
+    }
+
+    /// Why the login from that address is no longer valid, if it is not.
+    pub fn revocation(&self, node: &Node, link: &ConnectionHandle, from: IpAddr) -> Option<String> {
+        let identity = &self.identity;
+        let user = identity.name.as_bytes();
+        if let Some(stamp) = identity.stamp
+            && let Err(refused) = node.users.still_holds(user, stamp, from)
+        {
+            return Some(refused.advice().to_owned());
+        }
+        close_reason(node, link, identity).or_else(|| {
+            let ask = PermissionCheck::virtual_host(link.shard()?.name.as_bytes());
+            let is_denied = identity.authority.answer(ask) == Some(false);
+            is_denied.then(|| "the user's permissions were cleared".to_owned())
+        })
+    }
+
+    pub fn user(&self) -> &Name {
+        &self.identity.name
+    }
+
+    pub fn guard(&mut self) -> Option<&mut PermissionCache> {
+        Some(&mut self.permissions.as_mut()?.guard)
+    }
+
+    /// See [`Permissions::may`] and [`forbids_filter`].
+    pub fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
+        if forbids_filter(self.topics.as_deref(), right, text) {
+            return Some(false);
+        }
+        self.permissions
+            .as_mut()
+            .map_or(Some(true), |all| all.may(right, text))
+    }
+
+    /// Applies the known permissions to a session's subscriptions and will. Its forbidden messages
+    /// wait until a remote backend has answered for every filter and has confirmed its denials.
+    pub fn review_session(
+        &mut self,
+        id: QueueId,
+        only_suspends: bool,
+        batch: &mut Batch<'_>,
+        touched: &mut FlushList,
+    ) {
+        let is_remote = self.permissions.is_some() && !self.identity.authority.is_at_hand();
+        let mut denied = Vec::new();
+        let mut is_complete = true;
+        let mut may = |right: Right, text: &[u8]| {
+            let answer = self
+                .is_permitted(right, text)
+                .filter(|is_permitted| !(*is_permitted && only_suspends));
+            if is_remote && right == Right::Read {
+                is_complete &= answer.is_some();
+                if answer == Some(false) {
+                    denied.push(Bytes::copy_from_slice(text));
+                }
+            }
+            answer
+        };
+        batch.defer_discards(id, true, touched);
+        batch.review_permissions(id, &mut may, touched);
+        let has_permitted_filter = batch.shard().has_permitted_filter(id);
+        if is_complete
+            && self
+                .guard()
+                .is_none_or(|guard| guard.confirm_denials(denied, has_permitted_filter))
+        {
+            batch.defer_discards(id, false, touched);
+        }
+    }
+
+    /// Replaces the authorization of a connection. See [`PermissionCache::continue_review_of`].
+    pub fn replace(&mut self, mut new: Self) {
+        if let Some((guard, replaced)) = new.guard().zip(self.guard()) {
+            guard.continue_review_of(replaced);
+        }
+        *self = new;
+    }
+
+    /// Asks the backend whatever [`Self::is_permitted`] needs for an answer.
+    pub async fn look_up(&mut self, right: Right, text: &[u8]) -> Result<(), LoginRefused> {
+        while self.is_permitted(right, text).is_none()
+            && let Some(guard) = self.guard()
+        {
+            guard.look_up().await?;
+        }
+        Ok(())
+    }
+
+    /// Whether the client may publish to the topic.
+    pub fn may_publish(&mut self, topic: &[u8]) -> bool {
+        !is_reserved(topic)
+            && self
+                .permissions
+                .as_mut()
+                .is_none_or(|all| all.may(Right::Write, topic) == Some(true))
+            && self
+                .topics
+                .as_ref()
+                .is_none_or(|topics| topics.may_write(topic))
+    }
+
+    /// The permission that the client lacks for a denied filter or topic.
+    pub fn lacking(&mut self, right: Right, text: &[u8]) -> String {
+        let is_permitted = self
+            .permissions
+            .as_mut()
+            .is_none_or(|all| all.may(right, text) == Some(true));
+        let is_dynamic = self
+            .topics
+            .as_ref()
+            .is_some_and(|all| all.ordered.is_some());
+        match self.permissions.as_mut().filter(|_| !is_permitted) {
+            Some(permissions) => permissions.lacking(right),
+            None if is_dynamic => format!("{} access in the dynamic security file", right.name()),
+            None => format!("{} access in mqtt_topics or mqtt_acl_file", right.name()),
+        }
+    }
+
+    /// Why [`Self::may_publish`] returned false. May contain client-supplied text.
+    pub fn why_not_publish(&mut self, topic: &[u8]) -> String {
+        if is_reserved(topic) {
+            return "only the server publishes to $SYS".to_owned();
+        }
+        match self.topics.as_ref().and_then(|all| all.denying(topic)) {
+            Some(filter) => format!(
+                "a rule in mqtt_topics or mqtt_acl_file denies {}",
+                Name::cut(filter)
+            ),
+            None => format!("the client needs {}", self.lacking(Right::Write, topic)),
+        }
+    }
+
+    /// Whether the client may have that subscription.
+    pub fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
+        if self.is_permitted(Right::Read, filter) != Some(true) {
+            return Permission::Denied(ReasonCode::NotAuthorized);
+        }
+        if let Some(guard) = self.guard() {
+            guard.expedite_recheck();
+        }
+        let refusal = self.topics.as_ref().and_then(|all| all.refusal(filter));
+        refusal.map_or(Permission::Granted, |code| {
+            Permission::Denied(ReasonCode::new(code).unwrap_or(ReasonCode::NotAuthorized))
+        })
+    }
+}
+
+/// `$SYS` and what is below it (MQTT 5.0 §4.7.2), except for the state topics of bridges.
+fn is_reserved(topic: &[u8]) -> bool {
+    let rest = topic.strip_prefix(b"$SYS");
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/")) && !is_bridge_state(topic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_cannot_publish_to_sys_topics() {
+        let mut access = Authorization::before_login();
+        for topic in ["$SYS", "$SYS/", "$SYS/broker/uptime"] {
+            assert!(!access.may_publish(topic.as_bytes()), "{topic}");
+        }
+        for topic in ["$SYSTEM", "$sys/x", "a/$SYS", "a"] {
+            assert!(access.may_publish(topic.as_bytes()), "{topic}");
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Puts the queues and sessions of a user whose password is cleared on hold.
+//!
+//! Such a client has no valid credential, so its refusals renew nothing. A review cannot find it
+//! either, because a user who logs in with a certificate also has no password.
+
+use std::collections::BTreeSet;
+
+use menzil_base::password::StoredPassword;
+use menzil_model::{ConnectionId, Name};
+
+use super::anonymous::offline_session;
+use super::review::is_owned_by;
+use crate::auth::access::Identity;
+use crate::auth::users::Account;
+use crate::driver::Node;
+use crate::driver::link::ConnectionHandle;
+use crate::driver::shard_driver::ShardDriver;
+use crate::metadata::catalog::Catalog;
+
+/// Call it while the previous passwords still apply. It blocks until the holds are on disk.
+pub(super) fn before_change(node: &Node, changed: &Catalog) {
+    let restored = changed_users(node, changed, false);
+    if !restored.is_empty() {
+        for shard in node.shards.all() {
+            shard
+                .batch(node)
+                .set_logins_outdated(|name| restored.contains(name), false);
+        }
+    }
+    let users = changed_users(node, changed, true);
+    if users.is_empty() {
+        return;
+    }
+    let is_selected = |stored: &Name| is_owned_by(node, stored, &users);
+    for shard in node.shards.all() {
+        shard
+            .batch(node)
+            .set_logins_outdated(|name| users.contains(name), true);
+        hold_queues(node, &shard, |name| users.contains(name));
+        shard.change_sessions(node, is_selected, |client, batch, touched| {
+            batch.hold_queue_by_id(client.session, touched);
+        });
+        // This fails only if the node no longer leads the virtual host.
+        let _ = node.log.sync_blocking(&shard.marks);
+    }
+}
+
+/// Either the users who lose their password, or those who had none and get one.
+fn changed_users<'a>(node: &Node, changed: &'a Catalog, is_cleared: bool) -> BTreeSet<&'a Name> {
+    changed
+        .users
+        .changes()
+        .filter(|(_, user)| {
+            user.is_some_and(|user| (user.password == StoredPassword::None) == is_cleared)
+        })
+        .map(|([name], _)| name)
+        .filter(|name| has_password(node, name) == Some(is_cleared))
+        .collect()
+}
+
+/// Whether the user's password was cleared after this login.
+fn is_login_outdated(node: &Node, identity: &Identity) -> bool {
+    identity.stamp.is_some()
+        && has_password(node, &identity.name) == Some(false)
+        && identity.stamp != node.users.stamp(identity.name.as_bytes())
+}
+
+/// Call it for a connection from the previous leader, before its consumers or session are restored.
+pub fn before_resume(node: &Node, shard: &ShardDriver, id: ConnectionId, identity: &Identity) {
+    if is_login_outdated(node, identity) {
+        shard.batch(node).mark_login_outdated(id);
+    }
+}
+
+/// Call it when a connection has ended. Clearing a password disconnects nobody, so a policy may
+/// have given its queues an expiry since.
+pub fn after_disconnect(node: &Node, link: &ConnectionHandle, client_id: Option<&[u8]>) {
+    let (Some(shard), Some(identity)) = (link.shard(), link.identity()) else {
+        return;
+    };
+    let user = &identity.name;
+    if !is_login_outdated(node, &identity) {
+        return;
+    }
+    let Some(client_id) = client_id else {
+        return hold_queues(node, shard, |name| name == user);
+    };
+    shard.with_batch(node, |batch, touched| {
+        if let Some(id) = offline_session(node, batch.shard(), &identity, client_id) {
+            batch.hold_queue_by_id(id, touched);
+        }
+    });
+}
+
+/// `None` unless the API can change this user.
+fn has_password(node: &Node, user: &Name) -> Option<bool> {
+    node.users.look(|all| match all.account(user.as_bytes())? {
+        Account::Guest => Some(true),
+        Account::Catalog(user) => Some(user.password != StoredPassword::None),
+        Account::Settings(_) | Account::PasswordFile(_) => None,
+    })
+}
+
+fn hold_queues(node: &Node, shard: &ShardDriver, is_selected: impl Fn(&Name) -> bool) {
+    for (queue, user) in shard.inspect(|shard| shard.queue_users(is_selected)) {
+        if user.is_reader && !shard.inspect(|shard| shard.is_user_replaced(&queue, &user.name)) {
+            shard.hold_queue(node, &queue);
+        }
+    }
+}

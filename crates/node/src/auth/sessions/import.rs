@@ -1,0 +1,318 @@
+//! Imports MQTT sessions and retained messages from another broker.
+//!
+//! Invariant: nothing is stored that the caller may not publish, that a session's owner may not
+//! read, or that exceeds a limit. All of that is reported, and the outcome is returned only after
+//! its commit.
+
+mod owner;
+mod request;
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use menzil_base::config::Listener;
+use menzil_core::matches;
+use menzil_core::mqtt_import::{Completion, Refusal, Step};
+use menzil_model::QueueId;
+use menzil_model::fact::Subscription;
+use serde::Serialize;
+
+use self::owner::SessionAccess;
+pub use self::request::Request;
+use self::request::{Message, Session, remaining_ms};
+use super::bridges::Bridges;
+use super::review::review_session;
+use crate::auth::access::{Denial, Owner, Right, Subject};
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::storage::commit_log::NotLeader;
+
+/// How long one step waits for the disk to catch up.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// What a request has imported.
+#[derive(Default, Serialize)]
+pub struct Outcome {
+    pub retained: u64,
+    pub sessions: u64,
+    pub subscriptions: u64,
+    pub messages: u64,
+    /// The number with which a later request continues the last session, if that has `more`.
+    pub unfinished: Option<u64>,
+    left_out: Vec<LeftOut>,
+}
+
+#[derive(Serialize)]
+struct LeftOut {
+    reason: Reason,
+    kind: &'static str,
+    /// The topic of a retained message, or the client identifier.
+    name: String,
+    /// For a subscription.
+    filter: Option<String>,
+    count: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Reason {
+    Exists,
+    Expired,
+    /// No listener would admit the session's client.
+    Owner,
+    /// Several listeners would, as different users or with different rules.
+    Listener,
+    Denied,
+    /// The publisher of a retained message may no longer publish it.
+    Publisher,
+    Limit,
+    Invalid,
+    Qos0,
+    /// A message under `$SYS`.
+    System,
+}
+
+/// Why a request was not completed. Repeating the import is safe.
+pub enum ImportError {
+    Denied(Denial),
+    Unavailable(String),
+}
+
+/// Why one item was not imported.
+enum Failure {
+    LeftOut(Reason),
+    Stop(ImportError),
+}
+
+struct Import<'a> {
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    caller: &'a Owner,
+    listeners: Vec<Listener>,
+    bridges: Bridges<'a>,
+    outcome: Outcome,
+}
+
+/// Imports one request into the virtual host. It blocks.
+pub fn import(
+    node: &Node,
+    shard: &ShardDriver,
+    caller: &Owner,
+    request: &Request,
+) -> Result<Outcome, ImportError> {
+    let exchange = Subject::exchange(node.settings.mqtt_exchange.as_bytes(), Right::Write);
+    caller
+        .check(shard.name.as_bytes(), exchange)
+        .map_err(ImportError::Denied)?;
+    let mut import = Import {
+        node,
+        shard,
+        caller,
+        listeners: owner::listeners_of(node, &shard.name),
+        bridges: Bridges::of(node, shard),
+        outcome: Outcome::default(),
+    };
+    for message in &request.retained {
+        let done = import.retain(message);
+        import.outcome.retained += import.count(done, ("retained", &message.topic, None))?;
+    }
+    for session in &request.sessions {
+        let done = import.session(session);
+        let count = import.count(done, ("session", &session.client.client_id, None))?;
+        import.outcome.sessions += count * u64::from(!session.more);
+    }
+    node.log.sync_blocking(&shard.marks)?;
+    Ok(import.outcome)
+}
+
+impl Import<'_> {
+    fn retain(&self, message: &Message) -> Result<(), Failure> {
+        let content = message.check(&self.node.settings)?;
+        require(!message.payload.is_empty(), Reason::Invalid)?;
+        self.check_caller(&message.topic)?;
+        let may_publish = |client| owner::may_publish(self.node, &self.listeners, client, message);
+        require(
+            message.publisher.as_ref().is_none_or(may_publish),
+            Reason::Publisher,
+        )?;
+        self.step(Step::Retain(content.publish())).map(drop)
+    }
+
+    fn session(&mut self, session: &Session) -> Result<(), Failure> {
+        let node = self.node;
+        let name = &session.client.client_id;
+        session.check(&node.settings)?;
+        let mut access = if session.client.bridge || self.bridges.contains(name) {
+            require(!self.bridges.is_occupied(name), Reason::Exists)?;
+            SessionAccess::of_bridge()
+        } else {
+            SessionAccess::of(node, &self.shard.name, &self.listeners, session)?
+        };
+        let id = match session.continues {
+            Some(id) => QueueId(id),
+            None => self.begin(name)?,
+        };
+        let checked = |one: &request::Subscription| {
+            let subscription = one.check(&node.settings)?;
+            require(access.may_subscribe(&subscription.filter), Reason::Denied)?;
+            Ok::<_, Failure>(subscription)
+        };
+        let subscriptions: Vec<_> = session.subscriptions.iter().map(checked).collect();
+        for message in &session.messages {
+            let done = self.enqueue(id, message, &mut access, &subscriptions);
+            self.outcome.messages += self.count(done, ("message", name, None))?;
+        }
+        if session.more {
+            self.outcome.unfinished = Some(id.0);
+            return Ok(());
+        }
+        for (written, checked) in session.subscriptions.iter().zip(subscriptions) {
+            let done = checked.and_then(|one| self.step(Step::Subscribe(id, one)).map(drop));
+            let item = ("subscription", name.as_str(), Some(written.filter.as_str()));
+            self.outcome.subscriptions += self.count(done, item)?;
+        }
+        let completion = Completion {
+            user: access.owner,
+            exchange: access.exchange,
+            expiry: session.expiry(),
+            remaining_ms: session.expires_at.map(remaining_ms),
+            received: session.received.clone(),
+        };
+        self.step(Step::Finish(id, completion))?;
+        self.review(id);
+        Ok(())
+    }
+
+    fn begin(&self, client_id: &str) -> Result<QueueId, Failure> {
+        let most = self.node.settings.mqtt_sessions_max;
+        let has_room = self.shard.inspect(|shard| {
+            most == 0
+                || shard.session_count() < most
+                || shard.session_id(client_id.as_bytes()).is_some()
+        });
+        require(has_room, Reason::Limit)?;
+        self.step(Step::Begin(Bytes::copy_from_slice(client_id.as_bytes())))?
+            .ok_or(Failure::LeftOut(Reason::Exists))
+    }
+
+    fn enqueue(
+        &self,
+        id: QueueId,
+        message: &Message,
+        access: &mut SessionAccess,
+        subscriptions: &[Result<Subscription, Failure>],
+    ) -> Result<(), Failure> {
+        let content = message.check(&self.node.settings)?;
+        self.check_caller(&message.topic)?;
+        let topic = message.topic.as_bytes();
+        let mut filters = subscriptions.iter().flatten().map(|one| &one.filter);
+        let is_readable = access.may_receive(topic)
+            && (access.may_subscribe(topic) || filters.any(|filter| matches(filter, topic)));
+        require(is_readable, Reason::Denied)?;
+        self.step(Step::Enqueue(id, content.publish(), message.stage()))
+            .map(drop)
+    }
+
+    /// Gives a complete session the topic rules of its owner, which are kept in memory.
+    fn review(&self, id: QueueId) {
+        let node = self.node;
+        let vhost = &self.shard.name;
+        self.shard.with_batch(node, |batch, touched| {
+            let rules = node.topic_rules.lock().clone();
+            let client = batch.shard().session_client(id);
+            if let Some(client) = client.filter(|client| client.connection.is_none()) {
+                review_session(node, vhost, &client, rules.as_deref(), batch, touched);
+            }
+        });
+    }
+
+    fn check_caller(&self, topic: &str) -> Result<(), Failure> {
+        let settings = &self.node.settings;
+        let mut key = Vec::new();
+        settings
+            .topic_translation()
+            .write_key(topic.as_bytes(), &mut key);
+        let subject = Subject::Topic {
+            exchange: settings.mqtt_exchange.as_bytes(),
+            key: &key,
+            right: Right::Write,
+        };
+        self.caller
+            .check(self.shard.name.as_bytes(), subject)
+            .map_err(|denial| Failure::Stop(ImportError::Denied(denial)))
+    }
+
+    fn step(&self, step: Step<'_>) -> Result<Option<QueueId>, Failure> {
+        let node = self.node;
+        let stop = |why: &str| Failure::Stop(ImportError::Unavailable(why.to_owned()));
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            if *node.stopping.borrow() || node.refuses_in_process() {
+                return Err(stop("the node is stopping or in maintenance mode"));
+            } else if let Some(reason) = node.blocked_reason() {
+                return Err(stop(&format!("publishing is blocked: {reason}")));
+            } else if !node.is_journal_behind() {
+                break;
+            } else if Instant::now() > deadline {
+                return Err(stop("the disk is behind"));
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        let done = self
+            .shard
+            .with_batch(node, |batch, touched| batch.import_mqtt(step, touched));
+        done.map_err(|refusal| match refusal {
+            Refusal::Exists => Failure::LeftOut(Reason::Exists),
+            Refusal::Limit => Failure::LeftOut(Reason::Limit),
+            Refusal::Qos0 => Failure::LeftOut(Reason::Qos0),
+            Refusal::Replaced => {
+                stop("a client or another import has replaced a session meanwhile")
+            }
+            Refusal::DiskFull => stop("the disk is full"),
+        })
+    }
+
+    /// Returns 1 for an item that was imported, and records one that was left out.
+    fn count(
+        &mut self,
+        done: Result<(), Failure>,
+        (kind, name, filter): (&'static str, &str, Option<&str>),
+    ) -> Result<u64, ImportError> {
+        let reason = match done {
+            Ok(()) => return Ok(1),
+            Err(Failure::Stop(error)) => return Err(error),
+            Err(Failure::LeftOut(reason)) => reason,
+        };
+        let left_out = &mut self.outcome.left_out;
+        let mut alike = left_out.iter_mut().rev().take_while(|one| {
+            (one.kind, one.name.as_str(), one.filter.as_deref()) == (kind, name, filter)
+        });
+        match alike.find(|one| one.reason == reason) {
+            Some(known) => known.count += 1,
+            None => left_out.push(LeftOut {
+                reason,
+                kind,
+                name: name.to_owned(),
+                filter: filter.map(str::to_owned),
+                count: 1,
+            }),
+        }
+        Ok(0)
+    }
+}
+
+fn require(holds: bool, otherwise: Reason) -> Result<(), Failure> {
+    holds.then_some(()).ok_or(Failure::LeftOut(otherwise))
+}
+
+impl From<NotLeader> for ImportError {
+    fn from(why: NotLeader) -> Self {
+        Self::Unavailable(why.to_string())
+    }
+}
+
+impl From<ImportError> for Failure {
+    fn from(error: ImportError) -> Self {
+        Self::Stop(error)
+    }
+}

@@ -1,0 +1,239 @@
+//! Finds the owner that an imported session's client will have when it logs in, and its access.
+
+use menzil_base::config::{ANONYMOUS, Anonymous, Listener, Protocol};
+use menzil_core::{SessionOwner, TopicRights};
+use menzil_model::Name;
+
+use super::request::{Client, Message, Session};
+use super::{Failure, Reason, require};
+use crate::auth::access::{self, Identity, PermissionCache, PermissionCheck, Right};
+use crate::auth::sessions::permissions::Permissions;
+use crate::auth::sessions::{anonymous, other_exchange};
+use crate::driver::Node;
+
+/// The owner of a session, and what it may read.
+pub(super) struct SessionAccess {
+    /// As a session stores it.
+    pub(super) owner: Name,
+    pub(super) exchange: Option<Name>,
+    rights: Option<TopicRights>,
+    /// `None` if there is no restriction, or only the client's next login can tell.
+    permissions: Option<Permissions>,
+}
+
+/// How a listener would identify a client. If several would, the first of these is assumed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Login {
+    User,
+    Certificate,
+    Backend,
+    Anonymous,
+}
+
+impl SessionAccess {
+    pub(super) fn of_bridge() -> Self {
+        Self {
+            owner: SessionOwner::bridge().encode(),
+            exchange: None,
+            rights: None,
+            permissions: None,
+        }
+    }
+
+    pub(super) fn of(
+        node: &Node,
+        vhost: &Name,
+        listeners: &[Listener],
+        session: &Session,
+    ) -> Result<Self, Failure> {
+        let client = &session.client;
+        let chosen = match choose(node, at_port(listeners, client.port), session) {
+            Err(Reason::Listener) => choose(node, at_port(listeners, client.default_port), session)
+                .map_err(|_| Reason::Listener),
+            other => other,
+        };
+        let (login, listener, identity) = chosen.map_err(Failure::LeftOut)?;
+        let unknown = || Failure::LeftOut(Reason::Owner);
+        let mut steps = node.settings.auth_backends.iter();
+        let is_internal = matches!(login, Login::Certificate | Login::Anonymous)
+            || steps.all(|step| step.rsplit('+').next() == Some("internal"));
+        let may_enter = identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes()));
+        require(may_enter || !is_internal, Reason::Denied)?;
+        let client_id = client.client_id.as_bytes();
+        let guard = PermissionCache::of(
+            &node.users,
+            &identity,
+            vhost,
+            Some(client_id.to_vec().into()),
+            0,
+        );
+        let exchange = Name::cut(listener.settings.mqtt_exchange.as_bytes());
+        let translation = node.settings.topic_translation();
+        Ok(Self {
+            owner: anonymous::stored_owner(node, &identity).ok_or_else(unknown)?,
+            exchange: other_exchange(&node.settings, listener),
+            rights: rights_on(
+                node,
+                listener,
+                client,
+                identity.is_anonymous && identity.unverified_name.is_none(),
+            ),
+            permissions: guard
+                .filter(|_| is_internal)
+                .map(|guard| Permissions::new(guard, exchange, translation, client_id)),
+        })
+    }
+
+    pub(super) fn may_subscribe(&mut self, filter: &[u8]) -> bool {
+        self.rights
+            .as_ref()
+            .is_none_or(|rights| rights.refusal(filter).is_none())
+            && self
+                .permissions
+                .as_mut()
+                .is_none_or(|all| all.may(Right::Read, filter) == Some(true))
+    }
+
+    pub(super) fn may_receive(&self, topic: &[u8]) -> bool {
+        self.rights
+            .as_ref()
+            .is_none_or(|rights| rights.may_read(topic))
+    }
+}
+
+/// The MQTT listeners through which clients can reach the virtual host.
+pub(super) fn listeners_of(node: &Node, vhost: &Name) -> Vec<Listener> {
+    let mut all = node.settings.listeners().unwrap_or_default();
+    all.retain(|one| {
+        let own = one.settings.mqtt_virtual_host.as_bytes();
+        matches!(one.protocol, Protocol::Mqtt | Protocol::MqttWs)
+            && (own.is_empty() || own == vhost.as_bytes())
+    });
+    // In a cluster, the leader may serve only clients that other nodes have accepted.
+    let is_on = |one: &Listener| one.address.to_string() != "off";
+    if all.iter().any(is_on) {
+        all.retain(is_on);
+    }
+    all
+}
+
+/// Whether the topic rules still let a client publish its retained message. Mosquitto withholds the
+/// message otherwise.
+pub(super) fn may_publish(
+    node: &Node,
+    listeners: &[Listener],
+    client: &Client,
+    message: &Message,
+) -> bool {
+    client.bridge
+        || at_port(listeners, client.port).any(|listener| {
+            rights_on(node, listener, client, client.user.is_empty())
+                .is_none_or(|rights| rights.may_write(message.topic.as_bytes()))
+        })
+}
+
+/// The listeners with that port or, if there is none, all.
+fn at_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener> {
+    let suffix = format!(":{port}");
+    let has_port = move |one: &Listener| {
+        port != 0
+            && one
+                .address
+                .to_string()
+                .split(',')
+                .any(|address| address.ends_with(&suffix))
+    };
+    let is_known = listeners.iter().any(&has_port);
+    listeners
+        .iter()
+        .filter(move |one| !is_known || has_port(one))
+}
+
+/// Finds the listener of a session. Mosquitto does not store that of an offline client, and a guess
+/// could give the session to another listener's user with the same name.
+fn choose<'a>(
+    node: &Node,
+    listeners: impl Iterator<Item = &'a Listener>,
+    session: &Session,
+) -> Result<(Login, &'a Listener, Identity), Reason> {
+    let user = session.client.user.as_bytes();
+    let mut admitted: Vec<_> = listeners
+        .filter_map(|listener| {
+            let (login, mut identity) = identify(node, listener, user)?;
+            identity.scope = Name::cut(listener.scope.as_bytes());
+            Some((login, listener, identity))
+        })
+        .collect();
+    let rank = |login: Login, listener: &Listener| {
+        let mut filters = session.subscriptions.iter().map(|one| &one.filter);
+        let is_outside = filters.any(|filter| !filter.starts_with(&listener.mount_point));
+        (is_outside, login)
+    };
+    admitted.sort_by_key(|(login, listener, _)| rank(*login, listener));
+    let mut admitted = admitted.into_iter();
+    let (login, own, identity) = admitted.next().ok_or(Reason::Owner)?;
+    let users = node.users.table();
+    let is_clear = admitted.all(|(other_login, other, _)| {
+        let settings = &other.settings;
+        let scopes = [&own.scope, &other.scope];
+        rank(other_login, other) != rank(login, own)
+            || !users.has_namesake(user, scopes.map(String::as_bytes))
+                && settings.mqtt_acl_file == own.settings.mqtt_acl_file
+                && settings.mqtt_dynamic_security_file == own.settings.mqtt_dynamic_security_file
+    });
+    is_clear
+        .then_some((login, own, identity))
+        .ok_or(Reason::Listener)
+}
+
+/// The identity that a successful login under this name would have.
+fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Identity)> {
+    let settings = &listener.settings;
+    let users = &node.users;
+    let anonymous = (settings.mqtt_anonymous != Anonymous::Never).then(|| {
+        let listed = Some(settings.mqtt_anonymous_user.as_str()).filter(|name| !name.is_empty());
+        anonymous::identity(node, Name::cut(listed.unwrap_or(ANONYMOUS).as_bytes()))
+    });
+    if user.is_empty() {
+        return Some((Login::Anonymous, anonymous?));
+    }
+    let name = Name::new(user)?;
+    let takes_any_name = settings.mqtt_certificate_login && settings.mqtt_certificate_any_user;
+    let is_foreign = users.table().is_foreign(user, listener.scope.as_bytes());
+    if users.stamp(user).is_some() && (takes_any_name || !is_foreign) {
+        return Some((Login::User, access::absent(users, &name)));
+    }
+    if takes_any_name {
+        return Some((Login::Certificate, access::certificate_only(users, &name)));
+    }
+    let has_backend = node
+        .settings
+        .auth_backends
+        .iter()
+        .any(|step| step != "internal");
+    match anonymous {
+        Some(identity) if settings.mqtt_unverified_users => Some((
+            Login::Anonymous,
+            anonymous::unverified(node, identity, user)?,
+        )),
+        Some(identity) if settings.mqtt_unknown_as_anonymous => Some((Login::Anonymous, identity)),
+        Some(_) | None => has_backend.then(|| (Login::Backend, access::absent(users, &name))),
+    }
+}
+
+fn rights_on(
+    node: &Node,
+    listener: &Listener,
+    client: &Client,
+    is_anonymous: bool,
+) -> Option<TopicRights> {
+    let user = match listener.settings.mqtt_anonymous_user.as_str() {
+        _ if !is_anonymous => client.user.as_str(),
+        "" => ANONYMOUS,
+        listed => listed,
+    };
+    let rules = node.topic_rules.lock().clone()?;
+    let scope = listener.scope.as_bytes();
+    let client_id = client.client_id.as_bytes();
+    rules.rights_of(scope, client_id, user.as_bytes(), is_anonymous)
+}

@@ -1,0 +1,120 @@
+//! Maps MQTT topics and filters to the permissions that RabbitMQ requires of an MQTT client.
+
+use menzil_base::login::LoginRefused;
+use menzil_core::{Shard, Translation, plain_filter};
+use menzil_model::Name;
+
+use crate::auth::access::{PermissionCache, Right, Subject};
+
+/// The permission checks of an MQTT client that lacks full access.
+pub struct Permissions {
+    pub guard: Box<PermissionCache>,
+    exchange: Name,
+    translation: Translation,
+    /// The queues that RabbitMQ would create for the client's subscriptions.
+    queues: [Vec<u8>; 2],
+    key: Vec<u8>,
+}
+
+impl Permissions {
+    pub fn new(
+        guard: Box<PermissionCache>,
+        exchange: Name,
+        translation: Translation,
+        client_id: &[u8],
+    ) -> Self {
+        let queues = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client_id, qos].concat());
+        Self {
+            guard,
+            exchange,
+            translation,
+            queues,
+            key: Vec::new(),
+        }
+    }
+
+    /// Whether the client may write to a topic or read a filter; `None` until the backend has been
+    /// asked.
+    pub fn may(&mut self, right: Right, mut text: &[u8]) -> Option<bool> {
+        if right == Right::Read {
+            text = plain_filter(text);
+            if !self.may_have_queue()? {
+                return Some(false);
+            }
+        } else if self.guard.is_open(self.exchange.as_bytes()) {
+            return Some(true);
+        }
+        self.key.clear();
+        self.translation.write_key(text, &mut self.key);
+        let exchange = self.exchange.as_bytes();
+        let key = self.key.as_slice();
+        Some(
+            self.guard.may(Subject::exchange(exchange, right))?
+                && self.guard.may(Subject::Topic {
+                    exchange,
+                    key,
+                    right,
+                })?,
+        )
+    }
+
+    /// Describes the permission that a denied subscription or publish lacks.
+    pub fn lacking(&mut self, right: Right) -> String {
+        if right == Right::Read && self.may_have_queue() != Some(true) {
+            return "configure, write and read on the queue mqtt-subscription-CLIENTIDqos1"
+                .to_owned();
+        }
+        let exchange = Subject::exchange(self.exchange.as_bytes(), right);
+        if self.guard.may(exchange) == Some(true) {
+            format!("the topic permission {}", right.name())
+        } else {
+            format!("{} on the exchange that mqtt_exchange names", right.name())
+        }
+    }
+
+    /// Whether the client may receive the messages queued in its session.
+    pub async fn may_consume(&mut self) -> Result<bool, LoginRefused> {
+        loop {
+            match self.may_consume_now() {
+                Some(answer) => return Ok(answer),
+                None => self.guard.look_up().await?,
+            }
+        }
+    }
+
+    /// Whether a CONNECT that resumes the client's session is known to be refused.
+    pub fn forbids_resuming(&mut self, shard: &Shard, client_id: &[u8]) -> bool {
+        Self::are_needed_to_resume(shard, client_id) && self.may_consume_now() == Some(false)
+    }
+
+    /// Whether the session has messages or subscriptions.
+    pub fn are_needed_to_resume(shard: &Shard, client_id: &[u8]) -> bool {
+        let session = shard.view_session(client_id);
+        session.is_some_and(|session| session.subscriptions + session.ready + session.in_flight > 0)
+    }
+
+    /// Whether the client is known to have the read permission on its session.
+    pub fn allows_resuming(&mut self) -> bool {
+        self.may_consume_now() == Some(true)
+    }
+
+    fn may_consume_now(&mut self) -> Option<bool> {
+        for queue in &self.queues {
+            if self.guard.may(Subject::Queue(queue, Right::Read))? {
+                return Some(true);
+            }
+        }
+        Some(false)
+    }
+
+    /// A session is one queue here, so permission on either name is enough.
+    fn may_have_queue(&mut self) -> Option<bool> {
+        for queue in &self.queues {
+            let mut may = |right| self.guard.may(Subject::Queue(queue, right));
+            if may(Right::Configure)? && may(Right::Write)? && may(Right::Read)? {
+                return Some(true);
+            }
+        }
+        Some(false)
+    }
+}

@@ -1,0 +1,419 @@
+//! Applies permissions and topic rules to stored sessions, after a change and at every start.
+//!
+//! A connection also reviews its own session, with the permissions of its login. These functions
+//! block, so async tasks must not call them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::driver::shard_driver::ShardDriver;
+use menzil_core::{QueueUser, Right, SessionClient, SessionOwner, Shard, TopicRights};
+use menzil_model::Name;
+
+use super::permissions::Permissions;
+use super::{TopicRules, anonymous};
+use crate::auth::access::{self, Identity, PermissionCache, PermissionCheck, Subject};
+use crate::auth::users::{Account, UserTable};
+use crate::driver::Node;
+use crate::driver::shard_driver::{Batch, FlushList};
+use crate::metadata::catalog::Catalog;
+
+/// Makes queues forget the affected users who have only declared them and may not read them, because
+/// those have no right to lose. Call it while the previous permissions still apply.
+pub(crate) fn before_change(node: &Node, changed: &Catalog) {
+    super::cleared_passwords::before_change(node, changed);
+    for (vhost, users) in affected_users(node, changed) {
+        let Some(shard) = node.shards.get(vhost.as_bytes()) else {
+            continue;
+        };
+        for (queue, user) in shard.inspect(|shard| shard.queue_users(|name| users.contains(name))) {
+            if !user.is_reader && !may_read(node, &shard, &queue, &user.name) {
+                shard.forget_user(node, &queue, &user.name);
+            }
+        }
+    }
+}
+
+/// The users whose permissions a change affects, by virtual host.
+fn affected_users<'a>(node: &Node, changed: &'a Catalog) -> BTreeMap<Name, BTreeSet<&'a Name>> {
+    let plain = changed
+        .permissions
+        .changes()
+        .map(|([user, vhost], _)| (user, vhost));
+    let topics = changed
+        .topic_permissions
+        .changes()
+        .map(|([user, vhost, _], _)| (user, vhost));
+    let mut by_vhost: BTreeMap<Name, BTreeSet<&Name>> = BTreeMap::new();
+    for (user, vhost) in plain.chain(topics) {
+        by_vhost.entry(vhost.clone()).or_default().insert(user);
+    }
+    // Creating or deleting the user of anonymous clients changes their permissions everywhere.
+    for ([user], _) in changed.users.changes() {
+        if node.settings.is_mqtt_anonymous_user(user.as_bytes()) {
+            for shard in node.shards.all() {
+                by_vhost.entry(shard.name.clone()).or_default().insert(user);
+            }
+        }
+    }
+    by_vhost
+}
+
+/// Reviews the sessions and expiring queues that a change of the catalog affects, and returns once
+/// that is on disk.
+pub(crate) fn after_change(node: &Node, changed: &Catalog) {
+    let rules = node.topic_rules.lock().clone();
+    for (vhost, users) in affected_users(node, changed) {
+        let Some(shard) = node.shards.get(vhost.as_bytes()) else {
+            continue;
+        };
+        // A user of the settings gets access to a new virtual host through such a change.
+        shard.apply_configured_users(node);
+        let is_selected = |stored: &Name| {
+            users.contains(SessionOwner::decode(stored).name()) && !is_of_backend(node, stored)
+        };
+        let has_any = shard.change_sessions(node, is_selected, |client, batch, touched| {
+            if client.connection.is_none() || has_internal_rights(node, client) {
+                if let Some(connection) = client.connection
+                    && may_resume(node, &vhost, client, batch.shard())
+                {
+                    batch.end_session_hold(connection, touched);
+                }
+                let rights = rights_of_session(rules.as_deref(), node, client);
+                apply_permissions(node, &vhost, client, rights.as_ref(), batch, touched);
+            }
+        });
+        let used = shard.inspect(|shard| shard.queue_users(|name| users.contains(name)));
+        if hold_unreadable_queues(node, &shard, &used) || has_any {
+            // The next leader reviews all sessions.
+            let _ = node.log.sync_blocking(&shard.marks);
+        }
+    }
+}
+
+/// Puts those queues on hold that their users may not read. Returns whether there are any.
+fn hold_unreadable_queues(node: &Node, shard: &ShardDriver, used: &[(Name, QueueUser)]) -> bool {
+    let mut has_any = false;
+    for (queue, user) in used {
+        if may_read(node, shard, queue, &user.name) {
+            continue;
+        }
+        if shard.inspect(|shard| shard.is_user_replaced(queue, &user.name)) {
+            shard.forget_user(node, queue, &user.name);
+        } else {
+            shard.hold_queue_for(node, queue, &user.name);
+        }
+        has_any = true;
+    }
+    has_any
+}
+
+fn may_read(node: &Node, shard: &ShardDriver, queue: &Name, user: &Name) -> bool {
+    !node.users.is_mqtt_only(user.as_bytes())
+        && access::absent(&node.users, user).may_now(PermissionCheck {
+            subject: Subject::Queue(queue.as_bytes(), Right::Read),
+            ..PermissionCheck::virtual_host(shard.name.as_bytes())
+        })
+}
+
+/// Begins the holds after a change of the settings, and those that a crash or a change of leader
+/// has prevented.
+fn review_queue_users(node: &Node, shard: &ShardDriver) {
+    shard.apply_configured_users(node);
+    let catalog = node.catalog.read();
+    let mut used = shard.inspect(|shard| shard.queue_users(|_| true));
+    used.retain(|(_, user)| is_internal_user(node, user));
+    // A publisher that declares a queue may never have had the read permission.
+    used.retain(|(_, user)| {
+        user.is_reader || catalog.permissions.get([&user.name, &shard.name]).is_none()
+    });
+    hold_unreadable_queues(node, shard, &used);
+}
+
+/// Whether the settings and the catalog tell if this user may read a queue.
+fn is_internal_user(node: &Node, user: &QueueUser) -> bool {
+    let name = user.name.as_bytes();
+    node.users.look(|all| {
+        let account = all.account(name);
+        let is_disabled_guest = account.is_none() && all.table.decides(name);
+        let is_removed = user.is_configured && account.is_none_or(Account::is_mqtt_only);
+        let is_known = account.is_some_and(|account| !account.is_mqtt_only())
+            || all.catalog.deleted_users.get([name]).is_some();
+        is_removed || (is_known || is_disabled_guest) && has_any_internal_rights(node)
+    })
+}
+
+/// Whether a session's stored owner is one of these internal users.
+pub(crate) fn is_owned_by(node: &Node, stored: &Name, users: &BTreeSet<&Name>) -> bool {
+    let owner = SessionOwner::decode(stored);
+    !owner.is_anonymous() && users.contains(owner.name()) && !is_of_backend(node, stored)
+}
+
+/// Whether a session's stored owner is an external backend's user, whom no change to an internal
+/// user of the same name affects.
+fn is_of_backend(node: &Node, stored: &Name) -> bool {
+    SessionOwner::is_external(stored) && !has_only_internal_rights(node)
+}
+
+/// Reviews all offline sessions, ingest rules and captures, at startup and after a reload.
+/// It does not wait for the disk: the thread that reloads must
+/// notice SIGTERM, and the next start would repeat the review.
+pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
+    for shard in node.shards.all() {
+        review_offline(node, &shard, rules);
+        review_queue_users(node, &shard);
+        crate::auth::owners::review(node, &shard);
+    }
+}
+
+/// Puts the sessions of the users that a reload has removed on hold. This includes the sessions
+/// without the mark of a file's user, which a later review would take for an external backend's.
+#[doc(hidden)]
+pub fn hold_sessions_of_removed(node: &Node, previous: &UserTable) {
+    let current = node.users.table();
+    let is_removed = |stored: &Name| {
+        let owner = SessionOwner::decode(stored);
+        let name = owner.name().as_bytes();
+        previous.defines(name) && !current.defines(name) && !is_of_backend(node, stored)
+    };
+    for shard in node.shards.all() {
+        shard.change_sessions(node, is_removed, |client, batch, touched| {
+            if !has_internal_rights(node, client) {
+                batch.hold_queue_by_id(client.session, touched);
+            }
+        });
+    }
+}
+
+/// Applies the changes made while this node did not lead the virtual host. Clients connect
+/// afterwards, so their replies follow these changes in the log. The sessions of moved connections
+/// are included, because one that is refused publishes its will without a review of its own.
+pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
+    end_sessions_of_deleted(node, shard, &node.catalog.read());
+    let rules = node.topic_rules.lock().clone();
+    shard.change_sessions(
+        node,
+        |_| true,
+        |client, batch, touched| {
+            review_session(node, &shard.name, client, rules.as_deref(), batch, touched);
+        },
+    );
+    review_queue_users(node, shard);
+    crate::auth::owners::review(node, shard);
+}
+
+/// In a cluster, applies the deletions of users that are new to the shard. True if sessions ended.
+pub(crate) fn end_sessions_of_deleted(node: &Node, shard: &ShardDriver, catalog: &Catalog) -> bool {
+    let applied = shard.inspect(Shard::users_deleted_through);
+    let new = || {
+        catalog
+            .deleted_users
+            .iter()
+            .filter(|(_, number)| **number > applied)
+    };
+    let Some(last) = new().map(|(_, number)| *number).max() else {
+        return false;
+    };
+    let users: BTreeSet<_> = new().map(|([user], _)| user).collect();
+    let has_any = shard.revoke_sessions(node, |stored| is_owned_by(node, stored, &users));
+    shard.set_users_deleted_through(node, last);
+    has_any
+}
+
+fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) {
+    shard.change_sessions(
+        node,
+        |_| true,
+        |client, batch, touched| {
+            if client.connection.is_none() {
+                review_session(node, &shard.name, client, rules, batch, touched);
+            }
+        },
+    );
+}
+
+/// Applies the rules and permissions to a session that no connection's task reviews.
+pub(super) fn review_session(
+    node: &Node,
+    vhost: &Name,
+    client: &SessionClient,
+    rules: Option<&TopicRules>,
+    batch: &mut Batch<'_>,
+    touched: &mut FlushList,
+) {
+    if client.owner == SessionOwner::bridge() {
+        return;
+    }
+    let rights = rights_of_session(rules, node, client).map(Arc::new);
+    batch.review_rules(client.session, rights.clone(), touched);
+    if has_internal_rights(node, client) {
+        apply_permissions(node, vhost, client, rights.as_deref(), batch, touched);
+        return;
+    }
+    if batch.shard().has_external_owner(client.session) {
+        return;
+    }
+    if is_internal_user_locked_out(node, vhost, client, batch.shard()) {
+        // Earlier releases did not mark an external backend's users, so nothing is suspended.
+        batch.hold_queue_by_id(client.session, touched);
+    } else if let SessionOwner::Unmarked(name) = &client.owner
+        && !anonymous::is_anonymous_name(node, name)
+        && anonymous::marks_file_user(node, name, &client.listener)
+        && let Some(marked) = SessionOwner::User(name.clone()).encode_on(client.listener.as_bytes())
+    {
+        batch.set_session_user(client.session, marked, touched);
+    }
+}
+
+/// Whether the owner was removed from a file, or is an internal user who may not resume the session.
+fn is_internal_user_locked_out(
+    node: &Node,
+    vhost: &Name,
+    client: &SessionClient,
+    shard: &Shard,
+) -> bool {
+    let name = client.owner.name().as_bytes();
+    if node.users.look(|all| all.account(name).is_none()) {
+        return matches!(client.owner, SessionOwner::User(_)) || node.users.table().decides(name);
+    }
+    if has_any_internal_rights(node) {
+        !may_resume(node, vhost, client, shard)
+    } else {
+        is_refused_by_files(node, client)
+    }
+}
+
+fn is_refused_by_files(node: &Node, client: &SessionClient) -> bool {
+    let (SessionOwner::User(user) | SessionOwner::Unmarked(user)) = &client.owner else {
+        return false;
+    };
+    // A session does not record whether its client had a certificate, so a password is assumed.
+    let scope = client.listener.as_bytes();
+    node.users
+        .table()
+        .objection(user.as_bytes(), scope, &client.client_id)
+        .is_some()
+}
+
+/// Whether a dynamic security file forbids a subscription. Unlike other topic rules, it may allow
+/// the messages and forbid only the filter, so such a subscription must be suspended.
+pub fn forbids_filter(rights: Option<&TopicRights>, right: Right, text: &[u8]) -> bool {
+    right == Right::Read
+        && rights
+            .and_then(|rights| rights.ordered.as_deref())
+            .is_some_and(|rules| !rules.may_subscribe(text))
+}
+
+/// Whether the client's permissions can only come from the node's own users.
+fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
+    matches!(
+        client.owner,
+        SessionOwner::Anonymous(_) | SessionOwner::Unverified { .. } | SessionOwner::Certificate(_)
+    ) || has_only_internal_rights(node)
+}
+
+fn has_only_internal_rights(node: &Node) -> bool {
+    node.settings
+        .auth_backends
+        .iter()
+        .all(|step| authorizes_internally(step))
+}
+
+fn has_any_internal_rights(node: &Node) -> bool {
+    node.settings
+        .auth_backends
+        .iter()
+        .any(|step| authorizes_internally(step))
+}
+
+fn authorizes_internally(step: &str) -> bool {
+    step.rsplit('+').next() == Some("internal")
+}
+
+fn identity_of(node: &Node, client: &SessionClient) -> Identity {
+    let name = client.owner.name();
+    if client.owner.is_anonymous() {
+        anonymous::identity(node, name.clone())
+    } else if matches!(client.owner, SessionOwner::Certificate(_))
+        && node.settings.has_certificate_any_user()
+    {
+        access::certificate_only(&node.users, name)
+    } else {
+        access::absent(&node.users, name)
+    }
+}
+
+/// `None` if the client may do everything.
+fn permissions_of(node: &Node, vhost: &Name, client: &SessionClient) -> Option<Permissions> {
+    let guard = PermissionCache::of(
+        &node.users,
+        &identity_of(node, client),
+        vhost,
+        Some(client.client_id.clone()),
+        node.clock.now_ms(),
+    )?;
+    Some(Permissions::new(
+        guard,
+        client.exchange.clone(),
+        node.settings.topic_translation(),
+        &client.client_id,
+    ))
+}
+
+fn may_resume(node: &Node, vhost: &Name, client: &SessionClient, shard: &Shard) -> bool {
+    !is_refused_by_files(node, client)
+        && identity_of(node, client).may_now(PermissionCheck::virtual_host(vhost.as_bytes()))
+        && permissions_of(node, vhost, client)
+            .is_none_or(|mut all| !all.forbids_resuming(shard, &client.client_id))
+}
+
+fn apply_permissions(
+    node: &Node,
+    vhost: &Name,
+    client: &SessionClient,
+    rights: Option<&TopicRights>,
+    batch: &mut Batch<'_>,
+    touched: &mut FlushList,
+) {
+    if !may_resume(node, vhost, client, batch.shard()) {
+        batch.hold_queue_by_id(client.session, touched);
+    }
+    let mut permissions = permissions_of(node, vhost, client);
+    batch.review_permissions(
+        client.session,
+        &mut |right, text| {
+            if forbids_filter(rights, right, text) {
+                return Some(false);
+            }
+            permissions
+                .as_mut()
+                .map_or(Some(true), |all| all.may(right, text))
+        },
+        touched,
+    );
+}
+
+/// What the client of an offline session may do. If it is unknown whether that was a user or an
+/// anonymous client, the session keeps what either may have until its client returns.
+fn rights_of_session(
+    rules: Option<&TopicRules>,
+    node: &Node,
+    client: &SessionClient,
+) -> Option<TopicRights> {
+    let scope = client.listener.as_bytes();
+    let owner = &client.owner;
+    let rights_of = |user: &Name, is_anonymous| {
+        rules?.rights_of(scope, &client.client_id, user.as_bytes(), is_anonymous)
+    };
+    if let Some(given) = owner.unverified_name() {
+        return rights_of(given, false);
+    }
+    let mut rights = rights_of(owner.name(), owner.is_anonymous())?;
+    if matches!(owner, SessionOwner::Unmarked(name) if anonymous::is_anonymous_name(node, name)) {
+        let other = rights_of(owner.name(), true)?;
+        rights.read.extend(other.read);
+        rights.write.extend(other.write);
+        rights.denied.retain(|rule| other.denied.contains(rule));
+    }
+    Some(rights)
+}

@@ -1,0 +1,368 @@
+//! Password authentication of the node's own users.
+//!
+//! A bounded number of checks run at once, in fair order and off the connection tasks. A keyed
+//! in-memory cache of successful logins keeps reconnect storms cheap.
+//!
+//! Invariant: a wrong password and an unknown user cost the same work and get the same answer.
+
+mod checks;
+mod directory;
+mod fair_queue;
+mod files;
+mod table;
+mod tags;
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use blake2::Blake2bMac512;
+use blake2::digest::{FixedOutput, KeyInit, Update};
+use menzil_base::Secret;
+use menzil_base::config::{Protocol, Settings};
+use menzil_base::host::is_loopback;
+use menzil_base::login::Attempt;
+use menzil_base::login::LoginRefused;
+use menzil_base::password::Memory;
+use menzil_mqtt::ScramCredentials;
+use parking_lot::Mutex;
+
+pub use checks::lane_of;
+pub use directory::{Account, Directory};
+pub use table::UserTable;
+pub use tags::{Tag, Tags};
+
+use checks::Checks;
+
+use crate::auth::topic_rules::TopicAccess;
+use crate::metadata::catalog::Store;
+
+/// The name and password of a new node's default user.
+pub const GUEST: &str = "guest";
+
+/// The node's own users, and a cache of verified logins.
+pub struct Users {
+    table: Arc<Mutex<Arc<UserTable>>>,
+    /// The catalog, which holds the users that are not in the settings once it is recovered.
+    pub catalog: Arc<Store>,
+    /// What decides their access to MQTT messages, besides the catalog.
+    #[doc(hidden)]
+    pub topics: Arc<TopicAccess>,
+    verified: Mutex<HashSet<Proof>>,
+    cache_key: [u8; 64],
+    checks: Arc<Checks>,
+    /// The most logins that are cached; beyond it the cache is cleared.
+    verified_max: usize,
+    /// How long a login waits for its check.
+    wait_max: Duration,
+}
+
+/// A fingerprint of a user's stored password, which changes when the password does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PasswordFingerprint([u8; 8]);
+
+impl PasswordFingerprint {
+    /// Stands for a password that the user no longer has.
+    pub(crate) const OUTDATED: Self = Self([0; 8]);
+}
+
+/// A keyed digest of user, stored hash and password.
+type Proof = [u8; 64];
+
+/// A check gets the scope and the user as one name, with this byte between them. No scope has it.
+const AFTER_SCOPE: u8 = b'/';
+
+/// The minimum size of the login cache, however low `connections_max` is.
+const VERIFIED_MIN: usize = 10_000;
+
+/// A login waits for its check this many times `handshake_timeout_seconds`.
+const WAIT_HANDSHAKES: u64 = 6;
+
+impl Users {
+    /// Loads the users that the settings define.
+    pub fn new(settings: &Settings) -> Result<Self, String> {
+        let mut cache_key = [0; 64];
+        getrandom::fill(&mut cache_key)
+            .map_err(|error| format!("cannot generate random bytes: {error}"))?;
+        let table = Arc::new(Mutex::new(Arc::new(UserTable::load(settings)?)));
+        let catalog = Arc::<Store>::default();
+        let current = Arc::clone(&table);
+        let store = Arc::clone(&catalog);
+        let work = move |scoped: &[u8], password: &Secret, memory: &mut Memory| {
+            let mut parts = scoped.splitn(2, |byte| *byte == AFTER_SCOPE);
+            let scope = parts.next().unwrap_or_default();
+            let user = parts.next().unwrap_or_default();
+            let table = Arc::clone(&current.lock());
+            let table = &*table;
+            let catalog = &*store.read();
+            Directory { table, catalog }.matches((user, scope), password, memory)
+        };
+        Ok(Self {
+            table,
+            catalog,
+            topics: Arc::new(TopicAccess::new(settings)),
+            verified: Mutex::default(),
+            cache_key,
+            checks: Arc::new(Checks::new(settings.password_checks_max, Box::new(work))),
+            verified_max: VERIFIED_MIN.max(settings.connections_max.saturating_mul(2)),
+            wait_max: Duration::from_secs(
+                settings
+                    .handshake_timeout_seconds
+                    .saturating_mul(WAIT_HANDSHAKES),
+            ),
+        })
+    }
+
+    /// Replaces the users from the settings. On an error, the previous ones remain.
+    pub fn reload(&self, settings: &Settings) -> Result<(), String> {
+        let table = Arc::new(UserTable::load(settings)?);
+        *self.table.lock() = table;
+        self.verified.lock().clear();
+        Ok(())
+    }
+
+    /// Calls `ask` with a consistent view of all users.
+    pub fn look<T>(&self, ask: impl FnOnce(Directory<'_>) -> T) -> T {
+        ask(Directory {
+            table: &self.table(),
+            catalog: &self.catalog.read(),
+        })
+    }
+
+    /// The users from the settings.
+    pub fn table(&self) -> Arc<UserTable> {
+        Arc::clone(&self.table.lock())
+    }
+
+    /// Checks a user's password and source address. Waits if many checks are pending; dropping the
+    /// future cancels the wait.
+    pub async fn login(
+        &self,
+        user: &[u8],
+        password: Secret,
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
+        self.verify(Attempt {
+            user,
+            password,
+            from,
+            protocol: Protocol::Amqp,
+        })
+        .await
+    }
+
+    /// As [`Users::login`], taking turns with the logins of the attempt's protocol.
+    pub(crate) async fn verify(&self, attempt: Attempt<'_>) -> Result<(), LoginRefused> {
+        self.verify_in(attempt, &[]).await
+    }
+
+    /// Checks a password against the files of the listener named `scope`; see [`UserTable`].
+    pub async fn verify_in(&self, attempt: Attempt<'_>, scope: &[u8]) -> Result<(), LoginRefused> {
+        let Attempt { user, from, .. } = attempt;
+        let proof = self.proof(user, scope, &attempt.password);
+        let known = if self.look(|all| matches!(all.account(user), Some(Account::Guest))) {
+            self.proof(user, scope, &Secret::new("guest")) == proof
+        } else {
+            let cached = self.verified.lock().contains(&proof);
+            cached || self.check(proof, attempt, scope).await?
+        };
+        if !known {
+            return Err(LoginRefused::Credentials);
+        }
+        self.check_source_address(user, from)
+    }
+
+    /// A fingerprint of the user's stored password, or `None` for an unknown user.
+    pub fn stamp(&self, user: &[u8]) -> Option<PasswordFingerprint> {
+        let proof = self.proof(user, &[], &Secret::new(""));
+        self.look(|all| all.account(user).map(drop))?;
+        proof.first_chunk().copied().map(PasswordFingerprint)
+    }
+
+    /// Whether a client that logged in with that stamp may stay connected. As in RabbitMQ, changing
+    /// a password through the API disconnects nobody.
+    pub fn still_holds(
+        &self,
+        user: &[u8],
+        stamp: PasswordFingerprint,
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
+        let is_of_catalog = self.look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
+        if !is_of_catalog && self.stamp(user) != Some(stamp) {
+            return Err(LoginRefused::Credentials);
+        }
+        self.check_source_address(user, from)
+    }
+
+    /// Whether any user has SCRAM keys.
+    pub fn has_scram(&self) -> bool {
+        self.table().has_scram()
+    }
+
+    /// The user's SCRAM credentials. An unknown user gets credentials that no proof matches.
+    pub fn scram(&self, user: &[u8]) -> Option<ScramCredentials> {
+        self.table().scram(user)
+    }
+
+    /// Whether the user may log in only over MQTT.
+    pub(crate) fn is_mqtt_only(&self, user: &[u8]) -> bool {
+        self.look(|all| all.account(user).is_some_and(Account::is_mqtt_only))
+    }
+
+    /// The user's tags; empty for an unknown user.
+    pub(crate) fn tags(&self, user: &[u8]) -> Tags {
+        self.look(|all| {
+            all.account(user)
+                .into_iter()
+                .flat_map(Account::tags)
+                .collect()
+        })
+    }
+
+    /// Checks that the user may connect from the address `from`.
+    pub(crate) fn check_source_address(
+        &self,
+        user: &[u8],
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
+        if self.table().loopback_only.contains(user) && !is_loopback(from) {
+            return Err(LoginRefused::NotLoopback);
+        }
+        Ok(())
+    }
+
+    /// Queues the slow password hash check, and waits for its result.
+    async fn check(
+        &self,
+        proof: Proof,
+        attempt: Attempt<'_>,
+        scope: &[u8],
+    ) -> Result<bool, LoginRefused> {
+        let scoped = [scope, &[AFTER_SCOPE], attempt.user].concat();
+        let attempt = Attempt {
+            user: &scoped,
+            ..attempt
+        };
+        let answer = tokio::time::timeout(self.wait_max, self.checks.ask(proof, attempt)).await;
+        if !answer.ok().flatten().ok_or(LoginRefused::Busy)? {
+            return Ok(false);
+        }
+        let mut verified = self.verified.lock();
+        if verified.len() >= self.verified_max {
+            verified.clear();
+        }
+        verified.insert(proof);
+        Ok(true)
+    }
+
+    /// The cache key of a login. It needs this process's secret key, so the timing of a cache
+    /// lookup reveals nothing about the password.
+    fn proof(&self, user: &[u8], scope: &[u8], password: &Secret) -> Proof {
+        let table = &*self.table();
+        let catalog = &*self.catalog.read();
+        let account = Directory { table, catalog }.account(user);
+        let [hash, keys] = account.map(Account::marks).unwrap_or_default();
+        let Ok(mut mac) = Blake2bMac512::new_from_slice(&self.cache_key) else {
+            // Unreachable: the key has the length that the type requires.
+            return [0; 64];
+        };
+        for part in [user, scope, hash, keys, password.reveal()] {
+            mac.update(&(part.len() as u64).to_le_bytes());
+            mac.update(part);
+        }
+        mac.finalize_fixed().into()
+    }
+}
+
+impl Account<'_> {
+    /// As [`Users::stamp`], but the same on all nodes that store the same hash. It does not help to
+    /// guess a password, because that needs the salt.
+    pub(crate) fn password_digest(self) -> u64 {
+        let digest = ring::digest::digest(&ring::digest::SHA256, &self.marks().concat());
+        digest
+            .as_ref()
+            .first_chunk()
+            .map_or(0, |first| u64::from_be_bytes(*first))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_base::password::PasswordHash;
+
+    use super::*;
+    use menzil_base::config::User;
+
+    const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+    const AWAY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
+
+    fn users(guest: bool) -> Arc<Users> {
+        let mut settings = Settings {
+            guest,
+            ..Settings::default()
+        };
+        let password_hash = PasswordHash::of(&Secret::new("pw")).unwrap();
+        settings.users.insert(
+            "ada".to_owned(),
+            User {
+                password_hash,
+                scram_sha_256: None,
+                mqtt_only: false,
+                tags: vec![],
+            },
+        );
+        Arc::new(Users::new(&settings).unwrap())
+    }
+
+    async fn login(
+        users: &Arc<Users>,
+        user: &str,
+        password: &str,
+        from: IpAddr,
+    ) -> Result<(), LoginRefused> {
+        users
+            .login(user.as_bytes(), Secret::new(password), from)
+            .await
+    }
+
+    #[tokio::test]
+    async fn the_correct_password_is_accepted_repeatedly_from_any_address() {
+        let users = users(true);
+        assert_eq!(login(&users, "ada", "pw", AWAY).await, Ok(()));
+        assert_eq!(users.verified.lock().len(), 1);
+        assert_eq!(login(&users, "ada", "pw", AWAY).await, Ok(()));
+        assert_eq!(users.verified.lock().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn wrong_passwords_and_unknown_users_are_refused_alike_and_not_remembered() {
+        let users = users(true);
+        for (user, password) in [("ada", "PW"), ("ada", ""), ("bob", "pw"), ("", "")] {
+            let refused = login(&users, user, password, HERE).await;
+            assert_eq!(refused, Err(LoginRefused::Credentials), "{user} {password}");
+        }
+        assert!(users.verified.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn guest_is_limited_to_loopback_and_can_be_disabled() {
+        let with = users(true);
+        assert_eq!(login(&with, "guest", "guest", HERE).await, Ok(()));
+        let mapped = "::ffff:127.0.0.1".parse().unwrap();
+        assert_eq!(login(&with, "guest", "guest", mapped).await, Ok(()));
+        assert_eq!(
+            login(&with, "guest", "guest", AWAY).await,
+            Err(LoginRefused::NotLoopback)
+        );
+        assert_eq!(
+            login(&with, "guest", "other", AWAY).await,
+            Err(LoginRefused::Credentials)
+        );
+        let without = users(false);
+        assert_eq!(
+            login(&without, "guest", "guest", HERE).await,
+            Err(LoginRefused::Credentials)
+        );
+    }
+}

@@ -1,0 +1,165 @@
+//! A combined view of the users in the settings and those in the catalog.
+//!
+//! Invariant: the settings take precedence for the users that they define. `guest` exists until the
+//! catalog replaces or deletes it. Both have full permissions in the virtual hosts from the
+//! settings, unless the catalog has an entry for that user and virtual host.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use menzil_base::password::Memory;
+use menzil_base::password::{Hashing, StoredPassword};
+use menzil_base::{Secret, config};
+
+use super::files::FileUser;
+use super::{GUEST, UserTable};
+use crate::metadata::catalog::{self, Catalog, Permission};
+
+/// A view of all users, from the settings and the catalog.
+#[derive(Clone, Copy)]
+pub struct Directory<'a> {
+    pub(crate) table: &'a UserTable,
+    pub catalog: &'a Catalog,
+}
+
+/// A user, with the source that defines it.
+#[derive(Clone, Copy)]
+pub enum Account<'a> {
+    Guest,
+    Settings(&'a config::User),
+    PasswordFile(&'a FileUser),
+    Catalog(&'a catalog::User),
+}
+
+impl<'a> Directory<'a> {
+    pub fn account(self, user: &[u8]) -> Option<Account<'a>> {
+        if self.table.decides(user) {
+            return self.table.account(user);
+        }
+        let own = self.catalog.users.get([user]).map(Account::Catalog);
+        own.or_else(|| self.is_first_guest(user).then_some(Account::Guest))
+    }
+
+    /// All users, sorted by name.
+    pub fn accounts(self) -> impl Iterator<Item = (&'a [u8], Account<'a>)> {
+        let own = self.catalog.users.iter().map(|([name], _)| name.as_bytes());
+        let names: BTreeSet<_> = own
+            .chain(self.table.names())
+            .chain([GUEST.as_bytes()])
+            .collect();
+        names
+            .into_iter()
+            .filter_map(move |name| Some((name, self.account(name)?)))
+    }
+
+    /// A user's permissions in a virtual host; `None` if the user has no access to it.
+    pub fn permission(self, user: &[u8], vhost: &[u8]) -> Option<&'a Permission> {
+        self.account(user)?;
+        match self.catalog.permissions.get([user, vhost]) {
+            Some(said) => said.as_ref(),
+            None => self.unsaid(vhost).filter(|_| self.is_of_settings(user)),
+        }
+    }
+
+    /// The permissions of anonymous clients mapped to `user`, even if no such user exists.
+    pub(crate) fn anonymous_permission(self, user: &[u8], vhost: &[u8]) -> Option<&'a Permission> {
+        if self.account(user).is_some() || self.catalog.retired.get([user]).is_some() {
+            return self.permission(user, vhost);
+        }
+        self.unsaid(vhost)
+    }
+
+    /// Whether the user has implicit permissions that the catalog does not list.
+    pub fn is_of_settings(self, user: &[u8]) -> bool {
+        self.table.decides(user) || self.is_first_guest(user)
+    }
+
+    fn unsaid(self, vhost: &[u8]) -> Option<&'a Permission> {
+        static EVERYTHING: LazyLock<Permission> = LazyLock::new(Permission::everything);
+        (!self.catalog.vhost(vhost).is_added).then_some(&EVERYTHING)
+    }
+
+    fn is_first_guest(self, user: &[u8]) -> bool {
+        user == GUEST.as_bytes() && self.catalog.retired.get([user]).is_none()
+    }
+
+    pub(super) fn matches(
+        self,
+        (user, scope): (&[u8], &[u8]),
+        password: &Secret,
+        memory: &mut Memory,
+    ) -> bool {
+        let (is_right, was_slow) = match self.account(user) {
+            None => (false, false),
+            Some(Account::PasswordFile(_)) => {
+                let login = self.table.login(user, scope);
+                let hash = login.and_then(|login| login.password.as_ref());
+                (
+                    hash.is_some_and(|hash| hash.matches(password, memory)),
+                    false,
+                )
+            }
+            Some(account) => {
+                let stored = account.password();
+                (
+                    stored.matches(password, memory),
+                    stored.hashing() == Hashing::Argon2id,
+                )
+            }
+        };
+        // A fast refusal would reveal whether the user exists.
+        if !is_right && !was_slow {
+            std::hint::black_box(self.table.nobody.matches(password, memory));
+        }
+        is_right
+    }
+}
+
+impl<'a> Account<'a> {
+    pub fn tags(self) -> Vec<String> {
+        match self {
+            Self::Guest => vec!["administrator".to_owned()],
+            Self::Settings(user) => user.tags.clone(),
+            Self::Catalog(user) => user.tags.clone(),
+            Self::PasswordFile(_) => Vec::new(),
+        }
+    }
+
+    /// The stored password. Mosquitto hashes are omitted, because definitions cannot represent
+    /// them.
+    pub fn password(self) -> StoredPassword {
+        match self {
+            Self::Guest => StoredPassword::of_guest(),
+            Self::Settings(user) => StoredPassword::Argon2id(user.password_hash.clone()),
+            Self::Catalog(user) => user.password.clone(),
+            Self::PasswordFile(_) => StoredPassword::None,
+        }
+    }
+
+    pub fn is_mqtt_only(self) -> bool {
+        matches!(
+            self,
+            Self::PasswordFile(_)
+                | Self::Settings(config::User {
+                    mqtt_only: true,
+                    ..
+                })
+        )
+    }
+
+    /// Bytes that change whenever the user's password changes.
+    pub(super) fn marks(self) -> [&'a [u8]; 2] {
+        match self {
+            Self::Guest => [&[], &[]],
+            Self::PasswordFile(user) => [&user.marks, &[]],
+            Self::Catalog(user) => [&user.serial, &[]],
+            Self::Settings(user) => {
+                let keys = user.scram_sha_256.as_ref();
+                [
+                    user.password_hash.as_bytes(),
+                    keys.map_or(&[], |keys| &keys.0.stored_key),
+                ]
+            }
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! A description of an identity from which another node of the cluster rebuilds it (ADR 0037).
+//!
+//! ```text
+//! version | name | flags | expiry | unverified name | scope | tags | deletion | password digest |
+//! kind of authority | authority
+//! ```
+//! Invariant: a voucher has no password or token, and grants nothing that the connection would have
+//! lost on its first node. It proves nothing by itself, so it is accepted only from a member.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use menzil_base::clock::{Clock, system_ms};
+use menzil_base::config::Protocol;
+use menzil_base::login::LoginRefused;
+use menzil_base::password::StoredPassword;
+use menzil_core::resume::{put_list, put_numbers, read_list, read_name, read_numbers};
+use menzil_model::Name;
+use menzil_model::wire::{Reader, Writer as _};
+
+use crate::auth::access::{AuthorityKind, Identity, restore_account};
+use crate::auth::backends::Backends;
+use crate::auth::users::{Account, PasswordFingerprint, Users};
+use crate::driver::Node;
+
+const VERSION: u8 = 1;
+const UNREADABLE: &str = "the login cannot be verified by the new leader";
+
+/// `None` if no other node could rebuild the identity, or if its user is deleted.
+pub fn issue(node: &Node, identity: &Identity) -> Option<Vec<u8>> {
+    Verifier::of(node).issue(identity)
+}
+
+/// Rebuilds the identity of a client with that address. An error is the reason for the client.
+pub fn redeem(
+    node: &Node,
+    voucher: &[u8],
+    from: IpAddr,
+    protocol: Protocol,
+) -> Result<Identity, String> {
+    Verifier::of(node).redeem(voucher, from, protocol)
+}
+
+/// The name of a voucher's user, without any check.
+pub fn user(voucher: &[u8]) -> Option<Name> {
+    let rest = voucher.strip_prefix(&[VERSION])?;
+    read_name(&mut Reader::new(rest))
+}
+
+/// The parts of a node that decide about logins.
+struct Verifier<'a> {
+    users: &'a Arc<Users>,
+    backends: &'a Backends,
+    clock: &'a Clock,
+}
+
+/// Distinguishes an internal user from others that have had, or will have, the same name.
+#[derive(Clone, Copy, Default)]
+struct Incarnation {
+    /// The number of the name's last deletion, or 0.
+    deletion: u64,
+    /// [`Account::password_digest`], or 0 if the password has changed since the login.
+    password: u64,
+}
+
+impl<'a> Verifier<'a> {
+    fn of(node: &'a Node) -> Self {
+        Self {
+            users: &node.users,
+            backends: &node.backends,
+            clock: &node.clock,
+        }
+    }
+
+    fn issue(&self, identity: &Identity) -> Option<Vec<u8>> {
+        let mut authority = Vec::new();
+        let kind = identity.authority.encode(&mut authority)?;
+        let mut user = Incarnation::default();
+        if identity.stamp.is_some() {
+            user = self.incarnation(&identity.name)?;
+            if identity.stamp != self.users.stamp(identity.name.as_bytes()) {
+                user.password = 0;
+            }
+        }
+        let flags = [
+            identity.stamp.is_some(),
+            identity.expires_at_ms.is_some(),
+            identity.unverified_name.is_some(),
+            identity.is_anonymous,
+            identity.is_certificate_only,
+            identity.has_user_limits,
+        ];
+        // The nodes' own clocks are not comparable.
+        let expiry_ms = identity.expires_at_ms.map_or(0, |at_ms| {
+            at_ms
+                .saturating_add(system_ms())
+                .saturating_sub(self.clock.now_ms())
+        });
+        let unverified = identity.unverified_name.as_ref();
+        let mut out = vec![VERSION];
+        out.put_short_string(identity.name.as_bytes());
+        put_numbers(flags.map(u64::from), &mut out);
+        out.put_varint(expiry_ms);
+        out.put_short_string(unverified.map_or(b"", Name::as_bytes));
+        out.put_short_string(identity.scope.as_bytes());
+        let put_tag = |tag: &String, out: &mut Vec<u8>| out.put_long_string(tag.as_bytes());
+        put_list(identity.tags.names(), put_tag, &mut out);
+        put_numbers([user.deletion, user.password], &mut out);
+        out.put_u8(kind as u8);
+        out.put_long_string(&authority);
+        Some(out)
+    }
+
+    fn redeem(&self, voucher: &[u8], from: IpAddr, protocol: Protocol) -> Result<Identity, String> {
+        let (mut identity, user) = self.decode(voucher).ok_or(UNREADABLE)?;
+        let name = identity.name.as_bytes();
+        if let Some(user) = user {
+            identity.stamp = self.stamp(name, user);
+            self.check_user(&identity.name, user, protocol)?;
+        }
+        if !identity.is_anonymous {
+            let allowed = self.users.check_source_address(name, from);
+            allowed
+                .map_err(|_| format!("user '{}' may log in over loopback only", identity.name))?;
+        }
+        if identity.has_expired(self.clock) {
+            return Err("credential expired".to_owned());
+        }
+        Ok(identity)
+    }
+
+    /// A login from before its password was cleared stays outdated, so that it ends no hold.
+    fn stamp(&self, name: &[u8], then: Incarnation) -> Option<PasswordFingerprint> {
+        let is_cleared = self.users.look(|all| match all.account(name) {
+            Some(account @ Account::Catalog(user)) => {
+                user.password == StoredPassword::None && account.password_digest() != then.password
+            }
+            _ => false,
+        });
+        if is_cleared {
+            Some(PasswordFingerprint::OUTDATED)
+        } else {
+            self.users.stamp(name)
+        }
+    }
+
+    /// `None` also if this node lacks the backend that granted the permissions.
+    fn decode(&self, voucher: &[u8]) -> Option<(Identity, Option<Incarnation>)> {
+        let reader = &mut Reader::new(voucher.strip_prefix(&[VERSION])?);
+        let name = read_name(reader)?;
+        let [
+            is_internal,
+            expires,
+            is_unverified,
+            is_anonymous,
+            is_certificate_only,
+            has_user_limits,
+        ] = read_numbers(reader)?.map(|flag| flag != 0);
+        let expiry_ms = reader.varint().ok()?;
+        let unverified = read_name(reader)?;
+        let scope = read_name(reader)?;
+        let tags = read_list(reader, |reader| {
+            String::from_utf8(reader.long_string().ok()?.to_vec()).ok()
+        })?;
+        let [deletion, password] = read_numbers(reader)?;
+        let kind = AuthorityKind::from_number(reader.u8().ok()?)?;
+        let encoded = reader.long_string().ok()?;
+        let authority = match kind {
+            AuthorityKind::Account => restore_account(self.users, encoded)?,
+            AuthorityKind::Scopes | AuthorityKind::WebService => {
+                self.backends.restore_authority(kind, encoded)?
+            }
+        };
+        let identity = Identity {
+            expires_at_ms: expires.then(|| self.clock.at_system_ms(expiry_ms)),
+            is_anonymous,
+            unverified_name: is_unverified.then_some(unverified),
+            is_certificate_only,
+            scope,
+            has_user_limits,
+            ..Identity::new(name, tags.into_iter().collect(), authority)
+        };
+        let user = is_internal.then_some(Incarnation { deletion, password });
+        Some((identity, user))
+    }
+
+    /// As on a single node, a new password closes only MQTT connections, and only if the settings or
+    /// their files define the user.
+    fn check_user(&self, name: &Name, then: Incarnation, protocol: Protocol) -> Result<(), String> {
+        let now = self.incarnation(name);
+        let Some(now) = now.filter(|now| now.deletion == then.deletion) else {
+            return Err(format!("user '{name}' is deleted"));
+        };
+        let user = name.as_bytes();
+        if !protocol.is_mqtt() {
+            let is_refused = self.users.is_mqtt_only(user);
+            return if is_refused {
+                Err(LoginRefused::MqttOnly.advice().to_owned())
+            } else {
+                Ok(())
+            };
+        }
+        let is_of_catalog = self
+            .users
+            .look(|all| matches!(all.account(user), Some(Account::Catalog(_))));
+        if !is_of_catalog && now.password != then.password {
+            return Err(format!(
+                "user '{name}' has another password hash on the new leader"
+            ));
+        }
+        Ok(())
+    }
+
+    /// `None` for an unknown user.
+    fn incarnation(&self, name: &Name) -> Option<Incarnation> {
+        self.users.look(|all| {
+            Some(Incarnation {
+                deletion: all.catalog.deleted_users.get([name]).copied().unwrap_or(0),
+                password: all.account(name.as_bytes())?.password_digest(),
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

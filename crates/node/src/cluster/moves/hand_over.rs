@@ -1,0 +1,88 @@
+//! Waits for the leaderships to move, before a drain or a stop closes the node's own clients.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use menzil_base::log;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+use crate::driver::link::ConnectionHandle;
+
+/// The longest wait for the node to lead fewer virtual hosts than before.
+const MOVES_PATIENCE: Duration = Duration::from_secs(20);
+/// The longest wait while no move runs, because no successor has caught up or is elected.
+const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(3);
+/// The longest wait for the last output of other nodes' clients.
+const TUNNELS_PATIENCE: Duration = Duration::from_secs(2);
+/// No client waits for this interval.
+const LOOK_EVERY: Duration = Duration::from_millis(5);
+
+/// Gives this node's groups to others, as far as they can take them in a bounded time.
+pub async fn hand_over(node: &Node) {
+    if let Some(cluster) = &node.cluster {
+        cluster.engine().set_draining(true);
+        wait(node, cluster, || true).await;
+    }
+}
+
+/// Call it before the links are stopped. See [`menzil_core::Shard::interrupt`].
+pub fn interrupt_in_process_clients(node: &Node) {
+    node.shards
+        .all()
+        .for_each(|shard| shard.interrupt_in_process_clients());
+}
+
+/// Lets each drain close connections once the leaderships have moved. Runs until the server stops.
+pub(super) async fn complete_drains(node: Arc<Node>) {
+    let Some(cluster) = &node.cluster else { return };
+    let drains = async {
+        loop {
+            node.maintenance.deferred.notified().await;
+            wait(&node, cluster, || node.maintenance.is_deferred()).await;
+            if node.maintenance.is_deferred() {
+                node.maintenance.end_deferral();
+                node.wake_connections();
+            }
+        }
+    };
+    node.until_stopped(drains).await;
+}
+
+async fn wait(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
+    let mut moved_at = Instant::now();
+    let mut progressed_at = moved_at;
+    let mut led_min = usize::MAX;
+    let may_lead_next = || !node.moves.handoffs.lock().is_empty();
+    while is_wanted() {
+        if node.moves.running.load(Ordering::Acquire) > 0 {
+            moved_at = Instant::now();
+        } else if !may_lead_next() && !cluster.engine().is_handing_over() {
+            break;
+        }
+        let led = node.shards.all().filter(|one| !one.is_deleted()).count();
+        if led < led_min {
+            led_min = led;
+            progressed_at = Instant::now();
+        }
+        if progressed_at.elapsed() > MOVES_PATIENCE || moved_at.elapsed() > SUCCESSOR_PATIENCE {
+            return log::warn("other nodes did not take over in time", &[]);
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    if node.keeps_connections() && is_wanted() {
+        let _ = timeout(TUNNELS_PATIENCE, tunnels_ended(node)).await;
+    }
+}
+
+/// Completes when the tunnels of the shards that have moved have passed on their last output.
+async fn tunnels_ended(node: &Node) {
+    let is_ending = |link: &Arc<ConnectionHandle>| {
+        link.tunnel_origin.is_some() && link.shard().is_some_and(|shard| shard.is_deleted())
+    };
+    while node.connections.lock().values().any(is_ending) {
+        sleep(LOOK_EVERY).await;
+    }
+}

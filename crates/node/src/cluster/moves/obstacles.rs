@@ -1,0 +1,119 @@
+//! Why a rebalance must leave a virtual host with its leader: the move would lose messages.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use menzil_cluster::GroupId;
+use menzil_core::Shard;
+
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+
+const SERVICE: &str = "move-obstacles";
+const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+/// How long a move that has failed is not tried again by a rebalance.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// Each group with the reason.
+type Obstacles = Vec<(u64, String)>;
+
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let node = Arc::clone(node);
+    cluster.peers.answer(SERVICE, move |_, groups: Vec<u64>| {
+        let node = Arc::clone(&node);
+        let found = tokio::task::spawn_blocking(move || find(&node, &groups));
+        async move { found.await.unwrap_or_default() }
+    });
+}
+
+/// Asks the leaders of these groups which of them cannot move, and why. Blocks the thread.
+pub(crate) fn ask_obstacles(
+    node: &Node,
+    cluster: &Cluster,
+    groups: impl IntoIterator<Item = GroupId>,
+) -> BTreeMap<GroupId, String> {
+    let Some(own) = node.this.upgrade().filter(|_| node.has_feature_level(2)) else {
+        return BTreeMap::new();
+    };
+    let view = cluster.view();
+    let groups: Vec<GroupId> = groups.into_iter().collect();
+    let mut leaders: Vec<_> = groups
+        .iter()
+        .filter_map(|group| view.claims.get(group))
+        .map(|claim| claim.leader)
+        .collect();
+    leaders.sort_unstable();
+    leaders.dedup();
+    let groups: Vec<u64> = groups.iter().map(|group| group.0).collect();
+    let here = find(node, &groups);
+    let ask = async move {
+        let cluster = own.cluster.as_ref()?;
+        let answers = cluster.ask::<Obstacles>(&leaders, SERVICE, &groups, ANSWER_PATIENCE);
+        Some(answers.await)
+    };
+    let answers = cluster.block_on(ask).flatten().unwrap_or_default();
+    answers
+        .into_values()
+        .flatten()
+        .chain(here)
+        .map(|(group, why)| (GroupId(group), why))
+        .collect()
+}
+
+fn find(node: &Node, groups: &[u64]) -> Obstacles {
+    if !node.keeps_connections() {
+        return Obstacles::new();
+    }
+    groups
+        .iter()
+        .filter_map(|&group| {
+            let shard = node.shards.of_group(GroupId(group))?;
+            let why = estimate(node, &shard)
+                .err()
+                .or_else(|| recent_failure(node, GroupId(group)))?;
+            Some((group, why))
+        })
+        .collect()
+}
+
+/// The approximate size of the shard's handoff, or why there can be none. Blocks the thread.
+pub(super) fn estimate(node: &Node, shard: &ShardDriver) -> Result<u64, String> {
+    if !shard.inspect(Shard::is_resumable) {
+        // The end of a batch starts the replication of transient objects, if there is room.
+        shard.with_batch(node, |_, _| ());
+    }
+    // A shard that was exported is empty, and its move is already under way.
+    if !shard.inspect(Shard::is_resumable) && !shard.is_deleted() {
+        return Err("its transient queues are not replicated while disk space is low".to_owned());
+    }
+    let bytes_max = node.settings.cluster_move_bytes_max.0;
+    let bytes = shard.inspect(|shard| shard.handoff_bytes(bytes_max));
+    if bytes > bytes_max {
+        return Err(too_large(node));
+    }
+    Ok(bytes)
+}
+
+pub(super) fn too_large(node: &Node) -> String {
+    format!(
+        "its transient messages and client state exceed cluster_move_bytes_max ({}) on {}",
+        node.settings.cluster_move_bytes_max,
+        menzil_base::host::node_name()
+    )
+}
+
+pub(super) fn note_failure(node: &Node, group: GroupId, why: &str) {
+    let mut failures = node.moves.failures.lock();
+    failures.retain(|_, (at, _)| at.elapsed() < RETRY_AFTER);
+    failures.insert(group, (Instant::now(), why.to_owned()));
+}
+
+pub(super) fn recent_failure(node: &Node, group: GroupId) -> Option<String> {
+    let failure = node.moves.failures.lock().get(&group).cloned();
+    let (_, why) = failure.filter(|(at, _)| at.elapsed() < RETRY_AFTER)?;
+    Some(format!(
+        "the last attempt failed ({why}); try again in 10 seconds"
+    ))
+}

@@ -1,0 +1,377 @@
+//! One move, on the old leader.
+//!
+//! Invariant: every step has a time limit, and however the move ends, the engine's plan is completed
+//! or cancelled. The old leader keeps a copy of the handoff, in case it is elected again.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_cluster::{Leadership, NodeId};
+use menzil_core::Export;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::transport::{self, Refusal, Successor};
+use super::{connections, obstacles, promotion, step_patience};
+use crate::cluster::state::Cluster;
+use crate::driver::link::ConnectionHandle;
+use crate::driver::move_state::{Handoff, ShardState};
+use crate::driver::shard_driver::{ShardDriver, ShardExport};
+use crate::driver::{Node, fetcher};
+
+/// How long the successor may take to accept, which includes its wait for memory.
+const OFFER_PATIENCE: Duration = Duration::from_secs(10);
+const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
+/// How long new clients and HTTP requests that only read may take. No connection pauses yet.
+const ADMISSION_PATIENCE: Duration = Duration::from_millis(250);
+/// How long HTTP requests and the connections that cannot follow may take to execute their input.
+/// No other connection pauses yet.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+const COMMIT_PATIENCE: Duration = Duration::from_secs(10);
+/// A handoff must be sent at this rate, apart from a fixed time.
+const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
+
+/// See [`menzil_cluster::Event::TransferPlanned`].
+pub(crate) struct Plan {
+    pub(crate) leadership: Arc<Leadership>,
+    pub(crate) to: NodeId,
+    /// The leader stays if the move would lose transient messages.
+    pub(crate) is_optional: bool,
+}
+
+struct Move {
+    node: Arc<Node>,
+    shard: Arc<ShardDriver>,
+    plan: Plan,
+    /// The engine's plan is completed or cancelled.
+    is_settled: bool,
+}
+
+/// Starts the move. Call it on the thread that starts shards.
+pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
+    let Some(shard) = node.shards.of_group(plan.leadership.group) else {
+        cluster.engine().complete_transfer(&plan.leadership);
+        return;
+    };
+    node.moves.running.fetch_add(1, Ordering::AcqRel);
+    let node = Arc::clone(node);
+    let is_settled = false;
+    let begun = Move {
+        node: Arc::clone(&node),
+        shard,
+        plan,
+        is_settled,
+    };
+    cluster.runtime.spawn(async move {
+        if let Some(cluster) = &node.cluster {
+            begun.run(&node, cluster).await;
+        }
+    });
+}
+
+impl Move {
+    async fn run(mut self, node: &Node, cluster: &Cluster) {
+        if !node.keeps_connections() || *node.stopping.borrow() {
+            return self.transfer_without_handoff(cluster).await;
+        }
+        let _turn = node.moves.turns.acquire().await;
+        let (bytes, _reserved) = match self.blocking(obstacles::estimate).await {
+            Some(Ok(bytes)) => (bytes, node.moves.sending.reserve(bytes).await),
+            Some(Err(why)) => return self.give_up(cluster, &Refusal::Refused(why)).await,
+            None => return,
+        };
+        let successor = match self.offer(cluster, bytes).await {
+            Some(Ok(successor)) => successor,
+            Some(Err(refusal)) => return self.give_up(cluster, &refusal).await,
+            None => return,
+        };
+        self.finish_input(ConnectionHandle::can_move).await;
+        let own_copy = self.hand_off(node, cluster, successor).await;
+        drop(self);
+        if let Some(own_copy) = own_copy {
+            own_copy.until_unneeded(cluster).await;
+        }
+    }
+
+    /// Connects to the successor. `None` if it can no longer take over.
+    async fn offer(&self, cluster: &Cluster, bytes: u64) -> Option<Result<Successor, Refusal>> {
+        let Plan { leadership, to, .. } = &self.plan;
+        let deadline = Instant::now() + OFFER_PATIENCE;
+        let is_confirmed = || cluster.engine().confirm_transfer(leadership);
+        while is_confirmed() {
+            let connect = Box::pin(Successor::connect(cluster, *to, leadership, bytes));
+            let connect = async { Some(within(deadline, connect).await) };
+            match cluster.while_alive(*to, connect).await? {
+                Err(Refusal::Failed(_)) if Instant::now() < deadline => {
+                    sleep(OFFER_RETRY_AFTER).await;
+                }
+                answer => return is_confirmed().then_some(answer),
+            }
+        }
+        None
+    }
+
+    /// No handoff is possible, and no connection has paused.
+    async fn give_up(&mut self, cluster: &Cluster, refusal: &Refusal) {
+        if !cluster.engine().confirm_transfer(&self.plan.leadership) {
+            return;
+        }
+        if self.report_failure(cluster, refusal, false) {
+            self.transfer_without_handoff(cluster).await;
+        } else {
+            self.settle(cluster, false);
+        }
+    }
+
+    async fn transfer_without_handoff(&mut self, cluster: &Cluster) {
+        self.finish_input(ConnectionHandle::can_resume).await;
+        let record = |node: &Node, shard: &ShardDriver| {
+            shard.with_batch(node, |batch, _| batch.prepare_transfer());
+        };
+        self.blocking(record).await;
+        // The closed connections get no confirm once the leadership has ended.
+        let _ = timeout(COMMIT_PATIENCE, self.node.log.sync(&self.shard.marks)).await;
+        self.settle(cluster, true);
+    }
+
+    /// Locks new clients out, which stops expiry, and finishes the work that cannot follow.
+    async fn finish_input(&self, survives: fn(&ConnectionHandle) -> bool) {
+        self.plan.leadership.pause_admission();
+        let _ = timeout(ADMISSION_PATIENCE, self.shard.admissions_ended()).await;
+        let requests = timeout(CLOSE_PATIENCE, self.shard.requests_ended());
+        let _ = tokio::join!(requests, self.close_connections(survives));
+    }
+
+    /// Closes the other connections in order, while this node can still execute their input.
+    async fn close_connections(&self, survives: fn(&ConnectionHandle) -> bool) {
+        let deadline = Instant::now() + CLOSE_PATIENCE;
+        let close = move |_: &Node, shard: &ShardDriver| shard.close_for_transfer(survives);
+        while self.blocking(close).await == Some(true) && Instant::now() < deadline {
+            sleep(CLOSE_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// The pause, at whose end the leadership is over.
+    async fn hand_off<'a>(
+        &mut self,
+        node: &'a Node,
+        cluster: &Cluster,
+        mut successor: Successor,
+    ) -> Option<promotion::Kept<'a>> {
+        let began = Instant::now();
+        let asked = self.blocking(|_, shard| shard.request_move()).await?;
+        let asked_count = asked.len();
+        let patience = step_patience(node, asked.len());
+        let quiesced = connections::collect(asked, patience).await;
+        let clients: Vec<_> = quiesced.iter().map(|(id, one)| (*id, one.client)).collect();
+        let export =
+            move |node: &Node, shard: &ShardDriver| node.shards.export(node, shard, &clients);
+        let ShardExport {
+            export,
+            log: closed,
+            connections: exported,
+            shard: old_shard,
+        } = self.blocking(export).await??;
+        if !self.await_commit(closed.last_fact).await {
+            self.count_failure(
+                cluster,
+                "the move was interrupted",
+                "the log was not committed",
+            );
+            return None;
+        }
+        let position = closed.position;
+        let send_shard = async {
+            let bytes = self
+                .blocking(move |node, shard| encode(node, shard, export))
+                .await
+                .unwrap_or_else(|| Err("the server is stopping".to_owned()))?;
+            let sent = self
+                .transmit(cluster, bytes.len(), successor.send(&bytes))
+                .await;
+            Ok::<_, String>((bytes, sent))
+        };
+        let suspend = connections::suspend(quiesced, exported, position.term, patience);
+        let (clients, encoded) = tokio::join!(suspend, send_shard);
+        let (bytes, mut sent) = match encoded {
+            Ok(encoded) => encoded,
+            Err(why) => {
+                self.count_failure(cluster, LOSSY_TRANSFER, &why);
+                self.settle(cluster, true);
+                return None;
+            }
+        };
+        let tail = transport::encode_clients(position, &clients);
+        let count = clients.len();
+        let size = bytes.len() + tail.len();
+        if sent.is_ok() {
+            sent = self.transmit(cluster, size, successor.finish(&tail)).await;
+        }
+        let handoff = Handoff {
+            position,
+            shard: ShardState::Encoded(bytes),
+            clients,
+        };
+        let own_copy = promotion::keep(node, self.plan.leadership.group, handoff);
+        let transfers = sent.as_ref().err().is_none_or(|refusal| {
+            // With its own copy this node loses nothing, so it tries once more.
+            let retries = matches!(refusal, Refusal::Failed(_))
+                && obstacles::recent_failure(node, self.plan.leadership.group).is_none();
+            self.report_failure(cluster, refusal, retries)
+        });
+        if self.settle(cluster, transfers) && sent.is_ok() {
+            self.report_success(cluster, count, asked_count, size, began);
+        }
+        spawn_blocking(move || old_shard.discard());
+        Some(own_copy)
+    }
+
+    async fn await_commit(&self, fact: u64) -> bool {
+        let leadership = &self.plan.leadership;
+        let is_committed = || leadership.committed() >= fact;
+        let decided = self
+            .node
+            .log
+            .wait_until(|| is_committed() || leadership.has_ended());
+        let _ = timeout(COMMIT_PATIENCE, decided).await;
+        is_committed()
+    }
+
+    /// Limits the size and the time of a transmission that brings the handoff to so many bytes.
+    async fn transmit(
+        &self,
+        cluster: &Cluster,
+        bytes: usize,
+        send: impl Future<Output = Result<(), Refusal>>,
+    ) -> Result<(), Refusal> {
+        let bytes = bytes as u64;
+        if bytes > transport::bytes_max(&self.node) {
+            return Err(Refusal::Refused(obstacles::too_large(&self.node)));
+        }
+        let patience =
+            2 * step_patience(&self.node, 0) + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
+        let send = async { Some(within(Instant::now() + patience, send).await) };
+        let sent = cluster.while_alive(self.plan.to, send).await;
+        sent.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::HostUnreachable).into()))
+    }
+
+    /// Returns whether the successor was asked to take over.
+    fn settle(&mut self, cluster: &Cluster, transfers: bool) -> bool {
+        self.is_settled = true;
+        if !transfers {
+            cluster.engine().cancel_transfer(&self.plan.leadership);
+        }
+        transfers && cluster.engine().complete_transfer(&self.plan.leadership)
+    }
+
+    /// Returns whether the leadership is to be transferred regardless.
+    fn report_failure(&self, cluster: &Cluster, refusal: &Refusal, retries: bool) -> bool {
+        let stays = retries || self.plan.is_optional && !matches!(refusal, Refusal::Disabled);
+        let group = self.plan.leadership.group;
+        let why = refusal.to_string();
+        if stays {
+            obstacles::note_failure(&self.node, group, &why);
+        }
+        let what = if stays {
+            "a virtual host stays with its leader, because a move would lose messages"
+        } else {
+            LOSSY_TRANSFER
+        };
+        self.count_failure(cluster, what, &why);
+        !stays
+    }
+
+    fn count_failure(&self, cluster: &Cluster, what: &str, why: &str) {
+        self.node.moves.counters.lock().failures += 1;
+        let name = &self.shard.name;
+        let to = self.successor_name(cluster);
+        log::warn(what, &[("virtual_host", name), ("to", &to), ("why", &why)]);
+    }
+
+    fn report_success(
+        &self,
+        cluster: &Cluster,
+        moved: usize,
+        asked: usize,
+        bytes: usize,
+        began: Instant,
+    ) {
+        let mut counters = self.node.moves.counters.lock();
+        counters.moves += 1;
+        counters.connections += moved as u64;
+        counters.bytes += bytes as u64;
+        drop(counters);
+        let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        log::info(
+            "handed a virtual host over",
+            &[
+                ("virtual_host", &self.shard.name),
+                ("to", &self.successor_name(cluster)),
+                ("connections", &moved),
+                ("left_out", &(asked - moved)),
+                ("bytes", &bytes),
+                ("took_ms", &took_ms),
+            ],
+        );
+    }
+
+    fn successor_name(&self, cluster: &Cluster) -> String {
+        let successor = cluster
+            .peers
+            .members()
+            .into_iter()
+            .find(|peer| peer.id == self.plan.to);
+        successor.map_or_else(|| self.plan.to.to_string(), |peer| peer.name)
+    }
+
+    /// Runs work that locks the shard or reads the disk. `None` if the runtime shuts down.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Node, &ShardDriver) -> T + Send + 'static,
+    ) -> Option<T> {
+        let node = Arc::clone(&self.node);
+        let shard = Arc::clone(&self.shard);
+        spawn_blocking(move || work(&node, &shard)).await.ok()
+    }
+}
+
+impl Drop for Move {
+    fn drop(&mut self) {
+        if let Some(cluster) = &self.node.cluster {
+            if !self.is_settled {
+                cluster.engine().cancel_transfer(&self.plan.leadership);
+            }
+            if self.plan.leadership.admits_clients() {
+                // Clients may have waited for a transfer that was cancelled.
+                cluster.notify();
+            }
+        }
+        let running = self.node.moves.running.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(running > 0, "a move has ended that was not counted");
+    }
+}
+
+const LOSSY_TRANSFER: &str = "transferring a virtual host without its transient messages; \
+                              unacknowledged messages will be delivered again";
+
+/// Reads the export's paged messages, and encodes it.
+fn encode(node: &Node, shard: &ShardDriver, export: Export) -> Result<Vec<u8>, String> {
+    let read = match export.unread() {
+        [] => Vec::new(),
+        unread => fetcher::read_now(node, shard, unread.to_vec()).0,
+    };
+    export.encode(read)
+}
+
+async fn within<T>(
+    deadline: Instant,
+    work: impl Future<Output = Result<T, Refusal>>,
+) -> Result<T, Refusal> {
+    tokio::time::timeout_at(deadline, work)
+        .await
+        .map_err(io::Error::from)?
+}

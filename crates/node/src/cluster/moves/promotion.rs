@@ -1,0 +1,169 @@
+//! What a new leader takes over: a handoff, or else only the clients' records.
+//!
+//! Invariant: a handoff is used at most once, and only by the leadership that directly follows the
+//! log for which it was made.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_cluster::{GroupId, Leadership};
+use menzil_core::{Log, Shard};
+use menzil_model::{ConnectionId, Name};
+
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+use crate::driver::move_state::{Handoff, Hook, MovedClient, Promotion, ShardState};
+use crate::driver::shard_driver::ShardDriver;
+
+/// How long a handoff waits for the next leader's promotion.
+const KEEP_MAX: Duration = Duration::from_mins(1);
+
+/// A handoff that waits for this node's promotion, until this is dropped.
+pub(super) struct Kept<'a> {
+    node: &'a Node,
+    group: GroupId,
+    term: u64,
+}
+
+pub(super) fn keep(node: &Node, group: GroupId, handoff: Handoff) -> Kept<'_> {
+    let term = handoff.position.term;
+    let mut handoffs = node.moves.handoffs.lock();
+    if handoffs
+        .get(&group)
+        .is_none_or(|other| other.position.term < term)
+    {
+        handoffs.insert(group, handoff);
+    }
+    Kept { node, group, term }
+}
+
+impl Kept<'_> {
+    /// Completes when this node has used the handoff, another node leads, or the time is up.
+    pub(super) async fn until_unneeded(self, cluster: &Cluster) {
+        let mut changes = cluster.view.subscribe();
+        let me = cluster.me();
+        let is_replaced = || {
+            let view = cluster.view();
+            let claim = view.claims.get(&self.group);
+            claim.is_some_and(|claim| claim.term > self.term && claim.leader != me)
+        };
+        let is_kept = || self.is_in(&self.node.moves.handoffs.lock());
+        let needed =
+            async { while is_kept() && !is_replaced() && changes.changed().await.is_ok() {} };
+        let _ = tokio::time::timeout(KEEP_MAX, self.node.until_stopped(needed)).await;
+    }
+
+    fn is_in(&self, handoffs: &BTreeMap<GroupId, Handoff>) -> bool {
+        handoffs
+            .get(&self.group)
+            .is_some_and(|one| one.position.term == self.term)
+    }
+}
+
+impl Drop for Kept<'_> {
+    fn drop(&mut self) {
+        let mut handoffs = self.node.moves.handoffs.lock();
+        let unused = self.is_in(&handoffs).then(|| handoffs.remove(&self.group));
+        drop(handoffs);
+        drop(unused);
+    }
+}
+
+/// Starts the shard of a new leader. Returns the moved clients if it has imported a handoff.
+pub(crate) fn start_shard(
+    node: &Node,
+    name: &Name,
+    leadership: &Leadership,
+    shard: &mut Shard,
+    now_ms: u64,
+    log: &mut dyn Log,
+) -> Option<Vec<MovedClient>> {
+    let handoff = node.moves.handoffs.lock().remove(&leadership.group);
+    let Some(handoff) = handoff.filter(|one| one.position == leadership.follows) else {
+        shard.start(now_ms, name, log);
+        return None;
+    };
+    let mut clients = handoff.clients;
+    let mut ids = BTreeMap::new();
+    for client in &mut clients {
+        let id = ConnectionId(node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1);
+        ids.insert(std::mem::replace(&mut client.connection, id), id);
+    }
+    let state = match handoff.shard {
+        ShardState::Decoded(state) => Ok(*state),
+        ShardState::Encoded(bytes) => menzil_core::Handoff::decode(&bytes),
+    };
+    let imported = match state {
+        Ok(state) => shard.start_after_move(now_ms, name, state, &ids, log),
+        Err(why) => {
+            shard.start(now_ms, name, log);
+            Err(why)
+        }
+    };
+    shard.renew_due_sessions(now_ms, log);
+    if let Err(why) = &imported {
+        log::error(
+            "cannot import the state of the previous leader; continuing as after its crash",
+            &[("virtual_host", name), ("why", why)],
+        );
+    }
+    imported.ok().map(|()| clients)
+}
+
+/// Sets the function that creates the connections of a new leader's clients. It runs before the
+/// shard serves anything else and holds up other promotions, so it must put the moved connections
+/// into the shard and leave all else to tasks. Shards that have already started are passed to it too.
+pub fn on_promotion(node: &Arc<Node>, hook: impl Fn(&Arc<Node>, Promotion) + Send + 'static) {
+    let Some(cluster) = &node.cluster else { return };
+    let node = Arc::clone(node);
+    cluster.runtime.spawn_blocking(move || {
+        let mut place = node.moves.hook.lock();
+        if *node.stopping.borrow() {
+            return;
+        }
+        let hook = place.insert(Box::new(hook));
+        for shard in node.shards.all() {
+            take_clients(&node, hook, &shard, Vec::new());
+        }
+        drop(place);
+        node.moves.has_hook.store(true, Ordering::Release);
+    });
+}
+
+/// Passes a new leader's clients to the hook.
+pub(crate) fn take_clients(
+    node: &Arc<Node>,
+    hook: &Hook,
+    shard: &Arc<ShardDriver>,
+    moved: Vec<MovedClient>,
+) {
+    let Some((cluster, leadership)) = node.cluster.as_ref().zip(shard.marks.leadership()) else {
+        return;
+    };
+    let promotion = Promotion {
+        shard: Arc::clone(shard),
+        term: leadership.term,
+        moved,
+        pending: shard.inspect(Shard::pending_clients),
+    };
+    let _context = cluster.runtime.enter();
+    hook(node, promotion);
+}
+
+/// Reports that the previous leader's transient messages, if it had any, are lost.
+pub(crate) fn report_loss(node: &Node, name: &Name, term: u64) {
+    log::warn(
+        "transient messages may have been lost with the previous leader; only persistent messages \
+         in durable queues survive the failure of a node",
+        &[("virtual_host", name), ("term", &term)],
+    );
+    node.events
+        .raise("vhost.transient_loss", &[("name", name), ("term", &term)]);
+    node.moves.counters.lock().transient_losses += 1;
+    let mut losses = node.moves.transient_losses.lock();
+    losses.retain(|name, _| node.has_vhost(name.as_bytes()));
+    *losses.entry(name.clone()).or_default() += 1;
+}

@@ -1,0 +1,258 @@
+//! Carries a handoff to the successor, on a connection of its own.
+//!
+//! ```text
+//! before the pause   leader: version group term estimated_bytes     successor: verdict [reason]
+//! after the commit   leader: length:u64 shard, length:u64 clients   successor: verdict [reason]
+//!
+//! clients := facts count (node number connection state)*            numbers are varints
+//! ```
+//! Invariant: the successor keeps a handoff only once it has all of it and has decoded it.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use menzil_cluster::{GroupId, Leadership, LogPosition, NodeId};
+use menzil_core::resume::{ClientId, put_list, put_numbers, read_list, read_numbers};
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{ConnectionId, text_of};
+use menzil_peers::{PeerStream, read_frame, write_frame};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::{obstacles, promotion};
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+use crate::driver::move_state::{Handoff, MovedClient, ShardState};
+
+const SERVICE: &str = "handoff";
+const VERSION: u64 = 1;
+const MESSAGE_BYTES_MAX: usize = 4096;
+/// What a handoff may have beyond `cluster_move_bytes_max`, because it grows after its estimate.
+const GROWTH_BYTES_MAX: u64 = 64 << 20;
+/// Longer than all steps of the sender together.
+const RECEIVE_PATIENCE: Duration = Duration::from_mins(2);
+
+const ACCEPTED: u8 = 0;
+const DISABLED: u8 = 1;
+const REFUSED: u8 = 2;
+
+/// Why a successor does not take a handoff.
+pub(super) enum Refusal {
+    /// Its operator has turned `cluster_keep_connections` off.
+    Disabled,
+    Refused(String),
+    /// The connection has failed, which may pass.
+    Failed(io::Error),
+}
+
+/// The connection to a successor that has reserved memory for the handoff.
+pub(super) struct Successor(Box<PeerStream>);
+
+impl Successor {
+    pub(super) async fn connect(
+        cluster: &Cluster,
+        to: NodeId,
+        leadership: &Leadership,
+        bytes: u64,
+    ) -> Result<Self, Refusal> {
+        let mut stream = Box::new(cluster.peers.open(to, SERVICE).await?);
+        let mut offer = Vec::new();
+        put_numbers(
+            [VERSION, leadership.group.0, leadership.term, bytes],
+            &mut offer,
+        );
+        write_frame(&mut stream, &offer).await?;
+        let mut successor = Self(stream);
+        successor.verdict().await.map(|()| successor)
+    }
+
+    pub(super) async fn send(&mut self, part: &[u8]) -> Result<(), Refusal> {
+        self.0.write_u64(part.len() as u64).await?;
+        self.0.write_all(part).await?;
+        Ok(self.0.flush().await?)
+    }
+
+    /// Sends the last part, and waits for the acknowledgement.
+    pub(super) async fn finish(&mut self, clients: &[u8]) -> Result<(), Refusal> {
+        self.send(clients).await?;
+        self.verdict().await
+    }
+
+    async fn verdict(&mut self) -> Result<(), Refusal> {
+        let answer = read_frame(&mut self.0, MESSAGE_BYTES_MAX).await?;
+        match answer.split_first() {
+            Some((&ACCEPTED, _)) => Ok(()),
+            Some((&DISABLED, _)) => Err(Refusal::Disabled),
+            other => Err(Refusal::Refused(text_of(other.map_or(&[], |one| one.1)))),
+        }
+    }
+}
+
+impl From<io::Error> for Refusal {
+    fn from(error: io::Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl std::fmt::Display for Refusal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Disabled => f.write_str("cluster_keep_connections is off on the next leader"),
+            Self::Refused(why) => f.write_str(why),
+            Self::Failed(error) => write!(f, "the connection to the next leader failed: {error}"),
+        }
+    }
+}
+
+/// The most bytes that one handoff may have.
+pub(super) fn bytes_max(node: &Node) -> u64 {
+    node.settings.cluster_move_bytes_max.0 + GROWTH_BYTES_MAX
+}
+
+pub(super) fn encode_clients(position: LogPosition, clients: &[MovedClient]) -> Vec<u8> {
+    let mut out = Vec::new();
+    out.put_varint(position.facts);
+    let put = |one: &MovedClient, out: &mut Vec<u8>| {
+        put_numbers([one.client.node, one.client.number, one.connection.0], out);
+        out.put_long_string(&one.state);
+    };
+    put_list(clients, put, &mut out);
+    out
+}
+
+fn decode_clients(term: u64, bytes: &[u8]) -> Option<(LogPosition, Vec<MovedClient>)> {
+    let reader = &mut Reader::new(bytes);
+    let facts = reader.varint().ok()?;
+    let clients = read_list(reader, |reader| {
+        let [node, number, connection] = read_numbers(reader)?;
+        Some(MovedClient {
+            client: ClientId { node, number },
+            connection: ConnectionId(connection),
+            state: reader.long_string().ok()?.to_vec(),
+        })
+    })?;
+    Some((LogPosition { term, facts }, clients))
+}
+
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let node = Arc::clone(node);
+    cluster.peers.serve(SERVICE, move |from, stream| {
+        let node = Arc::clone(&node);
+        async move {
+            if let Some(cluster) = &node.cluster {
+                // The sender logs what fails.
+                let _ = Box::pin(answer(&node, cluster, from, Box::new(stream))).await;
+            }
+        }
+    });
+}
+
+async fn answer(
+    node: &Node,
+    cluster: &Cluster,
+    from: NodeId,
+    mut stream: Box<PeerStream>,
+) -> Option<()> {
+    let received = async {
+        match timeout(RECEIVE_PATIENCE, receive(node, &mut stream))
+            .await
+            .ok()?
+        {
+            Ok(received) => return Some(received),
+            Err(Refusal::Disabled) => drop(write_frame(&mut stream, &[DISABLED]).await),
+            Err(Refusal::Refused(why)) => {
+                drop(write_frame(&mut stream, &[&[REFUSED], why.as_bytes()].concat()).await);
+            }
+            Err(Refusal::Failed(_)) => {}
+        }
+        None
+    };
+    let (group, handoff, _reserved) = cluster.while_alive(from, received).await?;
+    let kept = promotion::keep(node, group, handoff);
+    // Even if this fails, the sender may transfer the leadership.
+    let _ = timeout(RECEIVE_PATIENCE, write_frame(&mut stream, &[ACCEPTED])).await;
+    kept.until_unneeded(cluster).await;
+    Some(())
+}
+
+/// Also returns the reservation of the handoff's memory.
+async fn receive(
+    node: &Node,
+    stream: &mut PeerStream,
+) -> Result<(GroupId, Handoff, impl Send + use<>), Refusal> {
+    let unreadable = |what: &str| Refusal::Refused(format!("the next leader cannot read {what}"));
+    let offer = read_frame(stream, MESSAGE_BYTES_MAX).await?;
+    let Some([VERSION, group, term, bytes]) = read_numbers(&mut Reader::new(&offer)) else {
+        return Err(unreadable("this version of the handoff"));
+    };
+    if !node.settings.cluster_keep_connections {
+        return Err(Refusal::Disabled);
+    }
+    if bytes > node.settings.cluster_move_bytes_max.0 {
+        return Err(Refusal::Refused(obstacles::too_large(node)));
+    }
+    if !node.keeps_connections() || !node.moves.has_hook.load(Ordering::Acquire) {
+        return Err(io::Error::other("this node is starting").into());
+    }
+    let reserved = node.moves.receiving.reserve(bytes).await;
+    write_frame(stream, &[ACCEPTED]).await?;
+    let shard = read_part(node, stream, bytes_max(node)).await?;
+    let left = bytes_max(node).saturating_sub(shard.len() as u64);
+    let decoded = spawn_blocking(move || menzil_core::Handoff::decode(&shard));
+    let clients = read_part(node, stream, left).await?;
+    let (position, clients) =
+        decode_clients(term, &clients).ok_or_else(|| unreadable("the clients' state"))?;
+    let shard = decoded
+        .await
+        .map_err(io::Error::other)?
+        .map_err(|why| unreadable(&format!("the handoff: {why}")))?;
+    let handoff = Handoff {
+        position,
+        shard: ShardState::Decoded(Box::new(shard)),
+        clients,
+    };
+    Ok((GroupId(group), handoff, reserved))
+}
+
+async fn read_part(
+    node: &Node,
+    stream: &mut PeerStream,
+    bytes_max: u64,
+) -> Result<Vec<u8>, Refusal> {
+    let length = Some(stream.read_u64().await?)
+        .filter(|length| *length <= bytes_max)
+        .and_then(|length| usize::try_from(length).ok());
+    let mut part = vec![0; length.ok_or_else(|| Refusal::Refused(obstacles::too_large(node)))?];
+    stream.read_exact(&mut part).await?;
+    Ok(part)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_are_decoded_only_from_their_whole_encoding() {
+        let client = |number: u8| MovedClient {
+            client: ClientId {
+                node: u64::MAX,
+                number: number.into(),
+            },
+            connection: ConnectionId(u64::from(number) << 40),
+            state: vec![number; number.into()],
+        };
+        let position = LogPosition {
+            term: 3,
+            facts: u64::MAX,
+        };
+        let bytes = encode_clients(position, &[client(0), client(200)]);
+        let (decoded, clients) = decode_clients(3, &bytes).unwrap();
+        let parts = |one: MovedClient| (one.client, one.connection, one.state);
+        assert_eq!(decoded, position);
+        assert!((clients.into_iter().map(parts)).eq([client(0), client(200)].map(parts)));
+        assert!((0..bytes.len()).all(|length| decode_clients(3, &bytes[..length]).is_none()));
+    }
+}

@@ -1,0 +1,95 @@
+//! What operators do to a running cluster: remove nodes, rebalance, upgrade, back up, and recover a
+//! virtual host.
+//!
+//! Invariant: an operation changes the catalog's intent or asks a leader, and can be repeated from
+//! any node after an interruption.
+
+pub mod catch_up;
+mod feature_level;
+pub mod quorum;
+pub mod rebalance;
+pub mod recovery;
+pub mod removal;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_cluster::GroupId;
+use menzil_model::Name;
+
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+use crate::metadata::catalog::Catalog;
+use crate::metadata::changes::change;
+
+const UPKEEP_EVERY: Duration = Duration::from_millis(250);
+/// The most virtual hosts that one error or status text lists.
+const NAMED_MAX: usize = 10;
+
+/// Answers other nodes, and starts the work of the catalog's leader.
+pub(crate) fn start(node: &Arc<Node>, cluster: &Cluster) {
+    catch_up::serve(node, cluster);
+    rebalance::serve(node, cluster);
+    recovery::serve(node, cluster);
+    let node = Arc::clone(node);
+    cluster.runtime.spawn(async move {
+        while let Some(_round) = node.next_round(UPKEEP_EVERY).await {
+            if is_upkeep_due(&node) {
+                let node = Arc::clone(&node);
+                let _ = tokio::task::spawn_blocking(move || upkeep(&node)).await;
+            }
+        }
+    });
+}
+
+fn is_upkeep_due(node: &Node) -> bool {
+    node.cluster.as_ref().is_some_and(|cluster| {
+        let catalog = node.catalog.read();
+        cluster.leadership(GroupId::CATALOG).is_some()
+            && (!removal::removable(&catalog, &cluster.view()).is_empty()
+                || feature_level::next(&catalog, cluster).is_some())
+    })
+}
+
+/// Completes removals and raises the feature level. A failure is tried again.
+fn upkeep(node: &Node) {
+    let Some(cluster) = &node.cluster else { return };
+    let changed = change(node, &Name::from("menzil"), |draft| {
+        let removed = removal::complete(&mut draft.catalog, &cluster.view());
+        Ok((removed, feature_level::raise(&mut draft.catalog, cluster)))
+    });
+    let Ok((removed, level)) = changed else {
+        return;
+    };
+    for name in removed {
+        log::info("removed a node from the cluster", &[("node", &name)]);
+    }
+    if let Some(level) = level {
+        log::info(
+            "raised the cluster's feature level",
+            &[("level", &u64::from(level))],
+        );
+    }
+}
+
+/// Lists the matching groups, as in `the catalog, vhost '/'`. `None` if no group matches.
+pub(crate) fn name_groups(
+    catalog: &Catalog,
+    is_selected: impl Fn(GroupId) -> bool,
+) -> Option<String> {
+    let vhosts = catalog
+        .groups
+        .iter()
+        .filter(|(_, group)| is_selected(GroupId(group.id)));
+    let own = is_selected(GroupId::CATALOG).then(|| "the catalog".to_owned());
+    let mut names = own
+        .into_iter()
+        .chain(vhosts.map(|([name], _)| format!("vhost '{name}'")));
+    let first: Vec<String> = names.by_ref().take(NAMED_MAX).collect();
+    match (first.join(", "), names.count()) {
+        (text, _) if text.is_empty() => None,
+        (text, 0) => Some(text),
+        (text, more) => Some(format!("{text} and {more} more")),
+    }
+}

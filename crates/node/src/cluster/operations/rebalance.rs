@@ -1,0 +1,259 @@
+//! Spreads the replicas and leaders of virtual hosts evenly over the nodes that are in service.
+//!
+//! It works in steps, which the caller repeats: first the catalog gets the new voters, and once the
+//! groups have them, the leaders move. A leader stays if a move would lose transient messages.
+
+mod plan;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use menzil_base::log;
+use menzil_cluster::{Claim, GroupId, NodeId};
+use menzil_model::Name;
+
+use super::name_groups;
+use crate::cluster::moves::ask_obstacles;
+use crate::cluster::state::{Cluster, View};
+use crate::driver::Node;
+use crate::metadata::catalog::Catalog;
+use crate::metadata::changes::{ChangeError, change};
+
+const TRANSFER: &str = "transfer-leaders";
+
+pub enum Step {
+    /// These groups are moving, or have no leader.
+    Waiting(String),
+    Balanced(Balance),
+}
+
+#[derive(Default)]
+pub struct Balance {
+    /// The number of virtual hosts that each node leads.
+    pub leaders: BTreeMap<String, usize>,
+    /// The virtual hosts that would have moved, each with the reason why it has not.
+    pub not_moved: BTreeMap<String, String>,
+}
+
+/// The groups that must stay with their leaders, each with the reason.
+type Obstacles = BTreeMap<GroupId, String>;
+
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let node = Arc::clone(node);
+    cluster
+        .peers
+        .answer(TRANSFER, move |_, transfers: Vec<(u64, NodeId)>| {
+            if let Some(cluster) = &node.cluster {
+                transfer_here(cluster, &transfers);
+            }
+            std::future::ready(())
+        });
+}
+
+/// Takes the next step. Blocks the thread.
+pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeError> {
+    cluster
+        .catalog_leader()
+        .map_err(|why| ChangeError::Unavailable(why.to_string()))?;
+    let nodes = in_service(&node.catalog.read(), cluster);
+    let obstacles = ask_obstacles(node, cluster, all_groups(&node.catalog.read()));
+    let view = cluster.view();
+    let fixed: Vec<_> = obstacles
+        .keys()
+        .filter_map(|group| view.claims.get(group))
+        .map(|claim| (claim.group.0, claim.leader))
+        .collect();
+    if move_replicas(&mut Catalog::clone(&node.catalog.read()), &nodes, &fixed) {
+        change(node, by, |draft| {
+            Ok(move_replicas(&mut draft.catalog, &nodes, &fixed))
+        })?;
+    }
+    let (catalog, view) = (node.catalog.read(), cluster.view());
+    if let Some(groups) = unsettled(&catalog, &view) {
+        return Ok(Step::Waiting(groups));
+    }
+    let mut step = spread_leaders(cluster, &catalog, &all_groups(&catalog), &obstacles);
+    if let Step::Balanced(balance) = &mut step
+        && !fixed.is_empty()
+        && move_replicas(&mut Catalog::clone(&catalog), &nodes, &[])
+    {
+        balance.not_moved = name_obstacles(&catalog, &obstacles);
+    }
+    Ok(logged(step))
+}
+
+fn all_groups(catalog: &Catalog) -> BTreeSet<GroupId> {
+    catalog
+        .groups
+        .iter()
+        .map(|(_, one)| GroupId(one.id))
+        .collect()
+}
+
+/// Takes the next step for the leaders of these virtual hosts alone. No replica moves. Blocks the
+/// thread.
+pub fn step_of(node: &Node, cluster: &Cluster, vhosts: &[String]) -> Result<Step, ChangeError> {
+    cluster
+        .catalog_leader()
+        .map_err(|why| ChangeError::Unavailable(why.to_string()))?;
+    let catalog = node.catalog.read();
+    let groups: BTreeSet<_> = vhosts
+        .iter()
+        .filter_map(|name| catalog.groups.get([name]))
+        .map(|one| GroupId(one.id))
+        .collect();
+    let obstacles = ask_obstacles(node, cluster, groups.iter().copied());
+    Ok(logged(spread_leaders(
+        cluster, &catalog, &groups, &obstacles,
+    )))
+}
+
+fn logged(step: Step) -> Step {
+    if let Step::Balanced(balance) = &step {
+        for (name, why) in &balance.not_moved {
+            log::warn(
+                "the rebalance leaves a virtual host with its leader",
+                &[("virtual_host", name), ("why", why)],
+            );
+        }
+    }
+    step
+}
+
+fn spread_leaders(
+    cluster: &Cluster,
+    catalog: &Catalog,
+    groups: &BTreeSet<GroupId>,
+    obstacles: &Obstacles,
+) -> Step {
+    let nodes = in_service(catalog, cluster);
+    let view = cluster.view();
+    let lacks_leader = |group| groups.contains(&group) && !view.claims.contains_key(&group);
+    if let Some(groups) = name_groups(catalog, lacks_leader) {
+        return Step::Waiting(groups);
+    }
+    let claims: Vec<_> = groups
+        .iter()
+        .filter_map(|group| view.claims.get(group))
+        .collect();
+    let is_fixed = |group: GroupId| obstacles.contains_key(&group);
+    let mut moves = plan::leaders(&claims, &nodes, is_fixed);
+    let movable = claims.iter().filter(|one| !is_fixed(one.group));
+    moves.extend(movable.filter_map(|one| leave_alarm(one, &view, &nodes)));
+    if let Some(groups) = name_groups(catalog, |group| moves.contains_key(&group)) {
+        transfer(cluster, &view, &moves);
+        return Step::Waiting(groups);
+    }
+    let counts = catalog.members.iter().map(|(_, member)| {
+        let led = claims.iter().filter(|one| one.leader == member.peer.id);
+        (member.peer.name.clone(), led.count())
+    });
+    let is_uneven = !plan::leaders(&claims, &nodes, |_| false).is_empty();
+    Step::Balanced(Balance {
+        leaders: counts.collect(),
+        not_moved: if is_uneven {
+            name_obstacles(catalog, obstacles)
+        } else {
+            BTreeMap::new()
+        },
+    })
+}
+
+fn name_obstacles(catalog: &Catalog, obstacles: &Obstacles) -> BTreeMap<String, String> {
+    catalog
+        .groups
+        .iter()
+        .filter_map(|([name], group)| {
+            let why = obstacles.get(&GroupId(group.id))?;
+            Some((name.to_string(), why.clone()))
+        })
+        .collect()
+}
+
+/// Asks a group's leader to hand over to `to`. False if that node is not in service; an error says
+/// why the move would lose messages. Blocks the thread.
+pub fn move_leader(
+    node: &Node,
+    cluster: &Cluster,
+    group: GroupId,
+    to: NodeId,
+) -> Result<bool, String> {
+    if !in_service(&node.catalog.read(), cluster).contains(&to) {
+        return Ok(false);
+    }
+    if let Some(why) = ask_obstacles(node, cluster, [group]).remove(&group) {
+        return Err(why);
+    }
+    transfer(cluster, &cluster.view(), &[(group, to)].into());
+    Ok(true)
+}
+
+/// The nodes that are running without an alarm, and neither drained nor leaving.
+fn in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
+    let mut nodes = catalog.staying_nodes();
+    let engine = cluster.engine();
+    nodes.retain(|id| engine.is_alive(*id) && !engine.is_draining(*id) && !engine.has_alarm(*id));
+    nodes
+}
+
+/// A new leader for a group whose leader has an alarm.
+fn leave_alarm(claim: &Claim, view: &View, nodes: &[NodeId]) -> Option<(GroupId, NodeId)> {
+    let is_fit = |id: &&NodeId| nodes.contains(id) && !claim.behind.contains(id);
+    let to = claim.members.voters.iter().find(is_fit)?;
+    view.alarmed
+        .contains(&claim.leader)
+        .then_some((claim.group, *to))
+}
+
+/// Plans a rebalance of voters in the catalog. Returns whether any replica moves.
+fn move_replicas(catalog: &mut Catalog, nodes: &[NodeId], fixed: &[(u64, NodeId)]) -> bool {
+    let groups = catalog.groups.iter();
+    let (keys, mut groups): (Vec<_>, Vec<_>) =
+        groups.map(|(key, one)| (key.clone(), one.clone())).unzip();
+    let has_moved = plan::replicas(&mut groups, nodes, fixed);
+    for (key, group) in keys.into_iter().zip(groups) {
+        catalog.groups.set(key, group);
+    }
+    has_moved
+}
+
+/// The virtual hosts that have no leader, or still lack a running voter that they are meant to have.
+fn unsettled(catalog: &Catalog, view: &View) -> Option<String> {
+    let placements = catalog.placements();
+    name_groups(catalog, |group| {
+        let both = view.claims.get(&group).zip(placements.get(&group));
+        group != GroupId::CATALOG
+            && both.is_none_or(|(claim, intended)| {
+                let is_alive = |id| view.alive.contains(&id);
+                !claim.members.is_same(&intended.members) && intended.members.all().all(is_alive)
+            })
+    })
+}
+
+/// A transfer that fails is planned again by the next step.
+fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
+    let mut by_leader: BTreeMap<NodeId, Vec<(u64, NodeId)>> = BTreeMap::new();
+    for (group, to) in moves {
+        if let Some(claim) = view.claims.get(group) {
+            by_leader
+                .entry(claim.leader)
+                .or_default()
+                .push((group.0, *to));
+        }
+    }
+    for (leader, transfers) in by_leader {
+        if leader == cluster.me() {
+            transfer_here(cluster, &transfers);
+        } else {
+            let peers = Arc::clone(&cluster.peers);
+            cluster
+                .block_on(async move { peers.call::<_, ()>(leader, TRANSFER, &transfers).await });
+        }
+    }
+}
+
+fn transfer_here(cluster: &Cluster, transfers: &[(u64, NodeId)]) {
+    for (group, to) in transfers {
+        cluster.engine().transfer(GroupId(*group), *to);
+    }
+}

@@ -1,0 +1,223 @@
+//! Recovers one virtual host that has lost most of its replicas, from the most recent one left.
+//!
+//! Invariant: every node that is not running is removed from the cluster first. Old replicas could
+//! otherwise return, and elect a second leader.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_cluster::{GroupId, LogEnd, Members, NodeId};
+use menzil_model::Name;
+use serde::{Deserialize, Serialize};
+
+use super::{name_groups, removal};
+use crate::cluster::state::{Cluster, View};
+use crate::driver::Node;
+use crate::metadata::catalog::Catalog;
+use crate::metadata::catalog::cluster::Member;
+use crate::metadata::changes::{ChangeError, change};
+
+const INSPECT: &str = "inspect-replica";
+const FORCE: &str = "force-replica";
+const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+
+/// What a recovery would do.
+pub struct Plan {
+    vhost: Name,
+    group: GroupId,
+    source: NodeId,
+    replica: Replica,
+    /// The name of the node that has the replica.
+    pub node: String,
+    /// When the replica received its last change, in system time.
+    pub last_change_ms: u64,
+    /// The nodes that the recovery removes from the cluster.
+    pub lost_nodes: Vec<String>,
+    /// The other virtual hosts without a leader, which those nodes can then no longer bring back.
+    pub other_groups: Option<String>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Replica {
+    term: u64,
+    index: u64,
+    time_ms: u64,
+    voters: Vec<NodeId>,
+}
+
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let own = Arc::clone(node);
+    cluster.peers.answer(INSPECT, move |_, group: u64| {
+        let cluster = own.cluster.as_ref();
+        std::future::ready(cluster.and_then(|cluster| inspect(cluster, GroupId(group))))
+    });
+    let own = Arc::clone(node);
+    let answer = move |_, (group, replica): (u64, Replica)| {
+        std::future::ready(force(&own, GroupId(group), &replica))
+    };
+    cluster.peers.answer(FORCE, answer);
+}
+
+/// Finds the most recent replica. Fails, with the reason, if the virtual host must not be forced.
+pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, ChangeError> {
+    let (catalog, view) = (node.catalog.read(), cluster.view());
+    let group = cluster
+        .group_of(vhost.as_bytes())
+        .ok_or_else(|| format!("there is no vhost {vhost:?}: see `menzil ctl list_vhosts`"))?;
+    let vhost = Name::cut(vhost.as_bytes());
+    if view.claims.contains_key(&group) {
+        return Err(format!("vhost '{vhost}' has a leader, and needs no recovery").into());
+    }
+    cluster.catalog_leader().map_err(|why| {
+        ChangeError::Unavailable(format!(
+            "{why}; if most nodes are lost for good, see `menzil cluster recover --help`"
+        ))
+    })?;
+    let lost = lost_members(&catalog, &view)?;
+    let replicas = survey(cluster, &catalog, &view, group).await?;
+    let (source, replica) = replicas
+        .iter()
+        .max_by_key(|(_, one)| (one.term, one.index))
+        .ok_or_else(|| {
+            format!(
+                "no running node has a replica of vhost '{vhost}': delete it, and create it again"
+            )
+        })?;
+    if Members::voting(replica.voters.clone()).has_quorum(|id| replicas.contains_key(&id)) {
+        return Err(format!(
+            "most replicas of vhost '{vhost}' are running, so it needs no recovery: wait for its \
+             election, and check the network between the nodes"
+        )
+        .into());
+    }
+    Ok(Plan {
+        node: catalog
+            .member(*source)
+            .map(|one| one.peer.name.clone())
+            .unwrap_or_default(),
+        last_change_ms: node.clock.by_calendar(replica.time_ms),
+        lost_nodes: lost.into_iter().map(|one| one.peer.name).collect(),
+        other_groups: name_groups(&catalog, |one| {
+            one != group && !view.claims.contains_key(&one)
+        }),
+        source: *source,
+        replica: replica.clone(),
+        vhost,
+        group,
+    })
+}
+
+/// Removes the lost nodes, and makes the plan's replica the only voter. The virtual host then
+/// elects it, and copies it to the other nodes.
+pub async fn carry_out(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    by: &Name,
+    plan: &Plan,
+) -> Result<(), ChangeError> {
+    let own = Arc::clone(node);
+    let user = by.clone();
+    let view = cluster.view.subscribe();
+    let remove = move || {
+        change(&own, &user, |draft| {
+            let view = Arc::clone(&view.borrow());
+            let lost = lost_members(&draft.catalog, &view)?;
+            Ok(removal::retire(&mut draft.catalog, lost))
+        })
+    };
+    let removed = tokio::task::spawn_blocking(remove).await;
+    for name in removed.map_err(|_| ChangeError::Stopping)?? {
+        log::info("removed a node from the cluster", &[("node", &name)]);
+    }
+    let is_forced = if plan.source == cluster.me() {
+        force(node, plan.group, &plan.replica)
+    } else {
+        let question = (plan.group.0, &plan.replica);
+        let answer = cluster.peers.call(plan.source, FORCE, &question).await;
+        answer.unwrap_or(false)
+    };
+    if !is_forced {
+        return Err(ChangeError::Unavailable(format!(
+            "{} did not confirm the recovery: check `menzil ctl cluster_status`, and run the command again",
+            plan.node
+        )));
+    }
+    log::warn(
+        "forced the recovery of a virtual host; changes that its replica had not received are lost",
+        &[
+            ("virtual_host", &plan.vhost),
+            ("node", &plan.node),
+            ("last_change", &log::timestamp(plan.last_change_ms)),
+            ("user", by),
+        ],
+    );
+    Ok(())
+}
+
+/// The members that are not running. Fails unless the operator has given all of them up.
+fn lost_members(catalog: &Catalog, view: &View) -> Result<Vec<Member>, String> {
+    let absent: Vec<Member> = catalog
+        .members_by_rank()
+        .into_iter()
+        .filter(|one| !view.alive.contains(&one.peer.id))
+        .cloned()
+        .collect();
+    match absent.iter().find(|one| !one.is_leaving) {
+        None => Ok(absent),
+        Some(Member { peer, .. }) => Err(format!(
+            "{name} is not running, and may have a more recent replica: start it, or if it is lost \
+             for good, run `menzil ctl forget_cluster_node {name} --force`",
+            name = peer.name
+        )),
+    }
+}
+
+/// The replicas on the running nodes, all of which must answer.
+async fn survey(
+    cluster: &Cluster,
+    catalog: &Catalog,
+    view: &View,
+    group: GroupId,
+) -> Result<BTreeMap<NodeId, Replica>, ChangeError> {
+    let mut answers = cluster
+        .ask::<Option<Replica>>(&view.alive, INSPECT, &group.0, ANSWER_PATIENCE)
+        .await;
+    answers.insert(cluster.me(), inspect(cluster, group));
+    let mut silent = view.alive.iter().filter(|id| !answers.contains_key(id));
+    if let Some(member) = silent.find_map(|id| catalog.member(*id)) {
+        return Err(ChangeError::Unavailable(format!(
+            "{} does not report its replica: upgrade it if it runs release 0.2, and try again",
+            member.peer.name
+        )));
+    }
+    let replicas = answers.into_iter();
+    Ok(replicas.filter_map(|(id, one)| Some((id, one?))).collect())
+}
+
+fn inspect(cluster: &Cluster, group: GroupId) -> Option<Replica> {
+    let engine = cluster.engine();
+    let end = engine.log_end(group)?;
+    Some(Replica {
+        term: end.term,
+        index: end.index,
+        time_ms: end.time_ms,
+        voters: engine.status(group)?.members.voters,
+    })
+}
+
+/// False unless this node refuses the lost nodes, and its replica is as it was inspected.
+fn force(node: &Node, group: GroupId, replica: &Replica) -> bool {
+    let end = LogEnd {
+        term: replica.term,
+        index: replica.index,
+        time_ms: replica.time_ms,
+    };
+    node.cluster.as_ref().is_some_and(|cluster| {
+        let members = cluster.peers.members();
+        let view = cluster.view();
+        members.iter().all(|peer| view.alive.contains(&peer.id))
+            && cluster.engine().force_single_voter(group, end)
+    })
+}

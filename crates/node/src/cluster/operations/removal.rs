@@ -1,0 +1,140 @@
+//! Removes a node in two steps: it is marked as leaving, which moves its replicas, and the catalog's
+//! leader retires its ID once no group has it.
+//!
+//! Invariant: a node is refused by the others only after no quorum counts on it, unless
+//! [`super::recovery`] gives that quorum up.
+
+use menzil_base::log;
+use menzil_cluster::{GroupId, NodeId};
+use menzil_model::Name;
+
+use super::name_groups;
+use crate::cluster::state::{Cluster, View};
+use crate::driver::Node;
+use crate::metadata::catalog::Catalog;
+use crate::metadata::catalog::cluster::{Member, node_key};
+use crate::metadata::changes::{ChangeError, change};
+
+/// A removal that has begun.
+pub struct Begun {
+    pub id: NodeId,
+    /// It cannot complete until more nodes are running, or a virtual host is recovered.
+    pub lacks_quorum: bool,
+}
+
+pub enum Progress {
+    /// The node is still leaving. The text lists the groups that still have it, or have no leader.
+    Leaving(Option<String>),
+    Removed,
+}
+
+/// Marks the member of that name as leaving. Blocks the thread.
+pub fn begin(
+    node: &Node,
+    cluster: &Cluster,
+    by: &Name,
+    name: &str,
+    is_forced: bool,
+) -> Result<Begun, ChangeError> {
+    let begun = change(node, by, |draft| {
+        let mut member = find(&draft.catalog, name)?.clone();
+        let id = member.peer.id;
+        let view = cluster.view();
+        let before = draft.catalog.placements();
+        if draft.catalog.staying_nodes() == [id] {
+            return Err(format!("{name} is the last node of the cluster").into());
+        }
+        member.is_leaving = true;
+        draft.catalog.members.set(node_key(id), member);
+        draft.place_groups(&view);
+        let after = draft.catalog.placements();
+        let lost = name_groups(&draft.catalog, |group| {
+            before
+                .get(&group)
+                .zip(after.get(&group))
+                .is_some_and(|(before, after)| {
+                    before.members.contains(id)
+                        && !after.members.has_quorum(|id| view.alive.contains(&id))
+                })
+        });
+        // The intended members can all be running, while the actual ones have no majority.
+        let lacks_leader = after.keys().any(|group| !view.claims.contains_key(group));
+        let lacks_quorum = lost.is_some() || lacks_leader;
+        match lost.filter(|_| !is_forced) {
+            None => Ok(Begun { id, lacks_quorum }),
+            Some(groups) => Err(format!(
+                "removing {name} would lose the quorum of {groups}: first start or remove the \
+                 nodes that are not running, or use --force"
+            )
+            .into()),
+        }
+    })?;
+    log::warn(
+        "removing a node from the cluster",
+        &[("node", &name), ("user", by)],
+    );
+    Ok(begun)
+}
+
+/// Finds a member by name. If a replaced node and its successor share the name, returns the
+/// replaced one.
+fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Member, String> {
+    let members = catalog.members_by_rank();
+    let found = members
+        .iter()
+        .filter(|member| member.peer.name == name)
+        .max_by_key(|member| member.is_leaving)
+        .copied();
+    found.ok_or_else(|| {
+        let names: Vec<&str> = members.iter().map(|one| one.peer.name.as_str()).collect();
+        format!(
+            "{name:?} is not a node of this cluster; the nodes are {}",
+            names.join(", ")
+        )
+    })
+}
+
+/// `None` unless that node is leaving or was removed.
+pub fn progress(catalog: &Catalog, view: &View, id: NodeId) -> Option<Progress> {
+    if catalog.removed.get(node_key(id)).is_some() {
+        return Some(Progress::Removed);
+    }
+    catalog.member(id).filter(|member| member.is_leaving)?;
+    Some(Progress::Leaving(holders(catalog, view, id)))
+}
+
+/// The node stays a learner of the catalog until it is removed.
+fn holders(catalog: &Catalog, view: &View, id: NodeId) -> Option<String> {
+    name_groups(catalog, |group| {
+        view.claims.get(&group).is_none_or(|claim| {
+            claim.members.voters.contains(&id)
+                || group != GroupId::CATALOG && claim.members.contains(id)
+        })
+    })
+}
+
+/// The leaving members that no group needs any more.
+pub(super) fn removable(catalog: &Catalog, view: &View) -> Vec<Member> {
+    let members = catalog.members.iter().map(|(_, member)| member);
+    members
+        .filter(|one| one.is_leaving && holders(catalog, view, one.peer.id).is_none())
+        .cloned()
+        .collect()
+}
+
+/// Returns the names of the nodes that it has removed.
+pub(super) fn complete(catalog: &mut Catalog, view: &View) -> Vec<String> {
+    let members = removable(catalog, view);
+    retire(catalog, members)
+}
+
+/// From now on the cluster refuses these nodes. Returns their names.
+pub(super) fn retire(catalog: &mut Catalog, members: Vec<Member>) -> Vec<String> {
+    let mut names = Vec::new();
+    for Member { peer, .. } in members {
+        catalog.members.remove(node_key(peer.id));
+        catalog.removed.set(node_key(peer.id), peer.name.clone());
+        names.push(peer.name);
+    }
+    names
+}

@@ -1,0 +1,119 @@
+//! Runs a member of a cluster: the steps of the engine, and what carries out its events.
+//!
+//! ```text
+//! peers, clients, journal ─► step ─► peers
+//!                             ├─► release      sends the output that waited for a commit
+//!                             ├─► leadership   starts and drops shards, and applies the catalog
+//!                             ├─► reload       rebuilds the state of a former leader
+//!                             └─► tasks        send snapshots, and prepare transfers
+//! ```
+//! A step runs on the thread that has the work, or on the replication thread (`cluster/inbox.rs`).
+//!
+//! Invariant: a step never waits for a shard's mutex, a socket or a commit. Outside the replication
+//! thread it does not wait for disk space either, and for a batch only when a leadership ends.
+
+mod availability;
+mod engine_loop;
+mod joining;
+mod leadership;
+mod release;
+mod snapshots;
+mod space;
+mod stale_catalog;
+mod versions;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver};
+use std::thread::JoinHandle;
+
+use menzil_base::fatal::stop_node;
+use menzil_cluster::GroupId;
+
+pub use availability::check_commits;
+pub use joining::new_token;
+
+use crate::cluster::state::Cluster;
+use crate::driver::{Node, fetcher};
+
+type Work = Box<dyn FnOnce(Arc<Node>) + Send>;
+type MemberWork = Box<dyn FnOnce(&Arc<Node>, &Cluster) + Send>;
+
+/// Starts the threads, which end after [`stop`], and connects to the other nodes.
+pub(crate) fn start(
+    node: &Arc<Node>,
+    spawn: &dyn Fn(&str, Work) -> io::Result<JoinHandle<()>>,
+) -> io::Result<Vec<JoinHandle<()>>> {
+    let Some(cluster) = &node.cluster else {
+        return Ok(Vec::new());
+    };
+    crate::metadata::changes::serve_turns(node, cluster);
+    fetcher::serve_records(node, cluster);
+    snapshots::serve(node, cluster);
+    joining::serve(node, cluster);
+    crate::cluster::moves::start(node, cluster);
+    crate::cluster::operations::start(node, cluster);
+    let runtime = &cluster.runtime;
+    runtime.spawn(availability::watch(Arc::clone(node)));
+    runtime.spawn(stale_catalog::watch(Arc::clone(node)));
+    runtime.spawn(crate::connections::slot::cluster::watch(Arc::clone(node)));
+    // Collections are copied outside the log, so `menzil-ingest` approves new voters.
+    cluster.engine().require_approval();
+    let (commits, committed) = mpsc::channel();
+    let (changes, changed) = mpsc::channel();
+    let (reloads, demoted) = mpsc::channel();
+    let workers = Arc::new(engine_loop::Workers {
+        commits,
+        changes,
+        reloads,
+    });
+    engine_loop::enable_inline_steps(node, cluster, &workers);
+    let inbox = Arc::clone(&cluster.inbox);
+    cluster.peers.start(&cluster.runtime, move |inputs| {
+        inbox.push(inputs);
+        inbox.step_or_wake(0);
+    });
+    let member = |name: &str, work: MemberWork| {
+        let work = move |node: Arc<Node>| {
+            if let Some(cluster) = &node.cluster {
+                work(&node, cluster);
+            }
+        };
+        spawn(name, Box::new(work))
+    };
+    Ok(vec![
+        member(
+            "replication",
+            Box::new(|node, cluster| engine_loop::run(node, cluster, workers)),
+        )?,
+        member("release", Box::new(|node, _| release::run(node, committed)))?,
+        member(
+            "leadership",
+            Box::new(|node, cluster| leadership::run(node, cluster, changed)),
+        )?,
+        member(
+            "reload",
+            Box::new(|node, cluster| reload_loop(node, cluster, demoted)),
+        )?,
+    ])
+}
+
+pub(crate) fn stop(cluster: &Cluster) {
+    cluster.inbox.close();
+    cluster.peers.stop();
+}
+
+fn reload_loop(node: &Node, cluster: &Cluster, demoted: Receiver<GroupId>) {
+    for group in demoted.into_iter().filter(|_| !*node.stopping.borrow()) {
+        let _storage = cluster.storage.lock();
+        let reload = cluster.engine().begin_reload(group);
+        match reload.map(|reload| reload.run(&node.journal)) {
+            Some(Ok(reloaded)) => cluster.engine().finish_reload(reloaded),
+            Some(Err(why)) => stop_node(&format!(
+                "a replica cannot be read back ({why}): remove this node from the cluster, and \
+                 join again with an empty directory"
+            )),
+            None => {}
+        }
+    }
+}

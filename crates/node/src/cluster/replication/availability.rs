@@ -1,0 +1,109 @@
+//! Tracks which virtual hosts cannot be served through this node, for logins and for readiness.
+//!
+//! Time is counted in samples, so a pause of the whole process is not taken for an outage.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_cluster::{GroupId, Leadership};
+use menzil_model::Name;
+use tokio::time::timeout;
+
+use crate::cluster::state::{Cluster, Outage, View};
+use crate::driver::Node;
+
+const SAMPLE_EVERY: Duration = Duration::from_millis(250);
+/// An outage is reported once it has lasted as long as a client waits for a leader.
+const OUTAGE_SAMPLES: u32 = 20;
+const COMMIT_PATIENCE: Duration = Duration::from_secs(5);
+
+/// What is wrong with a group in one sample.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Symptom {
+    NoLeader,
+    /// This node leads, and waits for a commit after that fact index.
+    Waiting(u64),
+}
+
+/// Updates [`Cluster::outages`] until the server stops.
+pub(super) async fn watch(node: Arc<Node>) {
+    let Some(cluster) = &node.cluster else { return };
+    let mut seen: BTreeMap<GroupId, (Symptom, u32)> = BTreeMap::new();
+    while let Some(_round) = node.next_round(SAMPLE_EVERY).await {
+        let (catalog, view) = (node.catalog.read(), cluster.view());
+        let groups = catalog.groups.iter().map(|(_, group)| GroupId(group.id));
+        let counted = groups.chain([GroupId::CATALOG]).filter_map(|group| {
+            let symptom = symptom(cluster, &view, group)?;
+            let samples = seen
+                .get(&group)
+                .filter(|(before, _)| *before == symptom)
+                .map_or(1, |(_, samples)| samples.saturating_add(1));
+            Some((group, (symptom, samples)))
+        });
+        seen = counted.collect();
+        let outages =
+            seen.iter()
+                .filter(|(_, one)| one.1 >= OUTAGE_SAMPLES)
+                .map(|(group, (symptom, _))| match symptom {
+                    Symptom::NoLeader => (*group, Outage::NoLeader),
+                    Symptom::Waiting(_) => (*group, Outage::Stalled),
+                });
+        *cluster.outages.lock() = outages.collect();
+    }
+}
+
+fn symptom(cluster: &Cluster, view: &View, group: GroupId) -> Option<Symptom> {
+    let claim = view.claims.get(&group);
+    if claim.is_some_and(|claim| claim.leader != cluster.me()) {
+        return None;
+    }
+    let leadership = cluster.leadership(group).filter(|one| !one.is_over());
+    let Some((claim, leadership)) = claim.zip(leadership) else {
+        return Some(Symptom::NoLeader);
+    };
+    let committed = leadership.committed();
+    let is_waiting = leadership.appended() > committed
+        || !claim.members.has_quorum(|id| !claim.behind.contains(&id));
+    is_waiting.then_some(Symptom::Waiting(committed))
+}
+
+/// Fails, with the reason for the client, if this node leads the virtual host and cannot commit.
+/// Every reply waits for a commit, so such a client would get no answer.
+pub async fn check_commits(node: &Node, cluster: &Cluster, vhost: &Name) -> Result<(), String> {
+    let Some(shard) = node.shards.get(vhost.as_bytes()) else {
+        return Ok(());
+    };
+    let Some(leadership) = shard.marks.leadership() else {
+        return Ok(());
+    };
+    let is_stalled = cluster.outages.lock().get(&leadership.group) == Some(&Outage::Stalled);
+    if !is_stalled && !is_degraded(cluster, leadership) {
+        return Ok(());
+    }
+    // If the leadership ends meanwhile, opening the virtual host reports that.
+    if !is_stalled
+        && timeout(COMMIT_PATIENCE, node.log.sync(&shard.marks))
+            .await
+            .is_ok()
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "the leader of vhost '{vhost}' cannot commit: most of its replicas are down, behind or out \
+         of disk space"
+    ))
+}
+
+/// Whether a voter is unreachable, behind or short of disk space.
+fn is_degraded(cluster: &Cluster, leadership: &Leadership) -> bool {
+    let view = cluster.view();
+    view.claims.get(&leadership.group).is_none_or(|claim| {
+        let engine = cluster.engine();
+        claim
+            .members
+            .voters
+            .iter()
+            .any(|id| claim.behind.contains(id) || !engine.has_room(*id))
+    })
+}

@@ -1,0 +1,304 @@
+//! Steps the engine, which has all groups of a node, and carries out its events.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Sender;
+use std::time::{Duration, Instant};
+
+use menzil_base::fatal::stop_node;
+use menzil_base::log;
+use menzil_cluster::{
+    Engine, Event, GroupId, LogRead, Message, NodeId, Resources, TICK_MS, Warning,
+};
+use menzil_journal::OsDisk;
+use menzil_peers::{Input, Lane};
+use parking_lot::MutexGuard;
+
+use super::leadership::Change;
+use super::{release, snapshots, space, versions};
+use crate::cluster::moves::Plan;
+use crate::cluster::state::{Cluster, Step, View};
+use crate::driver::Node;
+use crate::driver::shard_driver::{FlushList, ShardDriver};
+use crate::resources::alarms::Alarm;
+
+const TICK: Duration = Duration::from_millis(TICK_MS);
+/// The size at which a frame is sent without waiting for the engine's remaining messages.
+const FRAME_BYTES: usize = 1 << 20;
+/// The prepared disk space that a step outside the replication thread needs, so that it never has
+/// to prepare a segment. It covers the records of the largest input of such a step.
+const INLINE_ROOM_BYTES: u64 = 2 << 20;
+
+/// Channels to the worker threads. They end when this is dropped, so a failed send can be ignored.
+pub(super) struct Workers {
+    pub(super) commits: Sender<FlushList>,
+    pub(super) changes: Sender<Change>,
+    pub(super) reloads: Sender<GroupId>,
+}
+
+/// The replication thread: it ticks, and does the steps that other threads leave to it.
+pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Arc<Workers>) {
+    let mut tick_at = Instant::now();
+    while let Some(step) = cluster.inbox.begin_step(tick_at) {
+        let now = Instant::now();
+        let ticks = now >= tick_at;
+        if ticks {
+            tick_at = now + TICK;
+        }
+        run_step(node, cluster, &workers, step, cluster.engine(), ticks);
+    }
+    cluster.engine().resign();
+    let events = cluster.engine().take_events();
+    let committed = dispatch(node, cluster, events, &workers);
+    release::committed(node, &committed, &workers.commits);
+    drop(workers);
+}
+
+/// Lets other threads step the engine, until [`run`] has ended.
+pub(super) fn enable_inline_steps(node: &Arc<Node>, cluster: &Cluster, workers: &Arc<Workers>) {
+    let node = Arc::downgrade(node);
+    let workers = Arc::downgrade(workers);
+    cluster.inbox.set_inline_step(move |bytes| {
+        if let Some((node, workers)) = node.upgrade().zip(workers.upgrade())
+            && let Some(cluster) = &node.cluster
+        {
+            if !node.journal.has_reserve(INLINE_ROOM_BYTES) {
+                return cluster.inbox.wake();
+            }
+            // Any step may have to propose or commit all of these.
+            let bytes = bytes.saturating_add(cluster.uncommitted.bytes());
+            let Some(step) = cluster.inbox.try_begin_step(bytes) else {
+                return;
+            };
+            match cluster.try_engine() {
+                Some(engine) => run_step(&node, cluster, &workers, step, engine, false),
+                None => cluster.inbox.wake(),
+            }
+        }
+    });
+}
+
+fn run_step(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    workers: &Workers,
+    step: Step<'_>,
+    mut engine: MutexGuard<'_, Engine<OsDisk>>,
+    ticks: bool,
+) {
+    let alarms = &node.alarms;
+    let now_ms = node.clock.now_ms();
+    engine.set_alarms(alarms.has_disk_room(), alarms.is_raised(Alarm::Memory));
+    let received = step
+        .take_inputs()
+        .into_iter()
+        .try_for_each(|one| receive(&mut engine, one, now_ms));
+    if ticks {
+        engine.set_resources(resources(node));
+        engine.tick(now_ms);
+    }
+    let has_more = received
+        .and_then(|()| {
+            if step.is_inline {
+                engine.turn_without_waiting(now_ms)
+            } else {
+                engine.turn(now_ms)
+            }
+        })
+        .unwrap_or_else(|why| stop_node(&why));
+    let events = engine.take_events();
+    let is_current = engine.is_current(GroupId::CATALOG);
+    let lacks_room = engine.lacks_room();
+    MutexGuard::unlock_fair(engine);
+    crate::resources::monitor::set_majority_disk_low(node, lacks_room);
+    let committed = dispatch(node, cluster, events, workers);
+    if is_current {
+        note_current_catalog(node, cluster, workers);
+    }
+    if has_more {
+        cluster.inbox.wake();
+    }
+    // A client may answer its confirm at once, and should find the engine idle.
+    drop(step);
+    release::committed(node, &committed, &workers.commits);
+}
+
+fn resources(node: &Node) -> Resources {
+    let reading = node.alarms.reading();
+    let segment = node.settings.segment_bytes.0;
+    // Publishers are throttled below twice the limit and two segments. A checkpoint comes too late
+    // for up to two more.
+    let reserved = reading
+        .disk_free_limit
+        .saturating_mul(2)
+        .saturating_add(4 * segment);
+    Resources {
+        has_room: node.alarms.has_disk_room(),
+        has_memory_alarm: node.alarms.is_raised(Alarm::Memory),
+        spare_bytes: match reading.disk_free {
+            // The system does not report free space.
+            0 => u64::MAX,
+            free => free.saturating_sub(reserved),
+        },
+    }
+}
+
+/// Records that the catalog is current. This goes through the leadership thread, after the changes
+/// that it has yet to apply.
+fn note_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
+    let noted_ms = &cluster.catalog_asked_ms;
+    let now_ms = node.clock.uptime_ms();
+    if now_ms >= noted_ms.load(Ordering::Relaxed) {
+        noted_ms.store(now_ms + 1000, Ordering::Relaxed);
+        let _ = workers.changes.send(Change::CatalogIsCurrent(now_ms));
+    }
+}
+
+fn receive(engine: &mut Engine<OsDisk>, input: Input, now_ms: u64) -> Result<(), String> {
+    match input {
+        Input::Lost(node) => engine.lose(node),
+        Input::Frame { from, bytes } => {
+            let Some(messages) = Message::decode_all(from, &bytes) else {
+                log::warn("ignored a malformed frame from a node", &[("node", &from)]);
+                return Ok(());
+            };
+            for message in messages {
+                engine.receive(from, message, now_ms)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the shards that have new commits.
+fn dispatch(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    events: Vec<Event>,
+    workers: &Workers,
+) -> Vec<Arc<ShardDriver>> {
+    let mut frames: BTreeMap<(bool, NodeId), Vec<u8>> = BTreeMap::new();
+    let send = |(is_bulk, to): (bool, NodeId), frame: Vec<u8>| {
+        let lane = if is_bulk {
+            Lane::Entries
+        } else {
+            Lane::Control
+        };
+        cluster.peers.send(to, lane, frame);
+    };
+    let change = |change| drop(workers.changes.send(change));
+    let mut committed = Vec::new();
+    let mut has_waiters = false;
+    for event in events {
+        match event {
+            Event::Send { to, message } => {
+                let key = (message.is_bulk(), to);
+                let frame = frames.entry(key).or_default();
+                message.encode(frame);
+                if frame.len() >= FRAME_BYTES {
+                    send(key, std::mem::take(frame));
+                }
+            }
+            Event::Committed(leadership) => {
+                has_waiters = true;
+                committed.extend(node.shards.of_group(leadership.group));
+            }
+            Event::Promoted { leadership, shard } => change(Change::Promoted(leadership, shard)),
+            Event::TransferPlanned {
+                leadership,
+                to,
+                is_optional,
+            } => change(Change::TransferPlanned(Plan {
+                leadership,
+                to,
+                is_optional,
+            })),
+            Event::Demoted(leadership) => {
+                has_waiters = true;
+                change(Change::Demoted(leadership));
+            }
+            Event::Catalog {
+                facts,
+                is_whole,
+                through,
+            } => change(Change::Catalog {
+                facts,
+                is_whole,
+                through,
+            }),
+            Event::Reload(group) => drop(workers.reloads.send(group)),
+            Event::Read(read) => read_log(node, cluster, read),
+            Event::Warning {
+                group,
+                node: id,
+                what,
+            } => warn(node, group, id, &what),
+            Event::SnapshotWanted { group, to } => snapshots::start(node, cluster, group, to),
+            Event::FollowerFull { group, node: id } => space::relieve(node, cluster, group, id),
+            Event::ViewChanged => update_view(cluster),
+        }
+    }
+    for (key, frame) in frames.into_iter().filter(|(_, frame)| !frame.is_empty()) {
+        send(key, frame);
+    }
+    if has_waiters {
+        node.log.notify();
+    }
+    committed
+}
+
+fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {
+    let node = Arc::clone(node);
+    cluster.runtime.spawn_blocking(move || {
+        let Some(cluster) = &node.cluster else { return };
+        let data = read.run(&node.journal);
+        let finished = cluster.engine().finish_read(data);
+        finished.unwrap_or_else(|why| stop_node(&why));
+    });
+}
+
+fn warn(node: &Node, group: GroupId, follower: NodeId, what: &Warning) {
+    let (of, name) = space::names(node, group, follower);
+    match what {
+        Warning::Diverged => log::error(
+            "the cluster's history was rolled back: a node has committed entries that this leader \
+             lacks, and no longer counts as a copy; keep its data directory, and see its log",
+            &[("of", &of), ("node", &name)],
+        ),
+        Warning::Unreadable(why) => log::warn(
+            "cannot read the entries that a node needs; it gets a snapshot instead",
+            &[("of", &of), ("node", &name), ("why", why)],
+        ),
+    }
+}
+
+pub(super) fn update_view(cluster: &Cluster) {
+    let members = cluster.peers.members();
+    let nodes = members.iter().map(|peer| peer.id);
+    let known = nodes
+        .clone()
+        .filter_map(|id| Some((id, cluster.peers.version_of(id)?)));
+    let outdated = versions::outdated(&known.collect::<Vec<_>>());
+    // The engine stays locked, so that an older view never replaces a newer one.
+    let mut engine = cluster.engine();
+    engine.set_outdated(outdated);
+    let view = View {
+        alarmed: nodes.clone().filter(|id| engine.has_alarm(*id)).collect(),
+        alive: nodes.filter(|id| engine.is_alive(*id)).collect(),
+        claims: engine.claims(),
+    };
+    let before = cluster.view.send_replace(Arc::new(view));
+    drop(engine);
+    let view = cluster.view();
+    for peer in members.iter().filter(|peer| peer.id != cluster.me()) {
+        match (
+            before.alive.contains(&peer.id),
+            view.alive.contains(&peer.id),
+        ) {
+            (false, true) => log::info("cluster node is reachable", &[("node", &peer.name)]),
+            (true, false) => log::warn("cluster node is unreachable", &[("node", &peer.name)]),
+            _ => {}
+        }
+    }
+}

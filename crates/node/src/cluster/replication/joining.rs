@@ -1,0 +1,162 @@
+//! Join tokens, and the admission of new members.
+//!
+//! Invariant: a token admits one node, which may use it again if the reply was lost. A node
+//! that joins at the address of an unreachable member replaces that member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_cluster::NodeId;
+use menzil_model::Name;
+use menzil_peers::{JoinRequest, Peer, Proof, Token};
+
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+use crate::metadata::catalog::Catalog;
+use crate::metadata::catalog::cluster::{JoinToken, Member, node_key};
+use crate::metadata::changes::{ChangeError, change};
+
+const TOKEN_LIFE_MS: u64 = 24 * 3_600_000;
+const TOKENS_MAX: usize = 1000;
+const MEMBERS_MAX: usize = 64;
+/// How long a join waits for the previous node at its address to count as unreachable.
+const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(3);
+
+const WRONG_TOKEN: &str = "the join token is not valid or has expired: create another with \
+                           `menzil cluster token`";
+
+/// Makes a token with which one node can join through this one. Blocks the thread.
+pub fn new_token(node: &Node, cluster: &Cluster, by: &Name) -> Result<Token, ChangeError> {
+    let token = cluster.peers.credentials().token();
+    let now_ms = node.clock.now_ms();
+    change(node, by, |draft| {
+        let tokens = &mut draft.catalog.tokens;
+        let expired = tokens.iter().filter(|(_, one)| one.expires_at_ms < now_ms);
+        for key in expired.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            tokens.remove(key);
+        }
+        if tokens.iter().len() >= TOKENS_MAX {
+            return Err(format!("at most {TOKENS_MAX} join tokens can be created in a day").into());
+        }
+        let entry = JoinToken {
+            expires_at_ms: now_ms + TOKEN_LIFE_MS,
+            used_by: None,
+        };
+        tokens.set([Name::cut(token.digest().as_bytes())], entry);
+        Ok(())
+    })?;
+    Ok(token)
+}
+
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let own = Arc::clone(node);
+    cluster.peers.on_token(move |digest| {
+        let (catalog, now_ms) = (own.catalog.read(), own.clock.now_ms());
+        catalog
+            .tokens
+            .get([digest])
+            .filter(|one| one.expires_at_ms >= now_ms)
+            .map(drop)
+            .ok_or_else(|| WRONG_TOKEN.to_owned())
+    });
+    let own = Arc::clone(node);
+    cluster
+        .peers
+        .on_join(move |request| decide(Arc::clone(&own), request));
+}
+
+/// Returns all members, or the reason to show to the node.
+async fn decide(node: Arc<Node>, request: JoinRequest) -> Result<Vec<Peer>, String> {
+    let cluster = node.cluster.as_ref().ok_or("this node is not a member")?;
+    wait_for_predecessors(cluster, &request.peer).await;
+    let view = cluster.view.subscribe();
+    let admitted = tokio::task::spawn_blocking(move || {
+        change(&node, &Name::from("menzil"), |draft| {
+            let JoinRequest { peer, proof } = request;
+            if let Proof::Token { digest } = proof {
+                use_token(&mut draft.catalog, &digest, peer.id)?;
+            }
+            let alive = view.borrow().alive.clone();
+            admit(&mut draft.catalog, peer, &alive)?;
+            let members = draft.catalog.members_by_rank().into_iter();
+            Ok(members.map(|member| member.peer.clone()).collect())
+        })
+    });
+    admitted
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| error.to_string())
+}
+
+async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {
+    let mut before = cluster.peers.members();
+    before.retain(|other| other.address == peer.address && other.id != peer.id);
+    let mut view = cluster.view.subscribe();
+    let gone = view.wait_for(|view| before.iter().all(|other| !view.alive.contains(&other.id)));
+    drop(tokio::time::timeout(PREDECESSOR_PATIENCE, gone).await);
+}
+
+fn use_token(catalog: &mut Catalog, digest: &str, by: NodeId) -> Result<(), String> {
+    let mut token = catalog.tokens.get([digest]).cloned().ok_or(WRONG_TOKEN)?;
+    if token.used_by.replace(by).is_some_and(|other| other != by) {
+        let why = "the join token was already used: create another with `menzil cluster token`";
+        return Err(why.to_owned());
+    }
+    catalog.tokens.set([Name::cut(digest.as_bytes())], token);
+    Ok(())
+}
+
+/// A node that is already a member is repeating a join whose reply was lost.
+fn admit(catalog: &mut Catalog, peer: Peer, alive: &[NodeId]) -> Result<(), String> {
+    let known = catalog.member(peer.id);
+    if known.is_some_and(|known| known.peer == peer && !known.is_leaving) {
+        return Ok(());
+    }
+    if let Some(Member { peer: known, .. }) = known {
+        return Err(format!(
+            "this data directory was already admitted as {} at {}: join with that name and \
+             address, or with a new directory",
+            known.name, known.address
+        ));
+    }
+    if catalog.members.iter().len() >= MEMBERS_MAX {
+        return Err(format!("a cluster can have at most {MEMBERS_MAX} nodes"));
+    }
+    for mut member in predecessors(catalog, &peer, alive)? {
+        log::warn(
+            "replacing an unreachable cluster node with a new one at its address",
+            &[("node", &member.peer.name), ("address", &peer.address)],
+        );
+        member.is_leaving = true;
+        catalog.members.set(node_key(member.peer.id), member);
+    }
+    log::info("admitting a node to the cluster", &[("node", &peer.name)]);
+    catalog.add_member(peer);
+    Ok(())
+}
+
+/// The members that `peer` replaces. Fails if a member that it cannot replace has its name or
+/// address.
+fn predecessors(catalog: &Catalog, peer: &Peer, alive: &[NodeId]) -> Result<Vec<Member>, String> {
+    let mut replaced = Vec::new();
+    for member in catalog.members_by_rank() {
+        let Peer { id, name, address } = &member.peer;
+        if *address != peer.address && *name == peer.name {
+            return Err(format!(
+                "the member at {address} already has the name {name}: set another node_name, or \
+                 remove that member with `menzil ctl forget_cluster_node`"
+            ));
+        }
+        if *address == peer.address && alive.contains(id) {
+            return Err(format!(
+                "the running member {name} already has the address {address}: choose another \
+                 for --cluster"
+            ));
+        }
+        if *address == peer.address && !member.is_leaving {
+            replaced.push(member.clone());
+        }
+    }
+    Ok(replaced)
+}

@@ -1,0 +1,213 @@
+//! Starts and drops the shards that this node leads, and applies committed changes of the catalog.
+//!
+//! Invariant: one thread does both, so a shard gets every change of the catalog, either when it
+//! starts or afterwards. A shard starts only while the catalog is current.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Receiver;
+
+use menzil_base::fatal::stop_node;
+use menzil_base::log;
+use menzil_cluster::{GroupId, Leadership};
+use menzil_core::Shard;
+use menzil_model::{Fact, Name};
+
+use super::engine_loop::update_view;
+use crate::auth::{owners, sessions};
+use crate::cluster::moves;
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+use crate::metadata::catalog::Catalog;
+use crate::metadata::changes;
+use crate::storage::commit_log::CommitMarks;
+
+pub(super) enum Change {
+    Promoted(Arc<Leadership>, Option<Box<Shard>>),
+    TransferPlanned(moves::Plan),
+    Demoted(Arc<Leadership>),
+    Catalog {
+        facts: Vec<Fact>,
+        is_whole: bool,
+        through: u64,
+    },
+    /// The catalog was current at this uptime, in milliseconds.
+    CatalogIsCurrent(u64),
+}
+
+pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>) {
+    // Groups that this node leads, but whose virtual hosts its catalog does not list or is not
+    // current for yet.
+    let mut unnamed: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
+    for change in changes {
+        match change {
+            Change::Promoted(leadership, Some(shard)) => {
+                unnamed.insert(leadership.group, (leadership, shard));
+            }
+            Change::Promoted(leadership, None) => {
+                log::info("leading the catalog", &[("term", &leadership.term)]);
+                cluster
+                    .leaderships
+                    .lock()
+                    .insert(leadership.group, leadership);
+            }
+            Change::TransferPlanned(plan) => moves::begin(node, cluster, plan),
+            Change::Demoted(leadership) => {
+                unnamed.remove(&leadership.group);
+                demote(node, cluster, leadership.group);
+            }
+            Change::Catalog {
+                facts,
+                is_whole,
+                through,
+            } => {
+                apply_catalog(node, cluster, facts, is_whole).unwrap_or_else(|why| stop_node(&why));
+                cluster.catalog_applied.send_replace(through);
+            }
+            Change::CatalogIsCurrent(at_ms) => {
+                cluster.catalog_current_ms.store(at_ms, Ordering::Release);
+            }
+        }
+        if !unnamed.is_empty() && cluster.check_catalog(node.clock.uptime_ms()).is_ok() {
+            let catalog = node.catalog.read();
+            for ([name], group) in catalog.groups.iter() {
+                if let Some((leadership, shard)) = unnamed.remove(&GroupId(group.id)) {
+                    promote(node, cluster, name, &catalog, leadership, *shard);
+                }
+            }
+        }
+        cluster.notify();
+    }
+    // It may refer to the node.
+    drop(node.moves.hook.lock().take());
+}
+
+fn promote(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    name: &Name,
+    catalog: &Catalog,
+    leadership: Arc<Leadership>,
+    mut shard: Shard,
+) {
+    let marks = CommitMarks::Leader(Arc::clone(&leadership));
+    let now_ms = leadership.time_ms(node.clock.now_ms());
+    let rules = owners::rule_checker(node).in_effect(name);
+    shard.set_arrival_time(now_ms);
+    shard.set_replicated();
+    shard.set_resumable(node.keeps_connections());
+    shard.set_quorum_priorities(catalog.cluster_entry().feature_level >= 2);
+    if catalog.cluster_entry().feature_level >= 3 {
+        shard.enable_durable_holds();
+    }
+    let sources = node
+        .link_sources
+        .lock()
+        .get(name)
+        .cloned()
+        .unwrap_or_default();
+    shard.set_link_sources(sources.names);
+    shard.set_clock_lead(leadership.clock_lead_ms);
+    let mut log = node.log.of(leadership.shard, &marks);
+    rules.apply(now_ms, &mut shard, &mut log);
+    let moved = moves::start_shard(node, name, &leadership, &mut shard, now_ms, &mut log);
+    drop(log);
+    // Where connections are not kept, every client learns of the change by its disconnection.
+    // A client that a move has left out may have lost the deliveries that were on their way to it.
+    let has_loss = node.keeps_connections()
+        && shard.may_have_lost_transient_messages()
+        && (moved.is_none() || !shard.pending_clients().is_empty());
+    let driver = Arc::new(ShardDriver::new(
+        leadership.shard,
+        name.clone(),
+        shard,
+        marks,
+    ));
+    driver.apply_catalog_entry(catalog.vhost(name.as_bytes()));
+    // First, because the hook may publish wills.
+    sessions::review::after_promotion(node, &driver);
+    let hook = node.moves.hook.lock();
+    if let Some(hook) = &*hook {
+        moves::take_clients(node, hook, &driver, moved.unwrap_or_default());
+    }
+    node.shards.insert(driver);
+    drop(hook);
+    node.ingest_changed.notify_one();
+    log::info(
+        "leading a virtual host",
+        &[("virtual_host", name), ("term", &leadership.term)],
+    );
+    if has_loss {
+        moves::report_loss(node, name, leadership.term);
+    }
+    cluster
+        .leaderships
+        .lock()
+        .insert(leadership.group, leadership);
+}
+
+fn demote(node: &Node, cluster: &Cluster, group: GroupId) {
+    cluster.leaderships.lock().remove(&group);
+    if let Some(driver) = node.shards.of_group(group) {
+        log::info(
+            "no longer leading a virtual host",
+            &[("virtual_host", &driver.name)],
+        );
+        node.shards.demote(node, &driver);
+    }
+}
+
+fn apply_catalog(
+    node: &Node,
+    cluster: &Cluster,
+    facts: Vec<Fact>,
+    is_whole: bool,
+) -> Result<(), String> {
+    if facts.is_empty() && !is_whole {
+        return Ok(());
+    }
+    let mut changed = Catalog::clone(&node.catalog.read());
+    let facts = if is_whole {
+        changed.difference_to(facts)
+    } else {
+        facts
+    };
+    facts
+        .iter()
+        .try_for_each(|fact| changed.apply_as_change(fact))?;
+    changed.enforce_feature_level(&cluster.peers)?;
+    let kept_connections = node.keeps_connections();
+    sessions::review::before_change(node, &changed);
+    node.catalog.replace(&changed, &facts);
+    if !kept_connections {
+        moves::apply_feature_level(node);
+    }
+    let has_members = is_whole || changed.members.changes().next().is_some();
+    if has_members && changed.members.iter().next().is_some() {
+        let peers = changed
+            .members_by_rank()
+            .into_iter()
+            .map(|member| member.peer.clone())
+            .collect();
+        cluster.peers.set_members(peers, changed.removed_nodes());
+        let nodes: Vec<_> = cluster.peers.members().iter().map(|peer| peer.id).collect();
+        cluster.engine().set_nodes(&nodes);
+        update_view(cluster);
+    }
+    if has_members || changed.groups.changes().next().is_some() {
+        let placements = changed.placements();
+        let next = changed.cluster_entry().next_group;
+        cluster.engine().set_groups(placements, GroupId(next))?;
+        node.ingest_changed.notify_one();
+    }
+    // A deleted virtual host must be gone before a new one takes its name.
+    for driver in node.shards.all() {
+        if let Some(leadership) = driver.marks.leadership().filter(|one| one.is_over()) {
+            demote(node, cluster, leadership.group);
+        }
+    }
+    changes::take_effect(node, &changed);
+    Ok(())
+}

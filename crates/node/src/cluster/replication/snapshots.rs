@@ -1,0 +1,165 @@
+//! Sends and receives snapshots, a few at a time, each on a connection of its own.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::fatal::stop_node;
+use menzil_base::log;
+use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing};
+use menzil_peers::{PeerStream, read_frame, write_frame};
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::space;
+use crate::cluster::state::Cluster;
+use crate::driver::{Node, checkpointer, fetcher};
+
+const SERVICE: &str = "snapshot";
+const PIECE_BYTES_MAX: usize = 600 << 20;
+/// How long either side waits for the other to take or send a piece.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Snapshots of virtual hosts that a node sends at once. The catalog's does not wait.
+static SENDING: Semaphore = Semaphore::const_new(2);
+
+pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: NodeId) {
+    let node = Arc::clone(node);
+    cluster.runtime.spawn(async move {
+        let Some(cluster) = &node.cluster else { return };
+        let _place = match group {
+            GroupId::CATALOG => None,
+            _ => Some(SENDING.acquire().await),
+        };
+        if !space::check(&node, cluster, group, to).await {
+            return cluster.engine().end_snapshot(group, to, false);
+        }
+        let sent = send(&node, cluster, group, to).await;
+        cluster.engine().end_snapshot(group, to, sent.is_ok());
+        let (of, name) = space::names(&node, group, to);
+        match sent {
+            Ok(bytes) => log::info(
+                "snapshot sent",
+                &[("of", &of), ("node", &name), ("bytes", &bytes)],
+            ),
+            Err(why) => log::warn(
+                "cannot send a snapshot; it will be retried",
+                &[("of", &of), ("node", &name), ("why", &why)],
+            ),
+        }
+    });
+}
+
+/// Sends a snapshot, and returns its size.
+async fn send(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    group: GroupId,
+    to: NodeId,
+) -> Result<usize, String> {
+    if !cluster.view().alive.contains(&to) {
+        return Err("the node is unreachable".to_owned());
+    }
+    let own = Arc::clone(node);
+    let mut outgoing = spawn_blocking(move || open(&own, group))
+        .await
+        .map_err(text)??;
+    let mut stream = cluster.peers.open(to, SERVICE).await.map_err(text)?;
+    let mut bytes = 0;
+    loop {
+        cluster.engine().check_snapshot_source(group, &outgoing)?;
+        let own = Arc::clone(node);
+        let (rest, Some(piece)) = spawn_blocking(move || {
+            let mut ask = |fact| fetcher::read_from_replicas(&own, group, fact);
+            let piece = outgoing.next_piece(&own.journal, &mut ask);
+            piece.map(|piece| (outgoing, piece))
+        })
+        .await
+        .map_err(text)??
+        else {
+            break;
+        };
+        outgoing = rest;
+        bytes = bytes + piece.len();
+        let written = timeout(PATIENCE, write_frame(&mut stream, &piece));
+        written.await.map_err(text)?.map_err(text)?;
+    }
+    timeout(PATIENCE, read_frame(&mut stream, 0))
+        .await
+        .map_err(text)?
+        .map(|_| bytes)
+        .map_err(text)
+}
+
+fn open(node: &Node, group: GroupId) -> Result<Outgoing, String> {
+    let not_leader = || "this node no longer leads the group".to_owned();
+    let cluster = node.cluster.as_ref().ok_or_else(not_leader)?;
+    let _storage = cluster.storage.lock();
+    let source = cluster
+        .engine()
+        .snapshot_source(group)
+        .ok_or_else(not_leader)?;
+    checkpointer::checkpoint_replica(node, cluster, group)?;
+    Outgoing::open(&node.journal, source, &node.shards.settings)
+}
+
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    space::serve(node, cluster);
+    let node = Arc::clone(node);
+    cluster.peers.serve(SERVICE, move |_, stream| {
+        let node = Arc::clone(&node);
+        async move {
+            if let Err(why) = receive(node, stream).await {
+                log::warn("cannot receive a snapshot", &[("why", &why)]);
+            }
+        }
+    });
+}
+
+/// Frees the disk space of a snapshot that does not complete, however its task ends.
+struct Receiving {
+    node: Arc<Node>,
+    incoming: Option<Incoming>,
+}
+
+async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), String> {
+    let incoming = node
+        .cluster
+        .as_ref()
+        .map(|cluster| cluster.engine().begin_snapshot());
+    let mut receiving = Receiving { node, incoming };
+    while receiving.incoming.is_some() {
+        let piece = timeout(PATIENCE, read_frame(&mut stream, PIECE_BYTES_MAX))
+            .await
+            .map_err(text)?
+            .map_err(text)?;
+        let taken = spawn_blocking(move || receiving.take(&piece).map(|()| receiving));
+        receiving = taken.await.map_err(text)??;
+    }
+    write_frame(&mut stream, &[]).await.map_err(text)
+}
+
+impl Receiving {
+    fn take(&mut self, piece: &[u8]) -> Result<(), String> {
+        if let Some((incoming, cluster)) = self.incoming.as_mut().zip(self.node.cluster.as_ref())
+            && let Some(staged) = incoming.take(&self.node.journal, piece)?
+        {
+            self.incoming = None;
+            let installed = cluster.engine().install_snapshot(staged);
+            installed.unwrap_or_else(|why| stop_node(&why));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Receiving {
+    fn drop(&mut self) {
+        if let Some((incoming, cluster)) = self.incoming.as_ref().zip(self.node.cluster.as_ref()) {
+            cluster.engine().abandon_snapshot(incoming);
+        }
+    }
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}

@@ -1,0 +1,166 @@
+//! Decides whether a follower has the disk space to catch up, and has its replica rebuilt if that
+//! makes the space.
+
+use std::sync::Arc;
+
+use menzil_base::log;
+use menzil_cluster::{GroupId, NodeId};
+use menzil_journal::Space;
+use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
+
+use crate::cluster::operations::name_groups;
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+
+const SERVICE: &str = "replica-space";
+
+/// A follower's disk, in bytes.
+#[derive(Serialize, Deserialize)]
+struct Room {
+    free: u64,
+    /// The free space needed for the follower's disk alarms to clear.
+    reserved: u64,
+    /// The space that the follower's replica of the group uses.
+    held: u64,
+    segment: u64,
+}
+
+impl Room {
+    /// The bytes that are lacking for `needed` more, once `freed` have been given up.
+    fn shortage(&self, needed: u64, freed: u64) -> u64 {
+        needed
+            .saturating_add(self.reserved)
+            .saturating_sub(self.free.saturating_add(freed))
+    }
+
+    /// Whether a new replica would fit in place of the old one, or is clearly smaller. The second
+    /// matters if several replicas have to go before any fits.
+    fn gains_by_rebuild(&self, needed: u64) -> bool {
+        self.held > 0
+            && (self.shortage(needed, self.held) == 0
+                || self.held >= needed.saturating_mul(2).saturating_add(self.segment))
+    }
+}
+
+pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let node = Arc::clone(node);
+    cluster.peers.answer(SERVICE, move |_, group: u64| {
+        let node = Arc::clone(&node);
+        let measured = spawn_blocking(move || own_room(&node, GroupId(group)));
+        async { measured.await.ok().flatten() }
+    });
+}
+
+/// Answers [`menzil_cluster::Event::FollowerFull`].
+pub(super) fn relieve(node: &Arc<Node>, cluster: &Cluster, group: GroupId, follower: NodeId) {
+    let node = Arc::clone(node);
+    cluster.runtime.spawn(async move {
+        if let Some(cluster) = &node.cluster {
+            check(&node, cluster, group, follower).await;
+        }
+    });
+}
+
+/// Returns whether the follower can take a snapshot now. Otherwise its replica is rebuilt, or the
+/// engine notes how much space it needs.
+pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: NodeId) -> bool {
+    let is_catalog = group == GroupId::CATALOG;
+    if is_catalog && cluster.engine().has_room(to) {
+        cluster.engine().set_space_needed(group, to, None);
+        return true;
+    }
+    let measured = measure(node, cluster, group, to).await;
+    let mut engine = cluster.engine();
+    let Some((room, needed)) = measured else {
+        return engine.has_room(to);
+    };
+    // The catalog is small, and a node serves no client without it, so an alarm does not hold it back.
+    let fits = if is_catalog {
+        needed.saturating_add(room.segment.saturating_mul(2)) <= room.free
+    } else {
+        engine.has_room(to) && needed <= room.free
+    };
+    if fits {
+        engine.set_space_needed(group, to, None);
+        return true;
+    }
+    let mut followers = engine
+        .status(group)
+        .into_iter()
+        .flat_map(|one| one.followers);
+    if !followers.any(|one| one.node == to && !one.has_caught_up) {
+        return false;
+    }
+    let gains = !is_catalog && room.gains_by_rebuild(needed);
+    let is_rebuilt = gains && engine.rebuild(group, to);
+    let shortage = room.shortage(needed, if gains { 0 } else { room.held });
+    let is_new = engine.set_space_needed(group, to, (!is_rebuilt).then_some(shortage.max(1)));
+    drop(engine);
+    let (of, name) = names(node, group, to);
+    if is_rebuilt {
+        log::warn(
+            "a node lacks the disk space to catch up; it drops its replica and gets a new one",
+            &[("of", &of), ("node", &name), ("bytes", &room.held)],
+        );
+    } else if is_new {
+        log::warn(
+            "a node lacks the disk space to catch up; add space or reduce the backlog",
+            &[("of", &of), ("node", &name), ("bytes_needed", &shortage)],
+        );
+    }
+    false
+}
+
+/// The names of a group and a member, for the log.
+pub(super) fn names(node: &Node, group: GroupId, member: NodeId) -> (String, String) {
+    let catalog = node.catalog.read();
+    let of = name_groups(&catalog, |one| one == group).unwrap_or_default();
+    let name = catalog
+        .member(member)
+        .map(|member| member.peer.name.clone());
+    (of, name.unwrap_or_default())
+}
+
+/// The follower's disk, and the size of a new replica. `None` if the follower does not answer,
+/// as release 0.2 does not.
+async fn measure(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    group: GroupId,
+    to: NodeId,
+) -> Option<(Room, u64)> {
+    let room = cluster
+        .peers
+        .call::<_, Option<Room>>(to, SERVICE, &group.0)
+        .await
+        .ok()??;
+    let node = Arc::clone(node);
+    let needed = spawn_blocking(move || replica_bytes(&node, group));
+    Some((room, needed.await.ok()??))
+}
+
+fn replica_bytes(node: &Node, group: GroupId) -> Option<u64> {
+    let cluster = node.cluster.as_ref()?;
+    let shard = cluster.engine().locate(group, 0)?.shard;
+    let checkpoint = match node.shards.of_group(group) {
+        Some(driver) => driver.checkpoint_bytes(),
+        None => cluster.engine().checkpoint_bytes(group),
+    };
+    // A checkpoint is stored twice.
+    Some(node.journal.shard_bytes(shard).needed + 2 * checkpoint)
+}
+
+fn own_room(node: &Node, group: GroupId) -> Option<Room> {
+    let replica = node.cluster.as_ref()?.engine().locate(group, 0);
+    let segment = node.settings.segment_bytes.0;
+    // A full journal first prepares a segment for messages and one as its reserve.
+    let segments = u64::from(node.journal.space() == Space::Full) * 2 * segment;
+    let limit = node.alarms.reading().disk_free_limit;
+    Some(Room {
+        free: node.journal.free_bytes()?,
+        reserved: limit.saturating_add(limit / 50).saturating_add(segments),
+        held: replica.map_or(0, |one| node.journal.shard_bytes(one.shard).held),
+        segment,
+    })
+}

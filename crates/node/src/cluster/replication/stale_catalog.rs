@@ -1,0 +1,74 @@
+//! Stops serving virtual hosts while this node may have missed a change of users or permissions.
+//!
+//! A virtual host can keep its majority while its leader is cut off from the catalog's. Ending the
+//! leadership stops everything that acts on its shard: connections, links and ingest rules.
+//! [`super::leadership`] starts no shard until the catalog is current again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_cluster::{GroupId, NodeId};
+
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+
+const SERVICE: &str = "catalog-is-current";
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Runs until the server stops.
+pub(super) async fn watch(node: Arc<Node>) {
+    let Some(cluster) = &node.cluster else { return };
+    let own = Arc::clone(&node);
+    cluster.peers.answer(SERVICE, move |_, (): ()| {
+        let is_current = |cluster: &Cluster| cluster.engine().is_current(GroupId::CATALOG);
+        let is_fit = !own.maintenance.is_draining() && own.cluster.as_ref().is_some_and(is_current);
+        std::future::ready(is_fit)
+    });
+    while let Some(_round) = node.next_round(CHECK_EVERY).await {
+        let Err(why) = cluster.check_catalog(node.clock.uptime_ms()) else {
+            continue;
+        };
+        // The check also fails just after a pause of this process, or while a large change applies.
+        if cluster.engine().is_current(GroupId::CATALOG) {
+            continue;
+        }
+        if node.shards.all().any(|shard| !shard.marks.is_over()) {
+            log::warn(
+                "closing all virtual hosts on this node until it has the current users and \
+                 permissions; check its connection to the other nodes",
+                &[("why", &why.to_string())],
+            );
+            cluster.engine().resign();
+        }
+        if node.has_feature_level(2) {
+            hand_over(cluster).await;
+        }
+    }
+}
+
+/// Gives each group that this node leads to a voter that has the current catalog.
+async fn hand_over(cluster: &Cluster) {
+    let view = cluster.view();
+    let led = || {
+        view.claims
+            .values()
+            .filter(|claim| claim.leader == cluster.me())
+    };
+    if led().next().is_none() {
+        return;
+    }
+    let answers = cluster
+        .ask::<bool>(&view.alive, SERVICE, &(), ANSWER_PATIENCE)
+        .await;
+    let is_fit = |id: &&NodeId| answers.get(id) == Some(&true);
+    for claim in led() {
+        let _ = claim
+            .members
+            .voters
+            .iter()
+            .filter(is_fit)
+            .any(|to| cluster.engine().transfer(claim.group, *to));
+    }
+}

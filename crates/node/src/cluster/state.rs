@@ -1,0 +1,270 @@
+//! The state of a node that is a member of a cluster (ADR 0030). [`crate::cluster::replication`] acts on it.
+//!
+//! Lock order: `storage`, a shard, the engine, a group's proposal. The engine is never held across
+//! a wait.
+
+mod deferred_step;
+mod drain;
+mod inbox;
+mod relays;
+mod trunks;
+mod view;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use menzil_cluster::{Engine, GroupId, Leadership, NodeId, Uncommitted};
+use menzil_journal::OsDisk;
+use menzil_model::Name;
+use menzil_peers::Peers;
+use parking_lot::{Mutex, MutexGuard};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+pub use deferred_step::DeferredStep;
+pub(crate) use deferred_step::request_step;
+pub(crate) use drain::Listener;
+pub(crate) use inbox::{Inbox, Step};
+pub use relays::{Offer, Registration, Relays};
+pub use trunks::Trunks;
+pub use view::{Outage, Unavailable, View};
+
+use crate::metadata::catalog::Store;
+
+/// How long a node serves clients without contact to the catalog's leader.
+const CATALOG_PATIENCE_MS: u64 = 10_000;
+/// A node's first ping may come after its request.
+const FIRST_PING_PATIENCE: Duration = Duration::from_secs(2);
+
+pub struct Cluster {
+    pub peers: Arc<Peers>,
+    pub trunks: Arc<Trunks>,
+    /// The connections for which [`crate::driver::Node::is_own_tunnel`] holds.
+    pub(crate) own_tunnels: AtomicUsize,
+    pub(crate) drain: drain::Drain,
+    pub relays: Arc<Relays>,
+    engine: Mutex<Engine<OsDisk>>,
+    pub(crate) uncommitted: Uncommitted,
+    pub(crate) inbox: Arc<Inbox>,
+    pub runtime: Handle,
+    catalog: Arc<Store>,
+    /// The live nodes and the leaders. Watchers are also notified when the catalog or this node's
+    /// shards change.
+    pub view: watch::Sender<Arc<View>>,
+    /// The groups that this node leads.
+    pub(crate) leaderships: Mutex<BTreeMap<GroupId, Arc<Leadership>>>,
+    /// The groups that are out of service through this node.
+    pub outages: Mutex<BTreeMap<GroupId, Outage>>,
+    /// Held for one checkpoint or reload.
+    pub(crate) storage: Mutex<()>,
+    /// On the catalog's leader: held by the node that may change the catalog.
+    pub(crate) catalog_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The fact index up to which this node has applied the catalog.
+    pub catalog_applied: watch::Sender<u64>,
+    /// The uptime at which the catalog was last known to be current; `u64::MAX` for never.
+    pub(crate) catalog_current_ms: AtomicU64,
+    /// The uptime at which to confirm next that the catalog is current.
+    pub(crate) catalog_asked_ms: AtomicU64,
+}
+
+impl Cluster {
+    pub(crate) fn new(
+        peers: Arc<Peers>,
+        runtime: Handle,
+        engine: Engine<OsDisk>,
+        inbox: Arc<Inbox>,
+        catalog: Arc<Store>,
+    ) -> Self {
+        Self {
+            own_tunnels: AtomicUsize::new(0),
+            trunks: Trunks::new(&peers, &runtime),
+            drain: drain::Drain::default(),
+            relays: Arc::default(),
+            peers,
+            uncommitted: engine.uncommitted(),
+            engine: Mutex::new(engine),
+            inbox,
+            runtime,
+            catalog,
+            view: watch::Sender::default(),
+            leaderships: Mutex::default(),
+            outages: Mutex::default(),
+            storage: Mutex::default(),
+            catalog_turn: Arc::default(),
+            catalog_applied: watch::Sender::default(),
+            catalog_current_ms: AtomicU64::new(u64::MAX),
+            catalog_asked_ms: AtomicU64::new(0),
+        }
+    }
+
+    pub fn me(&self) -> NodeId {
+        self.peers.me().id
+    }
+
+    /// Locks the replication engine. Hold the lock briefly, because all replication waits for it.
+    pub fn engine(&self) -> MutexGuard<'_, Engine<OsDisk>> {
+        self.engine.lock()
+    }
+
+    /// `None` if the engine is locked.
+    pub(crate) fn try_engine(&self) -> Option<MutexGuard<'_, Engine<OsDisk>>> {
+        self.engine.try_lock()
+    }
+
+    pub fn view(&self) -> Arc<View> {
+        Arc::clone(&self.view.borrow())
+    }
+
+    /// `None` unless this node leads the group.
+    pub fn leadership(&self, group: GroupId) -> Option<Arc<Leadership>> {
+        self.leaderships.lock().get(&group).cloned()
+    }
+
+    /// The group of a virtual host.
+    pub fn group_of(&self, vhost: &[u8]) -> Option<GroupId> {
+        let catalog = self.catalog.read();
+        catalog.groups.get([vhost]).map(|group| GroupId(group.id))
+    }
+
+    /// The node that serves a virtual host now. If that is this node, it has the shard.
+    pub fn leader_of(&self, vhost: &[u8]) -> Result<NodeId, Unavailable> {
+        let group = self.group_of(vhost).ok_or(Unavailable::NoVirtualHost)?;
+        self.leader_of_group(group, || Some(Name::cut(vhost)))
+    }
+
+    /// Whether `leader` has become unreachable, or another node leads the virtual host.
+    pub fn has_replaced(&self, vhost: &[u8], leader: NodeId) -> bool {
+        let view = self.view();
+        let claim = self.group_of(vhost).and_then(|one| view.claims.get(&one));
+        !view.alive.contains(&leader) || claim.is_some_and(|claim| claim.leader != leader)
+    }
+
+    pub fn catalog_leader(&self) -> Result<NodeId, Unavailable> {
+        self.leader_of_group(GroupId::CATALOG, || None)
+    }
+
+    fn leader_of_group(
+        &self,
+        group: GroupId,
+        vhost: impl FnOnce() -> Option<Name>,
+    ) -> Result<NodeId, Unavailable> {
+        let view = self.view();
+        let leader = view.claims.get(&group).map(|claim| claim.leader);
+        let is_serving = || {
+            self.leadership(group)
+                .is_some_and(|one| one.admits_clients())
+        };
+        match leader {
+            Some(leader) if leader != self.me() || is_serving() => Ok(leader),
+            Some(_) | None => Err(Unavailable::NoLeader {
+                vhost: vhost(),
+                reachable: view.alive.len(),
+                nodes: self.peers.members().len(),
+            }),
+        }
+    }
+
+    /// Asks again whenever the view changes, until `find` succeeds or the time is up. A virtual host
+    /// that does not exist is not waited for.
+    pub async fn wait_for<T>(
+        &self,
+        patience: Duration,
+        find: impl Fn() -> Result<T, Unavailable>,
+    ) -> Result<T, Unavailable> {
+        let mut view = self.view.subscribe();
+        let deadline = tokio::time::Instant::now() + patience;
+        loop {
+            let found = find();
+            let waits = found
+                .as_ref()
+                .is_err_and(|why| *why != Unavailable::NoVirtualHost);
+            if !waits
+                || tokio::time::timeout_at(deadline, view.changed())
+                    .await
+                    .is_err()
+            {
+                return found;
+            }
+        }
+    }
+
+    /// The result of `work`, unless that node is lost first.
+    pub fn while_alive<T, F: Future<Output = Option<T>>>(
+        &self,
+        node: NodeId,
+        work: F,
+    ) -> impl Future<Output = Option<T>> + use<T, F> {
+        let mut view = self.view.subscribe();
+        let lost = async move {
+            tokio::time::sleep(FIRST_PING_PATIENCE).await;
+            drop(view.wait_for(|view| !view.alive.contains(&node)).await);
+        };
+        async move {
+            tokio::select! {
+                done = work => done,
+                () = lost => None,
+            }
+        }
+    }
+
+    /// Asks those of the nodes that are reachable, at the same time, and returns the answers that
+    /// came in time. This node is not asked.
+    pub async fn ask<A: DeserializeOwned + Send + 'static>(
+        &self,
+        nodes: &[NodeId],
+        service: &'static str,
+        question: &(impl Serialize + Sync),
+        patience: Duration,
+    ) -> BTreeMap<NodeId, A> {
+        let question = Arc::new(serde_json::to_value(question).unwrap_or_default());
+        let mut calls = JoinSet::new();
+        for &id in nodes.iter().filter(|id| **id != self.me()) {
+            let peers = Arc::clone(&self.peers);
+            let question = Arc::clone(&question);
+            let mut view = self.view.subscribe();
+            calls.spawn(async move {
+                let lost = async { view.wait_for(|view| !view.alive.contains(&id)).await.is_ok() };
+                tokio::select! {
+                    biased;
+                    _ = tokio::time::timeout(patience, lost) => None,
+                    answer = peers.call::<_, A>(id, service, &*question) => Some((id, answer.ok()?)),
+                }
+            });
+        }
+        let mut answers = BTreeMap::new();
+        while let Some(answer) = calls.join_next().await {
+            answers.extend(answer.ok().flatten());
+        }
+        answers
+    }
+
+    /// Whether users and permissions are recent enough to serve clients.
+    pub fn check_catalog(&self, uptime_ms: u64) -> Result<(), Unavailable> {
+        let current_ms = self.catalog_current_ms.load(Ordering::Acquire);
+        if current_ms != u64::MAX && uptime_ms <= current_ms + CATALOG_PATIENCE_MS {
+            return Ok(());
+        }
+        self.catalog_leader().and(Err(Unavailable::CatchingUp))
+    }
+
+    /// Runs a future on the runtime, from a thread outside of it. `None` once the server has stopped.
+    pub fn block_on<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        self.runtime.spawn(async move { sender.send(work.await) });
+        receiver.recv().ok()
+    }
+
+    /// Wakes the callers of [`Cluster::wait_for`].
+    pub(crate) fn notify(&self) {
+        self.view.send_modify(|_| ());
+    }
+}

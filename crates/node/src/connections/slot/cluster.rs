@@ -1,0 +1,82 @@
+//! Counts the connections and channels that users with limits have on the other nodes of a cluster.
+//!
+//! Invariant: a connection is counted on its own node before the others are asked, so two logins at
+//! once cannot both take a user's last connection.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_cluster::GroupId;
+use menzil_model::Name;
+
+use crate::connections::counts::Usage;
+use crate::driver::Node;
+
+const SERVICE: &str = "user-usage";
+const REFRESH_EVERY: Duration = Duration::from_secs(1);
+/// A node that takes longer to answer is not counted.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+
+/// Answers the other nodes, and keeps their counts up to date until the server stops.
+pub(crate) async fn watch(node: Arc<Node>) {
+    let Some(cluster) = &node.cluster else { return };
+    let own = Arc::clone(&node);
+    let answer = move |_, users: Vec<Vec<u8>>| {
+        let taken = own.connection_counts.0.lock();
+        let usages = users.iter().map(|user| taken.here(&Name::cut(user)));
+        std::future::ready(usages.collect::<Vec<_>>())
+    };
+    cluster.peers.answer(SERVICE, answer);
+    while let Some(_round) = node.next_round(REFRESH_EVERY).await {
+        let usages = ask(&node, &connected_users_with_limits(&node)).await;
+        let taken = &mut *node.connection_counts.0.lock();
+        taken.elsewhere.extend(usages);
+        taken.elsewhere.retain(|user, _| taken.users.of(user) > 0);
+    }
+}
+
+/// Asks the other nodes now, and returns what the user has on them.
+pub(super) async fn refresh(node: &Node, user: &Name) -> Usage {
+    let usages = ask(node, std::slice::from_ref(user)).await;
+    let mut taken = node.connection_counts.0.lock();
+    taken.elsewhere.extend(usages);
+    taken.elsewhere(user)
+}
+
+fn connected_users_with_limits(node: &Node) -> Vec<Name> {
+    let catalog = node.catalog.read();
+    let taken = node.connection_counts.0.lock();
+    let users = catalog.user_limits.iter().map(|([user], _)| user);
+    users
+        .filter(|user| taken.users.of(user) > 0)
+        .cloned()
+        .collect()
+}
+
+/// Only the leaders of virtual hosts have connections that count.
+async fn ask(node: &Node, users: &[Name]) -> HashMap<Name, Usage> {
+    let is_due = !users.is_empty() && node.has_feature_level(2);
+    let Some(cluster) = node.cluster.as_ref().filter(|_| is_due) else {
+        return HashMap::new();
+    };
+    let view = cluster.view();
+    let mut leaders: Vec<_> = view
+        .claims
+        .values()
+        .filter(|claim| claim.group != GroupId::CATALOG)
+        .map(|claim| claim.leader)
+        .collect();
+    leaders.sort_unstable();
+    leaders.dedup();
+    let names: Vec<&[u8]> = users.iter().map(Name::as_bytes).collect();
+    let answers = cluster.ask::<Vec<Usage>>(&leaders, SERVICE, &names, ANSWER_PATIENCE);
+    let mut sums = vec![Usage::default(); users.len()];
+    for answer in answers.await.into_values() {
+        for (sum, usage) in sums.iter_mut().zip(answer) {
+            sum.connections += usage.connections;
+            sum.channels += usage.channels;
+        }
+    }
+    users.iter().cloned().zip(sums).collect()
+}

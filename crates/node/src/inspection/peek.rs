@@ -1,0 +1,368 @@
+//! Reads the messages of a queue without consuming them.
+//!
+//! The shard is locked only to copy entries. Index pages and bodies are read afterwards, so these
+//! functions block and async tasks must not call them.
+
+use std::sync::Arc;
+
+use menzil_core::{
+    BatchFilter, EntryState, FetchRequest, Holder, PeekedEntry, QueueHead, StartOffset,
+    StreamMessages, StreamRun, Targets,
+};
+use menzil_model::fact::{read_chunk, read_without_chunks};
+use menzil_model::{Map, Message, Name, QueueId, Sequence};
+
+use crate::driver::shard_driver::ShardDriver;
+use crate::driver::{Node, fetcher};
+use crate::monitoring::views;
+
+/// Entries that are copied while the shard is locked.
+const RUN_MESSAGES_MAX: usize = 256;
+
+/// The most message bytes read at once, unless a single message is larger.
+const RUN_BYTES_MAX: u64 = 4 << 20;
+
+/// Dead-letter routes that are resolved while the shard is locked.
+const ROUTES_AT_ONCE: usize = 64;
+
+/// A position in a queue, from which messages are read in order.
+#[derive(Clone)]
+pub struct Cursor {
+    pub node: Arc<Node>,
+    pub shard: Arc<ShardDriver>,
+    pub queue: QueueId,
+    pub state: EntryState,
+    /// The last entry that was read; 0 before the first.
+    pub after: Sequence,
+    /// How much of each body is needed. The rest of a large one may be missing from its message.
+    pub body_bytes: u64,
+}
+
+/// An entry, and its message unless that has expired, was consumed meanwhile or cannot be read.
+pub struct Peeked {
+    pub entry: PeekedEntry,
+    pub message: Option<Arc<Message>>,
+}
+
+impl Cursor {
+    /// Reads the next entries: at most `count`, and none only at the end of the queue.
+    pub fn next_run(&mut self, count: usize) -> Vec<Peeked> {
+        let mut entries = self.entries(count.min(RUN_MESSAGES_MAX));
+        truncate_to_run(&mut entries);
+        self.after = entries.last().map_or(self.after, PeekedEntry::sequence);
+        self.read(entries)
+    }
+
+    /// The entries of the next run, without their messages.
+    pub(crate) fn next_entries(&self) -> Vec<PeekedEntry> {
+        let mut entries = self.entries(RUN_MESSAGES_MAX);
+        truncate_to_run(&mut entries);
+        entries
+    }
+
+    /// As [`Cursor::next_entries`], whatever their state is.
+    pub(crate) fn next_entries_of_all_states(&self) -> Vec<PeekedEntry> {
+        self.after
+            .0
+            .checked_add(1)
+            .and_then(|first| run_of_all_states(&self.shard, self.queue, Sequence(first)))
+            .unwrap_or_default()
+    }
+
+    /// The entries, with an empty message in place of each that has not expired.
+    pub(crate) fn unread(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
+        let empty = Arc::new(Message::copied(b"", b"", &[0, 0], b""));
+        let now = self.shard.now_ms(&self.node);
+        entries
+            .into_iter()
+            .map(|entry| Peeked {
+                message: (!entry.has_expired(now)).then(|| Arc::clone(&empty)),
+                entry,
+            })
+            .collect()
+    }
+
+    /// Reads the entry at a position, if it is in the cursor's state.
+    pub fn find(&mut self, sequence: Sequence) -> Option<Peeked> {
+        self.after = Sequence(sequence.0.checked_sub(1)?);
+        let mut entries = self.entries(1);
+        entries.retain(|entry| entry.sequence() == sequence);
+        self.read(entries).pop()
+    }
+
+    /// The channels that hold these unacknowledged entries. `sequences` must be ascending.
+    pub fn holders(&self, sequences: &[Sequence]) -> Vec<Holder> {
+        let mut holders = Vec::new();
+        let mut from = 0;
+        while holders.len() < sequences.len()
+            && let Some((some, next)) = self
+                .shard
+                .inspect(|shard| shard.holders(self.queue, sequences, from))
+        {
+            holders.extend(some);
+            from = next;
+        }
+        holders
+    }
+
+    pub(crate) fn entries(&self, count: usize) -> Vec<PeekedEntry> {
+        let Some(first) = self.after.0.checked_add(1).map(Sequence) else {
+            return Vec::new();
+        };
+        let slice = self
+            .shard
+            .inspect(|shard| shard.peek(self.queue, self.state, first, count));
+        slice.map(menzil_core::QueueSlice::open).unwrap_or_default()
+    }
+
+    pub(crate) fn read(&self, entries: Vec<PeekedEntry>) -> Vec<Peeked> {
+        let mut run = read(&self.node, &self.shard, entries, self.body_bytes);
+        if self.state != EntryState::Unacknowledged {
+            let now = self.shard.now_ms(&self.node);
+            for one in run.iter_mut().filter(|one| one.entry.has_expired(now)) {
+                one.message = None;
+            }
+        }
+        run
+    }
+}
+
+fn truncate_to_run(entries: &mut Vec<PeekedEntry>) {
+    let mut bytes = 0;
+    let fitting = entries
+        .iter()
+        .take(RUN_MESSAGES_MAX)
+        .take_while(|entry| {
+            bytes += entry.total_bytes();
+            bytes <= RUN_BYTES_MAX
+        })
+        .count();
+    entries.truncate(fitting.max(1));
+}
+
+/// A message of a stream.
+pub struct StreamMessage {
+    pub offset: u64,
+    /// When it was appended.
+    pub time_ms: u64,
+    /// `None` if it cannot be read. It then also stands for the offsets since the previous one.
+    pub message: Option<Arc<Message>>,
+    /// Whether a read that starts behind this message would decompress its batch again.
+    pub is_within_batch: bool,
+    /// The filter values of its stream protocol batch.
+    pub filter: Option<BatchFilter>,
+}
+
+/// The offset at which reading a stream starts, and its messages from there. Runs are sized for `count` messages.
+pub fn stream_messages<'a>(
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    name: Name,
+    start: StartOffset,
+    count: u64,
+) -> Option<(u64, impl Iterator<Item = StreamMessage> + 'a)> {
+    let stream = name.clone();
+    let browse =
+        move |start| shard.inspect(|shard| shard.browse_stream(stream.as_bytes(), start, count));
+    let first = browse(start)?;
+    let from = first.from;
+    let next = move |run: &StreamRun| browse(StartOffset::Offset(run.entries.last()?.0.sequence.0));
+    let entries = std::iter::successors(Some(first), next).flat_map(move |run| {
+        let (wanted, times): (Vec<_>, Vec<_>) = run.entries.into_iter().unzip();
+        let (read, _) = fetcher::read_now(node, shard, wanted);
+        read.into_iter()
+            .zip(times)
+            .map(move |(entry, time)| (run.from, entry, time))
+    });
+    let messages = entries.flat_map(move |(from, (end, entry), time_ms)| {
+        let mut lost = entry.is_none().then(|| (end.0 - 1, None));
+        let filter = entry.as_deref().and_then(BatchFilter::of);
+        let mut messages = entry.map(|entry| StreamMessages::new(&name, &entry, from, end.0));
+        std::iter::from_fn(move || {
+            let (offset, message) = lost.take().or_else(|| messages.as_mut()?.next())?;
+            Some(StreamMessage {
+                offset,
+                time_ms,
+                message,
+                filter: filter.clone(),
+                is_within_batch: messages
+                    .as_ref()
+                    .is_some_and(StreamMessages::is_within_compressed_batch),
+            })
+        })
+    });
+    Some((from, messages))
+}
+
+/// The durable messages of a queue in its order, including unacknowledged ones, with at least
+/// `body_bytes` of each body. Expired messages, and those that arrive after the call, are skipped.
+/// It ends early if this node stops leading, so the caller must sync before it reports the end.
+pub fn durable_messages<'a>(
+    node: &'a Node,
+    shard: &'a ShardDriver,
+    queue: QueueId,
+    body_bytes: u64,
+) -> impl Iterator<Item = (PeekedEntry, Arc<Message>)> + 'a {
+    let end = shard
+        .inspect(|shard| shard.next_arrival(queue))
+        .unwrap_or(0);
+    let mut first = Sequence(0);
+    let runs = std::iter::from_fn(move || {
+        let mut run = run_of_all_states(shard, queue, first)?;
+        let head = run.first()?;
+        if head.arrival() >= end && !head.has_priority() {
+            return None;
+        }
+        first = Sequence(run.last()?.sequence().0.checked_add(1)?);
+        let now = shard.now_ms(node);
+        run.retain(|entry| entry.is_durable() && entry.arrival() < end && !entry.has_expired(now));
+        if run.iter().any(|entry| entry.content().is_none()) {
+            // Only committed records can be read.
+            node.log.sync_blocking(&shard.marks).ok()?;
+        }
+        Some(read(node, shard, run, body_bytes))
+    });
+    runs.flatten()
+        .filter_map(|one| Some((one.entry, one.message?)))
+}
+
+/// The states are copied under one lock, so an entry that changes its state is seen exactly once.
+fn run_of_all_states(
+    shard: &ShardDriver,
+    queue: QueueId,
+    first: Sequence,
+) -> Option<Vec<PeekedEntry>> {
+    use EntryState::{Ready, Retrying, Unacknowledged};
+    let slices = shard.inspect(|shard| {
+        [Ready, Unacknowledged, Retrying]
+            .map(|state| shard.peek(queue, state, first, RUN_MESSAGES_MAX))
+    });
+    let mut entries = Vec::new();
+    for slice in slices {
+        entries.extend(slice?.open());
+    }
+    entries.sort_by_key(PeekedEntry::sequence);
+    for (behind, entry) in (0..).zip(entries.iter_mut().rev()) {
+        entry.behind = entry.behind.max(behind);
+    }
+    truncate_to_run(&mut entries);
+    Some(entries)
+}
+
+/// Reads the messages of entries of one queue, with at least `body_bytes` of each body.
+pub fn read(
+    node: &Node,
+    shard: &ShardDriver,
+    entries: Vec<PeekedEntry>,
+    body_bytes: u64,
+) -> Vec<Peeked> {
+    read_checked(node, shard, entries, body_bytes).0
+}
+
+/// Reads whole messages; only damaged ones are missing from the result. `None` if this node no
+/// longer leads, or if only an offline replica may have one of them.
+pub fn read_all(
+    node: &Node,
+    shard: &ShardDriver,
+    entries: Vec<PeekedEntry>,
+) -> Option<Vec<Peeked>> {
+    let (peeked, is_final) = read_checked(node, shard, entries, u64::MAX);
+    (is_final && !shard.marks.is_over()).then_some(peeked)
+}
+
+fn read_checked(
+    node: &Node,
+    shard: &ShardDriver,
+    entries: Vec<PeekedEntry>,
+    body_bytes: u64,
+) -> (Vec<Peeked>, bool) {
+    let mut whole = Vec::new();
+    let mut found = Map::default();
+    let mut is_final = true;
+    for entry in entries.iter().filter(|entry| entry.content().is_none()) {
+        let Some(wanted) = entry.stored() else {
+            continue;
+        };
+        if wanted.chunks.count > 0 && !wanted.is_paged() && body_bytes < entry.body_bytes() {
+            let start = read_start(node, shard, &wanted, body_bytes);
+            found.insert(wanted.sequence, start);
+        } else {
+            whole.push(wanted);
+        }
+    }
+    if !whole.is_empty() {
+        let read;
+        (read, is_final) = fetcher::read_now(node, shard, whole);
+        found.extend(read);
+    }
+    let peeked = entries.into_iter().map(|entry| Peeked {
+        message: entry
+            .content()
+            .cloned()
+            .or_else(|| found.remove(&entry.sequence())?),
+        entry,
+    });
+    (peeked.collect(), is_final)
+}
+
+/// A large message with only the chunks that hold the first `body_bytes` of its body.
+fn read_start(
+    node: &Node,
+    shard: &ShardDriver,
+    wanted: &FetchRequest,
+    body_bytes: u64,
+) -> Option<Arc<Message>> {
+    let origin = wanted.origin.fact();
+    let facts = node
+        .log
+        .facts_through(shard.id, &shard.marks, Some(origin))
+        .ok()?;
+    let record = |fact| facts.read(fact).ok();
+    let head = read_without_chunks(&record(origin)?, wanted.origin.part).ok()?;
+    let mut chunks = Vec::new();
+    let mut bytes = 0;
+    for fact in wanted.chunks.facts() {
+        if bytes >= body_bytes {
+            break;
+        }
+        let chunk = read_chunk(&record(fact)?).ok()?;
+        bytes += chunk.len() as u64;
+        chunks.push(chunk);
+    }
+    let exchange = Name::cut(head.exchange());
+    let key = Name::cut(head.routing_key());
+    let start = Message::new(&exchange, &key, head.properties(), chunks, 0);
+    Some(Arc::new(start.with_notes(head.notes())))
+}
+
+/// The queues of a virtual host, each with the number of queues that dead-letter to it.
+pub fn heads_with_sources(shard: &ShardDriver) -> Vec<(QueueHead, u64)> {
+    let heads: Vec<_> = views::heads(shard).collect();
+    let mut routes = Map::<_, u64>::default();
+    for route in heads
+        .iter()
+        .filter_map(|one| one.dead_letter_route.as_ref())
+    {
+        *routes.entry(route).or_default() += 1;
+    }
+    let routes: Vec<_> = routes.into_iter().collect();
+    let mut sources = Map::<QueueId, u64>::default();
+    let mut scratch = Targets::new();
+    for some in routes.chunks(ROUTES_AT_ONCE) {
+        shard.inspect(|shard| {
+            for ((exchange, key), count) in some {
+                let mut targets = shard.dead_letter_targets(exchange, key.as_ref(), &mut scratch);
+                targets.sort_unstable();
+                targets.dedup();
+                for target in targets {
+                    *sources.entry(target).or_default() += count;
+                }
+            }
+        });
+    }
+    let counted = heads.into_iter().map(|head| {
+        let count = sources.get(&head.id).copied().unwrap_or_default();
+        (head, count)
+    });
+    counted.collect()
+}

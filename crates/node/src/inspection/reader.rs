@@ -1,0 +1,180 @@
+//! The memory budget of the requests that read messages for an operator.
+//!
+//! A [`Reader`] loads messages only during its turn, and ends the turn by stating how many bytes it
+//! keeps. It keeps nothing while it waits for a turn, so readers cannot block each other for ever.
+//!
+//! Invariant: all readers together keep at most two shares, and what two turns have loaded. What one
+//! user keeps never makes another user wait. Answers that have the only copy of their messages cannot
+//! be ended, so they have a separate limit of the same size.
+
+mod ledger;
+
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+use menzil_base::log;
+use menzil_model::Name;
+use parking_lot::Mutex;
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use self::ledger::{Ledger, User, Verdict};
+use crate::auth::access::Identity;
+use crate::driver::Node;
+
+/// A user's share is this fraction of the memory watermark, within these bounds.
+const SHARES_PER_WATERMARK: u64 = 8;
+const SHARE_BYTES_MIN: u64 = 16 << 20;
+const SHARE_BYTES_MAX: u64 = 128 << 20;
+
+/// How often a waiting reader looks for an answer that is overdue.
+const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Memory belongs to the process, so its nodes have one ledger.
+static LEDGER: Mutex<Ledger> = Mutex::new(Ledger::new());
+
+/// One thread for each turn. glibc keeps freed memory in the arena of the thread that allocated it,
+/// so reading on any thread would multiply the budget by the number of arenas.
+static THREADS: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+    Builder::new_current_thread()
+        .max_blocking_threads(2)
+        .thread_name("reader")
+        .build()
+        .ok()
+});
+
+/// One request's part of the budget. Dropping it returns its turn and its bytes.
+pub struct Reader {
+    node: Arc<Node>,
+    user: Name,
+    number: u64,
+    created_at: Instant,
+    granted: Arc<Notify>,
+}
+
+/// Counts a chunk of an answer towards its reader until it is dropped.
+pub struct ChunkCharge {
+    reader: Arc<Reader>,
+    bytes: u64,
+}
+
+/// The node began to stop while a reader waited.
+#[derive(Debug)]
+pub struct Stopping;
+
+impl Reader {
+    pub fn new(node: &Arc<Node>, identity: &Identity) -> Self {
+        let granted = Arc::new(Notify::new());
+        let user = User {
+            name: identity.name.clone(),
+            is_owner: identity.is_owner,
+        };
+        Self {
+            node: Arc::clone(node),
+            user: identity.name.clone(),
+            number: LEDGER.lock().open(user, Arc::clone(&granted)),
+            created_at: Instant::now(),
+            granted,
+        }
+    }
+
+    pub fn age(&self) -> Duration {
+        self.created_at.elapsed()
+    }
+
+    /// Waits for a turn, unless it has one. The caller must have dropped what it kept.
+    pub async fn take_turn(&self) -> Result<(), Stopping> {
+        let watermark = self.node.alarms.reading().memory_limit;
+        let share = (watermark / SHARES_PER_WATERMARK).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX);
+        LEDGER.lock().enqueue(self.number, share);
+        while !*self.node.stopping.borrow() {
+            let verdict = LEDGER.lock().verdict(self.number, Instant::now());
+            match verdict {
+                Verdict::Read => return Ok(()),
+                Verdict::Evict(evict) => evict(),
+                Verdict::Wait => _ = timeout(LOOK_INTERVAL, self.granted.notified()).await,
+            }
+        }
+        Err(Stopping)
+    }
+
+    /// Ends the turn, if it has one. From now on the reader keeps this many bytes.
+    pub fn keep(&self, bytes: u64) {
+        LEDGER.lock().keep(self.number, bytes);
+    }
+
+    /// Charges a chunk that was produced outside a turn.
+    pub fn charge_chunk(self: Arc<Self>, bytes: u64) -> ChunkCharge {
+        LEDGER.lock().add_chunk(self.number, bytes);
+        ChunkCharge {
+            reader: self,
+            bytes,
+        }
+    }
+
+    /// Moves the reader to the limit for answers that have the only copy of their messages. Returns
+    /// false if that limit is reached.
+    pub fn admit_only_copy(&self) -> bool {
+        LEDGER.lock().admit_only_copy(self.number)
+    }
+
+    /// Ends a turn in which nothing was loaded. Without a turn it does nothing.
+    pub fn end_turn(&self) {
+        let mut ledger = LEDGER.lock();
+        if ledger.has_turn(self.number) {
+            ledger.keep(self.number, 0);
+        }
+    }
+
+    /// Records that the client has read a piece of the answer.
+    pub fn record_progress(&self) {
+        LEDGER.lock().record_progress(self.number);
+    }
+
+    /// Lets a waiting reader call `evict` if this reader's client is too slow. It must free the memory.
+    pub fn allow_eviction(&self, evict: impl FnOnce() + Send + 'static) {
+        let user = self.user.clone();
+        let evict = Box::new(move || {
+            log::warn(
+                "HTTP response ended because its client is slow and other requests wait for its memory",
+                &[("user", &user)],
+            );
+            evict();
+        });
+        LEDGER.lock().allow_eviction(self.number, evict);
+    }
+}
+
+/// As [`tokio::task::spawn_blocking`], but on the threads for turns if the reader has one.
+pub fn spawn_blocking<T: Send + 'static>(
+    reader: Option<Arc<Reader>>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    let current = Handle::current();
+    let reader = reader.filter(|reader| LEDGER.lock().has_turn(reader.number));
+    let threads = reader
+        .as_ref()
+        .and_then(|_| THREADS.as_ref())
+        .map_or(&current, Runtime::handle)
+        .clone();
+    threads.spawn_blocking(move || {
+        // The turn lasts as long as the work, even if the request is cancelled.
+        let _reader = reader;
+        let _entered = current.enter();
+        work()
+    })
+}
+
+impl Drop for ChunkCharge {
+    fn drop(&mut self) {
+        LEDGER.lock().remove_chunk(self.reader.number, self.bytes);
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        LEDGER.lock().close(self.number);
+    }
+}

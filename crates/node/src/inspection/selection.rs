@@ -1,0 +1,317 @@
+//! Reads the ready messages that an operator has selected in a queue or stream, in order.
+//!
+//! Invariant: a selection contains no message that arrived after it began, so work on it ends even
+//! if it adds messages to the same queue. With its `ready` ranges, it also contains no message that
+//! a consumer had then.
+
+use std::sync::Arc;
+
+use menzil_core::{PeekedEntry, StartOffset};
+use menzil_model::fact::Range;
+use menzil_model::{Message, Name, Sequence};
+
+use crate::inspection::moment::Moment;
+use crate::inspection::peek::{Cursor, Peeked, stream_messages};
+
+/// The most messages and bytes of a stream that are read at once. A compressed batch is read to
+/// its end.
+const STREAM_RUN_MESSAGES_MAX: u64 = 256;
+const STREAM_RUN_BYTES_MAX: u64 = 4 << 20;
+
+/// The memory of a selected message beside its bytes, approximately.
+const MESSAGE_OVERHEAD_BYTES: u64 = 250;
+
+/// Tells whether a message is selected, from its properties with delivery counts and its body size.
+pub type Predicate = dyn Fn(&Message, Option<&[u8]>, u64) -> bool + Send + Sync;
+
+/// Selected messages, and how far they have been read.
+#[derive(Clone)]
+pub struct Selection {
+    pub name: Name,
+    pub is_stream: bool,
+    /// In a stream, its `after` is the next offset.
+    pub cursor: Cursor,
+    /// The arrival number, or the offset, of the first message that is too new.
+    pub end: u64,
+    pub began: Moment,
+    /// Only the entries in these ascending ranges, which were ready at the beginning.
+    pub ready: Option<Arc<[Range]>>,
+    /// Whether an entry stays selected when it is delivered, or begins to wait for a retry.
+    pub includes_delivered: bool,
+    /// If false, the selected messages may be empty.
+    pub needs_messages: bool,
+    /// Only these entries, in ascending order.
+    pub ids: Option<Arc<[Sequence]>>,
+    pub is_wanted: Arc<Predicate>,
+}
+
+/// Consecutive messages of a selection's queue.
+#[derive(Default)]
+pub struct Run {
+    pub selected: Vec<Selected>,
+    /// Messages that were examined, whether selected or not.
+    pub scanned: u64,
+    /// Messages that have expired, are no longer ready or cannot be read.
+    pub skipped: u64,
+    /// The ID or offset of the first message that is still there but cannot be read.
+    pub unreadable: Option<u64>,
+    /// Whether a message was skipped because of a restart or a change of leader.
+    pub has_unrecognized: bool,
+    /// From the first to the last offset of a stream that was removed before it could be read.
+    pub removed: Option<std::ops::Range<u64>>,
+    /// The cursor's `after` for the next run; `None` at the end.
+    pub next: Option<Sequence>,
+}
+
+/// A message that is selected.
+pub struct Selected {
+    /// The cursor's `after` behind this message. In a queue it is the entry's sequence.
+    pub position: Sequence,
+    pub message: Arc<Message>,
+    pub is_durable: bool,
+    /// The run's counts up to and including this message.
+    pub scanned: u64,
+    pub skipped: u64,
+}
+
+impl Selection {
+    /// Whether the queue still exists.
+    pub fn exists(&self) -> bool {
+        let Cursor { shard, queue, .. } = &self.cursor;
+        shard.inspect(|shard| shard.next_arrival(*queue).is_some())
+    }
+
+    /// Reads the run at the cursor. Returns `None` if the queue was deleted. It blocks.
+    pub fn read_run(&self) -> Option<Run> {
+        let run = match &self.ids {
+            _ if self.is_stream => self.read_stream()?,
+            Some(ids) => self.read_next_id(ids),
+            None => self.read_queue(),
+        };
+        // A stream is read by its name, which may now belong to another.
+        self.exists().then_some(run)
+    }
+
+    fn read_queue(&self) -> Run {
+        let mut run = Run::default();
+        for peeked in self.next_entries() {
+            let entry = &peeked.entry;
+            if self.ends_before(entry) {
+                run.next = None;
+                break;
+            }
+            if entry.arrival() >= self.end {
+                // Older messages can follow only with a lower priority.
+                run.next = entry
+                    .has_priority()
+                    .then(|| entry.last_sequence_of_priority());
+                break;
+            }
+            run.next = (entry.behind > 0).then(|| entry.sequence());
+            if self.was_ready(entry) {
+                self.examine(Some(peeked), &mut run);
+            }
+        }
+        run
+    }
+
+    fn next_entries(&self) -> Vec<Peeked> {
+        let mut cursor = self.cursor.clone();
+        if let Some(range) = self.ready.as_ref().and_then(|ranges| ranges.first()) {
+            cursor.after = cursor.after.max(Sequence(range.first.0.saturating_sub(1)));
+        }
+        let entries = self.entries_at(&cursor);
+        if self.needs_messages {
+            cursor.read(entries)
+        } else {
+            cursor.unread(entries)
+        }
+    }
+
+    fn entries_at(&self, cursor: &Cursor) -> Vec<PeekedEntry> {
+        if self.includes_delivered {
+            cursor.next_entries_of_all_states()
+        } else {
+            cursor.next_entries()
+        }
+    }
+
+    fn ends_before(&self, entry: &PeekedEntry) -> bool {
+        self.ready.as_ref().is_some_and(|ranges| {
+            ranges
+                .last()
+                .is_none_or(|range| range.last < entry.sequence())
+        })
+    }
+
+    fn read_next_id(&self, ids: &[Sequence]) -> Run {
+        let mut run = Run::default();
+        let at = ids.partition_point(|id| *id <= self.cursor.after);
+        if let Some(&id) = ids.get(at) {
+            let is_old = |entry: &PeekedEntry| entry.arrival() < self.end && self.was_ready(entry);
+            let found = self.find(id);
+            self.examine(found.filter(|one| is_old(&one.entry)), &mut run);
+            run.next = (at + 1 < ids.len()).then_some(id);
+        }
+        run
+    }
+
+    fn find(&self, sequence: Sequence) -> Option<Peeked> {
+        let mut cursor = self.cursor.clone();
+        if self.needs_messages {
+            return cursor.find(sequence);
+        }
+        cursor.after = Sequence(sequence.0.checked_sub(1)?);
+        cursor
+            .unread(cursor.entries(1))
+            .pop()
+            .filter(|one| one.entry.sequence() == sequence)
+    }
+
+    fn was_ready(&self, entry: &PeekedEntry) -> bool {
+        self.ready.as_ref().is_none_or(|ranges| {
+            let at = ranges.partition_point(|range| range.last < entry.sequence());
+            ranges
+                .get(at)
+                .is_some_and(|range| range.first <= entry.sequence())
+        })
+    }
+
+    fn examine(&self, peeked: Option<Peeked>, run: &mut Run) {
+        run.scanned += 1;
+        let is_known = |one: &Peeked| self.began.recognizes(&self.cursor.shard, &one.entry);
+        let is_present = peeked.is_some();
+        let Some(Peeked { entry, message }) = peeked.filter(is_known) else {
+            run.has_unrecognized |= is_present;
+            run.skipped += 1;
+            return;
+        };
+        let Some(message) = message else {
+            run.skipped += 1;
+            if run.unreadable.is_none() && self.is_still_selected(&entry) {
+                run.unreadable = Some(self.cursor.id_of(&entry));
+            }
+            return;
+        };
+        let counted = entry.counted_properties(&message);
+        if (self.is_wanted)(&message, counted.as_deref(), entry.body_bytes()) {
+            // Only an entry that was returned can have annotations.
+            let message = if counted.is_some() && self.needs_messages {
+                self.annotated(&entry, message)
+            } else {
+                message
+            };
+            run.select(entry.sequence(), message, entry.is_durable());
+        }
+    }
+
+    fn annotated(&self, entry: &PeekedEntry, message: Arc<Message>) -> Arc<Message> {
+        let Cursor { shard, queue, .. } = &self.cursor;
+        let annotated =
+            shard.inspect(|shard| shard.annotated_message(*queue, entry.sequence(), &message));
+        annotated.map_or(message, Arc::new)
+    }
+
+    fn is_still_selected(&self, entry: &PeekedEntry) -> bool {
+        let mut cursor = self.cursor.clone();
+        let sequence = entry.sequence();
+        if entry.has_expired(cursor.shard.now_ms(&cursor.node)) {
+            return false;
+        }
+        cursor.after = Sequence(sequence.0.saturating_sub(1));
+        let found = self.entries_at(&cursor);
+        found.first().is_some_and(|one| one.sequence() == sequence)
+    }
+
+    fn is_still_retained(&self, offset: u64) -> bool {
+        let queue = self
+            .cursor
+            .shard
+            .inspect(|shard| shard.view_queue(self.name.as_bytes()));
+        queue
+            .and_then(|queue| queue.stream)
+            .is_some_and(|stream| stream.first_offset <= offset)
+    }
+
+    fn read_stream(&self) -> Option<Run> {
+        let Cursor { node, shard, .. } = &self.cursor;
+        let mut expected = self.cursor.after.0;
+        let start = StartOffset::Offset(expected);
+        let (_, all) = stream_messages(
+            node,
+            shard,
+            self.name.clone(),
+            start,
+            STREAM_RUN_MESSAGES_MAX,
+        )?;
+        let mut run = Run::default();
+        let mut bytes = 0;
+        for one in all.take_while(|one| one.offset < self.end) {
+            let position = Sequence(one.offset + 1);
+            match one.message {
+                Some(message) if self.began.recognizes_time(node, shard, one.time_ms) => {
+                    self.skip_if_removed(expected..one.offset, &mut run);
+                    run.scanned += 1;
+                    let message = match &one.filter {
+                        Some(filter) => Arc::new(filter.add_to(&message)),
+                        None => message,
+                    };
+                    bytes += message.total_bytes();
+                    if (self.is_wanted)(&message, None, message.body_bytes()) {
+                        run.select(position, message, true);
+                    }
+                }
+                Some(_) | None if self.is_still_retained(one.offset) => {
+                    run.unreadable.get_or_insert(one.offset);
+                    run.skip(position.0.saturating_sub(expected));
+                }
+                Some(_) | None => self.skip_if_removed(expected..position.0, &mut run),
+            }
+            expected = position.0;
+            let is_full = run.scanned >= STREAM_RUN_MESSAGES_MAX || bytes >= STREAM_RUN_BYTES_MAX;
+            if is_full && !one.is_within_batch {
+                run.next = (position.0 < self.end).then_some(position);
+                return Some(run);
+            }
+        }
+        self.skip_if_removed(expected..self.end, &mut run);
+        Some(run)
+    }
+
+    /// Counts offsets that a read has skipped, if retention or a truncation has removed them.
+    fn skip_if_removed(&self, offsets: std::ops::Range<u64>, run: &mut Run) {
+        if offsets.is_empty() || self.is_still_retained(offsets.start) {
+            return;
+        }
+        run.skip(offsets.end - offsets.start);
+        match &mut run.removed {
+            Some(removed) => removed.end = offsets.end,
+            None => run.removed = Some(offsets),
+        }
+    }
+}
+
+impl Run {
+    /// The memory that the selected messages take.
+    pub fn memory_bytes(&self) -> u64 {
+        self.selected
+            .iter()
+            .map(|one| one.message.total_bytes() + MESSAGE_OVERHEAD_BYTES)
+            .sum()
+    }
+
+    fn skip(&mut self, count: u64) {
+        self.scanned += count;
+        self.skipped += count;
+    }
+
+    fn select(&mut self, position: Sequence, message: Arc<Message>, is_durable: bool) {
+        self.selected.push(Selected {
+            position,
+            message,
+            is_durable,
+            scanned: self.scanned,
+            skipped: self.skipped,
+        });
+    }
+}

@@ -1,0 +1,162 @@
+//! What the settings give a new virtual host: its queue type, limits, users and operator policies.
+//!
+//! Invariant: they are applied once, at creation, so later changes and deletions last.
+
+use menzil_base::Secret;
+use menzil_base::config::{DefaultPolicy, DefaultUser, Settings};
+use menzil_base::password::StoredPassword;
+use menzil_core::{Pattern, PolicyRequest};
+use menzil_model::fact::PolicyDefinition;
+use menzil_model::{TableBuilder, Value};
+
+use super::{CatalogDraft, ChangeError};
+use crate::metadata::catalog::{Expression, Limits, Permission};
+
+impl CatalogDraft<'_> {
+    /// Sets the type of the virtual host's queues that are declared without one.
+    pub(super) fn set_default_queue_type(
+        &mut self,
+        vhost: &str,
+        name: &str,
+    ) -> Result<(), ChangeError> {
+        let all_know_streams = self.catalog.members.iter().len() == 0
+            || self.catalog.cluster_entry().feature_level >= 2;
+        let preferences = match name {
+            // Exports say this for a virtual host that follows the node's default.
+            "" | "undefined" if self.settings.default_queue_type != "classic" => return Ok(()),
+            "" | "undefined" | "classic" | "rabbit_classic_queue" => (false, false),
+            "quorum" | "rabbit_quorum_queue" => (true, false),
+            "stream" | "rabbit_stream_queue" if all_know_streams => (false, true),
+            "stream" | "rabbit_stream_queue" => {
+                let why = "default_queue_type: upgrade every node of the cluster to use stream";
+                return Err(why.to_owned().into());
+            }
+            _ => {
+                return Err(format!(
+                    "default_queue_type: {name:?} is not a valid queue type: use classic, quorum \
+                     or stream"
+                )
+                .into());
+            }
+        };
+        self.change_vhost(vhost, |entry| {
+            (entry.prefers_quorum, entry.prefers_stream) = preferences;
+        })
+    }
+
+    /// Enters the defaults of a new virtual host. Its shard adds the operator policies.
+    pub(crate) fn add_defaults(&mut self, vhost: &str) -> Result<(), ChangeError> {
+        let settings = self.settings;
+        let matches =
+            |pattern: &str| Pattern::stored(pattern.as_bytes()).is_match(vhost.as_bytes());
+        let mut limits = settings.default_limits.values();
+        let limits = limits.find(|one| matches(&one.vhost_pattern));
+        self.set_default_queue_type(vhost, &settings.default_queue_type)?;
+        self.change_vhost(vhost, |entry| {
+            for (name, limit) in [
+                (
+                    Limits::CONNECTIONS,
+                    limits.and_then(|one| one.max_connections),
+                ),
+                (Limits::QUEUES, limits.and_then(|one| one.max_queues)),
+            ] {
+                entry
+                    .limits
+                    .0
+                    .extend(limit.map(|limit| (name.to_owned(), limit)));
+            }
+        })?;
+        for (name, user) in &settings.default_users {
+            if !matches(&user.vhost_pattern) {
+                continue;
+            }
+            if self.directory().account(name.as_bytes()).is_none() {
+                if self.check_changeable(name).is_err() {
+                    continue;
+                }
+                let password = user.password.as_deref().map(Secret::new);
+                let password = StoredPassword::given(password, None, settings.password_hashing)?;
+                self.put_user(name, password, user.tags.clone())?;
+            }
+            self.set_permission(name, vhost, permission_of(user))?;
+        }
+        Ok(())
+    }
+}
+
+fn permission_of(user: &DefaultUser) -> Permission {
+    Permission {
+        configure: Expression::new(&user.configure),
+        write: Expression::new(&user.write),
+        read: Expression::new(&user.read),
+    }
+}
+
+/// Whether a new virtual host may get a catalog entry from the settings.
+pub(crate) fn has_defaults(settings: &Settings) -> bool {
+    settings.default_queue_type != "classic"
+        || !settings.default_limits.is_empty()
+        || !settings.default_users.is_empty()
+}
+
+/// Checks the regular expressions and policies of the settings.
+pub fn check_defaults(settings: &Settings) -> Result<(), String> {
+    compile("password_pattern", &settings.password_pattern)?;
+    for (name, limits) in &settings.default_limits {
+        compile(&format!("default_limits.{name}"), &limits.vhost_pattern)?;
+    }
+    for (name, user) in &settings.default_users {
+        let key = format!("default_users.{name}");
+        super::draft::name_of(&key, name)?;
+        super::check_new_name("default_users", name)?;
+        compile(&key, &user.vhost_pattern)?;
+        permission_of(user)
+            .check()
+            .map_err(|why| format!("{key}.{why}"))?;
+    }
+    first_policies(settings).map(drop)
+}
+
+/// The operator policies of `default_policies`, each with its pattern for virtual hosts.
+pub(crate) fn first_policies(
+    settings: &Settings,
+) -> Result<Vec<(Pattern, PolicyDefinition)>, String> {
+    let all = settings.default_policies.iter();
+    all.filter(|(_, policy)| !policy.definition.is_empty())
+        .map(|(name, policy)| {
+            let key = format!("default_policies.{name}");
+            let definition = policy_of(name, policy).map_err(|why| format!("{key}: {why}"))?;
+            Ok((compile(&key, &policy.vhost_pattern)?, definition))
+        })
+        .collect()
+}
+
+fn policy_of(name: &str, policy: &DefaultPolicy) -> Result<PolicyDefinition, String> {
+    let keys = policy
+        .definition
+        .iter()
+        .fold(TableBuilder::new(), |table, (key, number)| {
+            table.field(key, Value::I64(*number))
+        });
+    let keys = keys.build();
+    let request = PolicyRequest {
+        name: name.as_bytes(),
+        is_operator: true,
+        pattern: Some(Value::LongString(policy.queue_pattern.as_bytes())),
+        apply_to: policy
+            .apply_to
+            .as_ref()
+            .map(|kind| Value::LongString(kind.as_bytes())),
+        priority: None,
+        definition: Some(Value::Table(keys.fields())),
+    };
+    request.check().map_err(|mistakes| {
+        let texts: Vec<_> = mistakes.into_iter().map(|one| one.plain).collect();
+        texts.join("; ")
+    })
+}
+
+fn compile(key: &str, pattern: &str) -> Result<Pattern, String> {
+    Pattern::new(pattern.as_bytes())
+        .map_err(|why| format!("{key}: {pattern:?} is not a valid regular expression: {why}"))
+}

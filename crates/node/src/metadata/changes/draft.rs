@@ -1,0 +1,130 @@
+//! An uncommitted change to the catalog. Invariant: it is applied completely or not at all.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use menzil_base::config::Settings;
+use menzil_model::Name;
+use serde_json::Value;
+
+use super::CatalogLock;
+use crate::auth::users::{Directory, UserTable};
+use crate::driver::Node;
+use crate::metadata::catalog::audit::Actor;
+use crate::metadata::catalog::{CLUSTER_NAME, Catalog};
+
+/// Why a change to the catalog failed.
+#[derive(Clone, Debug)]
+pub enum ChangeError {
+    /// The input is invalid; the text names the field and the fix.
+    Invalid(String),
+    NoUser(String),
+    UserExists(String),
+    NoVirtualHost(String),
+    /// The object to remove does not exist.
+    Absent,
+    /// That virtual host may not be deleted.
+    Protected(String),
+    NoRoom,
+    Stopping,
+    /// The cluster cannot make the change now, for that reason.
+    Unavailable(String),
+}
+
+impl fmt::Display for ChangeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Invalid(what) | Self::Unavailable(what) => f.write_str(what),
+            Self::NoUser(name) => write!(f, "there is no user {name:?}"),
+            Self::UserExists(name) => write!(f, "the user {name:?} already exists"),
+            Self::NoVirtualHost(name) => {
+                f.write_str(&crate::metadata::changes::unknown_vhost(name))
+            }
+            Self::Absent => f.write_str("the object does not exist"),
+            Self::Protected(name) => write!(
+                f,
+                "Refusing to delete virtual host '{name}' because it is protected from deletion"
+            ),
+            Self::NoRoom => f.write_str("the disk is full: free some space"),
+            Self::Stopping => f.write_str("the server is shutting down"),
+        }
+    }
+}
+
+impl From<String> for ChangeError {
+    fn from(what: String) -> Self {
+        Self::Invalid(what)
+    }
+}
+
+/// Changes the catalog on behalf of the user `by`. Blocks the thread until the change is on disk
+/// and in effect.
+pub fn change<T>(
+    node: &Node,
+    by: impl Into<Actor>,
+    work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError>,
+) -> Result<T, ChangeError> {
+    let turn = CatalogLock::take(node, by);
+    turn.check_granted()?;
+    let mut draft = turn.draft();
+    let done = work(&mut draft)?;
+    turn.commit(draft)?;
+    Ok(done)
+}
+
+/// A modified copy of the catalog, with the settings that changes are validated against.
+pub struct CatalogDraft<'a> {
+    pub catalog: Catalog,
+    pub settings: &'a Settings,
+    pub table: Arc<UserTable>,
+    /// The virtual hosts that will exist after the change.
+    pub vhosts: BTreeSet<Name>,
+}
+
+impl CatalogDraft<'_> {
+    pub fn directory(&self) -> Directory<'_> {
+        Directory {
+            table: &self.table,
+            catalog: &self.catalog,
+        }
+    }
+
+    /// The number of entries changed so far.
+    pub fn change_count(&mut self) -> usize {
+        self.catalog
+            .sections()
+            .iter()
+            .map(|(_, stored)| stored.change_count())
+            .sum()
+    }
+
+    /// Sets a global parameter. Returns true if it is new.
+    pub fn set_global_parameter(&mut self, name: &str, value: Value) -> Result<bool, ChangeError> {
+        super::parameters::check_depth(&value)?;
+        if name == CLUSTER_NAME {
+            // The name is sent in a handshake frame, so its length is limited.
+            name_of(CLUSTER_NAME, value.as_str().unwrap_or_default())?;
+        }
+        Ok(self
+            .catalog
+            .global_parameters
+            .set([name_of("name", name)?], value))
+    }
+}
+
+/// Validates the name of a new user or virtual host. Existing names are not checked.
+pub fn check_new_name(field: &str, name: &str) -> Result<(), String> {
+    if name.contains(char::is_control) {
+        return Err(format!(
+            "{field}: {name:?} must not contain control characters"
+        ));
+    }
+    Ok(())
+}
+
+pub(super) fn name_of(field: &str, text: &str) -> Result<Name, String> {
+    Name::new(text.as_bytes())
+        .filter(|name| !name.is_empty())
+        .ok_or_else(|| format!("{field}: it must be a string of 1 to 255 bytes"))
+}

@@ -1,0 +1,186 @@
+//! The cluster-wide lock on the catalog. Its leader grants it to one node at a time.
+//!
+//! ```text
+//! node ── connects ──► leader: waits for the lock, commits an empty entry
+//!      ◄── index ───           the node applies the catalog up to there, and makes its draft
+//!      ── record ───►          proposes it
+//!      ◄── index ───           the node waits until all live nodes have applied it
+//! ```
+//! Invariant: a grant ends with the leadership that gave it, so a change is based on the catalog
+//! that precedes it in the log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_cluster::{GroupId, Leadership, NodeId};
+use menzil_peers::{PeerStream, read_frame, write_frame};
+use tokio::sync::OwnedMutexGuard;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::ChangeError;
+use crate::cluster::state::Cluster;
+use crate::driver::Node;
+use crate::storage::commit_log::CommitMarks;
+
+const TURN: &str = "catalog-turn";
+const APPLIED: &str = "catalog-applied";
+const RECORD_BYTES_MAX: usize = 512 << 20;
+
+/// How long a change waits for an election, for the lock, for a commit, and for other nodes.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
+const TURN_PATIENCE: Duration = Duration::from_mins(1);
+const COMMIT_PATIENCE: Duration = Duration::from_secs(30);
+const OTHERS_PATIENCE: Duration = Duration::from_secs(2);
+
+pub(super) enum Grant {
+    Local {
+        leadership: Arc<Leadership>,
+        _turn: OwnedMutexGuard<()>,
+    },
+    Remote(NodeId, Box<PeerStream>),
+}
+
+/// Serves other nodes' requests for the catalog lock.
+pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    let own = Arc::clone(node);
+    cluster.peers.serve(TURN, move |from, stream| {
+        let node = Arc::clone(&own);
+        async move {
+            if let Some(cluster) = &node.cluster {
+                cluster
+                    .while_alive(from, lend_turn(&node, cluster, stream))
+                    .await;
+            }
+        }
+    });
+    let applied = cluster.catalog_applied.subscribe();
+    cluster.peers.answer(APPLIED, move |_, index: u64| {
+        let mut applied = applied.clone();
+        async move {
+            let reached = applied.wait_for(|applied| *applied >= index);
+            timeout(OTHERS_PATIENCE, reached).await.is_ok()
+        }
+    });
+}
+
+async fn lend_turn(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Option<()> {
+    let (mut grant, mut index) = Grant::take_here(node, cluster).await?;
+    loop {
+        write_frame(&mut stream, &index.to_be_bytes()).await.ok()?;
+        let record = read_frame(&mut stream, RECORD_BYTES_MAX).await.ok()?;
+        index = grant.propose(node, cluster, &record).await?;
+    }
+}
+
+impl Grant {
+    /// Completes once this node has the lock and the current catalog.
+    pub(super) async fn take(node: &Node, cluster: &Cluster) -> Result<Self, ChangeError> {
+        let deadline = tokio::time::Instant::now() + ELECTION_PATIENCE;
+        loop {
+            let leader = cluster
+                .wait_for(ELECTION_PATIENCE, || cluster.catalog_leader())
+                .await
+                .map_err(unavailable)?;
+            let taken = timeout(TURN_PATIENCE, Self::take_at(node, cluster, leader))
+                .await
+                .map_err(|_| unavailable("another change is still in progress"))?;
+            if let Some((grant, index)) = taken {
+                return wait_until_applied(cluster, index).await.map(|()| grant);
+            }
+            if tokio::time::Instant::now() > deadline {
+                return Err(unavailable("the catalog's leader does not answer"));
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    async fn take_at(node: &Node, cluster: &Cluster, leader: NodeId) -> Option<(Self, u64)> {
+        if leader == cluster.me() {
+            return Self::take_here(node, cluster).await;
+        }
+        let mut stream = cluster.peers.open(leader, TURN).await.ok()?;
+        let index = cluster.while_alive(leader, read_index(&mut stream)).await?;
+        Some((Self::Remote(leader, Box::new(stream)), index))
+    }
+
+    async fn take_here(node: &Node, cluster: &Cluster) -> Option<(Self, u64)> {
+        let turn = Arc::clone(&cluster.catalog_turn).lock_owned().await;
+        let leadership = cluster.leadership(GroupId::CATALOG)?;
+        let index = leadership.sync();
+        let marks = CommitMarks::Leader(Arc::clone(&leadership));
+        node.log.committed(&marks, index).await.ok()?;
+        let grant = Self::Local {
+            leadership,
+            _turn: turn,
+        };
+        Some((grant, index))
+    }
+
+    /// Completes once the record is committed, and applied on this node and on all nodes that
+    /// respond.
+    pub(super) async fn commit(
+        &mut self,
+        node: &Node,
+        cluster: &Cluster,
+        record: &[u8],
+    ) -> Result<(), ChangeError> {
+        let proposed = timeout(COMMIT_PATIENCE, self.propose(node, cluster, record)).await;
+        let index = proposed.ok().flatten().ok_or_else(|| {
+            unavailable(
+                "the catalog's leader was lost, so the change may or may not have been made",
+            )
+        })?;
+        let mut others = JoinSet::new();
+        for other in cluster
+            .view()
+            .alive
+            .iter()
+            .filter(|id| **id != cluster.me())
+        {
+            let peers = Arc::clone(&cluster.peers);
+            let other = *other;
+            others.spawn(async move { peers.call::<_, bool>(other, APPLIED, &index).await });
+        }
+        let _ = timeout(OTHERS_PATIENCE, others.join_all()).await;
+        wait_until_applied(cluster, index).await
+    }
+
+    /// The index of the record, once it is committed.
+    async fn propose(&mut self, node: &Node, cluster: &Cluster, record: &[u8]) -> Option<u64> {
+        match self {
+            Self::Local { leadership, .. } => {
+                let index = leadership.propose().append_encoded(record);
+                let marks = CommitMarks::Leader(Arc::clone(leadership));
+                node.log.committed(&marks, index).await.ok().map(|()| index)
+            }
+            Self::Remote(leader, stream) => {
+                let exchange = async {
+                    write_frame(stream, record).await.ok()?;
+                    read_index(stream).await
+                };
+                cluster.while_alive(*leader, exchange).await
+            }
+        }
+    }
+}
+
+async fn read_index(stream: &mut PeerStream) -> Option<u64> {
+    let frame = read_frame(stream, 8).await.ok()?;
+    Some(u64::from_be_bytes(*frame.first_chunk()?))
+}
+
+async fn wait_until_applied(cluster: &Cluster, index: u64) -> Result<(), ChangeError> {
+    let mut applied = cluster.catalog_applied.subscribe();
+    timeout(
+        COMMIT_PATIENCE,
+        applied.wait_for(|applied| *applied >= index),
+    )
+    .await
+    .map(drop)
+    .map_err(|_| unavailable(crate::cluster::state::Unavailable::CatchingUp))
+}
+
+fn unavailable(why: impl std::fmt::Display) -> ChangeError {
+    ChangeError::Unavailable(why.to_string())
+}

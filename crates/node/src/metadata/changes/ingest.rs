@@ -1,0 +1,81 @@
+//! Changes to ingest rules.
+
+use menzil_base::config::IngestRule;
+use menzil_model::Name;
+
+use super::{CatalogDraft, ChangeError};
+use crate::metadata::catalog::link::INGEST_RULE;
+use crate::metadata::ingest_rules;
+
+impl CatalogDraft<'_> {
+    /// Sets a rule, and returns whether it is new. Call [`CatalogDraft::check_ingest_rules`] after the last.
+    pub fn set_ingest_rule(
+        &mut self,
+        mut rule: IngestRule,
+        creator: Option<String>,
+    ) -> Result<bool, ChangeError> {
+        let vhost = self.vhost(&rule.vhost.take().unwrap_or_default())?;
+        rule.check()?;
+        // An export has the rules of the settings too.
+        if ingest_rules::configured(self.settings, &vhost).contains(&rule) {
+            return Ok(false);
+        }
+        self.check_not_configured(&vhost, rule.name())?;
+        if rule.describes_readings() && !ingest_rules::supports_readings(&self.catalog) {
+            return Err(ChangeError::from(format!(
+                "ingest rule {:?} has fields that release 0.2.0 cannot read: upgrade and start all \
+                 nodes of the cluster first",
+                rule.name()
+            )));
+        }
+        self.set_creator(
+            [
+                vhost.as_bytes(),
+                INGEST_RULE.as_bytes(),
+                rule.name().as_bytes(),
+            ],
+            creator,
+        );
+        let key = [vhost, Name::cut(rule.name().as_bytes())];
+        Ok(self.catalog.ingest_rules.set(key, rule))
+    }
+
+    /// Checks the rules of a virtual host together.
+    pub fn check_ingest_rules(&self, vhost: &str) -> Result<(), ChangeError> {
+        let vhost = self.vhost(vhost)?;
+        let configured = ingest_rules::configured(self.settings, &vhost);
+        let stored = ingest_rules::stored(&self.catalog, &vhost, &configured);
+        Ok(IngestRule::check_together(configured.iter().chain(stored))?)
+    }
+
+    /// As [`CatalogDraft::check_ingest_rules`], if only the rule of that name was set.
+    pub fn check_ingest_rule(&self, vhost: &str, name: &str) -> Result<(), ChangeError> {
+        let Some(rule) = self.catalog.ingest_rules.get([vhost, name]) else {
+            return Ok(());
+        };
+        let vhost = self.vhost(vhost)?;
+        let configured = ingest_rules::configured(self.settings, &vhost);
+        let all = configured
+            .iter()
+            .chain(ingest_rules::stored(&self.catalog, &vhost, &configured));
+        Ok(rule.check_beside(all.filter(|other| other.name() != name))?)
+    }
+
+    /// Deletes a rule. Its collection and documents are kept.
+    pub fn delete_ingest_rule(&mut self, vhost: &str, name: &str) -> Result<(), ChangeError> {
+        self.check_not_configured(&self.vhost(vhost)?, name)?;
+        self.set_creator([vhost, INGEST_RULE, name], None);
+        let was_there = self.catalog.ingest_rules.remove([vhost, name]);
+        was_there.then_some(()).ok_or(ChangeError::Absent)
+    }
+
+    fn check_not_configured(&self, vhost: &Name, name: &str) -> Result<(), String> {
+        let configured = ingest_rules::configured(self.settings, vhost);
+        if configured.iter().any(|rule| rule.name() == name) {
+            return Err(format!(
+                "ingest rule {name:?} comes from the settings: change it there and restart"
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! Changes to the definitions of shovels and federation upstreams, and to their state.
+
+use menzil_model::Name;
+use serde_json::Value;
+
+use super::{CatalogDraft, ChangeError};
+use crate::metadata::catalog::link::{self, LinkState};
+
+impl CatalogDraft<'_> {
+    /// Sets a definition. Without `is_paused`, a new one runs and another stays as it is. Returns
+    /// whether it is new.
+    pub fn set_link(
+        &mut self,
+        key: [&str; 3],
+        value: &Value,
+        creator: Option<String>,
+        is_paused: Option<bool>,
+    ) -> Result<bool, ChangeError> {
+        let is_new = self.catalog.parameters.get(key).is_none();
+        let old = self.catalog.links.get(key).cloned();
+        let [_, component, _] = key;
+        let was_paused = !is_new && link::is_paused(component, old.as_ref());
+        let is_paused = is_paused.unwrap_or(was_paused);
+        self.set_parameter(key, value)?;
+        let state = LinkState {
+            id: old.as_ref().map_or_else(new_id, |old| Ok(old.id))?,
+            creator,
+            is_paused,
+            has_run: !is_paused || old.is_some_and(|old| old.has_run),
+        };
+        let key = key.map(|part| Name::cut(part.as_bytes()));
+        self.catalog.links.set(key, state);
+        Ok(is_new)
+    }
+
+    /// Pauses or resumes the links of a definition. `by` becomes its creator if it has never run.
+    pub fn pause_link(
+        &mut self,
+        key: [&str; 3],
+        by: Option<String>,
+        is_paused: bool,
+    ) -> Result<(), ChangeError> {
+        let value = self
+            .catalog
+            .parameters
+            .get(key)
+            .cloned()
+            .ok_or(ChangeError::Absent)?;
+        let state = self.catalog.links.get(key);
+        let creator = state
+            .filter(|state| state.has_run || state.creator.is_some())
+            .map_or(by, |state| state.creator.clone());
+        self.set_link(key, &value, creator, Some(is_paused))
+            .map(drop)
+    }
+
+    /// Gives a link of the settings a state, and pauses or resumes it unless `is_paused` is `None`.
+    pub fn set_static_link(
+        &mut self,
+        key: [&str; 3],
+        is_paused: Option<bool>,
+    ) -> Result<(), ChangeError> {
+        let old = self.catalog.links.get(key);
+        let state = LinkState {
+            id: old.map_or_else(new_id, |old| Ok(old.id))?,
+            creator: None,
+            is_paused: is_paused.unwrap_or_else(|| old.is_some_and(|old| old.is_paused)),
+            has_run: true,
+        };
+        let key = key.map(|part| Name::cut(part.as_bytes()));
+        self.catalog.links.set(key, state);
+        Ok(())
+    }
+
+    /// Sets or removes the creator of an ingest rule or a capture.
+    pub fn set_creator(&mut self, key: [impl AsRef<[u8]>; 3], creator: Option<String>) {
+        if creator.is_none() {
+            self.catalog.links.remove(key);
+            return;
+        }
+        let state = LinkState {
+            id: 0,
+            creator,
+            is_paused: false,
+            has_run: true,
+        };
+        self.catalog
+            .links
+            .set(key.map(|part| Name::cut(part.as_ref())), state);
+    }
+
+    /// Returns whether the parameter existed.
+    pub fn remove_parameter(&mut self, key: [&str; 3]) -> bool {
+        let existed = self.catalog.parameters.remove(key);
+        let [_, component, _] = key;
+        if existed && link::is_link(component) {
+            self.catalog.links.remove(key);
+        }
+        existed
+    }
+}
+
+fn new_id() -> Result<u32, ChangeError> {
+    getrandom::u32().map_err(|error| ChangeError::Unavailable(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_base::config::Settings;
+    use serde_json::json;
+
+    use super::*;
+    use crate::auth::users::Users;
+    use crate::metadata::catalog::Catalog;
+    use crate::metadata::catalog::link::{SHOVEL, UPSTREAM, UPSTREAM_SET};
+
+    #[test]
+    fn an_edit_does_not_pause_or_resume_what_0_1_0_stored() {
+        let settings = Settings::default();
+        let mut draft = CatalogDraft {
+            catalog: Catalog::default(),
+            settings: &settings,
+            table: Users::new(&settings).unwrap().table(),
+            vhosts: [Name::from("/")].into(),
+        };
+        for (component, is_paused) in [(SHOVEL, true), (UPSTREAM, true), (UPSTREAM_SET, false)] {
+            let key = ["/", component, "old"];
+            draft.set_parameter(key, &json!(1)).unwrap();
+            draft.set_link(key, &json!(2), None, None).unwrap();
+            assert_eq!(draft.catalog.links.get(key).unwrap().is_paused, is_paused);
+        }
+    }
+}

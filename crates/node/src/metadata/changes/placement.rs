@@ -1,0 +1,110 @@
+//! Places the groups of virtual hosts on the members of a cluster.
+//!
+//! Invariant: after every change each virtual host has a group, with as many voters as it can have.
+//! Only a leaving member's replicas move by themselves.
+
+use std::collections::BTreeMap;
+
+use menzil_cluster::NodeId;
+
+use super::CatalogDraft;
+use crate::cluster::state::View;
+use crate::metadata::catalog::cluster::{Group, VHOST_VOTERS};
+
+/// How many groups each node that may have replicas leads, and votes in.
+struct Load<'a> {
+    view: &'a View,
+    leaders: BTreeMap<NodeId, usize>,
+    replicas: BTreeMap<NodeId, usize>,
+}
+
+impl CatalogDraft<'_> {
+    pub(crate) fn place_groups(&mut self, view: &View) {
+        let nodes = self.catalog.staying_nodes();
+        let mut load = Load::new(view, &nodes);
+        let mut groups: BTreeMap<_, Group> = BTreeMap::new();
+        for ([name], group) in self.catalog.groups.iter() {
+            load.count(group);
+            let is_complete = group.voters.len() >= nodes.len().min(VHOST_VOTERS);
+            if !is_complete || !group.voters.iter().all(|id| nodes.contains(id)) {
+                groups.insert(name.clone(), group.clone());
+            }
+        }
+        for (name, mut group) in groups {
+            group.voters.retain(|id| nodes.contains(id));
+            load.fill(&mut group.voters);
+            self.catalog.groups.set([name], group);
+        }
+        for name in &self.vhosts {
+            if self.catalog.groups.get([name]).is_none() {
+                let mut entry = self.catalog.cluster_entry();
+                let id = entry.next_group;
+                let voters = load.found();
+                let founders = voters.clone();
+                let group = Group {
+                    id,
+                    founders,
+                    voters,
+                };
+                self.catalog.groups.set([name.clone()], group);
+                entry.next_group = id + 1;
+                self.catalog.cluster.set([], entry);
+            }
+        }
+    }
+}
+
+impl<'a> Load<'a> {
+    fn new(view: &'a View, nodes: &[NodeId]) -> Self {
+        let none: BTreeMap<NodeId, usize> = nodes.iter().map(|id| (*id, 0)).collect();
+        Self {
+            view,
+            leaders: none.clone(),
+            replicas: none,
+        }
+    }
+
+    fn count(&mut self, group: &Group) {
+        let claim = self.view.claims.get(&menzil_cluster::GroupId(group.id));
+        let leader = claim
+            .map(|claim| &claim.leader)
+            .or_else(|| group.founders.first());
+        if let Some(count) = leader.and_then(|leader| self.leaders.get_mut(leader)) {
+            *count += 1;
+        }
+        for voter in &group.voters {
+            self.replicas.entry(*voter).and_modify(|count| *count += 1);
+        }
+    }
+
+    /// The voters of a new group, beginning with the live node that leads the fewest.
+    fn found(&mut self) -> Vec<NodeId> {
+        let mut voters = Vec::from_iter(take_least(&mut self.leaders, self.view, &[]));
+        for voter in &voters {
+            self.replicas.entry(*voter).and_modify(|count| *count += 1);
+        }
+        self.fill(&mut voters);
+        voters
+    }
+
+    fn fill(&mut self, voters: &mut Vec<NodeId>) {
+        while voters.len() < VHOST_VOTERS
+            && let Some(node) = take_least(&mut self.replicas, self.view, voters)
+        {
+            voters.push(node);
+        }
+    }
+}
+
+/// Counts one more for the node that has the fewest, preferring live ones without an alarm.
+fn take_least(
+    counts: &mut BTreeMap<NodeId, usize>,
+    view: &View,
+    except: &[NodeId],
+) -> Option<NodeId> {
+    let others = counts.iter_mut().filter(|(id, _)| !except.contains(id));
+    let rank = |id| (!view.alive.contains(id), view.alarmed.contains(id));
+    let (node, count) = others.min_by_key(|(id, count)| (rank(*id), **count))?;
+    *count += 1;
+    Some(*node)
+}

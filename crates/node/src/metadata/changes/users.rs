@@ -1,0 +1,212 @@
+//! Changes to users, their permissions and their limits.
+//!
+//! Invariant: a user defined in the settings cannot be replaced or deleted here.
+
+use menzil_base::entropy::entropy;
+use menzil_base::password::StoredPassword;
+use menzil_core::Pattern;
+use menzil_model::Name;
+
+use super::draft::{check_new_name, name_of};
+use super::{CatalogDraft, ChangeError};
+use crate::auth::users::GUEST;
+use crate::metadata::catalog::{Limits, Permission, TopicPermission, User};
+
+/// How many deleted users a cluster remembers for virtual hosts that have no leader.
+const DELETED_USERS_MAX: usize = 100_000;
+
+impl CatalogDraft<'_> {
+    /// Creates or updates a user. Returns true if the user is new.
+    pub fn put_user(
+        &mut self,
+        name: &str,
+        password: StoredPassword,
+        tags: Vec<String>,
+    ) -> Result<bool, ChangeError> {
+        let user = name_of("name", name)?;
+        let before = self.directory().account(name.as_bytes());
+        if before.is_some_and(|before| before.password() == password && before.tags() == tags) {
+            return Ok(false);
+        }
+        let is_new = before.is_none();
+        self.check_changeable(name)?;
+        if is_new {
+            check_new_name("name", name)?;
+            // Clear entries left by a user of the same name who was removed from the settings.
+            self.forget_user(name);
+        }
+        let same = self
+            .catalog
+            .users
+            .get([name])
+            .filter(|before| before.password == password);
+        let [fresh @ .., _, _, _, _, _, _, _, _] = entropy().to_le_bytes();
+        let serial = same.map_or(fresh, |same| same.serial);
+        self.catalog.users.set(
+            [user],
+            User {
+                password,
+                serial,
+                tags,
+            },
+        );
+        Ok(is_new)
+    }
+
+    /// Checks a new password against `password_bytes_min` and `password_pattern`. The texts are
+    /// RabbitMQ's.
+    pub fn check_password(&self, password: &str) -> Result<(), String> {
+        let least = self.settings.password_bytes_min;
+        let pattern = &self.settings.password_pattern;
+        if password.len() < least {
+            return Err(format!("minimum required password length is {least}"));
+        }
+        if !pattern.is_empty() && !Pattern::stored(pattern.as_bytes()).is_match(password.as_bytes())
+        {
+            let what = "provided password does not match the validator regular expression";
+            return Err(what.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Deletes a user with their permissions and limits. The user's connections are closed.
+    pub fn delete_user(&mut self, name: &str) -> Result<(), ChangeError> {
+        let user = self.user(name)?;
+        self.check_changeable(name)?;
+        self.forget_user(name);
+        if name == GUEST || self.settings.is_mqtt_anonymous_user(name.as_bytes()) {
+            self.catalog.retired.set([user], ());
+        }
+        Ok(())
+    }
+
+    /// Gives this change's deletions a number above all earlier ones. The time keeps it so after a
+    /// forced recovery from an older catalog.
+    pub(super) fn number_deleted_users(&mut self, now_ms: u64) {
+        let users: Vec<Name> = self
+            .catalog
+            .users_being_deleted()
+            .into_iter()
+            .cloned()
+            .collect();
+        if users.is_empty() {
+            return;
+        }
+        let deleted = &mut self.catalog.deleted_users;
+        let mut earlier: Vec<_> = deleted
+            .iter()
+            .map(|([user], at)| (*at, user.clone()))
+            .collect();
+        earlier.sort_unstable();
+        let number = earlier.last().map_or(0, |(last, _)| last + 1).max(now_ms);
+        let excess = (earlier.len() + users.len()).saturating_sub(DELETED_USERS_MAX);
+        for (_, user) in earlier.into_iter().take(excess) {
+            deleted.remove([user]);
+        }
+        for user in users {
+            deleted.set([user], number);
+        }
+    }
+
+    /// Fails if the settings define the user, who then cannot be changed in the catalog.
+    pub fn check_changeable(&self, name: &str) -> Result<(), String> {
+        if self.table.decides(name.as_bytes()) {
+            return Err(format!(
+                "name: the user {name:?} is defined in the settings: change it there, or use \
+                 another name"
+            ));
+        }
+        Ok(())
+    }
+
+    fn forget_user(&mut self, name: &str) {
+        self.catalog.users.remove([name]);
+        self.catalog.user_limits.remove([name]);
+        self.catalog.permissions.remove_under(name.as_bytes());
+        self.catalog.topic_permissions.remove_under(name.as_bytes());
+    }
+
+    /// Sets a user's permissions in a virtual host. Returns true if the user had none there.
+    pub fn set_permission(
+        &mut self,
+        user: &str,
+        vhost: &str,
+        permission: Permission,
+    ) -> Result<bool, ChangeError> {
+        let key = [self.user(user)?, self.vhost(vhost)?];
+        permission.check()?;
+        let before = self
+            .directory()
+            .permission(user.as_bytes(), vhost.as_bytes());
+        let is_new = before.is_none();
+        if before != Some(&permission) {
+            self.catalog.permissions.set(key, Some(permission));
+        }
+        Ok(is_new)
+    }
+
+    pub fn clear_permission(&mut self, user: &str, vhost: &str) -> Result<(), ChangeError> {
+        let key = [self.user(user)?, self.vhost(vhost)?];
+        let has_one = |draft: &Self| {
+            draft
+                .directory()
+                .permission(user.as_bytes(), vhost.as_bytes())
+                .is_some()
+        };
+        if !has_one(self) {
+            return Err(ChangeError::Absent);
+        }
+        self.catalog.permissions.remove([user, vhost]);
+        if has_one(self) {
+            self.catalog.permissions.set(key, None);
+        }
+        Ok(())
+    }
+
+    /// Sets a topic permission. Returns true if the user had none on the exchange, which need not
+    /// exist yet.
+    pub fn set_topic_permission(
+        &mut self,
+        [user, vhost, exchange]: [&str; 3],
+        permission: TopicPermission,
+    ) -> Result<bool, ChangeError> {
+        let exchange = if exchange.is_empty() {
+            Name::empty()
+        } else {
+            name_of("exchange", exchange)?
+        };
+        let key = [self.user(user)?, self.vhost(vhost)?, exchange];
+        permission.write.check("write")?;
+        permission.read.check("read")?;
+        Ok(self.catalog.topic_permissions.set(key, permission))
+    }
+
+    pub fn change_user_limits(
+        &mut self,
+        user: &str,
+        change: impl FnOnce(&mut Limits),
+    ) -> Result<(), ChangeError> {
+        let key = [self.user(user)?];
+        let mut limits = self
+            .catalog
+            .user_limits
+            .get([user])
+            .cloned()
+            .unwrap_or_default();
+        change(&mut limits);
+        limits.check([Limits::CONNECTIONS, Limits::CHANNELS])?;
+        if limits.0.is_empty() {
+            self.catalog.user_limits.remove(key);
+        } else {
+            self.catalog.user_limits.set(key, limits);
+        }
+        Ok(())
+    }
+
+    fn user(&self, name: &str) -> Result<Name, ChangeError> {
+        let account = self.directory().account(name.as_bytes());
+        account
+            .map(|_| Name::cut(name.as_bytes()))
+            .ok_or_else(|| ChangeError::NoUser(name.to_owned()))
+    }
+}

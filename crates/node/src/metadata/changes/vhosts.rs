@@ -1,0 +1,204 @@
+//! Changes to virtual hosts, their limits and their parameters.
+//!
+//! Invariant: deletion removes the contents first, so a crash never leaves messages without the
+//! permissions that protected them.
+
+use menzil_base::config::pairs;
+use menzil_core::Shard;
+use menzil_model::Name;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::CatalogLock;
+use super::draft::{check_new_name, name_of};
+use super::{CatalogDraft, ChangeError};
+use crate::driver::Node;
+use crate::metadata::catalog::audit::Actor;
+use crate::metadata::catalog::{Limits, TagList, VirtualHost};
+
+/// The component of the parameter that stands for a virtual host's limits.
+pub const VHOST_LIMITS: &str = "vhost-limits";
+
+/// Changes to a virtual host's metadata. Fields that are `None` stay unchanged.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct Description {
+    pub description: Option<String>,
+    pub tags: Option<TagList>,
+    pub default_queue_type: Option<String>,
+    pub protected_from_deletion: Option<bool>,
+    pub tracing: Option<bool>,
+}
+
+impl CatalogDraft<'_> {
+    /// Creates a virtual host unless it exists. Returns true if it was created.
+    pub fn add_vhost(&mut self, text: &str) -> Result<bool, ChangeError> {
+        let name = name_of("name", text)?;
+        if !self.vhosts.insert(name.clone()) {
+            return Ok(false);
+        }
+        check_new_name("name", text)?;
+        let limit = self.settings.virtual_hosts_max;
+        if self.vhosts.len() > limit {
+            return Err(
+                format!("cannot create vhost '{text}': vhost limit of {limit} is reached").into(),
+            );
+        }
+        self.forget_vhost(&name);
+        self.catalog.vhosts.set(
+            [name],
+            VirtualHost {
+                is_added: true,
+                ..VirtualHost::default()
+            },
+        );
+        self.add_defaults(text)?;
+        Ok(true)
+    }
+
+    pub fn describe_vhost(&mut self, name: &str, said: &Description) -> Result<(), ChangeError> {
+        if let Some(kind) = &said.default_queue_type {
+            self.set_default_queue_type(name, kind)?;
+        }
+        self.change_vhost(name, |vhost| {
+            if let Some(description) = &said.description {
+                vhost.description.clone_from(description);
+            }
+            if let Some(tags) = &said.tags {
+                vhost.tags = tags.names();
+            }
+            vhost.tracing = said.tracing.unwrap_or(vhost.tracing);
+            vhost.protected_from_deletion = said
+                .protected_from_deletion
+                .unwrap_or(vhost.protected_from_deletion);
+        })
+    }
+
+    pub fn change_vhost(
+        &mut self,
+        name: &str,
+        change: impl FnOnce(&mut VirtualHost),
+    ) -> Result<(), ChangeError> {
+        let key = [self.vhost(name)?];
+        let before = self.catalog.vhost(name.as_bytes());
+        let mut vhost = before.clone();
+        change(&mut vhost);
+        vhost.limits.check([Limits::CONNECTIONS, Limits::QUEUES])?;
+        if vhost != *before {
+            self.catalog.vhosts.set(key, vhost);
+        }
+        Ok(())
+    }
+
+    /// Sets a parameter of any component except operator policies, which shards store.
+    pub fn set_parameter(
+        &mut self,
+        [vhost, component, name]: [&str; 3],
+        value: &Value,
+    ) -> Result<(), ChangeError> {
+        if component == VHOST_LIMITS {
+            let limits = Limits::deserialize(value).map_err(|why| format!("value: {why}"))?;
+            return self.change_vhost(vhost, |vhost| vhost.limits = limits);
+        }
+        let key = [
+            self.vhost(vhost)?,
+            name_of("component", component)?,
+            name_of("name", name)?,
+        ];
+        super::parameters::check_depth(value)?;
+        if self
+            .catalog
+            .parameters
+            .get([vhost, component, name])
+            .is_none()
+        {
+            self.check_parameter_limit(component)?;
+        }
+        self.catalog.parameters.set(key, value.clone());
+        Ok(())
+    }
+
+    /// Checks that `parameters_max` allows another parameter of the component.
+    fn check_parameter_limit(&self, component: &str) -> Result<(), String> {
+        let limit = pairs(&self.settings.parameters_max).find(|(name, _)| *name == component);
+        let Some(limit) = limit.and_then(|(_, limit)| limit.parse::<usize>().ok()) else {
+            return Ok(());
+        };
+        let own = self
+            .catalog
+            .parameters
+            .iter()
+            .filter(|([_, own, _], _)| own.as_bytes() == component.as_bytes());
+        if own.count() >= limit {
+            return Err(format!("component {component} is limited to {limit}"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn vhost(&self, name: &str) -> Result<Name, ChangeError> {
+        self.vhosts
+            .get(name.as_bytes())
+            .cloned()
+            .ok_or_else(|| ChangeError::NoVirtualHost(name.to_owned()))
+    }
+
+    fn forget_vhost(&mut self, name: &Name) {
+        self.catalog.vhosts.remove([name]);
+        self.catalog.audit.cursors.remove([name]);
+        self.catalog.parameters.remove_under(name.as_bytes());
+        self.catalog.links.remove_under(name.as_bytes());
+        self.catalog.ingest_rules.remove_under(name.as_bytes());
+        self.catalog
+            .permissions
+            .remove_where(|[_, vhost]| vhost == name);
+        self.catalog
+            .topic_permissions
+            .remove_where(|[_, vhost, _]| vhost == name);
+    }
+}
+
+/// Deletes a virtual host with its contents, and closes its connections. Blocks the thread.
+///
+/// The contents are deleted first, so a crash may leave it empty, but never leaves its messages
+/// without the permissions that protected them.
+pub fn delete_vhost(node: &Node, by: &Actor, name: &str) -> Result<(), ChangeError> {
+    let turn = CatalogLock::take(node, by);
+    let mut draft = turn.draft();
+    turn.check_granted()?;
+    let key = draft.vhost(name).map_err(|_| ChangeError::Absent)?;
+    if draft.catalog.vhost(name.as_bytes()).protected_from_deletion {
+        return Err(ChangeError::Protected(name.to_owned()));
+    }
+    // In a cluster the settings only seed the catalog.
+    if node.cluster.is_none() && node.settings.virtual_hosts.iter().any(|one| one == name) {
+        return Err(format!(
+            "the setting virtual_hosts lists {name:?}: remove it there and restart first"
+        )
+        .into());
+    }
+    turn.check_room(0)?;
+    if node.cluster.is_some() {
+        // Each node retires its replica when the group leaves the catalog.
+        draft.vhosts.remove(&key);
+        draft.catalog.groups.remove([&key]);
+        if !node.settings.ingest_url.is_empty() {
+            // Each node deletes its SQLite file by itself, but PostgreSQL is shared.
+            draft.catalog.deleted_collections.set([key.clone()], ());
+        }
+        draft.forget_vhost(&key);
+        return turn.commit(draft);
+    }
+    let shard = node.shards.get(key.as_bytes()).ok_or(ChangeError::Absent)?;
+    // A schema outlives its last collection, while a SQLite file does not.
+    if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
+        // The sink may be down, and a later virtual host of this name must not inherit documents.
+        draft
+            .catalog
+            .deleted_collections
+            .set([shard.name.clone()], ());
+        turn.commit(draft)?;
+        draft = turn.draft();
+    }
+    node.shards.delete(node, &shard);
+    draft.forget_vhost(&shard.name);
+    turn.commit(draft)
+}

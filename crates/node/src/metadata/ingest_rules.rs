@@ -1,0 +1,219 @@
+//! The ingest rules in effect: those of the settings, and those of the catalog.
+
+use std::borrow::{Borrow, Cow};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_base::config::{IngestOverflow, IngestRule, Settings};
+use menzil_core::{CollectionRules, Log, Right, Shard, Subject};
+use menzil_model::{CollectionName, Name, text_of};
+
+use crate::auth::access::{Denial, Owner};
+use crate::auth::users::Users;
+use crate::metadata::catalog::Catalog;
+use crate::metadata::catalog::link::INGEST_RULE;
+
+const BACKLOG_MAX: u64 = 1_000_000;
+
+/// The rules of a virtual host that come from the settings, which were checked when they were read.
+pub fn configured(settings: &Settings, vhost: &Name) -> Vec<IngestRule> {
+    let mut all = settings.all_ingest_rules().unwrap_or_default();
+    all.remove(&text_of(vhost.as_bytes())).unwrap_or_default()
+}
+
+/// All rules of a virtual host. One that is the same in the settings and the catalog comes once.
+pub fn all(settings: &Settings, catalog: &Catalog, vhost: &Name) -> Vec<IngestRule> {
+    let configured = configured(settings, vhost);
+    let stored = stored(catalog, vhost, &configured);
+    configured.iter().chain(stored).cloned().collect()
+}
+
+/// The rules of the catalog, except those that the settings have too.
+pub(crate) fn stored<'a>(
+    catalog: &'a Catalog,
+    vhost: &'a Name,
+    configured: &'a [IngestRule],
+) -> impl Iterator<Item = &'a IngestRule> {
+    let all = catalog.ingest_rules.under(vhost.as_bytes());
+    all.map(|(_, rule)| rule)
+        .filter(|rule| !configured.contains(rule))
+}
+
+/// The first of these collections that differs from one of the shard only in case, with the error.
+/// SQLite's table names ignore case, and a collection outlives its rules.
+pub fn case_conflict<'a>(
+    shard: &Shard,
+    names: impl IntoIterator<Item = &'a str>,
+) -> Option<(usize, String)> {
+    let existing = || shard.collections().map(CollectionName::as_str);
+    names.into_iter().enumerate().find_map(|(number, name)| {
+        let other = existing().find(|other| *other != name && other.eq_ignore_ascii_case(name))?;
+        let why = format!("collections {name} and {other} differ only in case: use another name");
+        existing().all(|own| own != name).then_some((number, why))
+    })
+}
+
+/// Checks ingest rules against the permissions of their creators.
+pub struct Checker<'a> {
+    pub(crate) settings: &'a Settings,
+    pub(crate) users: &'a Arc<Users>,
+    /// Whether MQTT topic access rules are in effect.
+    pub(crate) has_topic_rules: bool,
+}
+
+impl Checker<'_> {
+    /// A rule must not store messages that its creator could not consume.
+    pub fn check(&self, owner: &Owner, vhost: &Name, rule: &IngestRule) -> Result<(), Denial> {
+        let vhost = vhost.as_bytes();
+        owner.check_defines(vhost)?;
+        owner.check(
+            vhost,
+            Subject::Queue(rule.collection.as_bytes(), Right::Configure),
+        )?;
+        if let Some(topic) = &rule.topic {
+            if self.has_topic_rules && !owner.is_administrator() {
+                return Err(owner.refuse(
+                    "is not an administrator, which a topic rule needs while MQTT topic access \
+                     rules are in effect",
+                ));
+            }
+            let mut key = Vec::new();
+            self.settings
+                .topic_translation()
+                .write_key(topic.as_bytes(), &mut key);
+            return owner.check_binds(vhost, self.settings.mqtt_exchange.as_bytes(), &key);
+        }
+        let exchange = exchange_of(rule).unwrap_or_default();
+        let key = rule.binding_key();
+        owner.check_binds(vhost, exchange.as_bytes(), key.as_bytes())?;
+        // The keys of the default exchange are the names of queues.
+        if !exchange.is_empty() || owner.is_administrator() || owner.reads_everything(vhost) {
+            return Ok(());
+        }
+        if key.split('.').any(|word| ["*", "#"].contains(&word)) {
+            return Err(owner.refuse(
+                "may not read all queues, which a wildcard on amq.default needs: set binding_key \
+                 to the name of one queue, or use an administrator",
+            ));
+        }
+        owner.check(vhost, Subject::Queue(key.as_bytes(), Right::Read))
+    }
+
+    /// The names of the rules that their creators could not set now, in order.
+    pub fn suspended(&self, vhost: &Name) -> Vec<(Name, Denial)> {
+        self.suspended_in(&self.users.catalog.read(), vhost)
+    }
+
+    fn suspended_in(&self, catalog: &Catalog, vhost: &Name) -> Vec<(Name, Denial)> {
+        let configured = configured(self.settings, vhost);
+        let mut owners = BTreeMap::new();
+        let suspended = catalog
+            .creators(vhost, INGEST_RULE)
+            .filter_map(|(name, creator)| {
+                let owner = owners.entry(creator).or_insert_with(|| {
+                    let owner = Owner::stored(self.users, Some(creator));
+                    let is_unlimited =
+                        owner.is_administrator() && owner.may_do_everything(vhost.as_bytes());
+                    (!is_unlimited).then_some(owner)
+                });
+                let owner = owner.as_ref()?;
+                let rule = catalog
+                    .ingest_rules
+                    .get([vhost, name])
+                    .filter(|rule| !configured.contains(rule))?;
+                Some((name.clone(), self.check(owner, vhost, rule).err()?))
+            });
+        suspended.collect()
+    }
+
+    /// The rules as the shard needs them. A suspended one keeps its limits, and matches nothing.
+    pub(crate) fn in_effect(&self, vhost: &Name) -> InEffect {
+        let (catalog, configured) = (self.users.catalog.read(), configured(self.settings, vhost));
+        let suspended = self.suspended_in(&catalog, vhost);
+        let stored = stored(&catalog, vhost, &configured).map(|rule| {
+            let name = rule.name().as_bytes();
+            if suspended
+                .binary_search_by_key(&name, |(one, _)| one.as_bytes())
+                .is_err()
+            {
+                return Cow::Borrowed(rule);
+            }
+            Cow::Owned(IngestRule {
+                topic: None,
+                exchange: None,
+                ..rule.clone()
+            })
+        });
+        let all: Vec<_> = configured.iter().map(Cow::Borrowed).chain(stored).collect();
+        let may_split = supports_readings(&catalog);
+        let splitting = all
+            .iter()
+            .filter(|rule| may_split && rule.split == Some(true));
+        InEffect {
+            splitting: splitting
+                .filter_map(|rule| rule.collection.parse().ok())
+                .collect(),
+            rules: by_collection(&all),
+        }
+    }
+}
+
+/// What a shard needs of the rules of its virtual host.
+pub(crate) struct InEffect {
+    rules: Vec<CollectionRules>,
+    splitting: BTreeSet<CollectionName>,
+}
+
+impl InEffect {
+    pub(crate) fn apply(self, now_ms: u64, shard: &mut Shard, log: &mut dyn Log) {
+        shard.set_splitting_collections(self.splitting);
+        shard.set_ingest_rules(now_ms, self.rules, log);
+    }
+}
+
+/// Whether every member can read the rules that describe readings, and what they store.
+pub fn supports_readings(catalog: &Catalog) -> bool {
+    catalog.members.iter().len() == 0 || catalog.cluster_entry().feature_level >= 2
+}
+
+/// The default exchange has two spellings.
+fn exchange_of(rule: &IngestRule) -> Option<&str> {
+    let exchange = rule.exchange.as_deref()?;
+    Some(if exchange == "amq.default" {
+        ""
+    } else {
+        exchange
+    })
+}
+
+/// Groups rules by collection, in the form that a shard needs.
+pub fn by_collection(rules: &[impl Borrow<IngestRule>]) -> Vec<CollectionRules> {
+    let mut collections = BTreeMap::new();
+    for rule in rules {
+        let rule: &IngestRule = rule.borrow();
+        let Ok(collection) = rule.collection.parse() else {
+            continue;
+        };
+        let all = collections
+            .entry(&rule.collection)
+            .or_insert_with(|| CollectionRules {
+                collection,
+                topics: Vec::new(),
+                bindings: Vec::new(),
+                backlog_max: BACKLOG_MAX,
+                drops: false,
+            });
+        all.topics.extend(rule.topic.clone().map(Bytes::from));
+        if let Some(exchange) = exchange_of(rule) {
+            let binding = (
+                Name::cut(exchange.as_bytes()),
+                Name::cut(rule.binding_key().as_bytes()),
+            );
+            all.bindings.push(binding);
+        }
+        all.backlog_max = rule.backlog_max.unwrap_or(all.backlog_max);
+        all.drops |= rule.overflow == Some(IngestOverflow::Drop);
+    }
+    collections.into_values().collect()
+}

@@ -1,0 +1,8 @@
+//! What a node reports about itself: metrics, events, traces and warnings.
+
+pub mod discards;
+pub mod events;
+pub mod meters;
+pub mod traces;
+pub mod views;
+pub(crate) mod warnings;

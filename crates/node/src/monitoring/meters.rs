@@ -1,0 +1,216 @@
+//! Message sizes, publish outcomes and latencies of a virtual host, and their totals for the node.
+//!
+//! Outcomes and latencies are measured once per socket read, not once per message.
+
+pub mod histogram;
+
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicU64;
+use std::time::{Duration, Instant};
+
+use menzil_core::{Counters, RoutingCost, Traffic, add_by_field};
+use menzil_mqtt::Reasons;
+use parking_lot::Mutex;
+
+use crate::monitoring::meters::histogram::{Histogram, MICROSECONDS};
+
+/// All counters of a virtual host, or their sum over virtual hosts.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    pub counters: Counters,
+    pub meters: Meters,
+    pub latencies: LatencyHistograms,
+    pub routing: RoutingCost,
+    pub pages_out: u64,
+    pub pages_in: u64,
+    pub traffic: Traffic,
+}
+
+impl Totals {
+    /// Outcomes of MQTT publishes, including wills.
+    pub fn mqtt(&self) -> PublishCounters {
+        let mut fates = PublishCounters::of_wills(&self.counters);
+        fates += self.meters.mqtt;
+        fates
+    }
+
+    /// Outcomes of all other publishes.
+    pub fn amqp(&self) -> PublishCounters {
+        PublishCounters::of(&self.counters)
+            .minus(self.meters.mqtt)
+            .minus(self.meters.stream)
+            .minus(self.meters.amqp1)
+            .minus(self.meters.stomp)
+    }
+}
+
+/// Message sizes and publish outcomes by protocol, kept under the shard's mutex.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Meters {
+    pub amqp_sizes: Histogram,
+    pub amqp1_sizes: Histogram,
+    pub mqtt_sizes: Histogram,
+    pub stomp_sizes: Histogram,
+    /// MQTT's part of the shard's counters, without wills.
+    pub mqtt: PublishCounters,
+    /// The stream protocol's part.
+    pub stream: PublishCounters,
+    /// The part of AMQP 1.0.
+    pub amqp1: PublishCounters,
+    /// STOMP's part.
+    pub stomp: PublishCounters,
+}
+
+/// Counters of publish outcomes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PublishCounters {
+    pub published: u64,
+    pub routed: u64,
+    pub dropped: u64,
+    pub confirmed: u64,
+    pub nacked: u64,
+}
+
+impl PublishCounters {
+    /// The outcomes of all publishes except wills, which can be published in any connection's
+    /// batch.
+    pub fn of(counters: &Counters) -> Self {
+        Self {
+            published: counters.published - counters.wills,
+            routed: counters.routed - counters.wills_routed,
+            dropped: counters.unroutable_dropped - counters.wills_dropped,
+            confirmed: counters.confirmed,
+            nacked: counters.nacked,
+        }
+    }
+
+    fn of_wills(counters: &Counters) -> Self {
+        Self {
+            published: counters.wills,
+            routed: counters.wills_routed,
+            dropped: counters.wills_dropped,
+            ..Self::default()
+        }
+    }
+
+    pub fn verdicts(self) -> u64 {
+        self.confirmed + self.nacked
+    }
+
+    /// Subtracts field by field.
+    pub(crate) fn minus(self, other: Self) -> Self {
+        Self {
+            published: self.published.saturating_sub(other.published),
+            routed: self.routed.saturating_sub(other.routed),
+            dropped: self.dropped.saturating_sub(other.dropped),
+            confirmed: self.confirmed.saturating_sub(other.confirmed),
+            nacked: self.nacked.saturating_sub(other.nacked),
+        }
+    }
+}
+
+add_by_field!(Totals: counters meters latencies routing pages_out pages_in traffic);
+add_by_field!(Meters: amqp_sizes amqp1_sizes mqtt_sizes stomp_sizes mqtt stream amqp1 stomp);
+add_by_field!(PublishCounters: published routed dropped confirmed nacked);
+add_by_field!(LatencyHistograms: amqp_confirm amqp1_confirm mqtt_confirm stomp_confirm stream_confirm declare bind);
+
+/// The kind of reply whose latency is measured.
+#[derive(Clone, Copy, Debug)]
+pub enum ReplyKind {
+    AmqpConfirm,
+    Amqp1Confirm,
+    MqttConfirm,
+    StompConfirm,
+    StreamConfirm,
+    Declare,
+    Bind,
+}
+
+/// A latency measurement for the replies to one socket read: from before the shard is locked until
+/// the batch's records are committed.
+#[derive(Debug)]
+pub(crate) struct PendingLatency {
+    pub(crate) answer: ReplyKind,
+    pub(crate) count: u64,
+    pub(crate) since: Instant,
+    pub(crate) index: u64,
+}
+
+/// The reply latencies of a virtual host.
+#[derive(Debug, Default)]
+pub struct Latencies {
+    /// Measurements that wait for a commit, in index order.
+    waits: VecDeque<PendingLatency>,
+    pub histograms: LatencyHistograms,
+    /// The shortest time for which a reply has waited for a commit.
+    pub(crate) fastest_commit: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LatencyHistograms {
+    pub amqp_confirm: Histogram,
+    pub amqp1_confirm: Histogram,
+    pub mqtt_confirm: Histogram,
+    pub stomp_confirm: Histogram,
+    pub stream_confirm: Histogram,
+    pub declare: Histogram,
+    pub bind: Histogram,
+}
+
+impl Latencies {
+    pub(crate) fn begin(&mut self, wait: PendingLatency, committed: u64) {
+        if wait.index <= committed {
+            self.end(&wait, Instant::now());
+        } else if self.waits.len() < WAITS_MAX {
+            self.waits.push_back(wait);
+        }
+    }
+
+    pub(crate) fn committed(&mut self, index: u64, now: Instant) {
+        while let Some(wait) = self.waits.pop_front_if(|wait| wait.index <= index) {
+            if let Some(took) = now.checked_duration_since(wait.since) {
+                self.fastest_commit =
+                    Some(self.fastest_commit.map_or(took, |least| least.min(took)));
+            }
+            self.end(&wait, now);
+        }
+    }
+
+    fn end(&mut self, wait: &PendingLatency, now: Instant) {
+        let took = u64::try_from(now.duration_since(wait.since).as_micros()).unwrap_or(u64::MAX);
+        let histogram = match wait.answer {
+            ReplyKind::AmqpConfirm => &mut self.histograms.amqp_confirm,
+            ReplyKind::Amqp1Confirm => &mut self.histograms.amqp1_confirm,
+            ReplyKind::MqttConfirm => &mut self.histograms.mqtt_confirm,
+            ReplyKind::StompConfirm => &mut self.histograms.stomp_confirm,
+            ReplyKind::StreamConfirm => &mut self.histograms.stream_confirm,
+            ReplyKind::Declare => &mut self.histograms.declare,
+            ReplyKind::Bind => &mut self.histograms.bind,
+        };
+        histogram.observe(&MICROSECONDS, took, wait.count);
+    }
+}
+
+/// The most measurements that may wait for a commit.
+const WAITS_MAX: usize = 16_384;
+
+/// Node-wide counters that belong to no virtual host.
+#[derive(Default)]
+pub struct Metrics {
+    /// Connections that completed their login.
+    pub opened: AtomicU64,
+    /// Logged-in connections that have ended.
+    pub closed: AtomicU64,
+    /// Connections that ended while an alarm blocked them.
+    pub ended_blocked: AtomicU64,
+    pub mqtt_reasons: Mutex<Reasons>,
+}
+
+impl Metrics {
+    /// Adds one connection's counts of MQTT reason codes to the node's.
+    pub(crate) fn count_reasons(&self, reasons: &mut Reasons) {
+        if !reasons.counts().is_empty() {
+            self.mqtt_reasons.lock().absorb(reasons);
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! Memory and disk space: their measurement, limits and alarms.
+
+pub mod alarms;
+pub(crate) mod disposal;
+pub mod monitor;
+pub mod subscriber_memory;

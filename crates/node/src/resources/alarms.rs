@@ -1,0 +1,305 @@
+//! Memory and disk alarms, and the flow control of publishers (ADR 0022).
+//!
+//! ```text
+//! normal ──▶ near a limit: publishers to growing queues are throttled ──▶ alarm: publishers block
+//! ```
+//! Both work by not reading a socket. Invariant: a blocked connection stays blocked until every
+//! alarm has cleared.
+
+mod trim;
+
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::time::Instant;
+
+use menzil_base::config::Settings;
+use menzil_base::config::Watermark;
+use menzil_base::rate_limit::RateLimiter;
+use parking_lot::Mutex;
+
+use crate::storage::commit_log::Turn;
+use trim::Trimmer;
+
+/// Why publishers are blocked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Alarm {
+    /// Over `memory_high_watermark`.
+    Memory = 1,
+    /// Under `disk_free_limit`.
+    DiskLow = 2,
+    /// The journal has no room for more messages.
+    DiskFull = 4,
+    /// A disk write has not completed for a second.
+    DiskStalled = 8,
+}
+
+impl Alarm {
+    pub const ALL: [Self; 4] = [
+        Self::Memory,
+        Self::DiskLow,
+        Self::DiskFull,
+        Self::DiskStalled,
+    ];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::DiskLow => "disk_low",
+            Self::DiskFull => "disk_full",
+            Self::DiskStalled => "disk_stalled",
+        }
+    }
+
+    /// The name of the alarm's resource in RabbitMQ.
+    pub fn resource(self) -> &'static str {
+        if self == Self::Memory {
+            "memory"
+        } else {
+            "disk"
+        }
+    }
+
+    /// The log messages for raising and for clearing the alarm.
+    pub(crate) fn log_messages(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Memory => (
+                "memory alarm raised: usage is above memory_high_watermark; publishers are \
+                 blocked, consumers continue",
+                "memory alarm cleared",
+            ),
+            Self::DiskLow => (
+                "disk alarm raised: free space is below disk_free_limit; publishers are blocked, \
+                 consumers continue",
+                "disk alarm cleared: free space is above disk_free_limit",
+            ),
+            Self::DiskFull => (
+                "the disk is full: publishers are blocked, consumers continue; free some space",
+                "the disk is no longer full",
+            ),
+            Self::DiskStalled => (
+                "the disk is stalled: a write is taking longer than a second; publishers are \
+                 blocked",
+                "the disk is no longer stalled",
+            ),
+        }
+    }
+}
+
+/// The bit in [`Alarms::raised`] for a virtual host led here whose majority lacks disk space. It
+/// blocks like [`Alarm::DiskLow`], but says nothing about this node's disk.
+pub(crate) const MAJORITY_DISK_LOW: u8 = 16;
+/// The bits that mean a lack of disk space.
+const LOW_ON_DISK: u8 = Alarm::DiskLow as u8 | Alarm::DiskFull as u8 | MAJORITY_DISK_LOW;
+
+/// The alarms of a node.
+pub struct Alarms {
+    /// One bit for each raised alarm.
+    pub(crate) raised: AtomicU8,
+    pub(crate) is_near_limit: AtomicBool,
+    /// Whether any connection may have bytes charged for throttling; see [`Flow`].
+    pub(crate) has_throttled: AtomicBool,
+    /// Locked for a whole check, so that an older reading never overwrites a newer one.
+    pub(crate) watermarks: Mutex<Watermarks>,
+    pub(crate) reading: Mutex<Reading>,
+    /// Limits repeated log lines, such as those about connections that ended while blocked.
+    pub log_limiter: RateLimiter,
+}
+
+impl Alarms {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self {
+            raised: AtomicU8::new(0),
+            is_near_limit: AtomicBool::new(false),
+            has_throttled: AtomicBool::new(false),
+            watermarks: Mutex::new(Watermarks::new(settings)),
+            reading: Mutex::default(),
+            log_limiter: RateLimiter::default(),
+        }
+    }
+
+    pub fn is_raised(&self, alarm: Alarm) -> bool {
+        self.raised.load(Ordering::Acquire) & alarm as u8 != 0
+    }
+
+    pub fn raised(&self) -> impl Iterator<Item = Alarm> {
+        Alarm::ALL
+            .into_iter()
+            .filter(|alarm| self.is_raised(*alarm))
+    }
+
+    /// Whether the disk lacks room.
+    pub fn is_disk_raised(&self) -> bool {
+        self.is_raised(Alarm::DiskLow) || self.is_raised(Alarm::DiskFull)
+    }
+
+    /// Whether this node's own disk can take more messages.
+    pub(crate) fn has_disk_room(&self) -> bool {
+        !self.is_disk_raised()
+    }
+
+    /// Whether a memory or disk watermark is exceeded.
+    pub fn is_past_watermark(&self) -> bool {
+        let watermarks = Alarm::Memory as u8 | Alarm::DiskLow as u8 | MAJORITY_DISK_LOW;
+        self.raised.load(Ordering::Acquire) & watermarks != 0
+    }
+
+    /// Whether an alarm is raised that may last until queues are drained. A stall ends by itself.
+    pub fn needs_consumers(&self) -> bool {
+        self.raised.load(Ordering::Acquire) & !(Alarm::DiskStalled as u8) != 0
+    }
+
+    /// Whether memory use or free disk space is near its watermark.
+    pub fn is_near_limit(&self) -> bool {
+        self.is_near_limit.load(Ordering::Relaxed)
+    }
+
+    /// The most recent reading of memory and disk space.
+    pub fn reading(&self) -> Reading {
+        *self.reading.lock()
+    }
+
+    /// The reason that `connection.blocked` reports, if publishers are blocked.
+    pub(crate) fn reason(&self) -> Option<&'static str> {
+        // Load once, so that an alarm that replaces another is not missed.
+        let raised = self.raised.load(Ordering::Acquire);
+        let has = |alarm: Alarm| raised & alarm as u8 != 0;
+        match (raised & LOW_ON_DISK != 0, has(Alarm::Memory)) {
+            (true, true) => Some("low on disk & memory"),
+            (true, false) => Some("low on disk"),
+            (false, true) => Some("low on memory"),
+            (false, false) => has(Alarm::DiskStalled).then_some("the disk does not answer"),
+        }
+    }
+
+    /// Whether publishers are blocked for lack of disk space.
+    pub(crate) fn is_low_on_disk(&self) -> bool {
+        self.raised.load(Ordering::Acquire) & LOW_ON_DISK != 0
+    }
+
+    /// Marks the connection as a publisher, and blocks it if a watermark is exceeded.
+    pub fn on_publish(&self, flow: &Flow) {
+        flow.publisher.store(true, Ordering::Relaxed);
+        if self.is_past_watermark() {
+            flow.is_blocked.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Charges the connection for bytes published to growing queues, which throttles it.
+    pub(crate) fn charge(&self, flow: &Flow, bytes: u64) {
+        if bytes > 0 {
+            flow.charged_bytes
+                .fetch_add(bytes.min(CHARGED_BYTES_MAX), Ordering::AcqRel);
+            self.has_throttled.store(true, Ordering::Release);
+        }
+    }
+
+    /// The reason why the connection is blocked, if it is. Only the connection's task may call
+    /// this.
+    ///
+    /// A watermark alarm blocks only at the next publish, so a client that published earlier and
+    /// now only consumes keeps running. A journal alarm blocks publishers at once, because the
+    /// journal would have to refuse their messages.
+    pub fn blocked_reason(&self, flow: &Flow) -> Option<&'static str> {
+        let is_urgent = || self.is_raised(Alarm::DiskFull) || self.is_raised(Alarm::DiskStalled);
+        let reason = self.reason().filter(|_| {
+            flow.is_blocked.load(Ordering::Relaxed)
+                || is_urgent() && flow.publisher.load(Ordering::Relaxed)
+        });
+        flow.is_blocked.store(reason.is_some(), Ordering::Relaxed);
+        reason
+    }
+
+    /// The state of a connection in RabbitMQ's words.
+    pub fn state_of(&self, flow: &Flow) -> &'static str {
+        match self.reason() {
+            Some(_) if flow.is_blocked.load(Ordering::Relaxed) => "blocked",
+            Some(_) => "blocking",
+            None if flow.is_throttled() || flow.is_paused.load(Ordering::Relaxed) => "flow",
+            None => "running",
+        }
+    }
+}
+
+/// The flow control state of one connection.
+#[derive(Default)]
+pub struct Flow {
+    /// The connection has published, so alarms apply to it.
+    pub publisher: AtomicBool,
+    /// Whether the connection is in the list of publishers that wait for the journal to catch up.
+    pub(crate) is_paused: AtomicBool,
+    pub is_blocked: AtomicBool,
+    /// Bytes published to growing queues that throttling has not yet delayed the connection for.
+    charged_bytes: AtomicU64,
+    pub turn: Turn,
+}
+
+impl Flow {
+    pub fn is_throttled(&self) -> bool {
+        self.charged_bytes.load(Ordering::Acquire) > THROTTLE_BYTES_PER_TICK
+    }
+
+    /// Deducts `bytes` from the connection's charge. Returns true if it was throttled, and so must
+    /// be woken.
+    pub(crate) fn reduce_charge(&self, bytes: u64) -> bool {
+        let less = |owed: u64| (owed > 0).then(|| owed.saturating_sub(bytes));
+        let before = self
+            .charged_bytes
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, less);
+        before.is_ok_and(|owed| owed > THROTTLE_BYTES_PER_TICK)
+    }
+}
+
+/// At ten checks a second, a throttled connection may publish 1 MB a second.
+pub(crate) const THROTTLE_BYTES_PER_TICK: u64 = 100_000;
+
+/// Limits the throttling delay to five seconds, however large a message was.
+const CHARGED_BYTES_MAX: u64 = 50 * THROTTLE_BYTES_PER_TICK;
+
+/// Memory use, free disk space and their watermarks, in bytes. 0 if the system does not report a
+/// value.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Reading {
+    pub memory_used: u64,
+    pub memory_limit: u64,
+    pub memory_total: u64,
+    pub disk_free: u64,
+    pub disk_free_limit: u64,
+}
+
+pub(crate) struct Watermarks {
+    pub(crate) memory: Watermark,
+    pub(crate) disk: Watermark,
+    /// The limit to restore when disk monitoring is turned on again.
+    suspended_disk: Option<Watermark>,
+    pub(crate) memory_total: u64,
+    /// When to read the total memory again, because a container may be resized.
+    pub(crate) total_due: Instant,
+    pub(crate) trimmer: Trimmer,
+}
+
+impl Alarms {
+    /// Sets the disk limit to zero, or restores it unless another was set meanwhile. Blocks the
+    /// thread.
+    pub fn monitor_disk(&self, is_on: bool) {
+        let off = Watermark::Absolute(0);
+        let mut marks = self.watermarks.lock();
+        if is_on {
+            let before = marks.suspended_disk.take().filter(|_| marks.disk == off);
+            marks.disk = before.unwrap_or(marks.disk);
+        } else if marks.disk != off {
+            marks.suspended_disk = Some(std::mem::replace(&mut marks.disk, off));
+        }
+    }
+}
+
+impl Watermarks {
+    fn new(settings: &Settings) -> Self {
+        Self {
+            memory: settings.memory_high_watermark,
+            disk: settings.disk_free_limit,
+            suspended_disk: None,
+            memory_total: 0,
+            total_due: Instant::now(),
+            trimmer: Trimmer::new(),
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Watches memory, disk space and the journal, and raises and clears the alarms (ADR 0022).
+//!
+//! Invariant: when one alarm replaces another, the new one is raised first, leaving no gap.
+
+mod body_cache;
+pub(crate) mod journal;
+mod subscribers;
+mod uncommitted;
+pub mod watermarks;
+
+use std::sync::atomic::Ordering;
+
+use menzil_base::log;
+
+pub use subscribers::make_room_for_connection;
+
+use crate::driver::Node;
+use crate::resources::alarms::{Alarm, MAJORITY_DISK_LOW};
+
+/// Blocks publishers while a virtual host that this node leads lacks a majority with disk space.
+pub(crate) fn set_majority_disk_low(node: &Node, is_low: bool) {
+    let raised = &node.alarms.raised;
+    if (raised.load(Ordering::Acquire) & MAJORITY_DISK_LOW != 0) == is_low {
+        return;
+    }
+    raised.fetch_xor(MAJORITY_DISK_LOW, Ordering::AcqRel);
+    if is_low {
+        log::error(
+            "too few cluster nodes have disk space for a majority: publishers are blocked, \
+             consumers continue; free space on the nodes that have a disk alarm",
+            &[],
+        );
+    } else {
+        log::info(
+            "publishers no longer wait for disk space on other nodes",
+            &[],
+        );
+    }
+    node.wake_connections();
+}
+
+/// Raises or clears each alarm, and reports changes to the log, the event exchange and the
+/// connections.
+fn set(node: &Node, mut alarms: [(Alarm, bool, &[log::Field<'_>]); 2]) {
+    // Raise before clearing, so that there is no gap when one alarm replaces the other.
+    alarms.sort_by_key(|(_, is_raised, _)| !is_raised);
+    for (alarm, is_raised, fields) in alarms {
+        if node.alarms.is_raised(alarm) == is_raised {
+            continue;
+        }
+        let (begins, ends) = alarm.log_messages();
+        let event = if is_raised {
+            node.alarms.raised.fetch_or(alarm as u8, Ordering::AcqRel);
+            log::error(begins, fields);
+            "alarm.set"
+        } else {
+            node.alarms
+                .raised
+                .fetch_and(!(alarm as u8), Ordering::AcqRel);
+            log::info(ends, &[]);
+            "alarm.cleared"
+        };
+        node.events.raise(
+            event,
+            &[("source", &alarm.resource()), ("name", &alarm.name())],
+        );
+        node.wake_connections();
+    }
+}

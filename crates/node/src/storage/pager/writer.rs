@@ -1,0 +1,176 @@
+//! The thread that writes paged messages and releases their disk space.
+//!
+//! Invariant: nothing is written while disk space is short, which leaves the rest to the journal.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_model::Message;
+
+use super::file::{Address, Handle};
+use super::{Pager, WRITE_AT_BYTES, record};
+use crate::storage::pager::scratch::nameless_file;
+
+/// The approximate size of one write.
+const WRITE_BYTES: usize = 512 << 10;
+
+/// How long a few messages wait for more. Those consumed meanwhile are often not written at all.
+const GATHER: Duration = Duration::from_millis(50);
+
+/// Time between attempts while the disk has no room.
+const RETRY: Duration = Duration::from_millis(200);
+
+impl Pager {
+    /// Works until [`Pager::stop`]. Nothing is written while `is_disk_short`, which leaves the
+    /// remaining space to the journal. `on_progress` is called when publishers may be able to go on.
+    pub(crate) fn run(&self, is_disk_short: impl Fn() -> bool, on_progress: impl Fn()) {
+        let mut buffer = Vec::new();
+        let mut last_file = 0;
+        while self.wait(&mut buffer) {
+            self.free_space();
+            let result = if is_disk_short() {
+                Err(io::ErrorKind::StorageFull.into())
+            } else {
+                self.write_some(&mut buffer, &mut last_file)
+            };
+            self.note_result(&result);
+            on_progress();
+        }
+    }
+
+    /// Ends [`Pager::run`].
+    pub(crate) fn stop(&self) {
+        self.state.lock().is_stopping = true;
+        self.work.notify_one();
+    }
+
+    /// Waits until there is work. False when the pager stops.
+    fn wait(&self, buffer: &mut Vec<u8>) -> bool {
+        let mut state = self.state.lock();
+        let pending = || self.pending_bytes.load(Ordering::Acquire);
+        if state.is_stopping {
+            return false;
+        }
+        if self.is_stalled() {
+            self.work.wait_for(&mut state, RETRY);
+            return !state.is_stopping;
+        }
+        while pending() == 0 && !state.has_space_to_free() && !state.is_stopping {
+            *buffer = Vec::new();
+            self.work.wait(&mut state);
+        }
+        if pending() < WRITE_AT_BYTES && !state.is_stopping {
+            self.work.wait_for(&mut state, GATHER);
+        }
+        !state.is_stopping
+    }
+
+    /// Closes unused files and punches holes in the others.
+    pub(super) fn free_space(&self) {
+        let mut state = self.state.lock();
+        let closed = std::mem::take(&mut state.closed);
+        let mut holes = Vec::new();
+        if std::mem::take(&mut state.has_holes) {
+            let files = state.files.values_mut();
+            holes.extend(files.map(|file| (Arc::clone(&file.handle), file.take_holes())));
+        }
+        drop(state);
+        drop(closed);
+        for (handle, holes) in holes {
+            for (file, hole) in std::iter::repeat(handle.get()).map_while(|f| f).zip(holes) {
+                punch_hole(file, hole);
+            }
+        }
+    }
+
+    /// Writes some messages of the next file after `last_file` that has any.
+    pub(super) fn write_some(&self, buffer: &mut Vec<u8>, last_file: &mut u64) -> io::Result<()> {
+        let state = self.state.lock();
+        let Some((&number, file)) = state
+            .files
+            .range(*last_file + 1..)
+            .chain(&state.files)
+            .find(|(_, file)| file.pending_bytes() > 0)
+        else {
+            return Ok(());
+        };
+        *last_file = number;
+        let (records, count) = file.next_write(WRITE_BYTES as u64);
+        let handle = Arc::clone(&file.handle);
+        drop(state);
+        for run in records.chunk_by(|(one, _), (next, _)| one.end() == next.offset) {
+            self.write_run(self.open(&handle)?, run, buffer)?;
+        }
+        if let Some(file) = self.state.lock().files.get_mut(&number) {
+            let freed = file.written(count);
+            self.pending_bytes.fetch_sub(freed, Ordering::AcqRel);
+        }
+        Ok(())
+    }
+
+    fn open<'a>(&self, handle: &'a Handle) -> io::Result<&'a File> {
+        if let Some(file) = handle.get() {
+            return Ok(file);
+        }
+        let file = nameless_file(&self.folder)?;
+        Ok(handle.get_or_init(|| file))
+    }
+
+    /// Writes adjacent records.
+    fn write_run(
+        &self,
+        file: &File,
+        records: &[(Address, Arc<Message>)],
+        buffer: &mut Vec<u8>,
+    ) -> io::Result<()> {
+        let mut offset = records.first().map_or(0, |(address, _)| address.offset);
+        let mut flush = |buffer: &mut Vec<u8>| {
+            file.write_all_at(buffer, offset)?;
+            offset += buffer.len() as u64;
+            self.written_bytes
+                .fetch_add(buffer.len() as u64, Ordering::Relaxed);
+            buffer.clear();
+            Ok(())
+        };
+        buffer.clear();
+        for (_, message) in records {
+            record::put_head(buffer, message);
+            for chunk in message.chunks() {
+                if buffer.len() >= WRITE_BYTES {
+                    flush(buffer)?;
+                }
+                record::put_piece(buffer, &[chunk]);
+            }
+        }
+        flush(buffer)
+    }
+
+    pub(super) fn note_result(&self, result: &io::Result<()>) {
+        let was_stalled = self.is_stalled.swap(result.is_err(), Ordering::AcqRel);
+        match result {
+            Err(error) if !was_stalled => log::warn(
+                "cannot page messages to disk; they stay in memory until space is freed",
+                &[("data_dir", &self.folder.display()), ("why", error)],
+            ),
+            Ok(()) if was_stalled => log::info("messages are paged to disk again", &[]),
+            Ok(()) | Err(_) => {}
+        }
+    }
+}
+
+/// Where this is not supported, the space comes back with the whole file.
+#[cfg(target_os = "linux")]
+fn punch_hole(file: &File, hole: Range<u64>) {
+    use rustix::fs::{FallocateFlags, fallocate};
+    let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    let _ = fallocate(file, flags, hole.start, hole.end - hole.start);
+}
+
+#[cfg(not(target_os = "linux"))]
+fn punch_hole(_file: &File, _hole: Range<u64>) {}
