@@ -55,7 +55,7 @@ pub(crate) use report::Report;
 /// The time between examinations, which the thresholds assume.
 pub(crate) const SAMPLE_SECONDS: u64 = 5;
 /// How long a request waits for the first examination after a start.
-const FIRST_REPORT_PATIENCE: Duration = Duration::from_secs(10);
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The latest report, and what the rules remember between examinations.
 #[derive(Default)]
@@ -116,7 +116,7 @@ impl Doctor {
     /// The latest report, or `None` if the first examination does not finish in time.
     pub(crate) async fn report(&self) -> Option<Arc<Report>> {
         let mut reports = self.report.subscribe();
-        let _ = timeout(FIRST_REPORT_PATIENCE, reports.wait_for(Option::is_some)).await;
+        let _ = timeout(FIRST_REPORT_TIMEOUT, reports.wait_for(Option::is_some)).await;
         self.report.borrow().clone()
     }
 

@@ -26,7 +26,7 @@ use crate::http::{Socket, system_user};
 
 const CONNECTIONS_MAX: usize = 64;
 const BODY_BYTES_MAX: usize = 64 << 10;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const METRICS_TYPE: [(&str, &str); 1] = [("content-type", "text/plain; version=0.0.4")];
 
 /// A request for a promotion.
@@ -81,13 +81,13 @@ async fn spawn<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     access: Access,
 ) {
     let Some(stream) = stream else {
-        return tokio::time::sleep(PATIENCE / 100).await;
+        return tokio::time::sleep(TIMEOUT / 100).await;
     };
     let standby = Arc::clone(standby);
     let service = service_fn(move |request| answer(request, Arc::clone(&standby), access.clone()));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(PATIENCE)
+        .header_read_timeout(TIMEOUT)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
     tokio::spawn(async move {

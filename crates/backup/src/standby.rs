@@ -29,8 +29,8 @@ const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How often it looks for new bases and writers.
 const SURVEY_EVERY: Duration = Duration::from_secs(5);
 /// How long a promotion waits for a silent store: at all, and for objects that are known to exist.
-const PATIENCE: Duration = Duration::from_secs(1);
-const DOWNLOAD_PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(1);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A backup that is newer than this probably has a server that still runs.
 const RECENT_MS: u64 = 3000;
 
@@ -213,7 +213,7 @@ impl Standby {
         let mut answers = self.archive.answers();
         let mut heard_at = Instant::now();
         while shared.answered < shared.requested {
-            self.changed.wait_for(&mut shared, PATIENCE / 20);
+            self.changed.wait_for(&mut shared, TIMEOUT / 20);
             let has_answered = std::mem::replace(&mut answers, self.archive.answers()) != answers;
             // Time spent on the standby's own disk must not make it give up the newest objects.
             if has_answered || !self.archive.awaits_answer() {
@@ -222,9 +222,9 @@ impl Standby {
             let Progress { total, done, .. } = &self.progress;
             let is_downloading = done.load(Ordering::Relaxed) < total.load(Ordering::Relaxed);
             let patience = if is_downloading {
-                DOWNLOAD_PATIENCE
+                DOWNLOAD_TIMEOUT
             } else {
-                PATIENCE
+                TIMEOUT
             };
             if heard_at.elapsed() > patience {
                 return Some(format!("{} does not answer", self.archive));

@@ -65,7 +65,7 @@ fn connect(
         .map_err(|error| no_thread(&error))?;
     Ok(move |body| {
         let sent = remote.send(&url, "application/json", Some(body));
-        runtime.block_on(async { tokio::time::timeout(PATIENCE, sent).await?.map(drop) })
+        runtime.block_on(async { tokio::time::timeout(TIMEOUT, sent).await?.map(drop) })
     })
 }
 
@@ -137,7 +137,7 @@ pub fn flush() {
     if let Some(mailbox) = MAILBOX.get()
         && mailbox.try_send(Item::Flush(sender)).is_ok()
     {
-        let _ = sent.recv_timeout(PATIENCE);
+        let _ = sent.recv_timeout(TIMEOUT);
     }
 }
 
@@ -241,4 +241,4 @@ const SPANS_PER_REQUEST: usize = 512;
 const SPAN_KIND_INTERNAL: u8 = 1;
 const STATUS_ERROR: u8 = 2;
 const GATHER: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);

@@ -31,7 +31,7 @@ use crate::Ingest;
 use followers::{Followers, Progress};
 
 /// How long a change of indexes waits for a majority.
-const INDEX_PATIENCE: Duration = Duration::from_mins(1);
+const INDEX_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The collections of a virtual host during one leadership of this node.
 pub(crate) struct Leader {
@@ -127,7 +127,7 @@ impl Leader {
             sequence,
             index_version: 0,
         };
-        self.require(&backlog.collection, wanted, followers::PATIENCE)
+        self.require(&backlog.collection, wanted, followers::TIMEOUT)
     }
 
     /// Waits until a majority has the indexes that this node has.
@@ -139,7 +139,7 @@ impl Leader {
             sequence: 0,
             index_version: copies.raise_index_version(name, 1, 0)?.index_version,
         };
-        self.require(name, wanted, INDEX_PATIENCE)
+        self.require(name, wanted, INDEX_TIMEOUT)
     }
 
     fn generation(&self, backlog: QueueId) -> Generation {

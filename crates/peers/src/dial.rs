@@ -22,7 +22,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const RETRY_AFTER_REFUSAL: Duration = Duration::from_secs(1);
 /// A node that joins, or starts together with this one, needs a moment to open its port.
-const START_PATIENCE: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Peers {
     pub(crate) async fn keep_connected(&self, link: &Link, lane: Lane) {
@@ -35,7 +35,7 @@ impl Peers {
                     log_change(link, lane, "lost the connection to a cluster node");
                     RETRY_AFTER
                 }
-                Err(error) if may_be_starting(&error) && began.elapsed() < START_PATIENCE => {
+                Err(error) if may_be_starting(&error) && began.elapsed() < START_TIMEOUT => {
                     RETRY_AFTER
                 }
                 Err(error) => self.report_failure(link, &error),

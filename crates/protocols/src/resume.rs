@@ -33,11 +33,11 @@ use crate::handover::{MovedConnection, Ticket};
 use crate::service::Services;
 
 /// How long an entry node may be unreachable before its clients are abandoned.
-const NODE_PATIENCE: Duration = Duration::from_secs(2);
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a reachable entry node may take to answer an offer.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a move waits for the trunks of a node that has just become reachable.
-const TRUNK_PATIENCE: Duration = Duration::from_millis(500);
+const TRUNK_TIMEOUT: Duration = Duration::from_millis(500);
 
 const UNREADABLE: &str = "the new leader cannot verify the connection; reconnect";
 
@@ -114,11 +114,11 @@ impl Succession {
         };
         if is_alive().is_err() {
             barrier.arrive();
-            cluster.wait_for(NODE_PATIENCE, is_alive).await.ok()?;
+            cluster.wait_for(NODE_TIMEOUT, is_alive).await.ok()?;
         }
         let substream = cluster.trunks.open(client.node).await.ok()?;
         let offered = self.offer(client, Some(progress), substream);
-        let answer = timeout(ANSWER_PATIENCE, offered.substream.control()).await;
+        let answer = timeout(ANSWER_TIMEOUT, offered.substream.control()).await;
         let TunnelMessage::Resume { ticket, state } = TunnelMessage::decode(&answer.ok()??)? else {
             return None;
         };
@@ -237,6 +237,6 @@ impl Succession {
 fn await_trunk(cluster: &Cluster, node: u64) {
     if cluster.view().alive.contains(&node) && cluster.trunks.try_open(node).is_none() {
         let trunks = Arc::clone(&cluster.trunks);
-        cluster.block_on(async move { timeout(TRUNK_PATIENCE, trunks.open(node)).await.is_ok() });
+        cluster.block_on(async move { timeout(TRUNK_TIMEOUT, trunks.open(node)).await.is_ok() });
     }
 }

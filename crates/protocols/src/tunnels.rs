@@ -21,7 +21,7 @@ use crate::handover::{self, Handover};
 use crate::service::{Incoming, Service, Services};
 
 /// Other nodes may learn of a leader just before its shard has started.
-const PROMOTION_PATIENCE: Duration = Duration::from_secs(1);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(1);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Accepts the clients of other nodes and of previous leaders. Does nothing on a single node.
@@ -143,7 +143,7 @@ async fn choose(
         let leader = cluster.leader_of(client.vhost.as_bytes())?;
         is_heard.then_some(leader).ok_or(Unavailable::CatchingUp)
     };
-    let leader = cluster.wait_for(PROMOTION_PATIENCE, find).await;
+    let leader = cluster.wait_for(PROMOTION_TIMEOUT, find).await;
     if leader != Ok(cluster.me()) {
         Err("it is not ready".to_owned())
     } else if node.maintenance.closes_connections() || *node.stopping.borrow() {

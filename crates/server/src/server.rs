@@ -449,13 +449,13 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
         );
     }
     if let Some(cluster) = &node.cluster {
-        cluster.trunks.flush(TRUNKS_PATIENCE).await;
+        cluster.trunks.flush(TRUNKS_TIMEOUT).await;
     }
     admin.backups.finish().await;
 }
 
 /// How long other nodes may take to receive the last output of their clients.
-const TRUNKS_PATIENCE: Duration = Duration::from_secs(2);
+const TRUNKS_TIMEOUT: Duration = Duration::from_secs(2);
 const STOP_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

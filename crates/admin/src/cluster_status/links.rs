@@ -9,7 +9,7 @@ use menzil_node::cluster::state::Cluster;
 use menzil_node::driver::Node;
 
 const SERVICE: &str = "configured-links";
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The virtual host, the component and the name.
 type Key = [String; 3];
@@ -37,7 +37,7 @@ pub(crate) fn partial_links(node: &Node, cluster: &Cluster) -> Vec<PartialLink> 
         return Vec::new();
     }
     let (catalog, view) = (node.catalog.read(), cluster.view());
-    let asked = cluster.ask::<Vec<Key>>(&view.alive, SERVICE, &(), ANSWER_PATIENCE);
+    let asked = cluster.ask::<Vec<Key>>(&view.alive, SERVICE, &(), ANSWER_TIMEOUT);
     let answers = cluster
         .runtime
         .block_on(node.until_stopped(asked))

@@ -22,7 +22,7 @@ const SERVICE: &str = "status-report";
 const DEADLINE: Duration = Duration::from_secs(3);
 /// The age up to which [`Survey::recent`] uses reports again, and how long it waits for new ones.
 const AGE_MAX: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_millis(250);
 
 /// What a node says about itself.
 #[derive(Default, Serialize, Deserialize)]
@@ -173,7 +173,7 @@ impl Survey {
 
     /// As [`Survey::current`], but prefers older reports to a wait.
     pub(crate) async fn recent(self: &Arc<Self>, node: &Arc<Node>) -> Reports {
-        self.refreshed(node, AGE_MAX, PATIENCE).await
+        self.refreshed(node, AGE_MAX, TIMEOUT).await
     }
 
     async fn refreshed(

@@ -28,7 +28,7 @@ use super::{ImportError, Parsed, Plan, finish, parse};
 
 const SERVICE: &str = "definitions";
 /// How long a task waits for a leader. Other changes of the catalog wait as long.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, Deserialize, Serialize)]
@@ -159,7 +159,7 @@ fn find_answer(
             Ok(None) => format!("the leader of vhost {vhost:?} does not answer"),
             Err(why) => why,
         };
-        let deadline = *deadline.get_or_insert_with(|| Instant::now() + PATIENCE);
+        let deadline = *deadline.get_or_insert_with(|| Instant::now() + TIMEOUT);
         if Instant::now() >= deadline || *node.stopping.borrow() {
             return Err(ImportError::not_now(why));
         }

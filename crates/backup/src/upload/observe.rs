@@ -11,7 +11,7 @@ use menzil_node::driver::Node;
 
 use crate::format::ClusterState;
 
-const SYNC_PATIENCE: Duration = Duration::from_millis(50);
+const SYNC_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A member's replicas as they are in memory, each with the last record of its shard.
 pub(super) struct Observed(ClusterState, BTreeMap<u64, Position>);
@@ -41,10 +41,10 @@ impl Observed {
                 records.insert(group.0, Position { index, ..place });
             }
         }
-        let deadline = Instant::now() + SYNC_PATIENCE;
+        let deadline = Instant::now() + SYNC_TIMEOUT;
         let is_synced = |last: &Position| node.journal.committed(last.shard) >= last.index;
         while !records.values().all(is_synced) && Instant::now() < deadline {
-            thread::sleep(SYNC_PATIENCE / 25);
+            thread::sleep(SYNC_TIMEOUT / 25);
         }
         Some(Self(state, records))
     }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 /// Handshakes that are open at once. Brokers listen with a backlog of a hundred and more, and a
 /// client that finds it full waits for a second.
 const OPEN_MAX: usize = 64;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const EVENTS_AT_ONCE: usize = 256;
 
 /// What every client of a crowd does.
@@ -113,7 +113,7 @@ pub(crate) fn run(
             crowd.advance(length(data.u64()));
         }
         activity.update(crowd.finished());
-        if activity.idle_for() >= PATIENCE && crowd.free.len() < OPEN_MAX {
+        if activity.idle_for() >= TIMEOUT && crowd.free.len() < OPEN_MAX {
             crowd.give_up();
         }
         let finished = crowd.finished();

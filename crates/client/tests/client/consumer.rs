@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::consumer_subscription::{assert_empty, event, next, numbered, publish, subscribe};
-use crate::harness::{Broker, Menzil, PATIENCE, is_menzil, soon};
+use crate::harness::{Broker, Menzil, TIMEOUT, is_menzil, soon};
 
 type Answer = oneshot::Sender<Result<(), HandlerError>>;
 
@@ -82,7 +82,7 @@ async fn failures_and_panics_are_retried_and_then_dead_lettered() {
         matches!(first, Event::RetryScheduled { attempts: 1, reason, .. } if reason == "first")
     );
     event(&mut events, is_dead_letter).await;
-    consumer.stop(PATIENCE).await.unwrap();
+    consumer.stop(TIMEOUT).await.unwrap();
 
     assert_empty(&options, "q").await;
     let dead = subscribe(&options, "q.dead").await;
@@ -160,7 +160,7 @@ async fn a_message_is_kept_until_the_dead_letter_queue_takes_it() {
     let permanent = || Err(HandlerError::permanent("malformed ".repeat(50)));
     calls.expect("bad", 1).await.send(permanent()).unwrap();
     event(&mut events, is_failure).await;
-    consumer.stop(PATIENCE).await.unwrap();
+    consumer.stop(TIMEOUT).await.unwrap();
 
     let (consumer, mut calls) = consume(&options, one_at_a_time(SHORT)).await;
     let mut events = consumer.events();
@@ -168,7 +168,7 @@ async fn a_message_is_kept_until_the_dead_letter_queue_takes_it() {
     calls.expect("bad", 1).await.send(permanent()).unwrap();
     event(&mut events, is_failure).await;
     event(&mut events, is_dead_letter).await;
-    consumer.stop(PATIENCE).await.unwrap();
+    consumer.stop(TIMEOUT).await.unwrap();
     assert_eq!(broker.drain_bodies("q.dead"), ["bad"]);
     assert_empty(&options, "q").await;
 }
@@ -216,7 +216,7 @@ async fn stop_waits_for_handlers_and_returns_the_rest() {
     calls.expect("0", 1).await.send(Err("".into())).unwrap();
     // The retry does not hold the only slot.
     let running = calls.expect("1", 1).await;
-    let (stopped, ()) = tokio::join!(biased; consumer.stop(PATIENCE), async {
+    let (stopped, ()) = tokio::join!(biased; consumer.stop(TIMEOUT), async {
         running.send(Ok(())).unwrap();
     });
     stopped.unwrap();
@@ -262,7 +262,7 @@ async fn a_reconnect_keeps_the_concurrency_limit_and_ends_stale_retries() {
             answer.send(Ok(())).unwrap();
         }
     }
-    consumer.stop(PATIENCE).await.unwrap();
+    consumer.stop(TIMEOUT).await.unwrap();
     bodies.sort_unstable();
     assert_eq!(bodies, (0..20).collect::<Vec<_>>());
     assert_empty(&options, "q").await;

@@ -9,7 +9,7 @@ use menzil_client::{
 };
 use serde_json::Value;
 
-use crate::harness::{Broker, PATIENCE, options_for, soon};
+use crate::harness::{Broker, TIMEOUT, options_for, soon};
 use crate::publisher::wire::{CHANNEL_CLOSE, Listener, Peer, ack, close, frame};
 
 pub(crate) async fn publish(options: &ConnectOptions, messages: impl IntoIterator<Item = Message>) {
@@ -19,7 +19,7 @@ pub(crate) async fn publish(options: &ConnectOptions, messages: impl IntoIterato
     for message in messages {
         drop(publisher.send(message).await);
     }
-    assert_eq!(publisher.close(PATIENCE).await.unwrap().failed(), 0);
+    assert_eq!(publisher.close(TIMEOUT).await.unwrap().failed(), 0);
 }
 
 pub(crate) fn numbered(queue: &str, numbers: Range<u64>) -> impl Iterator<Item = Message> {

@@ -14,7 +14,7 @@ pub(crate) use self::external::Server;
 pub(crate) use self::menzil::{Menzil, menzil_command};
 
 /// How long a test waits for something that must happen.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Menzil or RabbitMQ. It stops when it is dropped.
 pub(crate) struct Broker {
@@ -126,13 +126,13 @@ pub(crate) fn options_for(url: &str) -> ConnectOptions {
     let mut options = ConnectOptions::new(url).unwrap();
     options.reconnect_delay_min = Duration::from_millis(10);
     options.reconnect_delay_max = Duration::from_millis(50);
-    options.connect_timeout = PATIENCE;
+    options.connect_timeout = TIMEOUT;
     options
 }
 
 /// Fails the test instead of waiting forever.
 pub(crate) async fn soon<T>(future: impl Future<Output = T>) -> T {
-    let result = tokio::time::timeout(PATIENCE, future).await;
+    let result = tokio::time::timeout(TIMEOUT, future).await;
     result.expect("timed out")
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use menzil_client::inbox::SqliteInbox;
 use menzil_client::{Message, rusqlite};
 
-use crate::harness::PATIENCE;
+use crate::harness::TIMEOUT;
 
 pub(crate) const TABLE: &str = "In\"box; --";
 pub(crate) const QUOTED: &str = "\"In\"\"box; --\"";
@@ -20,7 +20,7 @@ fn sqlite_applies_each_message_once_across_connections() {
     let folder = tempfile::tempdir().unwrap();
     let open = || {
         let connection = rusqlite::Connection::open(folder.path().join("shop.db")).unwrap();
-        connection.busy_timeout(PATIENCE).unwrap();
+        connection.busy_timeout(TIMEOUT).unwrap();
         connection
     };
     let record = |inbox: &SqliteInbox, connection: &mut rusqlite::Connection, id| {

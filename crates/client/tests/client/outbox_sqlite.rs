@@ -11,7 +11,7 @@ use menzil_client::{ErrorKind, Message, Publisher, PublisherOptions, Queue};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::harness::{Broker, PATIENCE, soon, until};
+use crate::harness::{Broker, TIMEOUT, soon, until};
 use crate::outbox_properties;
 
 async fn new_outbox() -> (TempDir, SqliteOutbox) {
@@ -148,7 +148,7 @@ async fn a_full_queue_blocks_no_other_and_loses_nothing() {
     assert_eq!(broker.drain_bodies("orders"), numbers(3));
     assert!(relay.counts().postponed > 0);
 
-    soon(relay.stop(PATIENCE)).await.unwrap();
+    soon(relay.stop(TIMEOUT)).await.unwrap();
     assert_eq!(outbox.counts().await.unwrap().waiting, 119);
 }
 

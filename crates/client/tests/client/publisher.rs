@@ -16,7 +16,7 @@ use menzil_client::{
     Publisher, PublisherOptions, Queue,
 };
 
-use crate::harness::{Broker, PATIENCE, is_menzil, soon};
+use crate::harness::{Broker, TIMEOUT, is_menzil, soon};
 
 /// Declares the exchange `name`, whose key `key` leads to the queues `name` and `name.once`. The
 /// second deduplicates on Menzil.
@@ -33,7 +33,7 @@ fn with_topology(options: ConnectOptions, name: &str) -> ConnectOptions {
 /// Limits under which nothing expires.
 fn patient() -> PublisherOptions {
     let mut options = PublisherOptions::default();
-    options.timeout = 2 * PATIENCE;
+    options.timeout = 2 * TIMEOUT;
     options
 }
 
@@ -135,7 +135,7 @@ async fn expect_events(events: &mut Events, expected: &[&str]) {
 
 /// Closes the publisher, which must have no open message and exactly these events left.
 async fn finish(publisher: &Publisher, mut events: Events, expected: &[&str]) {
-    publisher.close(PATIENCE).await.unwrap();
+    publisher.close(TIMEOUT).await.unwrap();
     expect_events(&mut events, expected).await;
     assert_eq!(next_event(&mut events).await, None);
 }

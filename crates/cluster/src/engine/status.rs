@@ -12,7 +12,7 @@ use crate::group::{Claim, GroupId, Members, NodeId};
 use crate::state::State;
 
 /// Ticks that a node which has just got the catalog waits to hear of the other groups' leaders.
-const CLAIMS_PATIENCE_TICKS: u64 = 100;
+const CLAIMS_TIMEOUT_TICKS: u64 = 100;
 
 /// How far a node has come since its start.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl<D: Disk> Engine<D> {
         let claims = self.claims();
         let is_behind = |group: &GroupId| match claims.get(group) {
             Some(claim) => !claim.members.contains(me) || claim.behind.contains(&me),
-            None => now < since + CLAIMS_PATIENCE_TICKS,
+            None => now < since + CLAIMS_TIMEOUT_TICKS,
         };
         let behind: Vec<_> = self
             .placements

@@ -11,7 +11,7 @@ use menzil_node::cluster::state::Cluster;
 
 use crate::Ingest;
 
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// Blocks until the copies have the rows of all entries that are settled by now. Returns the
@@ -21,7 +21,7 @@ pub(super) fn wait(
     cluster: &Cluster,
     vhost: &Name,
 ) -> io::Result<Vec<CollectionName>> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut targets = BTreeMap::<QueueId, u64>::new();
     loop {
         if let Some(mut backlogs) = backlogs(ingest, cluster, vhost) {

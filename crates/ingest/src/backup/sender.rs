@@ -13,7 +13,7 @@ use menzil_documents::series::{Position, Series};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
 use menzil_node::metadata::ingest_rules;
 
-use super::copies::{PATIENCE, POLL_EVERY};
+use super::copies::{POLL_EVERY, TIMEOUT};
 use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot};
 use crate::Ingest;
 use crate::rules::Rules;
@@ -169,7 +169,7 @@ impl<'a> Sender<'a> {
         let series = Series::new(sink.database().map_err(io::Error::other)?, name);
         let is_expected =
             rules.has_series() && ingest_rules::supports_readings(&node.catalog.read());
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.unless_damaged(shard, series.state())? {
                 Some(state) if !state.has_gap || node.cluster.is_none() => break,

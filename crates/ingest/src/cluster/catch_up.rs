@@ -8,7 +8,7 @@ use menzil_documents::Error;
 use menzil_documents::sink::{Copies, CopyState, Generation};
 
 use super::connection::Connection;
-use super::followers::PATIENCE;
+use super::followers::TIMEOUT;
 use super::{Leader, node_name, not_leader};
 
 /// How long a collection copies rows before the others have their turn.
@@ -48,7 +48,7 @@ impl Leader {
     /// The entries up to the sequence `settled` are known to be settled.
     pub(crate) fn catch_up(&self, backlog: &BacklogView, settled: u64) -> Result<(), Error> {
         let Some(copies) = &self.copies else {
-            return self.wait_for_majority(&|_| true, PATIENCE).map(drop);
+            return self.wait_for_majority(&|_| true, TIMEOUT).map(drop);
         };
         // The number of a backlog that is not committed could be given out again.
         self.sync()?;
@@ -86,7 +86,7 @@ impl Leader {
     ) -> Result<Vec<(NodeId, CopyState)>, Error> {
         let me = self.cluster()?.me();
         let is_fetching = self.is_fetching();
-        let followers = self.wait_for_majority(&|_| true, PATIENCE)?;
+        let followers = self.wait_for_majority(&|_| true, TIMEOUT)?;
         let mut others = Vec::new();
         let mut answered = vec![me];
         for (id, report) in &followers.reports {

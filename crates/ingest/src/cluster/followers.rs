@@ -16,7 +16,7 @@ use parking_lot::MutexGuard;
 use super::{Leader, intended_voters, node_name, not_leader, not_prepared};
 
 /// How long a collection waits for a majority before the others have their turn.
-pub(super) const PATIENCE: Duration = Duration::from_secs(3);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a wait checks the leadership and the membership.
 const RECHECK: Duration = Duration::from_millis(100);

@@ -19,7 +19,7 @@ use wire::{Answer, Order};
 
 /// The name of the service between nodes.
 const SERVICE: &str = "link-end";
-const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Tunnel {
     pipe: Pipe,
@@ -38,7 +38,7 @@ impl Tunnel {
         let Some(cluster) = &node.cluster else {
             return Ok(None);
         };
-        let found = cluster.wait_for(ELECTION_PATIENCE, || cluster.leader_of(vhost.as_bytes()));
+        let found = cluster.wait_for(ELECTION_TIMEOUT, || cluster.leader_of(vhost.as_bytes()));
         let leader = match found.await {
             Ok(leader) if leader != cluster.me() => leader,
             Ok(_) | Err(Unavailable::NoVirtualHost) => return Ok(None),

@@ -18,7 +18,7 @@ use menzil_model::wire::Writer as _;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Longer than anything takes on a machine that is busy with something else.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The binary with these arguments; no setting of the surroundings gets in.
 pub(crate) fn menzil(arguments: &[&str]) -> Command {
@@ -111,7 +111,7 @@ impl Server {
     }
 
     pub(crate) fn wait(&mut self) -> (ExitStatus, String) {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         let status = loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 break status;
@@ -173,7 +173,7 @@ pub(crate) struct Client {
 impl Client {
     pub(crate) fn connect(port: u16) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         Self {
             stream,

@@ -1,6 +1,6 @@
 //! A server as a process: how it starts, stops, and what it says to people.
 
-use crate::common::{Client, PATIENCE, Server, menzil, run, text};
+use crate::common::{Client, Server, TIMEOUT, menzil, run, text};
 use menzil_amqp::methods::{
     ConnectionCloseOk, ConnectionUpdateSecret, ConnectionUpdateSecretOk, Method, QueueBind,
 };
@@ -527,7 +527,7 @@ fn more_connections_than_allowed_are_closed_and_the_others_go_on() {
     assert!(Client::connect(server.port).next_any().is_none());
     first.declare("q");
     drop(second);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     // The place is free once the server has seen the second one go.
     while !accepts(server.port) {
         assert!(Instant::now() < until);

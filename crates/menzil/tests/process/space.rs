@@ -4,7 +4,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{Client, PATIENCE, Server};
+use crate::common::{Client, Server, TIMEOUT};
 
 const SEGMENT: u64 = 64 << 10;
 const SETTINGS: [&str; 4] = [
@@ -39,7 +39,7 @@ fn cold_files(dir: &Path) -> usize {
 /// The journal prepares a third segment once half of the active one is used. Where the traffic ends
 /// depends on timing, so this adds a little until it ends in the first half of a segment.
 fn await_two_segments(server: &Server, dir: &Path) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     for round in 1.. {
         if files_named(dir, "segment-") <= 2 {
             return;
@@ -55,7 +55,7 @@ fn await_two_segments(server: &Server, dir: &Path) {
 
 /// Waits until the folder has come down to that.
 fn await_folder_below(dir: &Path, bytes: u64) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while folder_bytes(dir) >= bytes {
         assert!(
             Instant::now() < until,
@@ -132,7 +132,7 @@ fn one_unacknowledged_message_keeps_no_segments_and_outlives_a_kill() {
     await_two_segments(&server, dir.path());
     await_folder_below(dir.path(), 3 * 1000 + 4 * SEGMENT);
     // The segment that holds it may be among the four for a while.
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while cold_files(dir.path()) == 0 {
         assert!(Instant::now() < until, "it is not evacuated");
         thread::sleep(Duration::from_millis(50));
@@ -148,7 +148,7 @@ fn one_unacknowledged_message_keeps_no_segments_and_outlives_a_kill() {
     assert_eq!((redelivered, body), (true, vec![7; 1000]));
     client.ack(tag, false);
     assert_eq!(client.declare("stays"), 0);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while cold_files(dir.path()) > 0 {
         assert!(Instant::now() < until, "the cold file stays");
         thread::sleep(Duration::from_millis(50));

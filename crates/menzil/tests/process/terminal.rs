@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 
-use crate::common::{PATIENCE, menzil, text};
+use crate::common::{TIMEOUT, menzil, text};
 
 /// The side of a person, and the side of the program.
 fn terminal() -> (File, File) {
@@ -29,7 +29,7 @@ fn is_silent(terminal: &File) -> bool {
 }
 
 fn wait_until(mut done: impl FnMut() -> bool) {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     while !done() {
         assert!(Instant::now() < until, "nothing happens");
         std::thread::sleep(Duration::from_millis(10));

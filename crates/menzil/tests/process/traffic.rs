@@ -141,7 +141,7 @@ fn checkpoints_set_segments_free_under_load() {
     // Its answer says that the last acknowledgement was read, before the stop.
     assert_eq!(client.declare("q"), 0);
     publisher.join().unwrap();
-    let until = std::time::Instant::now() + crate::common::PATIENCE;
+    let until = std::time::Instant::now() + crate::common::TIMEOUT;
     let segments = || {
         let names = std::fs::read_dir(dir.path()).unwrap();
         names

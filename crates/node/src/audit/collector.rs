@@ -22,9 +22,9 @@ const SERVICE: &str = "audit-collect";
 const PAUSE: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a request waits for records, and the collector for a commit.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an action waits for its record. An operator must be able to act on a node that cannot commit.
-const COMMIT_PATIENCE: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The approximate journal space for a record and the eviction that it causes.
 const RECORD_BYTES: usize = 512;
 
@@ -61,7 +61,7 @@ pub async fn commit(node: &Arc<Node>, shard: Option<&ShardDriver>, record: Recor
         }
         has_current_catalog(node) && collect_here(node).await
     };
-    timeout(COMMIT_PATIENCE, committed).await.unwrap_or(false)
+    timeout(COMMIT_TIMEOUT, committed).await.unwrap_or(false)
 }
 
 /// Writes the records that still wait in memory to the server's log. Call it at the end of a stop.
@@ -79,11 +79,11 @@ pub async fn collect(node: &Arc<Node>) {
     let others = async {
         if let Some(cluster) = node.cluster.as_ref().filter(|_| node.is_auditing()) {
             let nodes = cluster.view().alive.clone();
-            cluster.ask::<bool>(&nodes, SERVICE, &(), PATIENCE).await;
+            cluster.ask::<bool>(&nodes, SERVICE, &(), TIMEOUT).await;
         }
     };
     let both = async { tokio::join!(collect_here(node), others) };
-    let _ = timeout(PATIENCE, both).await;
+    let _ = timeout(TIMEOUT, both).await;
 }
 
 /// Moves records to the catalog until the server stops.
@@ -92,7 +92,7 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
         let node = Arc::clone(&node);
         cluster.peers.answer(SERVICE, move |_, (): ()| {
             let node = Arc::clone(&node);
-            async move { timeout(PATIENCE, collect_here(&node)).await.is_ok() }
+            async move { timeout(TIMEOUT, collect_here(&node)).await.is_ok() }
         });
     }
     while node
@@ -151,7 +151,7 @@ async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
         if records.is_empty() {
             continue;
         }
-        let synced = timeout(PATIENCE, node.log.sync(&shard.marks)).await;
+        let synced = timeout(TIMEOUT, node.log.sync(&shard.marks)).await;
         if matches!(synced, Ok(Ok(()))) {
             outboxes.push((shard, records));
         } else {

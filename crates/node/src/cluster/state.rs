@@ -38,9 +38,9 @@ pub use view::{Outage, Unavailable, View};
 use crate::metadata::catalog::Store;
 
 /// How long a node serves clients without contact to the catalog's leader.
-const CATALOG_PATIENCE_MS: u64 = 10_000;
+const CATALOG_TIMEOUT_MS: u64 = 10_000;
 /// A node's first ping may come after its request.
-const FIRST_PING_PATIENCE: Duration = Duration::from_secs(2);
+const FIRST_PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Cluster {
     pub peers: Arc<Peers>,
@@ -202,7 +202,7 @@ impl Cluster {
     ) -> impl Future<Output = Option<T>> + use<T, F> {
         let mut view = self.view.subscribe();
         let lost = async move {
-            tokio::time::sleep(FIRST_PING_PATIENCE).await;
+            tokio::time::sleep(FIRST_PING_TIMEOUT).await;
             drop(view.wait_for(|view| !view.alive.contains(&node)).await);
         };
         async move {
@@ -247,7 +247,7 @@ impl Cluster {
     /// Whether users and permissions are recent enough to serve clients.
     pub fn check_catalog(&self, uptime_ms: u64) -> Result<(), Unavailable> {
         let current_ms = self.catalog_current_ms.load(Ordering::Acquire);
-        if current_ms != u64::MAX && uptime_ms <= current_ms + CATALOG_PATIENCE_MS {
+        if current_ms != u64::MAX && uptime_ms <= current_ms + CATALOG_TIMEOUT_MS {
             return Ok(());
         }
         self.catalog_leader().and(Err(Unavailable::CatchingUp))

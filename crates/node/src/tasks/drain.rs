@@ -12,7 +12,7 @@ use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
 
 const SERVICE: &str = "listeners";
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const ROUND: Duration = Duration::from_millis(100);
 const ROUND_CLIENTS_MIN: usize = 20;
 const ROUNDS_MAX: usize = 200;
@@ -66,7 +66,7 @@ async fn disconnect(node: &Node, cluster: &Cluster) {
     }
     if has_mqtt {
         let alive = cluster.view().alive.clone();
-        let answers = cluster.ask(&alive, SERVICE, &(), ANSWER_PATIENCE).await;
+        let answers = cluster.ask(&alive, SERVICE, &(), ANSWER_TIMEOUT).await;
         *cluster.drain.other_nodes.lock() = answers.into_values().collect();
     }
     clients.sort_unstable();

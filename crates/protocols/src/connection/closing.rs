@@ -21,7 +21,7 @@ use super::{
 };
 
 /// How long the last frame waits for the commits of earlier output.
-const COMMIT_PATIENCE: Duration = Duration::from_secs(30);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a closing connection checks its input, because part of a TLS record causes no event.
 pub(super) const CHECK_INTERVAL_MS: u64 = 20;
@@ -205,7 +205,7 @@ pub(super) fn is_closed_by_entry<R>(state: &ConnectionState<R>) -> bool {
 /// Sends the output that commits in time, and drops the rest. The connection has left its shard.
 pub(super) async fn send_confirms(handler: &mut impl Handler) {
     let ConnectionState { node, link, .. } = handler.state();
-    if timeout(COMMIT_PATIENCE, link.output_committed(node)).await == Ok(true) {
+    if timeout(COMMIT_TIMEOUT, link.output_committed(node)).await == Ok(true) {
         link.flush(node);
     } else {
         discard_uncommitted(node, link);

@@ -41,9 +41,9 @@ pub(crate) use opening::{MovedClient, accept_offer};
 pub(super) use opening::{Opened, Start, register};
 
 /// How long the client may take to read what is pending when this node closes it.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same after the leader has closed, which gives a direct client as long.
-const LINGER_PATIENCE: Duration = Duration::from_secs(30);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a tunnel ends.
 #[derive(Debug, PartialEq, Eq)]
@@ -106,9 +106,9 @@ impl ResumableTunnel {
             Some(_) | None => end,
         };
         let (patience, status) = match end {
-            End::Closed => (LINGER_PATIENCE, NORMAL),
+            End::Closed => (LINGER_TIMEOUT, NORMAL),
             End::Stalled | End::Lost | End::NotResumed(_) | End::Forced(_) => {
-                (CLOSE_PATIENCE, GOING_AWAY)
+                (CLOSE_TIMEOUT, GOING_AWAY)
             }
         };
         let (mut downstream, why) = self.close(handler, end);
@@ -120,7 +120,7 @@ impl ResumableTunnel {
         );
         let stopped = async {
             node.stopped().await;
-            sleep(CLOSE_PATIENCE).await;
+            sleep(CLOSE_TIMEOUT).await;
         };
         tokio::select! {
             _ = flushed => {}

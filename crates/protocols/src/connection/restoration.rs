@@ -35,9 +35,9 @@ use super::{ConnectionState, Handler, Origin, Restored, Task};
 use crate::handover::Handover;
 
 /// The longest time for which connections wait for each other.
-const BARRIER_PATIENCE: Duration = Duration::from_millis(500);
+const BARRIER_TIMEOUT: Duration = Duration::from_millis(500);
 /// A promotion ends soon after it has passed on its clients.
-const PROMOTION_PATIENCE: Duration = Duration::from_secs(30);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long and how often a failed check of the access to the virtual host is repeated.
 const ACCESS_RETRY_PERIOD: Duration = Duration::from_secs(3);
 const ACCESS_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -211,7 +211,7 @@ impl StartBarrier {
         Self {
             all,
             own: Some(own),
-            deadline: Instant::now() + BARRIER_PATIENCE,
+            deadline: Instant::now() + BARRIER_TIMEOUT,
         }
     }
 
@@ -235,7 +235,7 @@ async fn await_promotion(node: &Node, shard: &ShardDriver) {
         let is_done = node.shards.of_group(leadership.group).is_some() || leadership.is_over();
         is_done.then_some(()).ok_or(Unavailable::CatchingUp)
     };
-    let _ = cluster.wait_for(PROMOTION_PATIENCE, is_listed).await;
+    let _ = cluster.wait_for(PROMOTION_TIMEOUT, is_listed).await;
 }
 
 /// Checks the access to the virtual host, as for a new login.

@@ -22,9 +22,9 @@ use super::{ConnectionState, End, Handler, ServerClose};
 use crate::handover::{self, Handover};
 
 /// How long a client waits for a leader or for the catalog.
-const PATIENCE_MS: u64 = 5000;
+const TIMEOUT_MS: u64 = 5000;
 /// The same on a node without a quorum, whose clients should soon try another node.
-const MINORITY_PATIENCE: Duration = Duration::from_secs(1);
+const MINORITY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Includes the wait behind other clients.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -328,9 +328,9 @@ async fn wait<T>(
     deadline: Instant,
     find: impl Fn() -> Result<T, Unavailable> + Copy,
 ) -> Result<T, Unavailable> {
-    let found = cluster.wait_for(MINORITY_PATIENCE, find).await;
+    let found = cluster.wait_for(MINORITY_TIMEOUT, find).await;
     // A node that has just started may not have heard the others yet.
-    let is_cut_off = node.clock.uptime_ms() > PATIENCE_MS
+    let is_cut_off = node.clock.uptime_ms() > TIMEOUT_MS
         && matches!(found, Err(Unavailable::NoLeader { reachable, nodes, .. }) if 2 * reachable <= nodes);
     if found.is_ok() || is_cut_off {
         return found;
@@ -340,7 +340,7 @@ async fn wait<T>(
 }
 
 fn deadline() -> Instant {
-    Instant::now() + Duration::from_millis(PATIENCE_MS)
+    Instant::now() + Duration::from_millis(TIMEOUT_MS)
 }
 
 fn logged(node: &Node, link: &ConnectionHandle, why: String) -> String {

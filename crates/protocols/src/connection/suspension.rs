@@ -26,7 +26,7 @@ use super::{Handler, apply_refusals, awaits_backend, catch_up};
 use crate::handover::MovedConnection;
 
 /// How long the end of a resumable connection waits for its commit.
-const COMMIT_PATIENCE: Duration = Duration::from_secs(10);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the connection can answer a move's request, if only by declining it. Until then it
 /// finishes its deferred and parked requests, and reads no input.
@@ -209,7 +209,7 @@ pub(super) async fn await_last_commit(node: &Node, link: &Arc<ConnectionHandle>)
     let Some(substream) = link.substream().filter(|one| !one.is_reset()) else {
         return;
     };
-    if timeout(COMMIT_PATIENCE, link.commit_removal(node)).await != Ok(true) {
+    if timeout(COMMIT_TIMEOUT, link.commit_removal(node)).await != Ok(true) {
         link.flush(node);
         substream.reset();
     }

@@ -27,11 +27,11 @@ use super::state::{CLOSED_BY_PEER, with_buffer};
 use super::{ConnectionState, Handler, blocked};
 
 /// How long a replaced leader may take to send its last output.
-const OUTPUT_PATIENCE: Duration = Duration::from_secs(3);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the leader may take to finish its current frame when the tunnel is to close.
-const FRAME_PATIENCE: Duration = Duration::from_millis(250);
+const FRAME_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the client may then take to read what is pending.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Tunnel {
     leader: u64,
@@ -88,11 +88,11 @@ impl Tunnel {
             };
             return why.to_owned();
         };
-        let _ = timeout(CLOSE_PATIENCE, self.finish_frame(handler, &link)).await;
+        let _ = timeout(CLOSE_TIMEOUT, self.finish_frame(handler, &link)).await;
         if self.boundary.is_reached() && !self.boundary.is_closed && self.to_client.is_empty() {
             let close = handler.closing_bytes(self.boundary.is_open, &why);
             self.to_client.push(link.writer(), &close);
-            let _ = timeout(CLOSE_PATIENCE, self.flush(&link)).await;
+            let _ = timeout(CLOSE_TIMEOUT, self.flush(&link)).await;
         }
         why
     }
@@ -106,7 +106,7 @@ impl Tunnel {
         loop {
             if cluster.has_replaced(self.vhost.as_bytes(), self.leader) {
                 let finished = self.finish_output(cluster, handler, &link);
-                let _ = Box::pin(timeout(OUTPUT_PATIENCE, finished)).await;
+                let _ = Box::pin(timeout(OUTPUT_TIMEOUT, finished)).await;
                 break;
             }
             if let Some(cause) = closing::stop_or_drain(handler.state()) {
@@ -280,7 +280,7 @@ impl Tunnel {
                 return;
             }
             let read = poll_fn(|cx| self.poll_leader(cx, handler, link, true));
-            if timeout(FRAME_PATIENCE, read).await != Ok(true) {
+            if timeout(FRAME_TIMEOUT, read).await != Ok(true) {
                 return;
             }
         }

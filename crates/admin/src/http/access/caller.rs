@@ -327,7 +327,7 @@ async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
         let is_listed = node.catalog.read().member(cluster.me()).is_some();
         is_listed.then_some(()).ok_or(Unavailable::CatchingUp)
     };
-    Ok(cluster.wait_for(dispatch::PATIENCE, has_joined).await?)
+    Ok(cluster.wait_for(dispatch::TIMEOUT, has_joined).await?)
 }
 
 /// Of the header `Authorization`, if it has that scheme.

@@ -15,7 +15,7 @@ use crate::http::prelude::*;
 const STEP_PAUSE: Duration = Duration::from_secs(1);
 const STEPS_MAX: usize = 3600;
 /// How long a recovery waits for the virtual host's election.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(20);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -92,7 +92,7 @@ pub(crate) async fn recover_vhost(
         recovery::carry_out(&node, cluster, &caller.identity.name, &plan).await?;
         // The election continues if it takes longer.
         let _ = cluster
-            .wait_for(ELECTION_PATIENCE, || cluster.leader_of(vhost.as_bytes()))
+            .wait_for(ELECTION_TIMEOUT, || cluster.leader_of(vhost.as_bytes()))
             .await;
     }
     ok(&json!({

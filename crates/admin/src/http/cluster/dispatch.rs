@@ -41,7 +41,7 @@ pub(crate) use rule::{Merge, Rule};
 /// The header that names the virtual hosts that a list or a total lacks.
 pub(crate) const MISSING_VHOSTS: &str = "menzil-missing-vhosts";
 /// How long a request waits for a leader, or for the current catalog.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The router of a single node stays as it is.
@@ -235,6 +235,6 @@ fn patience(parts: &Parts) -> Duration {
     if parts.extensions.get::<Watched>().is_some() {
         Duration::ZERO
     } else {
-        PATIENCE
+        TIMEOUT
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::http::prelude::*;
 
 /// A node that has just printed its ready line may not know the catalog's leader yet.
-const LEADER_PATIENCE: Duration = Duration::from_secs(15);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
 const NO_MEMBER: &str =
     "this node is not in a cluster: stop it, run `menzil cluster init`, and start it again";
@@ -24,7 +24,7 @@ pub(crate) async fn create_join_token(State(node): State<Arc<Node>>, caller: Cal
     if let Some(cluster) = &node.cluster {
         // Without a leader, the change below fails with the reason.
         let _ = cluster
-            .wait_for(LEADER_PATIENCE, || cluster.catalog_leader())
+            .wait_for(LEADER_TIMEOUT, || cluster.catalog_leader())
             .await;
     }
     blocking(move || {

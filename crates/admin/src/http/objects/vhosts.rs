@@ -7,7 +7,7 @@ use menzil_node::metadata::catalog::{Permission, TagList};
 use menzil_node::metadata::changes::{self, CatalogDraft, ChangeError, Description};
 
 use crate::definitions::export;
-use crate::http::cluster::dispatch::PATIENCE;
+use crate::http::cluster::dispatch::TIMEOUT;
 use crate::http::diagnostics::overview::check_node;
 use crate::http::prelude::*;
 use crate::http::request::catalog::change;
@@ -140,7 +140,7 @@ pub(crate) async fn put(
     if let Some(cluster) = node.cluster.as_ref().filter(|_| is_new) {
         // It exists even if the election takes longer; its clients then wait themselves.
         let _ = cluster
-            .wait_for(PATIENCE, || cluster.leader_of(name.as_bytes()))
+            .wait_for(TIMEOUT, || cluster.leader_of(name.as_bytes()))
             .await;
     }
     created(is_new)

@@ -134,7 +134,7 @@ pub(crate) async fn read_bounded(
     let mut bytes = Vec::new();
     loop {
         let earned = Duration::from_secs(bytes.len() as u64 / BYTES_A_SECOND_MIN);
-        let deadline = (began + earned).min(Instant::now()) + PATIENCE;
+        let deadline = (began + earned).min(Instant::now()) + TIMEOUT;
         let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(too_slow)? else {
             return Ok(Bytes::from_owner(Counted {
                 bytes,
@@ -154,5 +154,5 @@ pub(crate) async fn read_bounded(
 }
 
 pub(crate) const JSON_BYTES_MAX: usize = 1 << 20;
-pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const BYTES_A_SECOND_MIN: u64 = 8 << 10;

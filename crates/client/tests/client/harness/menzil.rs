@@ -16,7 +16,7 @@ use tokio::net::TcpSocket;
 use ureq::Agent;
 use ureq::http::Request;
 
-use super::{Control, PATIENCE};
+use super::{Control, TIMEOUT};
 
 pub(crate) struct Menzil {
     /// Declared first, so that the process ends before its directory is removed.
@@ -100,7 +100,7 @@ impl Control for Menzil {
         let agent = Agent::config_builder()
             .proxy(None)
             .http_status_as_error(false)
-            .timeout_global(Some(PATIENCE))
+            .timeout_global(Some(TIMEOUT))
             .build()
             .new_agent();
         let address = self.address("http");

@@ -12,7 +12,7 @@ use super::{
     assert_stored, attempts, connect, errors, expect_events, finish, message, open, patient, send,
     send_all, with_topology,
 };
-use crate::harness::{Broker, PATIENCE, options_for, soon, until};
+use crate::harness::{Broker, TIMEOUT, options_for, soon, until};
 
 const BLOCKED: &[u8] = b"\0\x0a\0\x3c\x0dlow on memory";
 
@@ -133,7 +133,7 @@ async fn a_message_expires_while_the_broker_is_down_and_while_it_waits_for_room(
             "{error}"
         );
     }
-    assert_eq!(publisher.close(PATIENCE).await.unwrap().expired, 3);
+    assert_eq!(publisher.close(TIMEOUT).await.unwrap().expired, 3);
 }
 
 #[tokio::test]
@@ -195,7 +195,7 @@ async fn close_names_the_open_messages_in_every_state() {
             .await
             .unwrap_err();
         assert_eq!(error.open, before);
-        assert_eq!(soon(publisher.close(PATIENCE)).await, Err(error));
+        assert_eq!(soon(publisher.close(TIMEOUT)).await, Err(error));
         sent.push(soon(outside).await);
         sent.extend(send(&publisher, "x", &["c"]).await);
         let found: Vec<_> = errors(sent)
@@ -224,7 +224,7 @@ async fn open_messages_are_still_sent_after_a_close_or_a_drop() {
         let sent = send(&publisher, name, &["a", "b"]).await;
         let relay = async { proxy.proxy(broker.port).await.relay() };
         if name == "closed" {
-            let (counts, ()) = tokio::join!(biased; publisher.close(PATIENCE), relay);
+            let (counts, ()) = tokio::join!(biased; publisher.close(TIMEOUT), relay);
             assert_eq!(counts.unwrap().confirmed, 2);
         } else {
             drop(publisher);
@@ -262,11 +262,7 @@ fn a_dropped_runtime_ends_every_message() {
             .collect();
         assert_eq!(found, [(Failure::Closed, true), (Failure::Closed, false)]);
         assert_eq!(
-            soon(publisher.close(PATIENCE))
-                .await
-                .unwrap_err()
-                .open
-                .len(),
+            soon(publisher.close(TIMEOUT)).await.unwrap_err().open.len(),
             1
         );
     });

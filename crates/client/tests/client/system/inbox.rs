@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::connect;
 use crate::consumer_subscription::{assert_empty, event, publish};
-use crate::harness::{Broker, Control, PATIENCE, Server, soon};
+use crate::harness::{Broker, Control, Server, TIMEOUT, soon};
 use crate::inbox::{HOUR, QUOTED, TABLE, message};
 
 async fn count(client: &Client, rows: &str) -> i64 {
@@ -118,7 +118,7 @@ async fn a_consumer_outlasts_postgres_and_acknowledges_duplicates() {
     });
     broker.api("POST", "exchanges/%2F/amq.default/publish", &no_id);
     event(&mut events, |one| matches!(one, Event::DeadLettered { .. })).await;
-    consumer.stop(PATIENCE).await.unwrap();
+    consumer.stop(TIMEOUT).await.unwrap();
     assert_eq!(count(&connect(port).await.unwrap(), "effects").await, 4);
     assert_eq!(broker.drain_bodies("q.dead"), ["no ID"]);
     assert_empty(&options, "q").await;

@@ -10,7 +10,7 @@ use menzil_client::{ErrorKind, Message, Publisher, PublisherOptions, Queue};
 use serde_json::json;
 
 use super::connect;
-use crate::harness::{Broker, Control, PATIENCE, Server, soon, until};
+use crate::harness::{Broker, Control, Server, TIMEOUT, soon, until};
 use crate::outbox_properties;
 
 struct Setup {
@@ -90,7 +90,7 @@ async fn only_commits_are_published_and_a_late_one_keeps_its_place() {
     let outbox = &setup.outbox;
     let port = setup.postgres.port;
     let message = |body| Message::new("", "orders", body);
-    let (relay, _) = setup.relay(setup.publisher(), PATIENCE);
+    let (relay, _) = setup.relay(setup.publisher(), TIMEOUT);
     let mut client = connect(port).await.unwrap();
     let transaction = client.transaction().await.unwrap();
     outbox
@@ -138,7 +138,7 @@ async fn a_bad_message_fails_alone_and_can_be_retried_or_discarded() {
         .unwrap();
     setup.add(Some("k"), "later", "returned").await;
     setup.add(Some("k"), "orders", "good").await;
-    let (relay, events) = setup.relay(setup.publisher(), PATIENCE);
+    let (relay, events) = setup.relay(setup.publisher(), TIMEOUT);
     let counts = soon(relay.run_until_empty()).await.unwrap();
     assert_eq!((counts.confirmed, counts.failed), (1, 2));
     assert_eq!(setup.broker.drain_bodies("orders"), ["good"]);
@@ -159,7 +159,7 @@ async fn a_bad_message_fails_alone_and_can_be_retried_or_discarded() {
     setup.add(Some("k"), "later", "waiting").await;
     assert_eq!(outbox.retry(client, &[second.row_id, 99]).await.unwrap(), 1);
     assert_eq!(outbox.discard(client, &[1, 2, 3, 4, 5]).await.unwrap(), 1);
-    soon(setup.relay(setup.publisher(), PATIENCE).0.run_until_empty())
+    soon(setup.relay(setup.publisher(), TIMEOUT).0.run_until_empty())
         .await
         .unwrap();
     let later = setup.broker.drain("later");
@@ -189,9 +189,9 @@ async fn stuck_keys_starve_no_others_and_their_backlog_is_not_scanned() {
     for key in [Some("z"), Some("z"), None] {
         setup.add(key, "orders", "").await;
     }
-    let (relay, _) = setup.relay(setup.publisher(), PATIENCE);
+    let (relay, _) = setup.relay(setup.publisher(), TIMEOUT);
     until(|| relay.counts().confirmed == 3 && relay.counts().postponed >= 10).await;
-    soon(relay.stop(PATIENCE)).await.unwrap();
+    soon(relay.stop(TIMEOUT)).await.unwrap();
     wait_for(
         &setup.client,
         "(SELECT n_tup_del = 3 FROM pg_stat_user_tables)",
@@ -211,7 +211,7 @@ async fn a_lease_makes_its_rows_durable_and_outlives_postgres() {
     setup.add(Some("k"), "orders", "first").await;
     setup.add(Some("k"), "orders", "second").await;
     let publisher = setup.publisher();
-    let (holder, events) = setup.relay(publisher.clone(), PATIENCE * 2);
+    let (holder, events) = setup.relay(publisher.clone(), TIMEOUT * 2);
     until(|| publisher.counts().waiting == 1).await;
     setup.postgres.kill();
     setup.postgres.start();
@@ -220,7 +220,7 @@ async fn a_lease_makes_its_rows_durable_and_outlives_postgres() {
 
     setup.add(Some("z"), "orders", "other key").await;
     let other_publisher = setup.publisher();
-    let (other, _) = setup.relay(other_publisher.clone(), PATIENCE * 2);
+    let (other, _) = setup.relay(other_publisher.clone(), TIMEOUT * 2);
     until(|| other_publisher.counts().waiting > 0).await;
     setup.broker.start();
     soon(other.run_until_empty()).await.unwrap();
@@ -251,7 +251,7 @@ async fn another_relay_takes_over_from_a_frozen_one() {
         })
     });
     setup.broker.start();
-    let counts = soon(setup.relay(setup.publisher(), PATIENCE).0.run_until_empty()).await;
+    let counts = soon(setup.relay(setup.publisher(), TIMEOUT).0.run_until_empty()).await;
     frozen.shutdown_background();
     assert_eq!(counts.unwrap().confirmed, 1);
 }
@@ -266,7 +266,7 @@ async fn a_batch_is_limited_in_bytes() {
     }
     let publisher = setup.publisher();
     let port = setup.postgres.port;
-    let mut options = options(PATIENCE);
+    let mut options = options(TIMEOUT);
     options.batch_bytes = 20_000;
     let _relay = setup
         .outbox
@@ -388,8 +388,8 @@ async fn names_are_quoted_and_foreign_tables_are_refused() {
     let mut setup = Setup::new(&[]).await;
     let port = setup.postgres.port;
     setup.outbox = PostgresOutbox::in_schema("public", "A.b\"; '$1 {x} --").unwrap();
-    let (relay, events) = setup.relay(setup.publisher(), PATIENCE);
-    let event = events.recv_timeout(PATIENCE).unwrap();
+    let (relay, events) = setup.relay(setup.publisher(), TIMEOUT);
+    let event = events.recv_timeout(TIMEOUT).unwrap();
     assert!(matches!(event, RelayEvent::Database(error) if error.text.contains("create_table")));
     let create = async || {
         setup
@@ -417,7 +417,7 @@ async fn names_are_quoted_and_foreign_tables_are_refused() {
             error.text.contains(table) && error.text.contains(reason),
             "{error}"
         );
-        let (relay, _) = setup.relay(setup.publisher(), PATIENCE);
+        let (relay, _) = setup.relay(setup.publisher(), TIMEOUT);
         assert_eq!(soon(relay.stopped()).await, Err(error));
     }
 }
@@ -433,6 +433,6 @@ async fn all_properties_and_the_mandatory_flag_survive() {
             .await
             .unwrap();
     }
-    let (relay, _events) = setup.relay(setup.publisher(), PATIENCE);
+    let (relay, _events) = setup.relay(setup.publisher(), TIMEOUT);
     outbox_properties::assert_relayed(&setup.broker, &relay).await;
 }

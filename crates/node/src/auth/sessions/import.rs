@@ -28,7 +28,7 @@ use crate::driver::shard_driver::ShardDriver;
 use crate::storage::commit_log::NotLeader;
 
 /// How long one step waits for the disk to catch up.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a request has imported.
 #[derive(Default, Serialize)]
@@ -245,7 +245,7 @@ impl Import<'_> {
     fn step(&self, step: Step<'_>) -> Result<Option<QueueId>, Failure> {
         let node = self.node;
         let stop = |why: &str| Failure::Stop(ImportError::Unavailable(why.to_owned()));
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if *node.stopping.borrow() || node.refuses_in_process() {
                 return Err(stop("the node is stopping or in maintenance mode"));

@@ -12,11 +12,11 @@ use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
 
 /// The longest wait for the node to lead fewer virtual hosts than before.
-const MOVES_PATIENCE: Duration = Duration::from_secs(20);
+const MOVES_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest wait while no move runs, because no successor has caught up or is elected.
-const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(3);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait for the last output of other nodes' clients.
-const TUNNELS_PATIENCE: Duration = Duration::from_secs(2);
+const TUNNELS_TIMEOUT: Duration = Duration::from_secs(2);
 /// No client waits for this interval.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
@@ -67,13 +67,13 @@ async fn wait(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
             led_min = led;
             progressed_at = Instant::now();
         }
-        if progressed_at.elapsed() > MOVES_PATIENCE || moved_at.elapsed() > SUCCESSOR_PATIENCE {
+        if progressed_at.elapsed() > MOVES_TIMEOUT || moved_at.elapsed() > SUCCESSOR_TIMEOUT {
             return log::warn("other nodes did not take over in time", &[]);
         }
         sleep(LOOK_EVERY).await;
     }
     if node.keeps_connections() && is_wanted() {
-        let _ = timeout(TUNNELS_PATIENCE, tunnels_ended(node)).await;
+        let _ = timeout(TUNNELS_TIMEOUT, tunnels_ended(node)).await;
     }
 }
 

@@ -12,7 +12,7 @@ use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 
 const SERVICE: &str = "move-obstacles";
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a move that has failed is not tried again by a rebalance.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
@@ -50,7 +50,7 @@ pub(crate) fn ask_obstacles(
     let here = find(node, &groups);
     let ask = async move {
         let cluster = own.cluster.as_ref()?;
-        let answers = cluster.ask::<Obstacles>(&leaders, SERVICE, &groups, ANSWER_PATIENCE);
+        let answers = cluster.ask::<Obstacles>(&leaders, SERVICE, &groups, ANSWER_TIMEOUT);
         Some(answers.await)
     };
     let answers = cluster.block_on(ask).flatten().unwrap_or_default();

@@ -23,15 +23,15 @@ use crate::driver::shard_driver::{ShardDriver, ShardExport};
 use crate::driver::{Node, fetcher};
 
 /// How long the successor may take to accept, which includes its wait for memory.
-const OFFER_PATIENCE: Duration = Duration::from_secs(10);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
 const OFFER_RETRY_AFTER: Duration = Duration::from_millis(50);
 /// How long new clients and HTTP requests that only read may take. No connection pauses yet.
-const ADMISSION_PATIENCE: Duration = Duration::from_millis(250);
+const ADMISSION_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long HTTP requests and the connections that cannot follow may take to execute their input.
 /// No other connection pauses yet.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-const COMMIT_PATIENCE: Duration = Duration::from_secs(10);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A handoff must be sent at this rate, apart from a fixed time.
 const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 
@@ -100,7 +100,7 @@ impl Move {
     /// Connects to the successor. `None` if it can no longer take over.
     async fn offer(&self, cluster: &Cluster, bytes: u64) -> Option<Result<Successor, Refusal>> {
         let Plan { leadership, to, .. } = &self.plan;
-        let deadline = Instant::now() + OFFER_PATIENCE;
+        let deadline = Instant::now() + OFFER_TIMEOUT;
         let is_confirmed = || cluster.engine().confirm_transfer(leadership);
         while is_confirmed() {
             let connect = Box::pin(Successor::connect(cluster, *to, leadership, bytes));
@@ -134,21 +134,21 @@ impl Move {
         };
         self.blocking(record).await;
         // The closed connections get no confirm once the leadership has ended.
-        let _ = timeout(COMMIT_PATIENCE, self.node.log.sync(&self.shard.marks)).await;
+        let _ = timeout(COMMIT_TIMEOUT, self.node.log.sync(&self.shard.marks)).await;
         self.settle(cluster, true);
     }
 
     /// Locks new clients out, which stops expiry, and finishes the work that cannot follow.
     async fn finish_input(&self, survives: fn(&ConnectionHandle) -> bool) {
         self.plan.leadership.pause_admission();
-        let _ = timeout(ADMISSION_PATIENCE, self.shard.admissions_ended()).await;
-        let requests = timeout(CLOSE_PATIENCE, self.shard.requests_ended());
+        let _ = timeout(ADMISSION_TIMEOUT, self.shard.admissions_ended()).await;
+        let requests = timeout(CLOSE_TIMEOUT, self.shard.requests_ended());
         let _ = tokio::join!(requests, self.close_connections(survives));
     }
 
     /// Closes the other connections in order, while this node can still execute their input.
     async fn close_connections(&self, survives: fn(&ConnectionHandle) -> bool) {
-        let deadline = Instant::now() + CLOSE_PATIENCE;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
         let close = move |_: &Node, shard: &ShardDriver| shard.close_for_transfer(survives);
         while self.blocking(close).await == Some(true) && Instant::now() < deadline {
             sleep(CLOSE_CHECK_INTERVAL).await;
@@ -237,7 +237,7 @@ impl Move {
             .node
             .log
             .wait_until(|| is_committed() || leadership.has_ended());
-        let _ = timeout(COMMIT_PATIENCE, decided).await;
+        let _ = timeout(COMMIT_TIMEOUT, decided).await;
         is_committed()
     }
 

@@ -33,7 +33,7 @@ const MESSAGE_BYTES_MAX: usize = 4096;
 /// What a handoff may have beyond `cluster_move_bytes_max`, because it grows after its estimate.
 const GROWTH_BYTES_MAX: u64 = 64 << 20;
 /// Longer than all steps of the sender together.
-const RECEIVE_PATIENCE: Duration = Duration::from_mins(2);
+const RECEIVE_TIMEOUT: Duration = Duration::from_mins(2);
 
 const ACCEPTED: u8 = 0;
 const DISABLED: u8 = 1;
@@ -157,7 +157,7 @@ async fn answer(
     mut stream: Box<PeerStream>,
 ) -> Option<()> {
     let received = async {
-        match timeout(RECEIVE_PATIENCE, receive(node, &mut stream))
+        match timeout(RECEIVE_TIMEOUT, receive(node, &mut stream))
             .await
             .ok()?
         {
@@ -173,7 +173,7 @@ async fn answer(
     let (group, handoff, _reserved) = cluster.while_alive(from, received).await?;
     let kept = promotion::keep(node, group, handoff);
     // Even if this fails, the sender may transfer the leadership.
-    let _ = timeout(RECEIVE_PATIENCE, write_frame(&mut stream, &[ACCEPTED])).await;
+    let _ = timeout(RECEIVE_TIMEOUT, write_frame(&mut stream, &[ACCEPTED])).await;
     kept.until_unneeded(cluster).await;
     Some(())
 }

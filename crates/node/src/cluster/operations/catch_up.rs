@@ -14,8 +14,8 @@ use crate::driver::Node;
 use crate::storage::commit_log::CommitMarks;
 
 const COMMIT: &str = "commit-groups";
-const PATIENCE: Duration = Duration::from_secs(20);
-const COMMIT_PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(20);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// Groups, each with a committed fact index.
@@ -43,7 +43,7 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
     let Some(cluster) = &node.cluster else {
         return Ok(());
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut targets = BTreeMap::new();
     loop {
         let behind = behind(node, cluster, &targets);
@@ -116,7 +116,7 @@ async fn commit(node: &Node, groups: &[u64]) -> Indexes {
             }
         }
     };
-    let _ = timeout(COMMIT_PATIENCE, wait).await;
+    let _ = timeout(COMMIT_TIMEOUT, wait).await;
     committed
 }
 

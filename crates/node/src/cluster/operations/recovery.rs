@@ -21,7 +21,7 @@ use crate::metadata::changes::{ChangeError, change};
 
 const INSPECT: &str = "inspect-replica";
 const FORCE: &str = "force-replica";
-const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a recovery would do.
 pub struct Plan {
@@ -182,7 +182,7 @@ async fn survey(
     group: GroupId,
 ) -> Result<BTreeMap<NodeId, Replica>, ChangeError> {
     let mut answers = cluster
-        .ask::<Option<Replica>>(&view.alive, INSPECT, &group.0, ANSWER_PATIENCE)
+        .ask::<Option<Replica>>(&view.alive, INSPECT, &group.0, ANSWER_TIMEOUT)
         .await;
     answers.insert(cluster.me(), inspect(cluster, group));
     let mut silent = view.alive.iter().filter(|id| !answers.contains_key(id));

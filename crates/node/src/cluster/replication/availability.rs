@@ -16,7 +16,7 @@ use crate::driver::Node;
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 /// An outage is reported once it has lasted as long as a client waits for a leader.
 const OUTAGE_SAMPLES: u32 = 20;
-const COMMIT_PATIENCE: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is wrong with a group in one sample.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub async fn check_commits(node: &Node, cluster: &Cluster, vhost: &Name) -> Resu
     }
     // If the leadership ends meanwhile, opening the virtual host reports that.
     if !is_stalled
-        && timeout(COMMIT_PATIENCE, node.log.sync(&shard.marks))
+        && timeout(COMMIT_TIMEOUT, node.log.sync(&shard.marks))
             .await
             .is_ok()
     {

@@ -21,7 +21,7 @@ const TOKEN_LIFE_MS: u64 = 24 * 3_600_000;
 const TOKENS_MAX: usize = 1000;
 const MEMBERS_MAX: usize = 64;
 /// How long a join waits for the previous node at its address to count as unreachable.
-const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(3);
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 const WRONG_TOKEN: &str = "the join token is not valid or has expired: create another with \
                            `menzil cluster token`";
@@ -94,7 +94,7 @@ async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {
     before.retain(|other| other.address == peer.address && other.id != peer.id);
     let mut view = cluster.view.subscribe();
     let gone = view.wait_for(|view| before.iter().all(|other| !view.alive.contains(&other.id)));
-    drop(tokio::time::timeout(PREDECESSOR_PATIENCE, gone).await);
+    drop(tokio::time::timeout(PREDECESSOR_TIMEOUT, gone).await);
 }
 
 fn use_token(catalog: &mut Catalog, digest: &str, by: NodeId) -> Result<(), String> {

@@ -18,7 +18,7 @@ use crate::driver::{Node, checkpointer, fetcher};
 const SERVICE: &str = "snapshot";
 const PIECE_BYTES_MAX: usize = 600 << 20;
 /// How long either side waits for the other to take or send a piece.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Snapshots of virtual hosts that a node sends at once. The catalog's does not wait.
 static SENDING: Semaphore = Semaphore::const_new(2);
@@ -81,10 +81,10 @@ async fn send(
         };
         outgoing = rest;
         bytes = bytes + piece.len();
-        let written = timeout(PATIENCE, write_frame(&mut stream, &piece));
+        let written = timeout(TIMEOUT, write_frame(&mut stream, &piece));
         written.await.map_err(text)?.map_err(text)?;
     }
-    timeout(PATIENCE, read_frame(&mut stream, 0))
+    timeout(TIMEOUT, read_frame(&mut stream, 0))
         .await
         .map_err(text)?
         .map(|_| bytes)
@@ -129,7 +129,7 @@ async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), String> 
         .map(|cluster| cluster.engine().begin_snapshot());
     let mut receiving = Receiving { node, incoming };
     while receiving.incoming.is_some() {
-        let piece = timeout(PATIENCE, read_frame(&mut stream, PIECE_BYTES_MAX))
+        let piece = timeout(TIMEOUT, read_frame(&mut stream, PIECE_BYTES_MAX))
             .await
             .map_err(text)?
             .map_err(text)?;

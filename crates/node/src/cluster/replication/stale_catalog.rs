@@ -15,7 +15,7 @@ use crate::driver::Node;
 
 const SERVICE: &str = "catalog-is-current";
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs until the server stops.
 pub(super) async fn watch(node: Arc<Node>) {
@@ -60,7 +60,7 @@ async fn hand_over(cluster: &Cluster) {
         return;
     }
     let answers = cluster
-        .ask::<bool>(&view.alive, SERVICE, &(), ANSWER_PATIENCE)
+        .ask::<bool>(&view.alive, SERVICE, &(), ANSWER_TIMEOUT)
         .await;
     let is_fit = |id: &&NodeId| answers.get(id) == Some(&true);
     for claim in led() {

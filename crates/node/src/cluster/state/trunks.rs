@@ -19,13 +19,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::{FIRST_PING_PATIENCE, View};
+use super::{FIRST_PING_TIMEOUT, View};
 
 /// The name of the service between nodes, with the version of its frames.
 const SERVICE: &str = "trunk-1";
 const TRUNKS_PER_NODE: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-const OPEN_PATIENCE: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// A trunk fails if the other host takes none of its output for this long.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MS_MAX: u32 = 30_000;
@@ -80,7 +80,7 @@ impl Trunks {
                 changes.changed().await.ok()?;
             }
         };
-        timeout(OPEN_PATIENCE, opened)
+        timeout(OPEN_TIMEOUT, opened)
             .await
             .ok()
             .flatten()
@@ -169,7 +169,7 @@ impl Trunks {
     async fn accept(self: Arc<Self>, from: NodeId, stream: PeerStream, mut views: Views) {
         let lost = async {
             let heard = views.wait_for(|view| view.alive.contains(&from));
-            drop(timeout(FIRST_PING_PATIENCE, heard).await);
+            drop(timeout(FIRST_PING_TIMEOUT, heard).await);
             drop(views.wait_for(|view| !view.alive.contains(&from)).await);
         };
         tokio::select! {

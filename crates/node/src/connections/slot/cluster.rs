@@ -16,7 +16,7 @@ use crate::driver::Node;
 const SERVICE: &str = "user-usage";
 const REFRESH_EVERY: Duration = Duration::from_secs(1);
 /// A node that takes longer to answer is not counted.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Answers the other nodes, and keeps their counts up to date until the server stops.
 pub(crate) async fn watch(node: Arc<Node>) {
@@ -70,7 +70,7 @@ async fn ask(node: &Node, users: &[Name]) -> HashMap<Name, Usage> {
     leaders.sort_unstable();
     leaders.dedup();
     let names: Vec<&[u8]> = users.iter().map(Name::as_bytes).collect();
-    let answers = cluster.ask::<Vec<Usage>>(&leaders, SERVICE, &names, ANSWER_PATIENCE);
+    let answers = cluster.ask::<Vec<Usage>>(&leaders, SERVICE, &names, ANSWER_TIMEOUT);
     let mut sums = vec![Usage::default(); users.len()];
     for answer in answers.await.into_values() {
         for (sum, usage) in sums.iter_mut().zip(answer) {

@@ -28,10 +28,10 @@ const APPLIED: &str = "catalog-applied";
 const RECORD_BYTES_MAX: usize = 512 << 20;
 
 /// How long a change waits for an election, for the lock, for a commit, and for other nodes.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(5);
-const TURN_PATIENCE: Duration = Duration::from_mins(1);
-const COMMIT_PATIENCE: Duration = Duration::from_secs(30);
-const OTHERS_PATIENCE: Duration = Duration::from_secs(2);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+const TURN_TIMEOUT: Duration = Duration::from_mins(1);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) enum Grant {
     Local {
@@ -59,7 +59,7 @@ pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
         let mut applied = applied.clone();
         async move {
             let reached = applied.wait_for(|applied| *applied >= index);
-            timeout(OTHERS_PATIENCE, reached).await.is_ok()
+            timeout(OTHERS_TIMEOUT, reached).await.is_ok()
         }
     });
 }
@@ -76,13 +76,13 @@ async fn lend_turn(node: &Node, cluster: &Cluster, mut stream: PeerStream) -> Op
 impl Grant {
     /// Completes once this node has the lock and the current catalog.
     pub(super) async fn take(node: &Node, cluster: &Cluster) -> Result<Self, ChangeError> {
-        let deadline = tokio::time::Instant::now() + ELECTION_PATIENCE;
+        let deadline = tokio::time::Instant::now() + ELECTION_TIMEOUT;
         loop {
             let leader = cluster
-                .wait_for(ELECTION_PATIENCE, || cluster.catalog_leader())
+                .wait_for(ELECTION_TIMEOUT, || cluster.catalog_leader())
                 .await
                 .map_err(unavailable)?;
-            let taken = timeout(TURN_PATIENCE, Self::take_at(node, cluster, leader))
+            let taken = timeout(TURN_TIMEOUT, Self::take_at(node, cluster, leader))
                 .await
                 .map_err(|_| unavailable("another change is still in progress"))?;
             if let Some((grant, index)) = taken {
@@ -125,7 +125,7 @@ impl Grant {
         cluster: &Cluster,
         record: &[u8],
     ) -> Result<(), ChangeError> {
-        let proposed = timeout(COMMIT_PATIENCE, self.propose(node, cluster, record)).await;
+        let proposed = timeout(COMMIT_TIMEOUT, self.propose(node, cluster, record)).await;
         let index = proposed.ok().flatten().ok_or_else(|| {
             unavailable(
                 "the catalog's leader was lost, so the change may or may not have been made",
@@ -142,7 +142,7 @@ impl Grant {
             let other = *other;
             others.spawn(async move { peers.call::<_, bool>(other, APPLIED, &index).await });
         }
-        let _ = timeout(OTHERS_PATIENCE, others.join_all()).await;
+        let _ = timeout(OTHERS_TIMEOUT, others.join_all()).await;
         wait_until_applied(cluster, index).await
     }
 
@@ -173,7 +173,7 @@ async fn read_index(stream: &mut PeerStream) -> Option<u64> {
 async fn wait_until_applied(cluster: &Cluster, index: u64) -> Result<(), ChangeError> {
     let mut applied = cluster.catalog_applied.subscribe();
     timeout(
-        COMMIT_PATIENCE,
+        COMMIT_TIMEOUT,
         applied.wait_for(|applied| *applied >= index),
     )
     .await

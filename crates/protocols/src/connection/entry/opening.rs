@@ -24,7 +24,7 @@ use crate::connection::route::Forwarding;
 use crate::connection::{ConnectionState, End, Handler};
 
 /// How long a leader that has accepted a client may still send it to the next leader.
-const REFUSAL_PATIENCE: Duration = Duration::from_secs(1);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A tunnel that waits for its connection's loop to end.
 pub(crate) struct Start {
@@ -86,7 +86,7 @@ impl Opened {
                 message @ (Poll::Pending | Poll::Ready(_)) => message,
             }
         });
-        let first_message = timeout(REFUSAL_PATIENCE, answer).await.ok().flatten();
+        let first_message = timeout(REFUSAL_TIMEOUT, answer).await.ok().flatten();
         if let Some(TunnelMessage::Refused(why)) =
             first_message.as_deref().and_then(TunnelMessage::decode)
         {

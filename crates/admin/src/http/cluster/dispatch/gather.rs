@@ -25,7 +25,7 @@ use crate::http::response::list::Part;
 
 const MISSING_NODES: &str = "menzil-missing-nodes";
 /// How long a node that is alive may take for its part.
-const PART_PATIENCE: Duration = Duration::from_secs(30);
+const PART_TIMEOUT: Duration = Duration::from_secs(30);
 const PART_BYTES_MAX: usize = 1 << 30;
 /// Proxies limit the size of a response's headers.
 const NAMES_BYTES_MAX: usize = 1024;
@@ -154,7 +154,7 @@ async fn ask_one(
         let body = axum::body::to_bytes(body, PART_BYTES_MAX).await.ok()?;
         (head.status != StatusCode::SERVICE_UNAVAILABLE).then(|| Response::from_parts(head, body))
     };
-    timeout(PART_PATIENCE, Box::pin(whole)).await.ok()?
+    timeout(PART_TIMEOUT, Box::pin(whole)).await.ok()?
 }
 
 impl Gathered {

@@ -15,7 +15,7 @@ use menzil_node::storage::commit_log::CommitMarks;
 use tokio::time::timeout;
 
 use super::rule::{Merge, Rule, classify};
-use super::{Content, Front, PATIENCE};
+use super::{Content, Front, TIMEOUT};
 use crate::http::objects::queue_snapshot::Watched;
 use crate::http::prelude::*;
 use crate::http::response::list::Part;
@@ -81,7 +81,7 @@ async fn run_handler(
     } else {
         // A deposed leader steps down sooner than this. One that cannot commit, as on a full disk,
         // must still show its state; a handler that changes something waits for its own commit.
-        let _ = timeout(PATIENCE, front.admin.node.log.sync_all(&marks)).await;
+        let _ = timeout(TIMEOUT, front.admin.node.log.sync_all(&marks)).await;
     }
     if marks.iter().any(CommitMarks::is_over) {
         return DEPOSED.into_response();

@@ -7,7 +7,7 @@ use http_body_util::BodyExt as _;
 use tokio::time::{Instant, timeout_at};
 
 use crate::http::prelude::*;
-use crate::http::request::body::{BYTES_A_SECOND_MIN, PATIENCE};
+use crate::http::request::body::{BYTES_A_SECOND_MIN, TIMEOUT};
 use crate::http::request::body_memory::Reservation;
 use crate::http::request::change::Change;
 
@@ -139,7 +139,7 @@ impl Batch {
 
     fn deadline(&self) -> Instant {
         let earned = Duration::from_secs(self.bytes as u64 / BYTES_A_SECOND_MIN);
-        (self.began + earned).min(Instant::now()) + PATIENCE
+        (self.began + earned).min(Instant::now()) + TIMEOUT
     }
 }
 
