@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use rusty_s3::{S3Action as _, UrlStyle};
 use ureq::http::Method;
 
-use crate::credentials::{Found, Provider};
+use crate::credentials::{Identity, Provider};
 use crate::environment::{Environment, regional_endpoint};
 use crate::http::{Answer, Client};
 use crate::{Error, ErrorKind, xml};
@@ -44,6 +44,7 @@ impl Bucket {
             }
             None => (regional_endpoint("s3", &region)?, UrlStyle::VirtualHost),
         };
+
         let signer = rusty_s3::Bucket::new(endpoint, style, name.to_owned(), region.clone())
             .map_err(|_| {
                 Error::refused("the bucket name is not valid in a host name; check the URL")
@@ -60,11 +61,11 @@ impl Bucket {
     }
 
     pub(crate) fn put(&self, key: &str, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
-        let found = self.provider.find(Timestamp::now(), timeout)?;
-        let key = self.full(key);
+        let identity = self.provider.find(Timestamp::now(), timeout)?;
+        let key = self.full_key(key);
         let url = self
             .signer
-            .put_object(Some(&found.credentials), &key)
+            .put_object(Some(&identity.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
         let content = Some(("application/octet-stream", bytes));
         let answer = self
@@ -76,7 +77,7 @@ impl Bucket {
         {
             return Ok(());
         }
-        Err(self.refusal(&answer, &found, "s3:PutObject"))
+        Err(self.refusal(&answer, &identity, "s3:PutObject"))
     }
 
     pub(crate) fn get(
@@ -86,16 +87,17 @@ impl Bucket {
         into: &mut Vec<u8>,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let found = self.provider.find(Timestamp::now(), timeout)?;
-        let key = self.full(key);
+        let identity = self.provider.find(Timestamp::now(), timeout)?;
+        let key = self.full_key(key);
         let url = self
             .signer
-            .get_object(Some(&found.credentials), &key)
+            .get_object(Some(&identity.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
         let response = self.client.send(&Method::GET, &url, None, timeout)?;
         if response.status() == 200 && response.body().mime_type() != Some("text/html") {
             return self.client.read_body(response.into_body(), bytes_max, into);
         }
+
         let answer = self.client.read(response)?;
         if is_missing(&answer) {
             return Err(Error::new(
@@ -104,15 +106,15 @@ impl Bucket {
             ));
         }
         // Without the second permission, S3 answers 403 for a missing key.
-        Err(self.refusal(&answer, &found, "s3:GetObject and s3:ListBucket"))
+        Err(self.refusal(&answer, &identity, "s3:GetObject and s3:ListBucket"))
     }
 
     pub(crate) fn delete(&self, key: &str, timeout: Duration) -> Result<(), Error> {
-        let found = self.provider.find(Timestamp::now(), timeout)?;
-        let key = self.full(key);
+        let identity = self.provider.find(Timestamp::now(), timeout)?;
+        let key = self.full_key(key);
         let url = self
             .signer
-            .delete_object(Some(&found.credentials), &key)
+            .delete_object(Some(&identity.credentials), &key)
             .sign(SIGNATURE_LIFETIME);
         let answer = self
             .client
@@ -122,9 +124,10 @@ impl Bucket {
         {
             return Ok(());
         }
-        Err(self.refusal(&answer, &found, "s3:DeleteObject"))
+        Err(self.refusal(&answer, &identity, "s3:DeleteObject"))
     }
 
+    /// Lists one page of the objects below `prefix` whose keys sort after `after`.
     pub(crate) fn objects(
         &self,
         prefix: &str,
@@ -133,7 +136,7 @@ impl Bucket {
         timeout: Duration,
     ) -> Result<Page, Error> {
         // SeaweedFS skips a directory whose name equals the start, so start a little earlier.
-        let mut start = self.full(after);
+        let mut start = self.full_key(after);
         if !after.ends_with('/') {
             start.pop();
         }
@@ -159,6 +162,7 @@ impl Bucket {
         }
     }
 
+    /// Requests one page of a listing. `option` is the name and value of a further query parameter.
     fn page(
         &self,
         prefix: &str,
@@ -166,74 +170,75 @@ impl Bucket {
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Page, Error> {
-        let found = self.provider.find(Timestamp::now(), timeout)?;
-        let prefix = self.full(prefix);
+        let identity = self.provider.find(Timestamp::now(), timeout)?;
+        let prefix = self.full_key(prefix);
         // ListObjectsV2 is a GET of the bucket; the library's own action needs an XML parser.
-        let mut action = self.signer.get_object(Some(&found.credentials), "");
-        let query = [("list-type", "2"), ("prefix", prefix.as_str())]
-            .into_iter()
-            .chain(option);
-        for (name, value) in query.chain(token.map(|token| ("continuation-token", token))) {
-            action.query_mut().insert(name, value);
+        let mut action = self.signer.get_object(Some(&identity.credentials), "");
+        let query = action.query_mut();
+        query.insert("list-type", "2");
+        query.insert("prefix", prefix.as_str());
+        if let Some((name, value)) = option {
+            query.insert(name, value);
         }
+        if let Some(token) = token {
+            query.insert("continuation-token", token);
+        }
+
         let url = action.sign(SIGNATURE_LIFETIME);
         let answer = self
             .client
             .read(self.client.send(&Method::GET, &url, None, timeout)?)?;
-        self.parse(&answer.text)
-            .filter(|page| {
-                answer.status() == 200 && (page.next.is_none() || page.next.as_deref() != token)
-            })
-            .ok_or_else(|| self.refusal(&answer, &found, "s3:ListBucket"))
+        // A page that repeats its continuation token would make the listing endless.
+        if let Some(page) = self.parse_page(&answer.text)
+            && answer.status() == 200
+            && (page.next.is_none() || page.next.as_deref() != token)
+        {
+            return Ok(page);
+        }
+        Err(self.refusal(&answer, &identity, "s3:ListBucket"))
     }
 
-    fn parse(&self, document: &str) -> Option<Page> {
+    /// Parses a listing. Returns `None` if the document is malformed or incomplete.
+    fn parse_page(&self, document: &str) -> Option<Page> {
         let document = document.trim_end().strip_suffix("</ListBucketResult>")?;
-        let relative = |element, name| {
-            Some(
-                xml::text(element, name)?
-                    .strip_prefix(&self.prefix)?
-                    .to_owned(),
-            )
-        };
-        let entry = |element| {
-            Some((
-                relative(element, "Key")?,
-                xml::text(element, "Size")?.parse().ok()?,
-            ))
-        };
-        let directory = |element| {
-            Some(
-                relative(element, "Prefix")?
-                    .trim_end_matches('/')
-                    .to_owned(),
-            )
-        };
         let next = match xml::text(document, "IsTruncated")?.as_str() {
             "false" => None,
             _ => Some(xml::text(document, "NextContinuationToken")?),
         };
+        let mut entries = Vec::new();
+        for element in xml::elements(document, "Contents") {
+            let key = self.relative_key(element, "Key")?;
+            let size = xml::text(element, "Size")?.parse().ok()?;
+            entries.push((key, size));
+        }
+
+        let mut directories = Vec::new();
+        for element in xml::elements(document, "CommonPrefixes") {
+            let prefix = self.relative_key(element, "Prefix")?;
+            directories.push(prefix.trim_end_matches('/').to_owned());
+        }
+
         Some(Page {
-            entries: xml::elements(document, "Contents")
-                .into_iter()
-                .map(entry)
-                .collect::<Option<_>>()?,
-            directories: xml::elements(document, "CommonPrefixes")
-                .into_iter()
-                .map(directory)
-                .collect::<Option<_>>()?,
+            entries,
+            directories,
             next,
         })
     }
 
-    fn full(&self, key: &str) -> String {
+    /// Returns the key in the child element `name`, without the store's prefix.
+    fn relative_key(&self, element: &str, name: &str) -> Option<String> {
+        let key = xml::text(element, name)?;
+        key.strip_prefix(&self.prefix).map(str::to_owned)
+    }
+
+    fn full_key(&self, key: &str) -> String {
         format!("{}{key}", self.prefix)
     }
 
     /// The error for an answer that is not the expected one.
-    fn refusal(&self, answer: &Answer<'_>, found: &Found, permission: &str) -> Error {
+    fn refusal(&self, answer: &Answer<'_>, identity: &Identity, permission: &str) -> Error {
         let bucket = self.signer.name();
-        let source = &found.source;
+        let source = &identity.source;
         let code = answer.code();
         let region = answer
             .region()
@@ -280,7 +285,8 @@ fn is_missing(answer: &Answer<'_>) -> bool {
     answer.status() == 404 && answer.code() == "NoSuchKey"
 }
 
-/// S3 reports a signed URL from a wrong clock only as `AccessDenied`.
+/// Whether the store's clock differs too much from this machine's. S3 reports a URL that was signed
+/// with a wrong clock only as `AccessDenied`.
 fn is_skewed(answer: &Answer<'_>) -> bool {
     let date = answer
         .header("date")

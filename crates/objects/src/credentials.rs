@@ -25,7 +25,7 @@ pub(crate) struct Provider {
 }
 
 /// Credentials, and where they came from.
-pub(crate) struct Found {
+pub(crate) struct Identity {
     pub(crate) credentials: Credentials,
     pub(crate) source: String,
 }
@@ -37,6 +37,7 @@ struct WebIdentity {
     session: Mutex<Option<Session>>,
 }
 
+/// Temporary credentials that STS has issued.
 #[derive(Clone)]
 struct Session {
     credentials: Credentials,
@@ -62,30 +63,33 @@ impl Provider {
                 session: Mutex::new(None),
             });
         }
+
         Ok(Self {
             environment,
             web_identity,
         })
     }
 
-    pub(crate) fn find(&self, now: Timestamp, timeout: Duration) -> Result<Found, Error> {
+    /// Returns the credentials of the first source that has any.
+    pub(crate) fn find(&self, now: Timestamp, timeout: Duration) -> Result<Identity, Error> {
         let environment = &self.environment;
-        if let Some(credentials) = keys("the environment", |name| environment.get(name))? {
+        if let Some(credentials) = static_keys("the environment", |name| environment.get(name))? {
             let source =
                 "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN".to_owned();
-            return Ok(Found {
+            return Ok(Identity {
                 credentials,
                 source,
             });
         }
-        if let Some(identity) = &self.web_identity {
-            let credentials = identity.credentials(environment, now, timeout)?;
+        if let Some(web_identity) = &self.web_identity {
+            let credentials = web_identity.credentials(environment, now, timeout)?;
             let source = "the role in AWS_ROLE_ARN".to_owned();
-            return Ok(Found {
+            return Ok(Identity {
                 credentials,
                 source,
             });
         }
+
         // The files are small, and reading them for each request notices every rotation.
         let file = environment.credentials_file();
         let profile = environment.profile(&file).map_err(|error| {
@@ -94,6 +98,7 @@ impl Provider {
         if let Some(found) = self.in_profile(&profile, &file)? {
             return Ok(found);
         }
+
         let found = self.in_profile(&environment.config()?, &environment.config_file())?;
         found.ok_or_else(|| {
             Error::refused(format!(
@@ -107,16 +112,16 @@ impl Provider {
 
     /// Discards temporary credentials that the store has reported as expired.
     pub(crate) fn discard(&self) {
-        if let Some(identity) = &self.web_identity {
-            *identity.session.lock() = None;
+        if let Some(web_identity) = &self.web_identity {
+            *web_identity.session.lock() = None;
         }
     }
 
-    fn in_profile(&self, profile: &Profile, file: &Path) -> Result<Option<Found>, Error> {
+    fn in_profile(&self, profile: &Profile, file: &Path) -> Result<Option<Identity>, Error> {
         let name = self.environment.profile_name();
         let source = format!("the profile [{name}] in {}", file.display());
         let setting = |name: &str| profile.get(&name.to_ascii_lowercase()).map(String::as_str);
-        Ok(keys(&source, setting)?.map(|credentials| Found {
+        Ok(static_keys(&source, setting)?.map(|credentials| Identity {
             credentials,
             source,
         }))
@@ -124,6 +129,7 @@ impl Provider {
 }
 
 impl WebIdentity {
+    /// Returns the role's temporary credentials, and renews them when that is due.
     fn credentials(
         &self,
         environment: &Environment,
@@ -139,6 +145,7 @@ impl WebIdentity {
         if now < valid.renew_at {
             return Ok(old);
         }
+
         // Other threads use the old credentials during the renewal, and all do if it fails.
         valid.renew_at = now + RENEWAL_INTERVAL;
         drop(session);
@@ -170,7 +177,7 @@ impl WebIdentity {
             .client
             .send(&Method::POST, &self.endpoint, Some(content), timeout)?;
         let answer = self.client.read(response)?;
-        session(&answer.text).ok_or_else(|| {
+        parse_session(&answer.text).ok_or_else(|| {
             answer.error(&format!(
                 "no credentials were issued for the web identity; check the token in {}, \
                  AWS_ROLE_ARN, the role's trust policy and AWS_ENDPOINT_URL_STS",
@@ -181,7 +188,7 @@ impl WebIdentity {
 }
 
 /// Reads an answer of STS. The credentials are renewed after half of their lifetime.
-fn session(document: &str) -> Option<Session> {
+fn parse_session(document: &str) -> Option<Session> {
     let field = |name| Some(xml::text(document, name)?.trim().to_owned());
     let now = Timestamp::now();
     let expires_at = field("Expiration")?.parse::<Timestamp>().ok()?;
@@ -196,8 +203,9 @@ fn session(document: &str) -> Option<Session> {
     })
 }
 
-/// The static keys of a source. Half of a pair is an error, so that no other identity is used.
-fn keys<'a>(
+/// Reads the static keys of a source. A key ID without its secret, or the reverse, is an error, so
+/// that no other identity is used by mistake.
+fn static_keys<'a>(
     source: &str,
     get: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<Option<Credentials>, Error> {

@@ -84,21 +84,23 @@ impl Directory {
                 "{link} is a symbolic link; replace it with a directory"
             )));
         }
-        match fs::remove_file(self.root.join(key)) {
-            Err(error) if !self.is_absent(&error) => return Err(self.failure(&error)),
-            _ => self.remove_empty_parents(key),
+        if let Err(error) = fs::remove_file(self.root.join(key))
+            && !self.is_absent(&error)
+        {
+            return Err(self.failure(&error));
         }
+        self.remove_empty_parents(key);
         Ok(())
     }
 
-    /// Advances `after` to each key that it reports.
+    /// Lists the objects as [`crate::Store::list`] does, and advances `after` to each reported key.
     pub(crate) fn list(
         &self,
         prefix: &str,
         after: &mut String,
         each: &mut dyn FnMut(&str, u64) -> bool,
     ) -> Result<(), Error> {
-        // The next key is the last; those of directories end with a slash.
+        // This is a stack with the smallest key on top. The keys of directories end with a slash.
         let mut pending = self.children(prefix)?;
         while let Some(key) = pending.pop() {
             if key.ends_with('/') {
@@ -107,10 +109,15 @@ impl Directory {
                 }
             } else if key > *after {
                 match fs::metadata(self.root.join(&key)) {
-                    Ok(file) if !each(&key, file.len()) => break,
-                    Err(error) if !self.is_absent(&error) => return Err(self.failure(&error)),
-                    _ => *after = key,
+                    Ok(file) => {
+                        if !each(&key, file.len()) {
+                            break;
+                        }
+                    }
+                    Err(error) if self.is_absent(&error) => {}
+                    Err(error) => return Err(self.failure(&error)),
                 }
+                *after = key;
             }
         }
         Ok(())
@@ -143,10 +150,12 @@ impl Directory {
             }
             Ok(())
         });
-        match result {
-            Err(error) if !self.is_absent(&error) => return Err(self.failure(&error)),
-            _ => keys.sort_unstable_by(|left, right| right.cmp(left)),
+        if let Err(error) = result
+            && !self.is_absent(&error)
+        {
+            return Err(self.failure(&error));
         }
+        keys.sort_unstable_by(|left, right| right.cmp(left));
         Ok(keys)
     }
 

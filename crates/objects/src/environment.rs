@@ -88,7 +88,7 @@ impl Environment {
         Ok(region.to_owned())
     }
 
-    /// The custom endpoint of the service that has its own `variable`.
+    /// Returns a service's custom endpoint, from `variable`, `AWS_ENDPOINT_URL` or the profile.
     pub(crate) fn endpoint(
         &self,
         variable: &'static str,
@@ -138,12 +138,13 @@ pub(crate) fn unreadable(file: &Path, variable: &str, error: &io::Error) -> Erro
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark as PowerShell writes it.
 fn decode(bytes: &[u8]) -> String {
-    let unit: fn([u8; 2]) -> u16 = match bytes {
+    let decode_unit: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
         _ => return String::from_utf8_lossy(bytes).into_owned(),
     };
-    let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(unit).collect();
+    let (pairs, _) = bytes.as_chunks();
+    let units: Vec<u16> = pairs.iter().copied().map(decode_unit).collect();
     String::from_utf16_lossy(&units)
 }
 
@@ -152,7 +153,7 @@ fn section(text: &str, name: &str) -> Profile {
     let mut profile = Profile::new();
     let mut is_selected = false;
     // The indentation of a setting such as `s3 =`, below which deeper lines are its own settings.
-    let mut parent = None;
+    let mut parent_indentation = None;
     for line in text.trim_start_matches('\u{feff}').split(['\n', '\r']) {
         let indentation = line.len() - line.trim_start().len();
         let line = without_comment(line).trim();
@@ -160,14 +161,16 @@ fn section(text: &str, name: &str) -> Profile {
             let header = header.trim();
             let header = header.strip_prefix("profile ").unwrap_or(header);
             is_selected = unquoted(header) == name;
-            parent = None;
+            parent_indentation = None;
         } else if let Some((key, value)) = line.split_once('=')
             && is_selected
-            && parent.is_none_or(|parent| indentation <= parent)
+            && parent_indentation.is_none_or(|parent_indentation| indentation <= parent_indentation)
         {
             let value = unquoted(value);
-            parent = value.is_empty().then_some(indentation);
-            if parent.is_none() {
+            if value.is_empty() {
+                parent_indentation = Some(indentation);
+            } else {
+                parent_indentation = None;
                 profile.insert(key.trim().to_ascii_lowercase(), value.to_owned());
             }
         }
@@ -175,7 +178,7 @@ fn section(text: &str, name: &str) -> Profile {
     profile
 }
 
-/// A comment starts with `#` or `;` at the start of a line or after white space.
+/// Removes a comment, which starts with `#` or `;` at the start of a line or after white space.
 fn without_comment(line: &str) -> &str {
     line.match_indices(['#', ';'])
         .filter_map(|(at, _)| line.get(..at))

@@ -38,6 +38,7 @@ impl Error {
         Self::new(ErrorKind::TooLarge, text)
     }
 
+    /// Puts `context` in front of the text.
     pub(crate) fn within(self, context: &str) -> Self {
         Self::new(self.kind, format!("{context}: {self}"))
     }

@@ -93,6 +93,7 @@ impl Client {
             let request = request.header("content-type", media_type).body(bytes)?;
             self.run(request, bytes.len() as u64, timeout, is_repeat)
         };
+
         // Either a pooled connection was stale, or the store refused an upload without reading
         // it. A new connection solves the first, and `Expect` reveals the reason for the second.
         match attempt(false) {
@@ -161,8 +162,10 @@ impl Client {
             None
         };
         if let Some(rustls::Error::InvalidCertificate(reason)) = tls {
-            if let Some(why) = CaValidityError::of(reason) {
-                return Error::refused(format!("the certificate of {origin} is refused: {why}"));
+            if let Some(invalid_ca) = CaValidityError::of(reason) {
+                return Error::refused(format!(
+                    "the certificate of {origin} is refused: {invalid_ca}"
+                ));
             }
             return Error::refused(format!(
                 "the certificate of {origin} is not accepted ({reason}); check {variables}, or \
@@ -238,6 +241,7 @@ impl Answer<'_> {
             ),
             _ => (ErrorKind::Refused, advice),
         };
+
         let answer = format!("{status} {code}");
         Error::new(
             kind,
@@ -278,11 +282,10 @@ fn proxy(host: &str, environment: &Environment) -> Result<Option<Proxy>, Error> 
     match environment.first(&["https_proxy", "HTTPS_PROXY"]) {
         Some((name, url)) if !exceptions.split(',').map(str::trim).any(is_match) => {
             let text = format!("{name} is malformed; set it to http://[USER:PASSWORD@]HOST:PORT");
-            Proxy::new(url)
-                .ok()
-                .filter(|_| !url.starts_with("socks"))
-                .map(Some)
-                .ok_or_else(|| Error::refused(text))
+            match Proxy::new(url) {
+                Ok(proxy) if !url.starts_with("socks") => Ok(Some(proxy)),
+                Ok(_) | Err(_) => Err(Error::refused(text)),
+            }
         }
         _ => Ok(None),
     }

@@ -26,7 +26,8 @@ use environment::Environment;
 pub use error::{Error, ErrorKind};
 use location::Location;
 
-/// Lets eight requests of 8 MiB share 1 Mbit/s. A silent store fails much earlier.
+/// The time limit of a request, which lets eight requests of 8 MiB share 1 Mbit/s. A store that
+/// does not answer fails much earlier.
 const TIMEOUT: Duration = Duration::from_mins(10);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -142,13 +143,18 @@ impl Store {
                 });
             }
         };
+
         let mut token = None;
         loop {
             let page = self.run("list", &prefix, || {
                 bucket.objects(&prefix, after, token.as_deref(), self.timeout)
             })?;
-            let mut entries = page.entries.iter().filter(|(key, _)| is_key(key));
-            if !entries.all(|(key, size)| each(key, *size)) || page.next.is_none() {
+            for (key, size) in &page.entries {
+                if is_key(key) && !each(key, *size) {
+                    return Ok(());
+                }
+            }
+            if page.next.is_none() {
                 return Ok(());
             }
             token = page.next;
@@ -168,6 +174,7 @@ impl Store {
         Ok(names)
     }
 
+    /// Validates `key`, and runs `attempt` with retries.
     fn on_key(
         &self,
         verb: &str,
@@ -203,7 +210,7 @@ impl Store {
                 }
             }
             std::thread::sleep(backoff);
-            retries = retries - 1;
+            retries -= 1;
             backoff = BACKOFF_MAX.min(backoff * 2);
         }
     }

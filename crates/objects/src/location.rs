@@ -70,6 +70,7 @@ impl Location {
                  to 63 lowercase letters, digits, hyphens and dots"
             ));
         }
+
         let prefix = match prefix.trim_end_matches('/') {
             "" => String::new(),
             prefix
@@ -106,7 +107,8 @@ impl fmt::Display for Location {
     }
 }
 
-/// Amazon's rules, and the underscores that some other stores allow.
+/// Whether the name follows Amazon's rules. Underscores are accepted, because other stores allow
+/// them.
 fn is_bucket_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     (3..=63).contains(&name.len())

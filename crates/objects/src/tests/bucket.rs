@@ -1,3 +1,5 @@
+//! Tests of the S3 operations against a mock server.
+
 use std::fmt::Write as _;
 use std::time::Duration;
 

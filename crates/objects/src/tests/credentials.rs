@@ -1,3 +1,5 @@
+//! Tests of the sources of credentials, and of their renewal.
+
 use std::fs;
 use std::time::Duration;
 

@@ -1,3 +1,5 @@
+//! Tests of a store in a directory.
+
 use std::fs::{self, File};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::Path;

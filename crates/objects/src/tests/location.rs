@@ -1,3 +1,5 @@
+//! Tests of store URLs, endpoints and proxies.
+
 use std::path::Path;
 
 use super::mock::{CLOSE, Mock};

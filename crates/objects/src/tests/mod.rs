@@ -9,7 +9,7 @@ mod mock;
 use crate::environment::Environment;
 use crate::{Error, ErrorKind, Store};
 
-/// Later variables replace earlier ones.
+/// Builds an environment, in which later variables replace earlier ones.
 fn environment(variables: &[(&str, &str)]) -> Environment {
     let variables = variables
         .iter()
@@ -35,7 +35,8 @@ fn get(store: &Store, key: &str, bytes_max: u64) -> Result<Vec<u8>, Error> {
     store.get(key, bytes_max, &mut bytes).map(|()| bytes)
 }
 
-/// Every secret in these tests contains the word `hidden`.
+/// Asserts an error's kind, that its text contains `part`, and that it reveals no secret. Every
+/// secret in these tests contains the word `hidden`.
 #[track_caller]
 fn assert_fails<T>(result: Result<T, Error>, kind: ErrorKind, part: &str) {
     let error = result.err().expect("the call succeeded");
