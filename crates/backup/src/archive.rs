@@ -1,4 +1,4 @@
-//! A store with its key: reads, writes and lists the objects of backups.
+//! Reads, writes and lists the objects of backups, with encryption and integrity checks.
 
 use std::fmt;
 use std::path::Path;
@@ -13,12 +13,13 @@ use serde::de::DeserializeOwned;
 use crate::envelope::Envelope;
 use crate::error::Error;
 use crate::format::{LogEntry, Manifest, VERSION};
-use crate::names::{self, BaseName, LogName};
+use crate::names::{self, BaseName, LogName, LogPosition};
 
-/// Enough for the manifest of several terabytes.
+/// The largest object that is read. The manifest of a base of several terabytes fits.
 const OBJECT_BYTES_MAX: u64 = 256 << 20;
+const RETRIES: u32 = 5;
 
-/// Cheap to clone.
+/// An object store with an optional encryption key. It is cheap to clone.
 #[derive(Clone)]
 pub struct Archive {
     store: Store,
@@ -37,8 +38,9 @@ impl Reads {
     fn count<T, E>(&self, request: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
         self.pending.fetch_add(1, Ordering::Relaxed);
         let answer = request();
-        self.answered
-            .fetch_add(u64::from(answer.is_ok()), Ordering::Relaxed);
+        if answer.is_ok() {
+            self.answered.fetch_add(1, Ordering::Relaxed);
+        }
         self.pending.fetch_sub(1, Ordering::Relaxed);
         answer
     }
@@ -50,18 +52,19 @@ pub fn is_archive(location: &Path) -> bool {
     if text.contains("://") || text.starts_with("s3:") && !location.exists() {
         return true;
     }
-    let mut names = std::fs::read_dir(location)
-        .into_iter()
+    let Ok(entries) = std::fs::read_dir(location) else {
+        return false;
+    };
+    if location.join(MANIFEST).exists() || location.join("format").exists() {
+        return false;
+    }
+    entries
         .flatten()
-        .flatten()
-        .map(|entry| entry.file_name());
-    !location.join(MANIFEST).exists()
-        && !location.join("format").exists()
-        && names.any(|name| name.to_str().is_some_and(names::is_id))
+        .any(|entry| entry.file_name().to_str().is_some_and(names::is_id))
 }
 
 impl Archive {
-    /// Makes no request. An empty `key_file` means no encryption.
+    /// Opens the store without making a request. An empty `key_file` means no encryption.
     pub fn open(location: &str, key_file: &Path) -> Result<Self, Error> {
         Ok(Self {
             store: Store::open(location)?,
@@ -70,20 +73,21 @@ impl Archive {
         })
     }
 
-    /// The same, but it repeats a request for some seconds if the store is unavailable.
+    /// Returns a clone that repeats a request for some seconds if the store is unavailable.
     #[must_use]
     pub fn with_retries(&self) -> Self {
         Self {
-            store: self.store.clone().with_retries(5),
+            store: self.store.clone().with_retries(RETRIES),
             ..self.clone()
         }
     }
 
-    /// `None` for a bucket.
+    /// Returns the store's root directory, or `None` for a bucket.
     pub fn directory(&self) -> Option<&Path> {
         self.store.directory()
     }
 
+    /// Returns the number of downloads and listings that have succeeded.
     pub(crate) fn answers(&self) -> u64 {
         self.reads.answered.load(Ordering::Relaxed)
     }
@@ -97,7 +101,7 @@ impl Archive {
         Ok(self.store.put(key, object)?)
     }
 
-    /// Turns `body` into the object, and uploads it.
+    /// Seals `body` in place and uploads it.
     pub(crate) fn put(&self, key: &str, body: &mut Vec<u8>) -> Result<(), Error> {
         self.envelope.seal(key, body)?;
         self.put_sealed(key, body)
@@ -114,8 +118,10 @@ impl Archive {
             ErrorKind::TooLarge => "is altered",
             ErrorKind::Unavailable | ErrorKind::Refused => return Err(error.into()),
         };
-        let key = key.to_owned();
-        Err(Error::Damaged { key, what })
+        Err(Error::Damaged {
+            key: key.to_owned(),
+            what,
+        })
     }
 
     pub(crate) fn delete(&self, key: &str) -> Result<(), Error> {
@@ -129,7 +135,7 @@ impl Archive {
         decode(&key, &body)
     }
 
-    /// Leaves the bytes of the entry's pieces in `body`.
+    /// Downloads a log object. Returns its description, and leaves its pieces' bytes in `body`.
     pub(crate) fn log(
         &self,
         id: &str,
@@ -147,32 +153,33 @@ impl Archive {
         Ok(entry)
     }
 
-    /// The writers.
+    /// Lists the IDs of the writers in the store.
     pub(crate) fn ids(&self) -> Result<Vec<String>, Error> {
         let mut ids = self.reads.count(|| self.store.directories())?;
         ids.retain(|id| names::is_id(id));
         Ok(ids)
     }
 
-    /// The bases after that one, oldest first.
+    /// Lists a writer's bases that sort after `after`, oldest first.
     pub(crate) fn bases(&self, id: &str, after: Option<&BaseName>) -> Result<Vec<BaseName>, Error> {
         let after = after.map(|base| base.key(id));
         let mut bases = Vec::new();
-        self.list((id, "base"), &after.unwrap_or_default(), &mut |key, _| {
+        self.list(id, "base", &after.unwrap_or_default(), &mut |key, _| {
             bases.extend(BaseName::parse(id, key));
             true
         })?;
         Ok(bases)
     }
 
-    /// Passes the log objects from that place on, with their sizes, while `each` returns true.
+    /// Calls `each` with the name and size of every log object from position `from` on, until it
+    /// returns false.
     pub(crate) fn logs(
         &self,
         id: &str,
-        from: (u64, u64),
+        from: LogPosition,
         each: &mut dyn FnMut(LogName, u64) -> bool,
     ) -> Result<(), Error> {
-        self.list((id, "log"), &LogName::stem(id, from), &mut |key, bytes| {
+        self.list(id, "log", &LogName::stem(id, from), &mut |key, bytes| {
             LogName::parse(id, key).is_none_or(|log| each(log, bytes))
         })
     }
@@ -186,21 +193,23 @@ impl Archive {
         let after = names::block_key(id, &names::block_name(*bases.start(), ""));
         let prefix = names::block_key(id, "");
         let mut blocks = Vec::new();
-        self.list((id, "block"), &after, &mut |key, _| {
+        self.list(id, "block", &after, &mut |key, _| {
             let name = key.strip_prefix(&prefix).unwrap_or_default();
-            let base = names::parse_block(name).map(|(base, _)| base);
-            blocks.extend(
-                base.filter(|base| bases.contains(base))
-                    .map(|_| name.to_owned()),
-            );
-            base.is_none_or(|base| base <= *bases.end())
+            let Some((base, _)) = names::parse_block(name) else {
+                return true;
+            };
+            if bases.contains(&base) {
+                blocks.push(name.to_owned());
+            }
+            base <= *bases.end()
         })?;
         Ok(blocks)
     }
 
     fn list(
         &self,
-        (id, kind): (&str, &str),
+        id: &str,
+        kind: &str,
         after: &str,
         each: &mut dyn FnMut(&str, u64) -> bool,
     ) -> Result<(), Error> {
@@ -220,12 +229,14 @@ fn decode<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, Error> {
     struct Versioned {
         version: u32,
     }
-    let is_known = serde_json::from_slice(json).is_ok_and(|one: Versioned| one.version == VERSION);
-    let decoded = is_known.then(|| serde_json::from_slice(json).ok());
-    decoded.flatten().ok_or_else(|| unreadable(key))
+    let header: Versioned = serde_json::from_slice(json).map_err(|_| unreadable(key))?;
+    if header.version != VERSION {
+        return Err(unreadable(key));
+    }
+    serde_json::from_slice(json).map_err(|_| unreadable(key))
 }
 
-/// For an object that is intact.
+/// Returns the error for an intact object whose format this release does not know.
 pub(crate) fn unreadable(key: &str) -> Error {
     Error::Unreadable(format!(
         "this release cannot read object {key}: use the release of Menzil that wrote it"

@@ -18,6 +18,7 @@ use crate::target::{Target, remove_directory};
 /// Completes the restored directory of a cluster member, before it is installed.
 pub type Prepare<'a> = &'a dyn Fn(&Path) -> Result<(), String>;
 
+/// The result of a restore or a promotion.
 #[derive(Debug, Default)]
 pub struct Restored {
     /// The time of the restored state, in milliseconds since 1970.
@@ -26,49 +27,54 @@ pub struct Restored {
     pub warnings: Vec<String>,
 }
 
+/// A restored data directory that has not been moved into place yet.
 pub(crate) struct Assembly<'a> {
     target: &'a Target,
     pub(crate) directory: PathBuf,
     pub(crate) restored: Restored,
-    /// Open once something has been imported.
+    /// The directory's journal and replicas, which the first import opens.
     replicas: Option<(Journal<OsDisk>, Offline)>,
 }
 
 impl<'a> Assembly<'a> {
+    /// Restores `mirror` up to `until` into a staging directory.
     pub(crate) fn new(target: &'a Target, mirror: &Mirror, until: Until) -> Result<Self, Error> {
         let directory = mirror.directory(&target.work).with_extension("restored");
         remove_directory(&directory).map_err(Error::at(&directory))?;
         let source = mirror.seal(&target.work)?;
         let disk = OsDisk::new(&directory).map_err(Error::at(&directory))?;
         let mut warnings = Vec::new();
-        let mut complete = || {
+        let mut restore_collections = || {
             if mirror.state.has_collections {
                 let saved = Saved::open(source.path()).map_err(std::io::Error::other)?;
                 warnings = collections::restore(&source, saved.as_ref(), &disk)?;
             }
             Ok(())
         };
-        let cut = (until != Until::End)
-            .then(|| backup::restore_with(&source, &disk, until, &mut complete));
-        let seconds = match cut {
-            // Nothing was written from that time on.
-            Some(Err(BackupError::Outside(_))) if Some(mirror.base.time_ms) < limit_ms(until) => {
-                None
+
+        // The time at which the journal was cut, or `None` if all of it is needed.
+        let cut_seconds = if until == Until::End {
+            None
+        } else {
+            match backup::restore_with(&source, &disk, until, &mut restore_collections) {
+                Ok(cut_seconds) => Some(cut_seconds.unwrap_or_default()),
+                // Nothing was written from the requested time on.
+                Err(BackupError::Outside(_)) if Some(mirror.base.time_ms) < limit_ms(until) => None,
+                Err(BackupError::Outside(_)) => return Err(Error::Outside),
+                Err(error) => return Err(Error::at(&directory)(error)),
             }
-            Some(Err(BackupError::Outside(_))) => return Err(Error::Outside),
-            Some(cut) => Some(cut.map_err(Error::at(&directory))?.unwrap_or_default()),
-            None => None,
         };
-        if seconds.is_none() {
-            backup::restore_whole(&source, &disk, &mirror.state.mark, &mut complete)
+        if cut_seconds.is_none() {
+            backup::restore_whole(&source, &disk, &mirror.state.mark, &mut restore_collections)
                 .map_err(Error::at(&directory))?;
         }
+
         let end_ms = mirror
             .state
             .time_ms
             .min(limit_ms(until).unwrap_or(u64::MAX));
         let restored = Restored {
-            time_ms: seconds.map_or(end_ms, |seconds| u64::from(seconds) * 1000),
+            time_ms: cut_seconds.map_or(end_ms, |cut_seconds| u64::from(cut_seconds) * 1000),
             is_member: mirror.state.is_member,
             warnings,
         };
@@ -96,21 +102,23 @@ impl<'a> Assembly<'a> {
         for group in groups {
             let vhost = replicas
                 .import(journal, (&other_replicas, &other_journal), GroupId(*group))
-                .map_err(|why| Error::Other(format!("backup {}: {why}", mirror.id)))?;
+                .map_err(|error| Error::Other(format!("backup {}: {error}", mirror.id)))?;
             if let Some(vhost) = vhost {
                 collections::move_file(&other.directory, &self.directory, &vhost)
                     .map_err(Error::at(&self.directory))?;
             }
         }
+
         other
             .restored
             .warnings
-            .retain(|one| !self.restored.warnings.contains(one));
+            .retain(|warning| !self.restored.warnings.contains(warning));
         self.restored.warnings.append(&mut other.restored.warnings);
         self.restored.time_ms = self.restored.time_ms.max(other.restored.time_ms);
         remove_directory(&other.directory).map_err(Error::at(&other.directory))
     }
 
+    /// Completes the staging directory and moves its files into the data directory.
     pub(crate) fn install(mut self, prepare: Prepare<'_>) -> Result<Restored, Error> {
         if let Some((journal, _)) = self.replicas.take() {
             journal.finish().map_err(Error::at(&self.directory))?;

@@ -12,27 +12,34 @@ use crate::error::Error;
 use crate::format::{Block, DATA_BYTES_MAX, Manifest, Piece, State, VERSION};
 use crate::names::{BaseName, block_key, block_name, parse_block};
 
-/// Smaller pieces share a block of about 1 MiB.
+/// A piece of this size gets its own block. Smaller pieces share a block of about 1 MiB.
 const OWN_BLOCK_BYTES_MIN: usize = 32 << 10;
 const SHARED_BLOCK_BYTES: usize = 1 << 20;
 /// Room for an object's trailer, so that its buffer does not have to grow.
 pub(crate) const SPARE_BYTES: usize = 4096;
 
+/// A base that is being uploaded.
 pub(crate) struct Builder<'a> {
     archive: &'a Archive,
     id: &'a str,
     number: u64,
     /// Called with the size of each block, or 0 if the store has it. Its error ends the base.
     report: &'a dyn Fn(u64) -> Result<(), Error>,
-    /// The names of the blocks in the store, by hash, and by their only piece if that has a salt.
+    /// The names of the blocks in the store, by the hash of their contents.
     by_hash: BTreeMap<String, String>,
+    /// The names of the stored blocks that consist of one piece with a salt. Such a piece is
+    /// recognised without being read.
     by_piece: BTreeMap<Piece, String>,
     blocks: Vec<Block>,
     /// The piece that is being collected, and its bytes.
     current: Piece,
     bytes: Vec<u8>,
-    shared: (Vec<Piece>, Vec<u8>),
+    /// The small pieces that wait for a shared block, and their bytes.
+    shared_pieces: Vec<Piece>,
+    shared_bytes: Vec<u8>,
+    /// The offset of the next frame in the file of the collections.
     documents_end: u64,
+    /// Whether the last frame of the collections contained rows.
     is_in_rows: bool,
     changes: Vec<String>,
     pub(crate) damage: Vec<String>,
@@ -55,7 +62,8 @@ impl<'a> Builder<'a> {
             blocks: Vec::new(),
             current: Piece::default(),
             bytes: Vec::with_capacity(DATA_BYTES_MAX + SPARE_BYTES),
-            shared: Default::default(),
+            shared_pieces: Vec::new(),
+            shared_bytes: Vec::new(),
             documents_end: 0,
             is_in_rows: false,
             changes: Vec::new(),
@@ -63,10 +71,10 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Learns which blocks need no upload. If `checks`, those of `previous` count only if they are
-    /// still in the store.
-    pub(crate) fn reuse(&mut self, previous: &[Block], checks: bool) -> Result<(), Error> {
-        let first = if checks { 0 } else { self.number };
+    /// Records the blocks that need no upload. With `check_blocks`, a block of `previous` is reused
+    /// only if the store still lists it.
+    pub(crate) fn reuse(&mut self, previous: &[Block], check_blocks: bool) -> Result<(), Error> {
+        let first = if check_blocks { 0 } else { self.number };
         let listed: BTreeSet<String> = self
             .archive
             .blocks(self.id, first..=self.number)?
@@ -74,17 +82,26 @@ impl<'a> Builder<'a> {
             .collect();
         let previous: Vec<_> = previous
             .iter()
-            .filter(|one| !checks || listed.contains(&one.name))
+            .filter(|block| !check_blocks || listed.contains(&block.name))
             .collect();
-        let is_own =
-            |name: &&String| parse_block(name).is_some_and(|(base, _)| base == self.number);
-        let own: Vec<_> = listed.iter().filter(is_own).collect();
-        for name in previous.iter().map(|block| &block.name).chain(own) {
-            let hash = parse_block(name).map(|(_, hash)| hash.to_owned());
-            self.by_hash.extend(hash.map(|hash| (hash, name.clone())));
+        let from_interrupted_attempt = listed
+            .iter()
+            .filter(|name| parse_block(name).is_some_and(|(base, _)| base == self.number));
+
+        for name in previous
+            .iter()
+            .map(|block| &block.name)
+            .chain(from_interrupted_attempt)
+        {
+            if let Some((_, hash)) = parse_block(name) {
+                self.by_hash.insert(hash.to_owned(), name.clone());
+            }
         }
+
         for block in previous {
-            if let [piece @ Piece { salt: 1.., .. }] = block.pieces.as_slice() {
+            if let [piece] = block.pieces.as_slice()
+                && piece.salt != 0
+            {
                 self.by_piece.insert(piece.clone(), block.name.clone());
             }
         }
@@ -99,8 +116,10 @@ impl<'a> Builder<'a> {
     ) -> Result<(), Error> {
         self.end_piece()?;
         if let Some(name) = self.by_piece.get(&piece).cloned() {
-            let pieces = vec![piece];
-            self.blocks.push(Block { name, pieces });
+            self.blocks.push(Block {
+                name,
+                pieces: vec![piece],
+            });
             return Ok(());
         }
         self.current = piece;
@@ -125,12 +144,12 @@ impl<'a> Builder<'a> {
     }
 
     /// Adds a whole file.
-    pub(crate) fn add_file(&mut self, (file, data): (String, Vec<u8>)) -> Result<(), Error> {
+    pub(crate) fn add_file(&mut self, file: String, data: &[u8]) -> Result<(), Error> {
         let start = Piece {
             file,
             ..Piece::default()
         };
-        self.add(start, &data)
+        self.add(start, data)
     }
 
     /// Adds a frame of the collections. Each collection's rows begin a block, so their blocks stay
@@ -146,9 +165,11 @@ impl<'a> Builder<'a> {
             Part::End(damage) => self.damage = damage,
             Part::Rows | Part::Other => {}
         }
-        if std::mem::replace(&mut self.is_in_rows, is_rows) != is_rows {
+        if self.is_in_rows != is_rows {
+            self.is_in_rows = is_rows;
             self.end_piece()?;
         }
+
         let start = Piece {
             file: DOCUMENTS.to_owned(),
             offset: self.documents_end,
@@ -175,6 +196,7 @@ impl<'a> Builder<'a> {
             damage: self.damage,
             vhosts,
         };
+
         let mut body = serde_json::to_vec(&manifest)?;
         self.archive.put(&name.key(self.id), &mut body)?;
         // The base is complete, even if it is no longer wanted.
@@ -192,24 +214,27 @@ impl<'a> Builder<'a> {
         if bytes.len() >= OWN_BLOCK_BYTES_MIN {
             self.store(vec![piece], &mut bytes)?;
         } else if !bytes.is_empty() {
-            self.shared.0.push(piece);
-            self.shared.1.extend_from_slice(&bytes);
+            self.shared_pieces.push(piece);
+            self.shared_bytes.extend_from_slice(&bytes);
         }
         bytes.clear();
         self.bytes = bytes;
-        if self.shared.1.len() >= SHARED_BLOCK_BYTES {
+        if self.shared_bytes.len() >= SHARED_BLOCK_BYTES {
             self.end_shared_block()?;
         }
         Ok(())
     }
 
     fn end_shared_block(&mut self) -> Result<(), Error> {
-        match std::mem::take(&mut self.shared) {
-            (pieces, _) if pieces.is_empty() => Ok(()),
-            (pieces, mut bytes) => self.store(pieces, &mut bytes),
+        if self.shared_pieces.is_empty() {
+            return Ok(());
         }
+        let pieces = std::mem::take(&mut self.shared_pieces);
+        let mut bytes = std::mem::take(&mut self.shared_bytes);
+        self.store(pieces, &mut bytes)
     }
 
+    /// Adds a block to the manifest, and uploads it unless the store has the same contents.
     fn store(&mut self, pieces: Vec<Piece>, bytes: &mut Vec<u8>) -> Result<(), Error> {
         let hash = self.archive.envelope.content_name(bytes);
         let (name, uploaded) = if let Some(name) = self.by_hash.get(&hash) {

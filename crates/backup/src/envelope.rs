@@ -4,8 +4,8 @@
 //! plain      := body │ CRC-64/NVME of (object key ‖ body) 8 │ "mOp1"
 //! encrypted  := AES-256-GCM(body) │ tag 16 │ salt 32 │ fingerprint 8 │ "mOe1"
 //! ```
-//! Invariant: both cover the object's key, so no object can stand in for another. With a key, a
-//! plain object is refused.
+//! Invariant: the checksum and the tag cover the object's key in the store, so no object can
+//! replace another. When an encryption key is set, a plain object is refused.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -28,14 +28,14 @@ const DAMAGED: &str = "is truncated or altered";
 pub(crate) struct Envelope(Option<[u8; 32]>);
 
 impl Envelope {
-    /// An empty path means no encryption.
+    /// Reads the key from a file. An empty path means no encryption.
     pub(crate) fn read(key_file: &Path) -> Result<Self, Error> {
         if key_file.as_os_str().is_empty() {
             return Ok(Self(None));
         }
-        let failed = |why: &dyn std::fmt::Display| {
+        let failed = |reason: &dyn std::fmt::Display| {
             Error::Other(format!(
-                "cannot read the key file {}: {why}; it must contain 64 hexadecimal digits, as \
+                "cannot read the key file {}: {reason}; it must contain 64 hexadecimal digits, as \
                  `openssl rand -hex 32` prints them",
                 key_file.display()
             ))
@@ -53,7 +53,7 @@ impl Envelope {
         self.0.is_some()
     }
 
-    /// Tells keys apart without revealing them. Empty without a key.
+    /// Returns a text that identifies the key without revealing it, or an empty one without a key.
     pub(crate) fn fingerprint(&self) -> String {
         self.0
             .as_ref()
@@ -70,10 +70,12 @@ impl Envelope {
         hex(tag.as_ref().get(..16).unwrap_or_default())
     }
 
+    /// Encrypts `body` in place if there is a key, and appends the trailer.
     pub(crate) fn seal(&self, name: &str, body: &mut Vec<u8>) -> Result<(), Error> {
         let Some(key) = &self.0 else {
             let checksum = checksum(name, body);
-            body.extend_from_slice(&[&checksum[..], PLAIN].concat());
+            body.extend_from_slice(&checksum);
+            body.extend_from_slice(PLAIN);
             return Ok(());
         };
         let failed = || Error::Other(format!("cannot encrypt object {name}"));
@@ -83,31 +85,40 @@ impl Envelope {
         cipher
             .seal_in_place_append_tag(nonce(), aead::Aad::from(name), body)
             .map_err(|_| failed())?;
-        body.extend_from_slice(&[&salt[..], &fingerprint(key), ENCRYPTED].concat());
+        body.extend_from_slice(&salt);
+        body.extend_from_slice(&fingerprint(key));
+        body.extend_from_slice(ENCRYPTED);
         Ok(())
     }
 
-    /// Verifies an object, and leaves its body.
+    /// Verifies and decrypts an object in place, so that only its body remains.
     pub(crate) fn open(&self, name: &str, object: &mut Vec<u8>) -> Result<(), Error> {
         let damaged = || Error::Damaged {
             key: name.to_owned(),
             what: DAMAGED,
         };
-        let refused = |why: &str| {
+        let refused = |reason: &str| {
             Err(Error::Unreadable(format!(
-                "the backup {why} (object {name})"
+                "the backup {reason} (object {name})"
             )))
         };
-        match (take::<4>(object).as_ref().map(<[u8; 4]>::as_slice), &self.0) {
-            (Some(PLAIN), None) => {
-                let is_intact = take(object).is_some_and(|sum| sum == checksum(name, object));
-                is_intact.then_some(()).ok_or_else(damaged)
+
+        let magic = take::<4>(object).ok_or_else(damaged)?;
+        match (magic.as_slice(), &self.0) {
+            (PLAIN, None) => {
+                let stored_checksum = take(object).ok_or_else(damaged)?;
+                if stored_checksum != checksum(name, object) {
+                    return Err(damaged());
+                }
+                Ok(())
             }
-            (Some(ENCRYPTED), Some(key)) => {
-                let (print, salt) = take(object).zip(take(object)).ok_or_else(damaged)?;
+            (ENCRYPTED, Some(key)) => {
+                let stored_fingerprint = take(object).ok_or_else(damaged)?;
+                let salt = take(object).ok_or_else(damaged)?;
+                let is_same_key = stored_fingerprint == fingerprint(key);
                 let cipher = cipher(key, &salt).ok_or_else(damaged)?;
                 let opened = cipher.open_in_place(nonce(), aead::Aad::from(name), object);
-                match (opened.map(|body| body.len()), print == fingerprint(key)) {
+                match (opened.map(|body| body.len()), is_same_key) {
                     (Ok(length), true) => {
                         object.truncate(length);
                         Ok(())
@@ -118,10 +129,10 @@ impl Envelope {
                     _ => Err(damaged()),
                 }
             }
-            (Some(ENCRYPTED), None) => {
+            (ENCRYPTED, None) => {
                 refused("is encrypted: name its key file with --key-file or backup_key_file")
             }
-            (Some(PLAIN), Some(_)) => refused(
+            (PLAIN, Some(_)) => refused(
                 "is not encrypted, so the key cannot vouch for it: if the backup was taken without \
                  a key, restore it without one",
             ),
@@ -144,16 +155,12 @@ fn parse_key(text: &str) -> Option<[u8; 32]> {
         .collect::<Option<Vec<_>>>()?
         .try_into()
         .ok()?;
-    let bytes: Vec<u8> = digits
-        .as_chunks()
-        .0
-        .iter()
-        .map(|[high, low]| high << 4 | low)
-        .collect();
+    let (pairs, _) = digits.as_chunks();
+    let bytes: Vec<u8> = pairs.iter().map(|[high, low]| high << 4 | low).collect();
     bytes.try_into().ok()
 }
 
-/// Removes the last bytes.
+/// Removes and returns the last `N` bytes.
 fn take<const N: usize>(object: &mut Vec<u8>) -> Option<[u8; N]> {
     let last = *object.last_chunk()?;
     object.truncate(object.len() - N);
@@ -167,7 +174,7 @@ fn checksum(name: &str, body: &[u8]) -> [u8; 8] {
     digest.finalize().to_be_bytes()
 }
 
-/// HKDF-SHA256.
+/// Derives a key with HKDF-SHA256.
 fn derive(key: &[u8; 32], salt: &[u8], info: &[u8]) -> [u8; 32] {
     let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(key);
     let mut derived = [0; 32];
@@ -188,7 +195,7 @@ fn cipher(key: &[u8; 32], salt: &[u8; SALT_BYTES]) -> Option<aead::LessSafeKey> 
     key.ok().map(aead::LessSafeKey::new)
 }
 
-/// Each object has a key of its own.
+/// Returns a constant nonce, which is safe because each object has its own derived key.
 fn nonce() -> aead::Nonce {
     aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN])
 }
@@ -224,8 +231,8 @@ mod tests {
 
     #[test]
     fn a_wrong_key_is_not_reported_as_damage() {
-        let all = [None, Some([7; 32]), Some([8; 32])];
-        for (sealer, opener) in all.iter().flat_map(|one| all.map(|other| (*one, other))) {
+        let keys = [None, Some([7; 32]), Some([8; 32])];
+        for (sealer, opener) in keys.iter().flat_map(|key| keys.map(|other| (*key, other))) {
             let opened = Envelope(opener).open("a/b", &mut sealed(&Envelope(sealer)));
             assert_eq!(
                 matches!(opened, Err(Error::Unreadable(_))),

@@ -1,11 +1,11 @@
-//! Why a backup or a restore failed.
+//! The error type of backups and restores.
 
 use std::path::Path;
 use std::{fmt, io};
 
 use menzil_journal::backup::BackupError;
 
-/// Its text has no secrets.
+/// A failure of a backup or a restore. Its text contains no secrets.
 #[derive(Clone, Debug)]
 pub enum Error {
     /// An object is missing, truncated or altered. Other objects may still be of use.
@@ -23,7 +23,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// For `map_err` on an operation on that path.
+    /// Returns a function for `map_err` that adds `path` to an error.
     pub(crate) fn at<E: fmt::Display>(path: &Path) -> impl Fn(E) -> Self {
         move |error| Self::Other(format!("{}: {error}", path.display()))
     }

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 /// The most data in one object.
 pub(crate) const DATA_BYTES_MAX: usize = 8 << 20;
-/// A release that changes the meaning of an object raises it. New fields do not.
+/// The format version. It is raised when the meaning of an object changes, but not for new fields.
 pub(crate) const VERSION: u32 = 1;
 
-/// A base.
+/// The description of a base, which is a full copy of a node's data.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) version: u32,
@@ -27,10 +27,11 @@ pub(crate) struct Manifest {
     pub(crate) changes: Vec<String>,
     /// The server's files of collections that were missing or damaged.
     pub(crate) damage: Vec<String>,
-    /// By shard.
+    /// The names of the virtual hosts, by shard.
     pub(crate) vhosts: BTreeMap<u32, String>,
 }
 
+/// An object that holds data of a base.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Block {
     pub(crate) name: String,
@@ -45,7 +46,8 @@ pub(crate) struct LogEntry {
     pub(crate) state: State,
     pub(crate) pieces: Vec<Piece>,
     pub(crate) changes: Vec<String>,
-    /// Whether the writer has uploaded a manifest. It tells a lost one from an unfinished upload.
+    /// Whether the writer has uploaded a manifest. This distinguishes a lost manifest from an
+    /// unfinished upload.
     pub(crate) has_base: bool,
 }
 
@@ -53,7 +55,7 @@ pub(crate) struct LogEntry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Piece {
     pub(crate) file: String,
-    /// Not 0 if it identifies the file's contents together with its name.
+    /// A number that identifies the file's contents together with its name, or 0 if there is none.
     pub(crate) salt: u64,
     /// The file's length, if that can exceed its data.
     pub(crate) length: u64,
@@ -64,16 +66,17 @@ pub(crate) struct Piece {
 /// A point to which a backup can be restored.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct State {
-    /// It has everything that the node committed before this time, in milliseconds since 1970.
+    /// The state has everything that the node committed before this time, in milliseconds since
+    /// 1970.
     pub(crate) time_ms: u64,
     #[serde(with = "MarkFields")]
     pub(crate) mark: Mark,
     pub(crate) node: String,
-    /// Whether `menzil backup` took it, so that it has no log.
+    /// Whether `menzil backup` took the backup, which then has no log.
     pub(crate) is_single: bool,
     pub(crate) is_member: bool,
     pub(crate) has_collections: bool,
-    /// Absent in a single backup, which is never merged.
+    /// The node's view of its cluster. It is absent in a single backup, which is never merged.
     pub(crate) cluster: Option<ClusterState>,
 }
 
@@ -82,7 +85,7 @@ pub(crate) struct ClusterState {
     pub(crate) id: String,
     /// This node's number.
     pub(crate) member: u64,
-    /// As in this node's catalog.
+    /// The members of the cluster, according to this node's catalog.
     pub(crate) members: BTreeSet<u64>,
     /// The virtual hosts of that catalog, by group.
     pub(crate) groups: BTreeMap<u64, String>,
@@ -108,6 +111,15 @@ impl Manifest {
     }
 }
 
+impl ClusterState {
+    /// Adds the members, groups and replicas of a later state, whose values take precedence.
+    pub(crate) fn merge(&mut self, later: Self) {
+        self.members.extend(later.members);
+        self.groups.extend(later.groups);
+        self.replicas.extend(later.replicas);
+    }
+}
+
 impl Block {
     pub(crate) fn bytes(&self) -> u64 {
         self.pieces.iter().map(|piece| piece.bytes).sum()
@@ -120,7 +132,7 @@ impl Piece {
     }
 }
 
-/// A time in milliseconds since 1970, rounded down, as `--to-time` takes it.
+/// Formats milliseconds since 1970 as `--to-time` accepts them, rounded down to a second.
 pub fn time_text(time_ms: u64) -> String {
     let seconds = (time_ms / 1000).min(u32::MAX.into());
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()

@@ -1,7 +1,10 @@
 //! The file `backup-writer`, which says which objects of the store belong to a data directory.
 //!
+//! A *writer* is the ID under which a data directory uploads, and a *run* is the random number of
+//! one server process.
+//!
 //! Invariant: a copy of the directory, another key or another cluster gives a new writer, and a run
-//! is in the file before it writes an object.
+//! is recorded in the file before it writes an object.
 
 use std::fs;
 use std::io;
@@ -21,13 +24,13 @@ const RUNS_MAX: usize = 8;
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) id: String,
-    /// What the ID is bound to.
+    /// Identifies the directory, key and cluster member for which the ID is valid.
     owner: String,
     /// The last processes that may have written objects, oldest first.
     runs: Vec<u64>,
     /// Whether a base has been uploaded, so that a store without one has lost it.
     pub(crate) has_base: bool,
-    /// Stored during an outage, so that a restart does not hide the lag.
+    /// When the backup fell behind. It is stored so that a restart does not hide the lag.
     pub(crate) behind_since_ms: Option<u64>,
     #[serde(skip)]
     path: PathBuf,
@@ -43,13 +46,15 @@ pub fn forget_identity(data_dir: &Path) -> io::Result<()> {
 }
 
 impl Identity {
-    /// `owner` names the key and the cluster member. Nothing is written.
+    /// Reads the stored identity, or creates one in memory if the file is missing or has another
+    /// owner. `owner` names the key and the cluster member.
     pub(crate) fn load(data_dir: &Path, owner: &str) -> Self {
         let path = data_dir.join(FILE);
-        let owner = format!("{}-{owner}", stamp(data_dir));
-        let stored = fs::read(&path).ok();
-        let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
-        match stored.filter(|one| one.owner == owner && is_id(&one.id)) {
+        let owner = format!("{}-{owner}", directory_stamp(data_dir));
+        let stored = fs::read(&path)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        match stored.filter(|stored| stored.owner == owner && is_id(&stored.id)) {
             Some(stored) => Self { path, ..stored },
             None => Self {
                 id: new_id(),
@@ -64,16 +69,18 @@ impl Identity {
         self.runs.contains(&run)
     }
 
-    /// Leaves the writer's objects to another server.
+    /// Takes a new ID, and leaves the objects of the old one untouched.
     pub(crate) fn renew(&mut self) {
         self.id = new_id();
         self.runs = Vec::new();
         self.has_base = false;
     }
 
-    /// Stores this process's run. `last` wrote the newest object, and must not be forgotten.
+    /// Stores this process's run. `last` is the run that wrote the newest object, and is always
+    /// kept.
     pub(crate) fn begin(&mut self, run: u64, last: Option<u64>) -> Result<(), Error> {
-        self.runs.retain(|one| *one != run && Some(*one) != last);
+        self.runs
+            .retain(|known| *known != run && Some(*known) != last);
         self.runs.extend(last.into_iter().chain([run]));
         self.runs.drain(..self.runs.len().saturating_sub(RUNS_MAX));
         self.store()
@@ -83,8 +90,9 @@ impl Identity {
         write_json(&self.path, self).or_else(|error| self.overwrite().map_err(|_| error))
     }
 
-    /// Needs no free block, so that the backup resumes on a full disk. The file fits into one
-    /// sector; if it is torn nevertheless, the next start begins a new backup.
+    /// Rewrites the file in place, which needs no free block, so that the backup resumes on a full
+    /// disk. The file fits into one sector; if it is torn nevertheless, the next start begins a new
+    /// backup.
     fn overwrite(&self) -> io::Result<()> {
         let file = fs::File::options().write(true).open(&self.path)?;
         let mut json = serde_json::to_vec(self)?;
@@ -95,8 +103,8 @@ impl Identity {
     }
 }
 
-/// When the directory's lock file was created. A copy of the file has another time.
-fn stamp(data_dir: &Path) -> u128 {
+/// Returns when the directory's lock file was created, which differs in a copy of the directory.
+fn directory_stamp(data_dir: &Path) -> u128 {
     let Ok(metadata) = fs::metadata(data_dir.join("lock")) else {
         return 0;
     };

@@ -8,18 +8,17 @@ use crate::format::time_text;
 use crate::names::BaseName;
 use crate::survey::{Writer, end_ms, log_from, survey};
 
-/// Lines for each backup, newest first; none if the store has no backup.
+/// Returns lines that describe each backup, newest first. An empty store gives no lines.
 pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
     let writers = survey(archive, &archive.ids()?)?;
-    let mut readable = writers.iter().filter(|writer| writer.state.is_ok());
-    if let Some(Err(error)) = writers
-        .first()
-        .filter(|one| one.time_ms > 0)
-        .map(|one| &one.state)
-        && readable.next().is_none()
+    if let Some(newest) = writers.first()
+        && newest.time_ms > 0
+        && let Err(error) = &newest.state
+        && writers.iter().all(|writer| writer.state.is_err())
     {
         return Err(Error::Other(format!("{archive}: {error}")));
     }
+
     let mut lines = Vec::new();
     for writer in &writers {
         lines.push(writer.title());
@@ -33,9 +32,11 @@ pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
             Err(error) => lines.push(format!("  unknown: {error}")),
             Ok(state) => {
                 lines.push("  the end of the backup".to_owned());
-                let generations = writer.bases.chunk_by(|a, b| a.generation == b.generation);
-                for bases in generations.filter(|_| !state.is_single) {
-                    match ranges(archive, writer, bases, &mut lines) {
+                if state.is_single {
+                    continue;
+                }
+                for bases in writer.bases.chunk_by(|a, b| a.generation == b.generation) {
+                    match describe_generation(archive, writer, bases, &mut lines) {
                         Err(error @ Error::Damaged { .. }) => lines.push(format!("  {error}")),
                         listed => listed?,
                     }
@@ -46,26 +47,28 @@ pub fn list(archive: &Archive) -> Result<Vec<String>, Error> {
     Ok(lines)
 }
 
-/// Adds the times and positions of one generation.
-fn ranges(
+/// Adds the ranges of times and positions to which the bases of one generation can be restored.
+fn describe_generation(
     archive: &Archive,
     writer: &Writer,
     bases: &[BaseName],
     lines: &mut Vec<String>,
 ) -> Result<(), Error> {
-    let (Some(first), Some(last), id) = (bases.first(), bases.last(), &writer.id) else {
+    let id = &writer.id;
+    let (Some(first_base), Some(last_base)) = (bases.first(), bases.last()) else {
         return Ok(());
     };
-    let logs = log_from(archive, id, (last.generation, last.first_log), Until::End)?;
-    let from_ms = first.time_ms + 1000;
-    let to_ms = end_ms(last, &logs).next_multiple_of(1000);
+    let logs = log_from(archive, id, last_base.log_start(), Until::End)?;
+    let from_ms = first_base.time_ms + 1000;
+    let to_ms = end_ms(last_base, &logs).next_multiple_of(1000);
     lines.push(format!(
         "  --to-time {} to {}",
         time_text(from_ms),
         time_text(to_ms)
     ));
-    let starts = archive.manifest(id, first)?.state.mark.ends;
-    let newest = archive.manifest(id, last)?;
+
+    let starts = archive.manifest(id, first_base)?.state.mark.ends;
+    let newest = archive.manifest(id, last_base)?;
     let end = match logs.last() {
         Some((log, _)) => archive.log(id, log, &mut Vec::new())?.state,
         None => newest.state,

@@ -21,12 +21,12 @@ use serde::{Deserialize, Serialize};
 use crate::archive::{Archive, unreadable};
 use crate::error::Error;
 use crate::format::{Block, Manifest, Piece, State};
-use crate::names::{BaseName, LogName, block_key};
+use crate::names::{BaseName, LogName, LogPosition, block_key};
 use crate::parallel;
 use crate::survey::Logs;
 use crate::target::{create_directory, remove_directory, sync_directory};
 
-/// Each has a buffer of one object.
+/// The number of parallel downloads. Each thread buffers one object.
 const THREADS: usize = 4;
 const THREADS_FOR_SMALL_OBJECTS: usize = 16;
 const SMALL_OBJECT_BYTES: u64 = 1 << 20;
@@ -36,7 +36,8 @@ const SMALL_OBJECT_BYTES: u64 = 1 << 20;
 pub struct Progress {
     pub total: AtomicU64,
     pub done: AtomicU64,
-    /// Held for reading while a download changes a file, and true while none may.
+    /// Whether a promotion forbids changes to files. A download holds the read lock during a
+    /// change.
     pub(crate) is_frozen: RwLock<bool>,
 }
 
@@ -52,6 +53,7 @@ pub(crate) struct Mirror {
     files: BTreeMap<String, (u64, u64)>,
 }
 
+/// The source and destination of a download.
 pub(crate) struct Download<'a> {
     pub(crate) archive: &'a Archive,
     /// The parent of the mirrors' directories. With `None`, the objects are only verified.
@@ -60,7 +62,7 @@ pub(crate) struct Download<'a> {
 }
 
 impl Progress {
-    /// Changes files, unless a promotion is using them.
+    /// Runs `work`, which changes files. Fails instead if a promotion is using them.
     pub(crate) fn change<T>(&self, work: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
         let is_frozen = self.is_frozen.read();
         if *is_frozen {
@@ -89,12 +91,13 @@ impl Mirror {
         Ok(disk)
     }
 
+    /// Whether the piece has been downloaded.
     fn has(&self, piece: &Piece) -> bool {
         let file = self.files.get(&piece.file);
         file.is_some_and(|(salt, end)| *salt == piece.salt && *end >= piece.end())
     }
 
-    /// Returns false if the piece does not continue its file.
+    /// Records a downloaded piece. Returns false if the piece does not continue its file.
     fn add(&mut self, piece: &Piece) -> bool {
         let (salt, end) = self
             .files
@@ -106,10 +109,46 @@ impl Mirror {
         }
         fits
     }
+
+    /// Records the pieces of a log object. Fails unless the object continues the log.
+    fn add_log_pieces(&mut self, log: &LogName, pieces: &[Piece]) -> Result<(), Error> {
+        if log.number != self.next_log {
+            let missing = LogPosition {
+                generation: log.generation,
+                number: self.next_log,
+            };
+            return Err(Error::Damaged {
+                key: format!("{}-*", LogName::stem(&self.id, missing)),
+                what: "is missing",
+            });
+        }
+        for piece in pieces {
+            if !self.add(piece) {
+                return Err(Error::Damaged {
+                    key: log.key(&self.id),
+                    what: "does not continue the log",
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Adopts the state of a log object, unless the mirror is already further.
+    fn advance_state(&mut self, state: State) {
+        let has_collections = self.state.has_collections || state.has_collections;
+        // The first objects may end before the base does.
+        if state.mark.batch >= self.state.mark.batch {
+            self.state = State {
+                time_ms: state.time_ms.max(self.state.time_ms),
+                ..state
+            };
+        }
+        self.state.has_collections = has_collections;
+    }
 }
 
 impl Download<'_> {
-    /// Downloads a base into a new directory. It links the files that `previous` has of it.
+    /// Downloads a base into a new directory. Files that `previous` already has are hard-linked.
     pub(crate) fn base(
         &self,
         id: &str,
@@ -132,9 +171,10 @@ impl Download<'_> {
                 .progress
                 .change(|| prepare().map_err(Error::at(directory)))?;
         }
+
         let is_needed = |block: &&Block| !block.pieces.iter().all(|piece| mirror.has(piece));
         let blocks: Vec<&Block> = manifest.blocks.iter().filter(is_needed).collect();
-        self.expect(blocks.iter().map(|block| block.bytes()));
+        self.add_to_total(blocks.iter().map(|block| block.bytes()));
         let fetch = |block: &&Block, bytes: &mut Vec<u8>| {
             let key = block_key(id, &block.name);
             self.archive.get(&key, bytes)?;
@@ -147,19 +187,22 @@ impl Download<'_> {
         parallel::in_order(&blocks, THREADS, fetch, |_, ()| Ok(true))?;
         let mut pieces: Vec<&Piece> = manifest.pieces().collect();
         pieces.sort();
-        if !pieces.iter().all(|piece| mirror.add(piece)) {
-            return Err(unreadable(&name.key(id)));
+        for piece in pieces {
+            if !mirror.add(piece) {
+                return Err(unreadable(&name.key(id)));
+            }
         }
+
         let files = blocks.iter().flat_map(|block| &block.pieces);
         sync_files(
             directory.as_deref(),
-            &files.map(|one| one.file.clone()).collect(),
+            &files.map(|piece| piece.file.clone()).collect(),
         )?;
         Ok(mirror)
     }
 
-    /// Continues a mirror with these objects, until it has the record that `until` names. After an
-    /// error it is at the last complete state.
+    /// Downloads log objects into a mirror, until the mirror has the record that `until` names.
+    /// After an error, the mirror is at its last complete state.
     pub(crate) fn log(&self, mirror: &mut Mirror, logs: &Logs, until: Until) -> Result<(), Error> {
         let id = mirror.id.clone();
         let mut written = BTreeSet::new();
@@ -170,6 +213,7 @@ impl Download<'_> {
             self.progress.done.fetch_add(*size, Ordering::Relaxed);
             Ok(entry)
         };
+
         let threads = if logs.iter().all(|(_, size)| *size < SMALL_OBJECT_BYTES) {
             THREADS_FOR_SMALL_OBJECTS
         } else {
@@ -177,30 +221,12 @@ impl Download<'_> {
         };
         let mut next = mirror.clone();
         let followed = parallel::in_order(logs, threads, fetch, |(log, _), entry| {
-            if log.number != next.next_log {
-                let key = LogName::stem(&id, (log.generation, next.next_log));
-                let key = format!("{key}-*");
-                let what = "is missing";
-                return Err(Error::Damaged { key, what });
-            }
-            if !entry.pieces.iter().all(|piece| next.add(piece)) {
-                let key = log.key(&id);
-                let what = "does not continue the log";
-                return Err(Error::Damaged { key, what });
-            }
+            next.add_log_pieces(log, &entry.pieces)?;
             written.extend(entry.pieces.into_iter().map(|piece| piece.file));
             next.next_log += 1;
             next.changes.extend(entry.changes);
-            let has_collections = next.state.has_collections || entry.state.has_collections;
-            // The first objects may end before the base does.
-            if entry.state.mark.batch >= next.state.mark.batch {
-                let time_ms = entry.state.time_ms.max(next.state.time_ms);
-                next.state = State {
-                    time_ms,
-                    ..entry.state
-                };
-            }
-            next.state.has_collections = has_collections;
+            next.advance_state(entry.state);
+
             let (Until::Position(last) | Until::Before(last)) = until else {
                 return Ok(true);
             };
@@ -211,7 +237,8 @@ impl Download<'_> {
         followed
     }
 
-    pub(crate) fn expect(&self, sizes: impl Iterator<Item = u64>) {
+    /// Adds the sizes of objects to the progress total.
+    pub(crate) fn add_to_total(&self, sizes: impl Iterator<Item = u64>) {
         self.progress
             .total
             .fetch_add(sizes.sum(), Ordering::Relaxed);
@@ -229,27 +256,30 @@ impl Download<'_> {
         if manifest.pieces().any(|piece| piece.file == DOCUMENTS) {
             create_directory(&menzil_ingest::sqlite_directory(directory))?;
         }
+
         let mut linked = BTreeMap::new();
-        let Some((previous, root)) = previous.zip(self.root) else {
+        let (Some(previous), Some(root)) = (previous, self.root) else {
             return Ok(linked);
         };
         for piece in manifest
             .pieces()
-            .filter(|one| one.salt != 0 && one.offset == 0)
+            .filter(|piece| piece.salt != 0 && piece.offset == 0)
         {
-            if let Some(file) = previous
-                .files
-                .get(&piece.file)
-                .filter(|one| one.0 == piece.salt)
-                && let source = previous.directory(root).join(&piece.file)
-                && fs::hard_link(source, directory.join(&piece.file)).is_ok()
-            {
-                linked.insert(piece.file.clone(), *file);
+            let Some(&(salt, end)) = previous.files.get(&piece.file) else {
+                continue;
+            };
+            if salt != piece.salt {
+                continue;
+            }
+            let source = previous.directory(root).join(&piece.file);
+            if fs::hard_link(source, directory.join(&piece.file)).is_ok() {
+                linked.insert(piece.file.clone(), (salt, end));
             }
         }
         Ok(linked)
     }
 
+    /// Splits an object's bytes into its pieces, and writes them if there is a directory.
     fn write(
         &self,
         directory: Option<&Path>,
@@ -258,10 +288,11 @@ impl Download<'_> {
         mut bytes: &[u8],
     ) -> Result<(), Error> {
         for piece in pieces {
-            let is_known = piece.file == DOCUMENTS || backup::is_file_name(&piece.file);
+            if piece.file != DOCUMENTS && !backup::is_file_name(&piece.file) {
+                return Err(unreadable(key));
+            }
             let data = usize::try_from(piece.bytes)
                 .ok()
-                .filter(|_| is_known)
                 .and_then(|size| bytes.split_off(..size))
                 .ok_or_else(|| unreadable(key))?;
             if let Some(path) = directory.map(|directory| directory.join(&piece.file)) {
@@ -274,9 +305,12 @@ impl Download<'_> {
 }
 
 fn sync_files(directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), Error> {
-    let Some(directory) = directory.filter(|_| !files.is_empty()) else {
+    let Some(directory) = directory else {
         return Ok(());
     };
+    if files.is_empty() {
+        return Ok(());
+    }
     let sync = || {
         for file in files {
             File::open(directory.join(file))?.sync_data()?;
@@ -290,8 +324,7 @@ fn sync_files(directory: Option<&Path>, files: &BTreeSet<String>) -> Result<(), 
 }
 
 fn write_piece(path: &Path, piece: &Piece, data: &[u8]) -> io::Result<()> {
-    let mut options = File::options();
-    let file = options
+    let file = File::options()
         .write(true)
         .create(true)
         .truncate(false)
@@ -305,7 +338,7 @@ fn write_piece(path: &Path, piece: &Piece, data: &[u8]) -> io::Result<()> {
         }
     }
     file.write_all_at(data, piece.offset)?;
-    // The disk then works while other threads download.
+    // Syncing now keeps the disk busy while other threads download.
     if piece.bytes >= SMALL_OBJECT_BYTES {
         file.sync_data()?;
     }

@@ -5,11 +5,12 @@
 //! ID/block/NUMBER-HASH
 //! ID/log/GENERATION-THOUSANDS/REST-TIME-RUN
 //! ```
-//! Invariant: only a key of exactly these forms is ours.
+//! Invariant: a key belongs to a backup only if it has exactly one of these forms.
 
 use menzil_base::entropy::entropy;
 use serde::{Deserialize, Serialize};
 
+/// The fields in the key of a base's manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BaseName {
     pub(crate) number: u64,
@@ -18,10 +19,11 @@ pub(crate) struct BaseName {
     /// The base has everything before this object of its generation's log.
     pub(crate) first_log: u64,
     pub(crate) time_ms: u64,
-    /// A random number of the process.
+    /// The random number that identifies the process that wrote the object.
     pub(crate) run: u64,
 }
 
+/// The fields in the key of a log object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogName {
     pub(crate) generation: u64,
@@ -31,7 +33,47 @@ pub(crate) struct LogName {
     pub(crate) run: u64,
 }
 
+/// The position of an object in a writer's log. Positions sort in the order of the log.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LogPosition {
+    pub(crate) generation: u64,
+    pub(crate) number: u64,
+}
+
+impl LogPosition {
+    /// Returns the position of a generation's first object.
+    pub(crate) fn start_of(generation: u64) -> Self {
+        Self {
+            generation,
+            number: 0,
+        }
+    }
+
+    pub(crate) fn next(self) -> Self {
+        Self {
+            number: self.number + 1,
+            ..self
+        }
+    }
+
+    /// Returns the previous position in the generation, or this one if it is the first.
+    pub(crate) fn saturating_previous(self) -> Self {
+        Self {
+            number: self.number.saturating_sub(1),
+            ..self
+        }
+    }
+}
+
 impl BaseName {
+    /// Returns the position of the first log object that a restore from this base needs.
+    pub(crate) fn log_start(&self) -> LogPosition {
+        LogPosition {
+            generation: self.generation,
+            number: self.first_log,
+        }
+    }
+
     pub(crate) fn key(&self, id: &str) -> String {
         format!(
             "{id}/base/{:010}-{:08}-{:012}-{:013}-{:010}",
@@ -40,7 +82,7 @@ impl BaseName {
     }
 
     pub(crate) fn parse(id: &str, key: &str) -> Option<Self> {
-        let [number, generation, first_log, time_ms, run] = numbers(id, key)?;
+        let [number, generation, first_log, time_ms, run] = parse_numbers(id, key)?;
         let name = Self {
             number,
             generation,
@@ -53,24 +95,28 @@ impl BaseName {
 }
 
 impl LogName {
-    /// The beginning of the keys with that place. It sorts just before them.
-    pub(crate) fn stem(id: &str, (generation, number): (u64, u64)) -> String {
+    /// Returns the common prefix of the keys at `position`, which sorts just before them.
+    pub(crate) fn stem(id: &str, position: LogPosition) -> String {
+        let LogPosition { generation, number } = position;
         let thousands = number / 1000;
         let rest = number % 1000;
         format!("{id}/log/{generation:08}-{thousands:09}/{rest:03}")
     }
 
-    pub(crate) fn place(&self) -> (u64, u64) {
-        (self.generation, self.number)
+    pub(crate) fn position(&self) -> LogPosition {
+        LogPosition {
+            generation: self.generation,
+            number: self.number,
+        }
     }
 
     pub(crate) fn key(&self, id: &str) -> String {
-        let stem = Self::stem(id, self.place());
+        let stem = Self::stem(id, self.position());
         format!("{stem}-{:013}-{:010}", self.time_ms, self.run)
     }
 
     pub(crate) fn parse(id: &str, key: &str) -> Option<Self> {
-        let [generation, thousands, rest, time_ms, run] = numbers(id, key)?;
+        let [generation, thousands, rest, time_ms, run] = parse_numbers(id, key)?;
         let name = Self {
             generation,
             number: thousands.checked_mul(1000)?.checked_add(rest)?,
@@ -90,7 +136,7 @@ pub(crate) fn block_key(id: &str, name: &str) -> String {
     format!("{id}/block/{name}")
 }
 
-/// The base's number and the hash, of a block's name.
+/// Splits a block's name into the number of its base and its hash.
 pub(crate) fn parse_block(name: &str) -> Option<(u64, &str)> {
     let (base, hash) = name.split_once('-')?;
     let base = base.parse().ok()?;
@@ -116,7 +162,8 @@ fn is_hex(text: &str, digits: usize) -> bool {
             .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-fn numbers<const N: usize>(id: &str, key: &str) -> Option<[u64; N]> {
+/// Parses the `N` numbers that follow `ID/KIND/` in a key.
+fn parse_numbers<const N: usize>(id: &str, key: &str) -> Option<[u64; N]> {
     let numbers: Option<Vec<u64>> = key
         .strip_prefix(id)?
         .split(['/', '-'])
@@ -132,8 +179,8 @@ mod tests {
 
     #[test]
     fn keys_sort_in_log_order_and_only_exact_ones_are_ours() {
-        let places = [(1, 0), (1, 999), (1, 1000), (1, 20_000), (2, 0), (10, 0)];
-        let names = places.map(|(generation, number)| LogName {
+        let positions = [(1, 0), (1, 999), (1, 1000), (1, 20_000), (2, 0), (10, 0)];
+        let names = positions.map(|(generation, number)| LogName {
             generation,
             number,
             time_ms: 5,
@@ -143,7 +190,7 @@ mod tests {
         assert!(keys.is_sorted());
         for (name, key) in names.iter().zip(&keys) {
             assert_eq!(LogName::parse("id", key), Some(*name));
-            assert!(LogName::stem("id", name.place()) < *key);
+            assert!(LogName::stem("id", name.position()) < *key);
             assert_eq!(BaseName::parse("id", key), None);
             for other in [
                 format!("{key}.bak"),

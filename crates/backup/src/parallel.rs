@@ -7,8 +7,11 @@ use std::thread;
 
 use crate::error::Error;
 
-/// Runs `work` on the items, each thread with a buffer of its own, until `each` returns false or
-/// something fails. `work` may have run for later items by then.
+/// Runs `work` on the items in parallel, and calls `each` with the results in the items' order.
+/// Every thread has its own buffer.
+///
+/// Stops when `each` returns false or either function fails. `work` may have run for later items by
+/// then.
 pub(crate) fn in_order<T: Sync, R: Send>(
     items: &[T],
     threads: usize,
@@ -24,10 +27,14 @@ pub(crate) fn in_order<T: Sync, R: Send>(
             let work = &work;
             scope.spawn(move || {
                 let mut buffer = Vec::new();
-                let numbers = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-                for (number, item) in numbers.map_while(|at| Some((at, items.get(at)?))) {
+                loop {
+                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    let Some(item) = items.get(number) else {
+                        return;
+                    };
                     let result = work(item, &mut buffer);
                     if result.is_err() {
+                        // No thread begins another item.
                         next.store(items.len(), Ordering::Relaxed);
                     }
                     if sender.send((number, result)).is_err() {
@@ -37,13 +44,16 @@ pub(crate) fn in_order<T: Sync, R: Send>(
             });
         }
         drop(sender);
-        let mut early = BTreeMap::new();
-        let mut due = items.iter().enumerate().peekable();
+
+        // A result waits here until all earlier ones have been passed on.
+        let mut finished = BTreeMap::new();
+        let mut next_to_pass = 0;
         for (number, result) in receiver {
-            early.insert(number, result);
-            while let Some((number, item)) = due.next_if(|(number, _)| early.contains_key(number))
-                && let Some(result) = early.remove(&number)
+            finished.insert(number, result);
+            while let Some(item) = items.get(next_to_pass)
+                && let Some(result) = finished.remove(&next_to_pass)
             {
+                next_to_pass += 1;
                 if !each(item, result?)? {
                     return Ok(());
                 }

@@ -13,9 +13,9 @@ const CATALOG: u64 = GroupId::CATALOG.0;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// The place of the backup that is restored whole.
+    /// The index of the backup that is restored whole.
     pub(crate) primary: usize,
-    /// The groups that other backups replace or add.
+    /// The groups that other backups replace or add, by the index of the backup.
     pub(crate) imports: BTreeMap<usize, Vec<u64>>,
     /// The virtual hosts that no backup has.
     pub(crate) lost: Vec<String>,
@@ -29,55 +29,101 @@ pub(crate) fn newest_catalog<'a>(states: &[&'a ClusterState]) -> Option<&'a Clus
         .max_by_key(|state| state.replicas.get(&CATALOG))
 }
 
-/// Uses as few backups as it can. The one that is `forced` keeps all its replicas.
+/// Assigns each group to a backup, using as few backups as it can. The backup at index `forced`
+/// keeps all its replicas.
 pub(crate) fn plan(states: &[&ClusterState], forced: Option<usize>) -> Plan {
-    let own = forced.and_then(|at| states.get(at).copied());
-    let Some(catalog) = own.or_else(|| newest_catalog(states)) else {
+    let forced_state = forced.and_then(|index| states.get(index).copied());
+    let Some(catalog) = forced_state.or_else(|| newest_catalog(states)) else {
         return Plan::default();
     };
-    let rank = |at: usize, group: u64| {
-        let state = states.get(at)?;
-        let is_member = catalog.members.contains(&state.member);
-        Some((forced == Some(at), is_member, state.replicas.get(&group)?))
+    let candidates = Candidates {
+        states,
+        catalog,
+        forced,
     };
-    let best = |group| (0..states.len()).filter_map(|at| rank(at, group)).max();
+
     let groups = catalog.groups.keys().copied().chain([CATALOG]);
-    let mut left: BTreeSet<u64> = groups.filter(|group| best(*group).is_some()).collect();
+    let mut unassigned: BTreeSet<u64> = groups
+        .filter(|group| candidates.best_rank(*group).is_some())
+        .collect();
     let lost = catalog
         .groups
         .iter()
-        .filter(|one| !left.contains(one.0))
+        .filter(|(group, _)| !unassigned.contains(group))
         .map(|(_, name)| name.clone())
         .collect();
     let mut primary = forced;
     let mut imports = BTreeMap::new();
-    while !left.is_empty() {
-        let won = |at| {
-            left.iter()
-                .copied()
-                .filter(move |group| rank(at, *group) == best(*group))
-        };
-        // The catalog is the cheapest to import.
-        let worth = |at: &usize| {
-            won(*at)
-                .map(|one| 2 - usize::from(one == CATALOG))
-                .sum::<usize>()
-        };
-        let at = (0..states.len())
+    while !unassigned.is_empty() {
+        // The order is reversed so that the first backup wins a tie.
+        let index = (0..states.len())
             .rev()
-            .max_by_key(worth)
+            .max_by_key(|index| import_cost(&candidates.best_groups(*index, &unassigned)))
             .unwrap_or_default();
-        let groups: Vec<u64> = won(at).collect();
-        left.retain(|group| !groups.contains(group));
-        if *primary.get_or_insert(at) != at {
-            imports.insert(at, groups);
+        let groups = candidates.best_groups(index, &unassigned);
+        unassigned.retain(|group| !groups.contains(group));
+        if primary.is_none() {
+            primary = Some(index);
+        } else if primary != Some(index) {
+            imports.insert(index, groups);
         }
     }
+
     Plan {
         primary: primary.unwrap_or_default(),
         imports,
         lost,
     }
+}
+
+/// The backups among which a plan chooses.
+struct Candidates<'a> {
+    states: &'a [&'a ClusterState],
+    catalog: &'a ClusterState,
+    forced: Option<usize>,
+}
+
+/// The preference for a replica. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_forced: bool,
+    is_member: bool,
+    term_and_index: (u64, u64),
+}
+
+impl Candidates<'_> {
+    /// Ranks a backup's replica of `group`. Returns `None` if the backup has no such replica.
+    fn rank(&self, index: usize, group: u64) -> Option<Rank> {
+        let state = self.states.get(index)?;
+        Some(Rank {
+            is_forced: self.forced == Some(index),
+            is_member: self.catalog.members.contains(&state.member),
+            term_and_index: *state.replicas.get(&group)?,
+        })
+    }
+
+    fn best_rank(&self, group: u64) -> Option<Rank> {
+        (0..self.states.len())
+            .filter_map(|index| self.rank(index, group))
+            .max()
+    }
+
+    /// Returns those of `groups` for which no backup has a better replica than the one at `index`.
+    fn best_groups(&self, index: usize, groups: &BTreeSet<u64>) -> Vec<u64> {
+        groups
+            .iter()
+            .copied()
+            .filter(|group| self.rank(index, *group) == self.best_rank(*group))
+            .collect()
+    }
+}
+
+/// Estimates the relative cost of importing these groups. The catalog is the cheapest.
+fn import_cost(groups: &[u64]) -> usize {
+    groups
+        .iter()
+        .map(|group| if *group == CATALOG { 1 } else { 2 })
+        .sum()
 }
 
 #[cfg(test)]

@@ -23,12 +23,13 @@ const OTHERS_NAMED_MAX: usize = 3;
 
 /// The writers of one server, or of one cluster.
 pub struct Selection {
-    /// Newest first.
+    /// The writers, newest first.
     writers: Vec<Writer>,
-    /// The place of the member that the user has named.
+    /// The index in `writers` of the member that the user has named.
     forced: Option<usize>,
 }
 
+/// The options of a restore.
 pub struct Restore<'a> {
     pub archive: &'a Archive,
     pub until: Until,
@@ -40,37 +41,43 @@ pub struct Restore<'a> {
 }
 
 impl Selection {
-    /// Whether it is of a cluster.
+    /// Whether the backup was taken of a cluster.
     pub fn is_member(&self) -> bool {
-        let is_member = |writer: &Writer| writer.state.as_ref().is_ok_and(|one| one.is_member);
+        let is_member = |writer: &Writer| writer.state.as_ref().is_ok_and(|state| state.is_member);
         self.writers.iter().any(is_member)
     }
 }
 
 impl Restore<'_> {
-    /// The backup with that ID of a writer or a cluster, or else the newest. `None` if the store has
-    /// no complete backup.
+    /// Selects the backup of the writer or cluster with the ID `from`, or else the newest. Returns
+    /// `None` if the store has no complete backup.
     pub fn select(&self, from: Option<&str>) -> Result<Option<Selection>, Error> {
         let writers = survey(self.archive, &self.archive.ids()?)?;
         let (writers, unfinished): (Vec<_>, Vec<_>) =
             writers.into_iter().partition(|writer| writer.time_ms > 0);
-        let is_named = |one: &&Writer| from.is_none_or(|id| id == one.id || id == one.source());
+        let is_named =
+            |writer: &&Writer| from.is_none_or(|id| id == writer.id || id == writer.source());
         let chosen = writers.iter().find(is_named);
         let time_ms = chosen.map_or(0, |chosen| chosen.time_ms);
-        for writer in unfinished.iter().filter(|one| one.written_ms >= time_ms) {
+        for writer in unfinished
+            .iter()
+            .filter(|writer| writer.written_ms >= time_ms)
+        {
             (self.note)(&format!(
                 "warning: backup {id} cannot be restored: {id}/base/ has no manifest, because its \
                  first upload was not finished or the object is missing",
                 id = writer.id
             ));
         }
+
         let Some(chosen) = chosen else {
-            return from.map_or(Ok(None), |id| {
-                Err(Error::Other(format!(
-                    "{} has no complete backup {id:?}: see `menzil restore {0} --list`",
-                    self.archive
-                )))
-            });
+            let Some(id) = from else {
+                return Ok(None);
+            };
+            return Err(Error::Other(format!(
+                "{} has no complete backup {id:?}: see `menzil restore {0} --list`",
+                self.archive
+            )));
         };
         if let Err(error) = &chosen.state {
             return Err(Error::Other(format!(
@@ -79,12 +86,15 @@ impl Restore<'_> {
                 chosen.title()
             )));
         }
+
         let source = chosen.source().to_owned();
         let (writers, others): (Vec<_>, Vec<_>) = writers
             .into_iter()
             .partition(|writer| writer.source() == source);
-        self.name_others(&others, from.is_none());
-        let forced = writers.iter().position(|one| Some(&*one.id) == from);
+        if from.is_none() {
+            self.note_older_backups(&others);
+        }
+        let forced = writers.iter().position(|writer| Some(&*writer.id) == from);
         Ok(Some(Selection { writers, forced }))
     }
 
@@ -113,6 +123,7 @@ impl Restore<'_> {
             }
             assembly.install(prepare)
         };
+
         let restored = assemble();
         if restored.is_ok() {
             target.remove_work()?;
@@ -126,9 +137,9 @@ impl Restore<'_> {
     /// Reads and checks the objects that lead to the restore point; in a cluster, every member's.
     pub fn verify(&self, selection: &Selection) -> Result<(), Error> {
         let (primary, _) = self.plan(selection)?;
-        let is_all = self.until == Until::End && selection.forced.is_none();
+        let checks_all_members = self.until == Until::End && selection.forced.is_none();
         let writers = selection.writers.iter();
-        for writer in writers.filter(|one| is_all || one.id == primary.id) {
+        for writer in writers.filter(|writer| checks_all_members || writer.id == primary.id) {
             self.download(writer, self.until, None)?;
         }
         Ok(())
@@ -142,22 +153,21 @@ impl Restore<'_> {
         Ok(mirror.seal(parent)?.path().to_owned())
     }
 
-    fn name_others(&self, others: &[Writer], is_newest: bool) {
-        for writer in others.iter().take(OTHERS_NAMED_MAX).filter(|_| is_newest) {
-            let why = writer
-                .state
-                .as_ref()
-                .err()
-                .map(|error| format!(" ({error})"));
+    fn note_older_backups(&self, others: &[Writer]) {
+        for writer in others.iter().take(OTHERS_NAMED_MAX) {
             let title = writer.title();
-            let why = why.unwrap_or_default();
+            let reason = match &writer.state {
+                Ok(_) => String::new(),
+                Err(error) => format!(" ({error})"),
+            };
             (self.note)(&format!(
-                "not using the older {title}{why}; `--from ID` selects a backup"
+                "not using the older {title}{reason}; `--from ID` selects a backup"
             ));
         }
     }
 
-    /// The writer that is restored whole, and the imports unless they depend on the time of a record.
+    /// Returns the writer that is restored whole, and the imports from other members. The imports
+    /// are `None` if they depend on the time of a record, which is known only after the download.
     fn plan<'s>(
         &self,
         selection: &'s Selection,
@@ -168,36 +178,41 @@ impl Restore<'_> {
             .ok_or(Error::Outside)?;
         let is_by_record = matches!(self.until, Until::Position(_) | Until::Before(_));
         if selection.is_member() && matches!(self.until, Until::Position(_)) {
-            let why = "a cluster's backup cannot end at every record: use --before or --to-time";
-            return Err(Error::Other(why.to_owned()));
+            let reason = "a cluster's backup cannot end at every record: use --before or --to-time";
+            return Err(Error::Other(reason.to_owned()));
         }
         if writer.cluster().is_none() {
             return Ok((writer, Some(Vec::new())));
         }
         if is_by_record && selection.forced.is_none() && selection.writers.len() > 1 {
-            let why = "each node of a cluster numbers its own records: add `--from ID` with the \
+            let reason = "each node of a cluster numbers its own records: add `--from ID` with the \
                        backup that you took the position from";
-            return Err(Error::Other(why.to_owned()));
+            return Err(Error::Other(reason.to_owned()));
         }
         if is_by_record {
             return Ok((writer, None));
         }
+
         let mut members = Vec::new();
         let mut is_reached = false;
-        for (at, one) in selection.writers.iter().enumerate() {
-            if let Some((state, reaches)) = one.cluster_at(self.archive, self.until)? {
-                is_reached |= reaches && selection.forced.is_none_or(|forced| forced == at);
-                members.push((one, state));
+        for (index, member) in selection.writers.iter().enumerate() {
+            if let Some((state, reaches)) = member.cluster_at(self.archive, self.until)? {
+                is_reached |= reaches && selection.forced.is_none_or(|forced| forced == index);
+                members.push((member, state));
             }
         }
-        let forced = members.iter().position(|(one, _)| one.id == writer.id);
+
+        let forced = members
+            .iter()
+            .position(|(member, _)| member.id == writer.id);
         let (primary, imports) = self.choose(&members, selection.forced.and(forced))?;
-        is_reached
-            .then_some((primary, Some(imports)))
-            .ok_or(Error::Outside)
+        if !is_reached {
+            return Err(Error::Outside);
+        }
+        Ok((primary, Some(imports)))
     }
 
-    /// What the other members add to a mirror that ends at a record.
+    /// Chooses the replicas that the other members add to a mirror that ends at a record.
     fn imports_for<'s>(
         &self,
         selection: &'s Selection,
@@ -206,21 +221,27 @@ impl Restore<'_> {
     ) -> Result<Imports<'s>, Error> {
         let mut members = Vec::new();
         for writer in &selection.writers {
-            let mut state = writer.cluster_at(self.archive, until)?.map(|one| one.0);
+            let mut state = writer
+                .cluster_at(self.archive, until)?
+                .map(|(state, _)| state);
             if writer.id == mirror.id {
-                let later = mirror.state.cluster.clone();
-                let own = state.get_or_insert_default();
-                let later = later.unwrap_or_default();
-                own.members.extend(later.members);
-                own.replicas.extend(later.replicas);
-                own.groups.extend(later.groups);
+                let later = mirror.state.cluster.clone().unwrap_or_default();
+                state.get_or_insert_default().merge(later);
             }
-            members.extend(state.map(|state| (writer, state)));
+            if let Some(state) = state {
+                members.push((writer, state));
+            }
         }
-        let forced = members.iter().position(|(one, _)| one.id == mirror.id);
-        Ok(self.choose(&members, forced)?.1)
+
+        let forced = members
+            .iter()
+            .position(|(writer, _)| writer.id == mirror.id);
+        let (_, imports) = self.choose(&members, forced)?;
+        Ok(imports)
     }
 
+    /// Chooses the member that is restored whole, and the imports. Fails if no member has some
+    /// virtual host, unless the user accepts a partial restore.
     fn choose<'s>(
         &self,
         members: &[(&'s Writer, ClusterState)],
@@ -233,21 +254,29 @@ impl Restore<'_> {
             lost,
         } = plan(&states, forced);
         if !lost.is_empty() {
-            let lack = format!("no member's backup has the virtual hosts {lost:?}");
+            let problem = format!("no member's backup has the virtual hosts {lost:?}");
             if !self.is_partial {
                 return Err(Error::Other(format!(
-                    "{lack}: add --partial to restore the others, and set backup_url on every member"
+                    "{problem}: add --partial to restore the others, and set backup_url on every member"
                 )));
             }
-            (self.note)(&format!("warning: {lack}, which start empty"));
+            (self.note)(&format!("warning: {problem}, which start empty"));
         }
-        let writer = |at: usize| members.get(at).map(|one| one.0).ok_or(Error::Outside);
+
+        let writer = |index: usize| {
+            members
+                .get(index)
+                .map(|(writer, _)| *writer)
+                .ok_or(Error::Outside)
+        };
         let imports = imports
             .into_iter()
-            .map(|(at, groups)| Ok((writer(at)?, groups)));
+            .map(|(index, groups)| Ok((writer(index)?, groups)));
         Ok((writer(primary)?, imports.collect::<Result<_, Error>>()?))
     }
 
+    /// Returns the restore point for the other members. Each node numbers its own records, so a
+    /// position is replaced by its time.
     fn until_for_others(&self, time_ms: u64) -> Until {
         match self.until {
             Until::End | Until::Time(_) => self.until,
@@ -257,7 +286,7 @@ impl Restore<'_> {
         }
     }
 
-    /// Starts from an older base if the best one is damaged.
+    /// Downloads a writer's backup up to `until`, from an older base if the best one is damaged.
     fn download(
         &self,
         writer: &Writer,
@@ -272,32 +301,30 @@ impl Restore<'_> {
         };
         let bases = self.bases_for(writer, until)?;
         let mut damage = Vec::new();
-        let mut below = u64::MAX;
-        let best = bases.last().map(|base| base.generation);
+        let mut first_damaged_base = u64::MAX;
+        let best_generation = bases.last().map(|base| base.generation);
         for base in bases.iter().rev() {
-            if base.number >= below {
+            if base.number >= first_damaged_base {
                 continue;
             }
-            let logs = log_from(
-                self.archive,
-                &writer.id,
-                (base.generation, base.first_log),
-                until,
-            )?;
-            download.expect(logs.iter().map(|(_, bytes)| *bytes));
+            let logs = log_from(self.archive, &writer.id, base.log_start(), until)?;
+            download.add_to_total(logs.iter().map(|(_, bytes)| *bytes));
             let manifest = self.archive.manifest(&writer.id, base);
-            let mut mirror =
-                match manifest.and_then(|one| download.base(&writer.id, base, &one, None)) {
-                    Err(Error::Damaged { key, what }) => {
-                        // Every base since the block was uploaded has it.
-                        let block = key.strip_prefix(&block_key(&writer.id, ""));
-                        below = block.and_then(parse_block).map_or(below, |(base, _)| base);
-                        damage.push(Error::Damaged { key, what }.to_string());
-                        continue;
+            let mut mirror = match manifest
+                .and_then(|manifest| download.base(&writer.id, base, &manifest, None))
+            {
+                Err(Error::Damaged { key, what }) => {
+                    // Every base since the block was uploaded has it.
+                    let block = key.strip_prefix(&block_key(&writer.id, ""));
+                    if let Some((uploaded_by, _)) = block.and_then(parse_block) {
+                        first_damaged_base = uploaded_by;
                     }
-                    mirror => mirror?,
-                };
-            let mut is_complete = Some(base.generation) == best;
+                    damage.push(Error::Damaged { key, what }.to_string());
+                    continue;
+                }
+                mirror => mirror?,
+            };
+            let mut is_complete = Some(base.generation) == best_generation;
             match download.log(&mut mirror, &logs, until) {
                 Err(error @ Error::Damaged { .. }) => {
                     damage.push(error.to_string());
@@ -309,9 +336,10 @@ impl Restore<'_> {
             is_complete &= bases
                 .last()
                 .is_none_or(|best| mirror.next_log >= best.first_log);
-            self.judge(writer, &mirror, &damage, is_complete && root.is_some())?;
+            self.report_damage(writer, &mirror, &damage, is_complete && root.is_some())?;
             return Ok(mirror);
         }
+
         Err(Error::Other(format!(
             "{}: {}, and backup {} has no earlier complete point. `--list` shows all backups, and \
              `--from ID` selects one",
@@ -321,18 +349,14 @@ impl Restore<'_> {
         )))
     }
 
+    /// Returns the bases from which `until` can be restored, with the best one last.
     fn bases_for<'w>(&self, writer: &'w Writer, until: Until) -> Result<&'w [BaseName], Error> {
         let bases = writer.bases_for(self.archive, until)?;
         let Some(time_ms) = limit_ms(until) else {
             return Ok(bases);
         };
         if let Some(base) = bases.last() {
-            let logs = log_from(
-                self.archive,
-                &writer.id,
-                (base.generation, base.first_log),
-                until,
-            )?;
+            let logs = log_from(self.archive, &writer.id, base.log_start(), until)?;
             // The other members of a cluster have what came later.
             if reaches(base, &logs, until) || writer.cluster().is_some() {
                 return Ok(bases);
@@ -346,8 +370,8 @@ impl Restore<'_> {
             .ok_or(Error::Outside)
     }
 
-    /// Reports damage, and fails unless it `is_harmless` or the user has accepted it.
-    fn judge(
+    /// Reports damaged objects. Fails unless nothing is lost or the user accepts a partial restore.
+    fn report_damage(
         &self,
         writer: &Writer,
         mirror: &Mirror,

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::archive::Archive;
 use crate::error::Error;
-use crate::names::{BaseName, block_key};
+use crate::names::{BaseName, LogPosition, block_key};
 
 /// The most keys of log objects in memory.
-const PAGE: usize = 10_000;
+const PAGE_KEYS_MAX: usize = 10_000;
 
-/// `bases` are the writer's, oldest first. Returns how many of them have expired.
+/// Returns how many of a writer's bases have expired. `bases` must be sorted oldest first.
 pub(crate) fn expired(bases: &[BaseName], cutoff_ms: u64) -> usize {
     bases
         .iter()
@@ -41,12 +41,16 @@ pub(crate) fn delete_before(
         .iter()
         .filter(|base| base.number < kept.number)
         .collect();
-    // An upload that seemed to fail can have left a second manifest, which later bases continue.
-    for twin in bases
+
+    // An upload that seemed to fail can have left a second manifest with the same number. Later
+    // bases may reuse its blocks.
+    for duplicate in bases
         .iter()
         .filter(|base| base.number == kept.number && *base != kept)
     {
-        manifest.blocks.extend(archive.manifest(id, twin)?.blocks);
+        manifest
+            .blocks
+            .extend(archive.manifest(id, duplicate)?.blocks);
     }
     if !expired.is_empty() && !manifest.damage.is_empty() {
         return Err(Error::Other(format!(
@@ -54,29 +58,39 @@ pub(crate) fn delete_before(
             manifest.damage.join("; ")
         )));
     }
-    let needed: BTreeSet<String> = manifest.blocks.into_iter().map(|one| one.name).collect();
+
+    let needed: BTreeSet<String> = manifest
+        .blocks
+        .into_iter()
+        .map(|block| block.name)
+        .collect();
     let listed = BTreeSet::from_iter(archive.blocks(id, 0..=kept.number)?);
     if let Some(name) = needed.difference(&listed).next() {
         let key = block_key(id, name);
         let what = "is missing, so older bases are kept";
         return Err(Error::Damaged { key, what });
     }
+
     expired.iter().try_for_each(|base| delete(base.key(id)))?;
     listed
         .difference(&needed)
         .try_for_each(|name| delete(block_key(id, name)))?;
     // The last object before the base stays, because it may be the end of the log.
-    let mut from = (0, 0);
-    let end = (kept.generation, kept.first_log.saturating_sub(1));
+    let mut from = LogPosition::default();
+    let end = kept.log_start().saturating_previous();
+
     loop {
         let mut logs = Vec::new();
         archive.logs(id, from, &mut |log, _| {
-            logs.extend((log.place() < end).then_some(log));
-            log.place() < end && logs.len() < PAGE
+            if log.position() >= end {
+                return false;
+            }
+            logs.push(log);
+            logs.len() < PAGE_KEYS_MAX
         })?;
         logs.iter().try_for_each(|log| delete(log.key(id)))?;
-        match logs.get(PAGE - 1) {
-            Some(last) => from = last.place(),
+        match logs.get(PAGE_KEYS_MAX - 1) {
+            Some(last) => from = last.position(),
             None => return Ok(()),
         }
     }

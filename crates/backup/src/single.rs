@@ -15,7 +15,8 @@ use crate::format::{Piece, State};
 use crate::mirror::Progress;
 use crate::names::{BaseName, new_id, new_run};
 
-/// Returns the backup's ID, and the server's files of collections that are missing or damaged.
+/// Uploads the stream. Returns the backup's ID, and the server's files of collections that are
+/// missing or damaged.
 pub fn upload_stream(
     archive: &Archive,
     stream: &mut impl Read,
@@ -31,11 +32,14 @@ pub fn upload_stream(
     };
     let mut builder = Builder::new(archive, &id, 1, &report);
     let mut add = |frame: &[u8]| builder.add_frame(frame).map_err(io::Error::other);
-    let mut journal = parts::read_frames(stream, &mut add).map_err(|error| ended(error.into()))?;
+    let mut journal =
+        parts::read_frames(stream, &mut add).map_err(|error| stream_error(error.into()))?;
     let mut mark = Mark::default();
+
     loop {
-        let chunk = Chunk::read(&mut journal).map_err(ended)?;
+        let chunk = Chunk::read(&mut journal).map_err(stream_error)?;
         mark.pass(&chunk);
+        // A chunk without a name ends the stream.
         if chunk.name.is_empty() {
             break;
         }
@@ -47,6 +51,7 @@ pub fn upload_stream(
         };
         builder.add(start, &chunk.data)?;
     }
+
     let name = BaseName {
         number: 1,
         generation: 1,
@@ -67,11 +72,12 @@ pub fn upload_stream(
     Ok((id, damage))
 }
 
-fn ended(error: BackupError) -> Error {
+/// Converts an error from reading the stream, and explains an early end.
+fn stream_error(error: BackupError) -> Error {
     if matches!(&error, BackupError::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof) {
-        let why =
+        let reason =
             "the server stopped or aborted the backup (see its log); the backup is incomplete";
-        return Error::Other(why.to_owned());
+        return Error::Other(reason.to_owned());
     }
     error.into()
 }

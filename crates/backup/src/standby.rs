@@ -20,16 +20,17 @@ use crate::assembly::{Assembly, Prepare, Restored};
 use crate::error::Error;
 use crate::format::time_text;
 use crate::mirror::{Download, Mirror, Progress};
-use crate::names::BaseName;
+use crate::names::{BaseName, LogPosition};
 use crate::replicas::{newest_catalog, plan};
 use crate::survey::{Writer, log_from, survey};
 use crate::target::{FOLLOWING, PROMOTED, Target, write_json};
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
-/// How often it looks for new bases and writers.
+/// How often the standby looks for new bases and writers.
 const SURVEY_EVERY: Duration = Duration::from_secs(5);
-/// How long a promotion waits for a silent store: at all, and for objects that are known to exist.
+/// How long a promotion waits for a store that does not answer.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a promotion waits for objects that are known to exist.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// A backup that is newer than this probably has a server that still runs.
 const RECENT_MS: u64 = 3000;
@@ -39,8 +40,8 @@ pub struct Standby {
     target: Target,
     /// The setting `standby_from`.
     from: Option<String>,
-    /// Whether it has the address that a cluster's first member needs.
-    can_found: bool,
+    /// Whether the standby has the address that a cluster's first member needs.
+    has_cluster_address: bool,
     progress: Progress,
     shared: Mutex<Shared>,
     changed: Condvar,
@@ -51,30 +52,34 @@ pub struct StandbyStatus {
     /// The ID of the writer or cluster; empty until there is one.
     pub backup: String,
     pub is_ready: bool,
-    /// The time since it last knew that it had everything in the store.
+    /// The time since the standby was last known to have everything in the store.
     pub lag: Duration,
-    /// The time of its data, in milliseconds since 1970.
+    /// The time of the standby's data, in milliseconds since 1970.
     pub time_ms: Option<u64>,
     pub error: Option<String>,
 }
 
+/// The state that the following thread shares with promotions and status requests.
 struct Shared {
     stored: Stored,
+    /// When the last successful round began.
     current_at: Instant,
     error: Option<String>,
-    /// The numbers of the last round that a promotion asked for, and of the last that has ended.
+    /// The number of the last round that a promotion has requested.
     requested: u64,
+    /// The number of the last requested round that has ended.
     answered: u64,
     is_stopped: bool,
 }
 
+/// The state that survives a restart, in the file `mirrors`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Stored {
     url: String,
     /// See [`Writer::source`].
     source: String,
     mirrors: BTreeMap<String, Mirror>,
-    /// The writers of other servers that were there when it began.
+    /// The writers of other servers that existed when the standby began.
     ignored: BTreeSet<String>,
     /// Another server's writer that appeared later, and was ahead of the mirrors when last seen.
     newer: Option<String>,
@@ -86,22 +91,20 @@ impl Standby {
         archive: Archive,
         data_dir: &Path,
         from: &str,
-        can_found: bool,
+        has_cluster_address: bool,
     ) -> Result<Self, Error> {
         let target = Target::claim(data_dir, FOLLOWING)?;
-        let stored = fs::read(stored_path(&target)).unwrap_or_default();
-        let stored: Stored = serde_json::from_slice(&stored).unwrap_or_default();
-        let is_other = |stored: &Stored| {
-            let is_named =
-                from.is_empty() || from == stored.source || stored.mirrors.contains_key(from);
-            !stored.mirrors.is_empty() && (stored.url != archive.to_string() || !is_named)
-        };
-        if is_other(&stored) {
+        let json = fs::read(stored_path(&target)).unwrap_or_default();
+        let stored: Stored = serde_json::from_slice(&json).unwrap_or_default();
+        let is_named =
+            from.is_empty() || from == stored.source || stored.mirrors.contains_key(from);
+        if !stored.mirrors.is_empty() && (stored.url != archive.to_string() || !is_named) {
             return Err(Error::at(data_dir)(format!(
                 "it has a copy of backup {} in {}: to follow another one, use an empty directory",
                 stored.source, stored.url
             )));
         }
+
         let shared = Shared {
             stored,
             current_at: Instant::now(),
@@ -114,7 +117,7 @@ impl Standby {
             archive,
             target,
             from: (!from.is_empty()).then(|| from.to_owned()),
-            can_found,
+            has_cluster_address,
             progress: Progress::default(),
             shared: Mutex::new(shared),
             changed: Condvar::new(),
@@ -142,13 +145,16 @@ impl Standby {
             let request = shared.requested;
             let began = Instant::now();
             let mut stored = shared.stored.clone();
-            let is_last = request > shared.answered;
-            let surveys = is_last
+            let is_promoting = request > shared.answered;
+            let surveys = is_promoting
                 || shared.error.is_some()
                 || surveyed_at.is_none_or(|at| at.elapsed() >= SURVEY_EVERY);
             drop(shared);
-            surveyed_at = surveys.then_some(began).or(surveyed_at);
-            let round = self.round(&mut stored, surveys, is_last);
+
+            if surveys {
+                surveyed_at = Some(began);
+            }
+            let round = self.round(&mut stored, surveys, is_promoting);
             self.progress.total.store(
                 self.progress.done.load(Ordering::Relaxed),
                 Ordering::Relaxed,
@@ -157,8 +163,8 @@ impl Standby {
             shared = self.shared.lock();
             let error = round.err().map(|error| error.to_string());
             match &error {
-                Some(why) if shared.error != error && !is_frozen => {
-                    log::warn("the standby cannot follow the backup", &[("why", why)]);
+                Some(reason) if shared.error != error && !is_frozen => {
+                    log::warn("the standby cannot follow the backup", &[("why", reason)]);
                 }
                 Some(_) => {}
                 None => {
@@ -182,8 +188,8 @@ impl Standby {
         self.changed.notify_all();
     }
 
-    /// Fetches the last objects if the store answers, and makes the directory a server's. After an
-    /// error it is still a standby's. Call it on one thread at a time.
+    /// Fetches the last objects if the store answers, and installs the mirrors as a server's data.
+    /// After an error, the directory still belongs to a standby. Call it on one thread at a time.
     pub fn promote(&self, prepare: Prepare<'_>) -> Result<Restored, Error> {
         let failure = self.catch_up();
         *self.progress.is_frozen.write() = true;
@@ -194,9 +200,11 @@ impl Standby {
         let mut restored = installed.inspect_err(|_| *self.progress.is_frozen.write() = false)?;
         self.stop();
         let time = time_text(restored.time_ms);
-        let lack =
-            |why| format!("the backup may have data after {time}, which is not restored: {why}");
-        restored.warnings.extend(failure.map(lack));
+        if let Some(reason) = failure {
+            restored.warnings.push(format!(
+                "the backup may have data after {time}, which is not restored: {reason}"
+            ));
+        }
         if system_ms() < restored.time_ms + RECENT_MS {
             let risk =
                 "the original server wrote to the backup just now: make sure that it is stopped";
@@ -205,7 +213,7 @@ impl Standby {
         Ok(restored)
     }
 
-    /// Returns why the mirrors may lack something.
+    /// Requests a final round and waits for it. Returns the reason if the mirrors may lack data.
     fn catch_up(&self) -> Option<String> {
         let mut shared = self.shared.lock();
         shared.requested += 1;
@@ -214,29 +222,34 @@ impl Standby {
         let mut heard_at = Instant::now();
         while shared.answered < shared.requested {
             self.changed.wait_for(&mut shared, TIMEOUT / 20);
-            let has_answered = std::mem::replace(&mut answers, self.archive.answers()) != answers;
+            let answers_now = self.archive.answers();
+            let has_answered = answers_now != answers;
+            answers = answers_now;
             // Time spent on the standby's own disk must not make it give up the newest objects.
             if has_answered || !self.archive.awaits_answer() {
                 heard_at = Instant::now();
             }
             let Progress { total, done, .. } = &self.progress;
             let is_downloading = done.load(Ordering::Relaxed) < total.load(Ordering::Relaxed);
-            let patience = if is_downloading {
+            let timeout = if is_downloading {
                 DOWNLOAD_TIMEOUT
             } else {
                 TIMEOUT
             };
-            if heard_at.elapsed() > patience {
+            if heard_at.elapsed() > timeout {
                 return Some(format!("{} does not answer", self.archive));
             }
         }
         shared.error.clone()
     }
 
+    /// Checks that the standby can be promoted.
     fn check_ready(&self, stored: &Stored) -> Result<(), Error> {
         // A server that was restored, repaired or promoted continues in a new backup. Only a person
         // can tell it from another server.
-        if let Some(newer) = stored.newer.as_ref().filter(|_| self.from.is_none()) {
+        if let Some(newer) = &stored.newer
+            && self.from.is_none()
+        {
             return Err(Error::Other(format!(
                 "{} has the newer backup {newer}. If that server has replaced the original one, \
                  restart the standby with an empty directory; to keep its copy, restart it with \
@@ -244,42 +257,45 @@ impl Standby {
                 self.archive, stored.source
             )));
         }
+
         let mut mirrors = stored.mirrors.values();
-        let why = if stored.mirrors.is_empty() {
+        let reason = if stored.mirrors.is_empty() {
             "the standby has no complete copy of a backup yet: see `menzil ctl standby_status`"
-        } else if !self.can_found && mirrors.any(|mirror| mirror.state.is_member) {
+        } else if !self.has_cluster_address && mirrors.any(|mirror| mirror.state.is_member) {
             "the backup is of a cluster: restart the standby with --cluster HOST:PORT, the address \
              that it will have as the first member of a new cluster"
         } else {
             return Ok(());
         };
-        Err(Error::Other(why.to_owned()))
+        Err(Error::Other(reason.to_owned()))
     }
 
     fn install(&self, stored: &Stored, prepare: Prepare<'_>) -> Result<Restored, Error> {
         let mirrors: Vec<&Mirror> = stored.mirrors.values().collect();
-        let states = mirrors.iter().filter_map(|one| one.state.cluster.as_ref());
+        let states = mirrors
+            .iter()
+            .filter_map(|mirror| mirror.state.cluster.as_ref());
         let plan = plan(&states.collect::<Vec<_>>(), None);
         let mirror = |at: usize| mirrors.get(at).copied().ok_or(Error::Outside);
         let mut assembly = Assembly::new(&self.target, mirror(plan.primary)?, Until::End)?;
         for (at, groups) in &plan.imports {
             assembly.import(mirror(*at)?, Until::End, groups)?;
         }
-        let lost =
-            |name| format!("no member's backup has virtual host {name:?}, which starts empty");
-        assembly
-            .restored
-            .warnings
-            .extend(plan.lost.iter().map(lost));
+        for name in &plan.lost {
+            assembly.restored.warnings.push(format!(
+                "no member's backup has virtual host {name:?}, which starts empty"
+            ));
+        }
         File::create(assembly.directory.join(PROMOTED)).map_err(Error::at(&assembly.directory))?;
         assembly.install(prepare)
     }
 
-    /// One failing member does not keep the others from being followed.
-    fn round(&self, stored: &mut Stored, surveys: bool, is_last: bool) -> Result<(), Error> {
+    /// Updates all mirrors, even if some fail, and returns the first error. With `surveys`, it also
+    /// looks for new bases and writers.
+    fn round(&self, stored: &mut Stored, surveys: bool, is_promoting: bool) -> Result<(), Error> {
         let mut outcomes = Vec::new();
         for mirror in stored.mirrors.clone().into_values() {
-            outcomes.push(self.update(stored, mirror, surveys, is_last));
+            outcomes.push(self.update(stored, mirror, surveys, is_promoting));
         }
         if surveys {
             outcomes.push(self.add_writers(stored));
@@ -288,12 +304,13 @@ impl Standby {
         outcomes.into_iter().collect()
     }
 
+    /// Downloads a mirror's new log objects. With `surveys`, it also moves to a newer base.
     fn update(
         &self,
         stored: &mut Stored,
         mut mirror: Mirror,
         surveys: bool,
-        is_last: bool,
+        is_promoting: bool,
     ) -> Result<(), Error> {
         let before = mirror.next_log;
         let followed = self.follow_log(&mut mirror);
@@ -303,37 +320,39 @@ impl Standby {
         if !surveys || matches!(followed, Err(Error::Other(_))) {
             return followed;
         }
+
         let Some(base) = self.archive.bases(&mirror.id, Some(&mirror.base))?.pop() else {
             return followed.and_then(|()| self.check_generation(&mirror));
         };
         // A newer base shortens the start, but not by as much as its download takes.
         let has_all =
             base.generation == mirror.base.generation && base.first_log <= mirror.next_log;
-        if is_last && has_all && followed.is_ok() {
+        if is_promoting && has_all && followed.is_ok() {
             return self.check_generation(&mirror);
         }
-        self.begin(stored, &mirror.id, &base, Some(&mirror))
+        self.start_mirror(stored, &mirror.id, &base, Some(&mirror))
     }
 
     /// Fails if the log has a break, and no base after it.
     fn check_generation(&self, mirror: &Mirror) -> Result<(), Error> {
-        let mut is_last = true;
+        let next_generation = LogPosition::start_of(mirror.base.generation + 1);
+        let mut has_break = false;
         self.archive
-            .logs(&mirror.id, (mirror.base.generation + 1, 0), &mut |_, _| {
-                is_last = false;
+            .logs(&mirror.id, next_generation, &mut |_, _| {
+                has_break = true;
                 false
             })?;
-        let lack = || {
-            Error::Other(format!(
+        if has_break {
+            return Err(Error::Other(format!(
                 "backup {} needs a new base, whose upload is not finished",
                 mirror.id
-            ))
-        };
-        is_last.then_some(()).ok_or_else(lack)
+            )));
+        }
+        Ok(())
     }
 
-    /// Downloads a base with its log. It replaces `previous` only once it is as far.
-    fn begin(
+    /// Downloads a base with its log. The new mirror replaces `previous` only if it has caught up.
+    fn start_mirror(
         &self,
         stored: &mut Stored,
         id: &str,
@@ -349,16 +368,20 @@ impl Standby {
         let kept: Vec<_> = stored
             .mirrors
             .values()
-            .map(|one| one.directory(&self.target.work))
+            .map(|mirror| mirror.directory(&self.target.work))
             .collect();
         self.progress.change(|| self.target.clear_work(&kept))?;
         followed
     }
 
     fn follow_log(&self, mirror: &mut Mirror) -> Result<(), Error> {
-        let from = (mirror.base.generation, mirror.next_log);
+        let from = LogPosition {
+            generation: mirror.base.generation,
+            number: mirror.next_log,
+        };
         let logs = log_from(&self.archive, &mirror.id, from, Until::End)?;
-        self.download().expect(logs.iter().map(|(_, bytes)| *bytes));
+        self.download()
+            .add_to_total(logs.iter().map(|(_, bytes)| *bytes));
         self.download().log(mirror, &logs, Until::End)
     }
 
@@ -368,51 +391,48 @@ impl Standby {
         ids.retain(|id| !stored.mirrors.contains_key(id) && !stored.ignored.contains(id));
         let mut writers = survey(&self.archive, &ids)?;
         writers.retain(|writer| writer.time_ms > 0);
-        let is_first = stored.mirrors.is_empty();
-        if is_first {
-            (stored.url, stored.source) = (self.archive.to_string(), self.choose(&writers)?);
+        if stored.mirrors.is_empty() {
+            stored.source = self.choose(&writers)?;
+            stored.url = self.archive.to_string();
         }
-        let (own, others): (Vec<_>, Vec<_>) = writers
+
+        let (followed_writers, others): (Vec<_>, Vec<_>) = writers
             .iter()
             .partition(|writer| writer.source() == stored.source);
         let states: Vec<_> = stored
             .mirrors
             .values()
-            .filter_map(|one| one.state.cluster.as_ref())
-            .chain(own.iter().filter_map(|one| one.cluster()))
+            .filter_map(|mirror| mirror.state.cluster.as_ref())
+            .chain(
+                followed_writers
+                    .iter()
+                    .filter_map(|writer| writer.cluster()),
+            )
             .collect();
         let members = newest_catalog(&states).map(|state| state.members.clone());
-        let mirrored_ms = stored.mirrors.values().map(|one| one.state.time_ms).max();
-        let mut newer = None;
-        for writer in others {
-            // An unreadable one may be a member's.
-            match &writer.state {
-                Ok(state) if is_first || state.is_single || self.from.is_some() => {
-                    stored.ignored.insert(writer.id.clone());
-                }
-                Err(_) if is_first || self.from.is_some() => {}
-                Ok(_) | Err(_) if Some(writer.time_ms) > mirrored_ms => {
-                    newer.get_or_insert_with(|| writer.id.clone());
-                }
-                Ok(_) | Err(_) => {}
-            }
-        }
+        let newer = self.classify_others(stored, &others);
+
         let mut outcomes = Vec::new();
         if newer != stored.newer {
-            // It counts even if it cannot be written.
+            // The newer backup blocks a promotion even if the file cannot be written.
             self.shared.lock().stored.newer.clone_from(&newer);
             stored.newer = newer;
             let write = || write_json(&stored_path(&self.target), stored);
             outcomes.push(self.progress.change(write));
         }
-        for writer in own {
-            let member = writer.cluster().zip(members.as_ref());
+
+        for writer in followed_writers {
+            let is_removed = match (writer.cluster(), &members) {
+                (Some(state), Some(members)) => !members.contains(&state.member),
+                _ => false,
+            };
             if let Some(base) = writer.bases.last()
-                && member.is_none_or(|(state, members)| members.contains(&state.member))
+                && !is_removed
             {
-                outcomes.push(self.begin(stored, &writer.id, base, None));
+                outcomes.push(self.start_mirror(stored, &writer.id, base, None));
             }
         }
+
         self.shared
             .lock()
             .stored
@@ -421,10 +441,34 @@ impl Standby {
         outcomes.into_iter().collect()
     }
 
+    /// Adds the writers of other servers that are irrelevant to `stored.ignored`. Returns the ID of
+    /// the first remaining writer that is ahead of the mirrors.
+    fn classify_others(&self, stored: &mut Stored, others: &[&Writer]) -> Option<String> {
+        let ignores_all = stored.mirrors.is_empty() || self.from.is_some();
+        let mirrored_ms = stored
+            .mirrors
+            .values()
+            .map(|mirror| mirror.state.time_ms)
+            .max();
+        let mut newer = None;
+        for writer in others {
+            // An unreadable writer is read again later, because it may be a member of the cluster.
+            if let Ok(state) = &writer.state
+                && (ignores_all || state.is_single)
+            {
+                stored.ignored.insert(writer.id.clone());
+            } else if !ignores_all && newer.is_none() && Some(writer.time_ms) > mirrored_ms {
+                newer = Some(writer.id.clone());
+            }
+        }
+        newer
+    }
+
+    /// Chooses the backup to follow, and returns the ID of its cluster or writer.
     fn choose(&self, writers: &[Writer]) -> Result<String, Error> {
-        let is_wanted = |one: &&Writer| match &self.from {
-            Some(id) => *id == one.id || id == one.source(),
-            None => !one.state.as_ref().is_ok_and(|state| state.is_single),
+        let is_wanted = |writer: &&Writer| match &self.from {
+            Some(id) => *id == writer.id || id == writer.source(),
+            None => !writer.state.as_ref().is_ok_and(|state| state.is_single),
         };
         let Some(writer) = writers.iter().find(is_wanted) else {
             let id = self.from.as_ref().map(|id| format!(" {id:?}"));
@@ -442,6 +486,7 @@ impl Standby {
         Ok(writer.source().to_owned())
     }
 
+    /// Adds or replaces a mirror, first in the file and then in memory.
     fn store(&self, stored: &mut Stored, mirror: Mirror) -> Result<(), Error> {
         let mut next = stored.clone();
         next.mirrors.insert(mirror.id.clone(), mirror);

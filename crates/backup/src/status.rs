@@ -11,7 +11,7 @@ pub const LAG_SECONDS_MAX: f64 = 60.0;
 
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// It has no secrets.
+    /// The location of the store, without secrets.
     pub url: String,
     /// The backup's ID in `menzil restore --list`; empty until the store has answered.
     pub id: String,
@@ -23,7 +23,7 @@ pub struct Status {
     pub error: Option<String>,
     /// Why expired objects could not be deleted. The backup itself continues.
     pub retention_error: Option<String>,
-    /// Since the process started.
+    /// The bytes uploaded since the process started.
     pub uploaded_bytes: u64,
     /// Requests and reads that failed since the process started.
     pub failures: u64,
@@ -31,7 +31,7 @@ pub struct Status {
     pub started_empty: bool,
     /// Whether this process has created the data directory of a single server.
     pub is_new: bool,
-    /// Whether it has done so although the store had other backups.
+    /// Whether this process has created the data directory although the store had other backups.
     pub hides_others: bool,
 }
 
@@ -48,17 +48,30 @@ impl Status {
 #[derive(Default)]
 pub struct Monitor {
     status: Mutex<Option<Status>>,
-    /// The last batch in the store, and the last time at which the journal had no later one.
-    pub(crate) uploaded: Mutex<Option<(Weak<Node>, u64, u64)>>,
+    pub(crate) uploaded: Mutex<Option<Uploaded>>,
+}
+
+/// The last point at which the store had the node's whole journal.
+#[derive(Clone)]
+pub(crate) struct Uploaded {
+    pub(crate) node: Weak<Node>,
+    /// The last batch in the store.
+    pub(crate) batch: u64,
+    /// The last time at which the journal had no later batch.
+    pub(crate) time_ms: u64,
 }
 
 impl Monitor {
-    /// `None` unless `backup_url` is set.
+    /// Returns the current status, or `None` if `backup_url` is not set.
     pub fn status(&self) -> Option<Status> {
-        // A commit counts at once, although the uploader notices it only later.
+        // A commit starts the lag at once, although the uploader notices it only later.
         let uploaded = self.uploaded.lock().clone();
         let mut status = self.status.lock().clone()?;
-        if let Some((node, batch, time_ms)) = uploaded
+        if let Some(Uploaded {
+            node,
+            batch,
+            time_ms,
+        }) = uploaded
             && node
                 .upgrade()
                 .is_some_and(|node| node.journal.last_batch() > batch)

@@ -5,11 +5,12 @@ use menzil_journal::backup::Until;
 use crate::archive::Archive;
 use crate::error::Error;
 use crate::format::{ClusterState, State, time_text};
-use crate::names::{BaseName, LogName};
+use crate::names::{BaseName, LogName, LogPosition};
 use crate::parallel;
 
 /// How many damaged objects are passed in the search for a writer's last state.
 const DAMAGED_OBJECTS_MAX: usize = 16;
+const SURVEY_THREADS: usize = 8;
 
 /// Log objects with their sizes.
 pub(crate) type Logs = Vec<(LogName, u64)>;
@@ -17,13 +18,13 @@ pub(crate) type Logs = Vec<(LogName, u64)>;
 /// The objects of one data directory.
 pub(crate) struct Writer {
     pub(crate) id: String,
-    /// Oldest first.
+    /// The writer's bases, oldest first.
     pub(crate) bases: Vec<BaseName>,
     /// The end of what can be restored; 0 until the first base has been uploaded.
     pub(crate) time_ms: u64,
     /// The newest object's time. It is later while a base is incomplete.
     pub(crate) written_ms: u64,
-    /// At or shortly before `time_ms`.
+    /// The writer's state at or shortly before `time_ms`.
     pub(crate) state: Result<State, Error>,
 }
 
@@ -31,7 +32,7 @@ pub(crate) struct Writer {
 pub(crate) fn survey(archive: &Archive, ids: &[String]) -> Result<Vec<Writer>, Error> {
     let mut writers = Vec::new();
     let read = |id: &String, _: &mut Vec<u8>| Writer::read(archive, id);
-    parallel::in_order(ids, 8, read, |_, writer| {
+    parallel::in_order(ids, SURVEY_THREADS, read, |_, writer| {
         writers.push(writer);
         Ok(true)
     })?;
@@ -41,11 +42,11 @@ pub(crate) fn survey(archive: &Archive, ids: &[String]) -> Result<Vec<Writer>, E
     Ok(writers)
 }
 
-/// A generation's log from that place on, up to the first object that reaches `until`.
+/// Lists a generation's log from position `from` up to the first object that reaches `until`.
 pub(crate) fn log_from(
     archive: &Archive,
     id: &str,
-    from: (u64, u64),
+    from: LogPosition,
     until: Until,
 ) -> Result<Logs, Error> {
     let mut logs = Logs::new();
@@ -53,8 +54,10 @@ pub(crate) fn log_from(
         let is_reached = |(last, _): &(LogName, u64)| {
             last.number < log.number && limit_ms(until).is_some_and(|time| last.time_ms >= time)
         };
-        let is_wanted = log.generation == from.0 && !logs.last().is_some_and(is_reached);
-        logs.extend(is_wanted.then_some((log, bytes)));
+        let is_wanted = log.generation == from.generation && !logs.last().is_some_and(is_reached);
+        if is_wanted {
+            logs.push((log, bytes));
+        }
         is_wanted
     })?;
     Ok(without_forks(logs))
@@ -62,26 +65,37 @@ pub(crate) fn log_from(
 
 /// Where two runs have continued one log, keeps the one that wrote last.
 pub(crate) fn without_forks(mut logs: Logs) -> Logs {
-    let fork = |logs: &Logs| {
-        logs.windows(2).find_map(|pair| match pair {
-            [(one, _), (other, _)] if one.place() == other.place() => Some((*one, *other)),
-            _ => None,
-        })
-    };
-    while let Some((one, other)) = fork(&logs) {
-        let own = |run| logs.iter().filter(move |(log, _)| log.run == run);
-        let end = |run| own(run).map(|(log, _)| (log.time_ms, log.number)).max();
-        let loser = if end(one.run) > end(other.run) {
-            other
+    while let Some((first, second)) = first_fork(&logs) {
+        let loser = if end_of_run(&logs, first.run) > end_of_run(&logs, second.run) {
+            second
         } else {
-            one
+            first
         };
-        let is_lost = |log: &LogName| log.run == loser.run && log.place() >= loser.place();
+        let is_lost = |log: &LogName| log.run == loser.run && log.position() >= loser.position();
         logs.retain(|(log, _)| !is_lost(log));
     }
     logs
 }
 
+/// Finds the first two objects that have the same position.
+fn first_fork(logs: &Logs) -> Option<(LogName, LogName)> {
+    logs.windows(2).find_map(|pair| match pair {
+        [(first, _), (second, _)] if first.position() == second.position() => {
+            Some((*first, *second))
+        }
+        _ => None,
+    })
+}
+
+/// Returns the time and number of the last object that a run wrote.
+fn end_of_run(logs: &Logs, run: u64) -> Option<(u64, u64)> {
+    logs.iter()
+        .filter(|(log, _)| log.run == run)
+        .map(|(log, _)| (log.time_ms, log.number))
+        .max()
+}
+
+/// Returns the restore point in milliseconds since 1970, if it is a time.
 pub(crate) fn limit_ms(until: Until) -> Option<u64> {
     if let Until::Time(seconds) = until {
         return Some(u64::from(seconds) * 1000);
@@ -98,21 +112,22 @@ pub(crate) fn end_ms(base: &BaseName, logs: &Logs) -> u64 {
 impl Writer {
     fn read(archive: &Archive, id: &str) -> Result<Self, Error> {
         let bases = archive.bases(id, None)?;
-        let from = bases
-            .last()
-            .map_or((0, 0), |base| (base.generation, base.first_log));
+        let from = bases.last().map(BaseName::log_start).unwrap_or_default();
         let mut logs = Logs::new();
         let mut written_ms = 0;
         let mut last = None;
         archive.logs(id, from, &mut |log, bytes| {
             written_ms = log.time_ms.max(written_ms);
             last = Some(log);
-            logs.extend((log.generation == from.0).then_some((log, bytes)));
+            if log.generation == from.generation {
+                logs.push((log, bytes));
+            }
             true
         })?;
+
         let logs = without_forks(logs);
         let state = match last_state(archive, id, &bases, &logs) {
-            // It may be the member with the newest data.
+            // The writer cannot be skipped, because it may be the member with the newest data.
             Err(error @ Error::Other(_)) => return Err(error),
             state => state,
         };
@@ -139,16 +154,18 @@ impl Writer {
         self.state.as_ref().ok()?.cluster.as_ref()
     }
 
-    /// The ID of its cluster, or else its own.
+    /// Returns the ID of the writer's cluster, or the writer's ID for a single server.
     pub(crate) fn source(&self) -> &str {
         self.cluster().map_or(&self.id, |cluster| &cluster.id)
     }
 
-    /// Such as `backup 3f2a… of menzil@host, until 2026-12-31T09:59:00Z`.
+    /// Returns a description such as `backup 3f2a… of menzil@host, until 2026-12-31T09:59:00Z`.
     pub(crate) fn title(&self) -> String {
         let state = self.state.as_ref().ok();
         let node = state.map(|state| format!(" of {}", state.node.replace(char::is_control, " ")));
-        let cluster = self.cluster().map(|one| format!(" in cluster {}", one.id));
+        let cluster = self
+            .cluster()
+            .map(|cluster| format!(" in cluster {}", cluster.id));
         let end = (self.time_ms > 0).then(|| format!(", until {}", time_text(self.time_ms)));
         let details: String = [node, cluster, end].into_iter().flatten().collect();
         format!("backup {}{details}", self.id)
@@ -164,13 +181,19 @@ impl Writer {
             }
             Until::Position(position) | Until::Before(position) => {
                 let mut failure = None;
-                let count = self.bases.partition_point(|base| {
-                    let manifest = archive.manifest(&self.id, base);
-                    let ends = manifest.map(|manifest| manifest.state.mark.ends);
-                    // An earlier base does as well as a damaged one.
-                    let ends = ends.map_err(|error| failure = Some(error));
-                    ends.is_ok_and(|ends| ends.get(&position.shard.0) < Some(&position.index))
-                });
+                let count =
+                    self.bases
+                        .partition_point(|base| match archive.manifest(&self.id, base) {
+                            Ok(manifest) => {
+                                manifest.state.mark.ends.get(&position.shard.0)
+                                    < Some(&position.index)
+                            }
+                            // An earlier base can replace a damaged one.
+                            Err(error) => {
+                                failure = Some(error);
+                                false
+                            }
+                        });
                 if let Some(error @ (Error::Other(_) | Error::Unreadable(_))) = failure {
                     return Err(error);
                 }
@@ -180,8 +203,9 @@ impl Writer {
         Ok(self.bases.get(..count).unwrap_or_default())
     }
 
-    /// Its replicas at a time, including those that came or went around it, and whether the backup
-    /// reaches that time. `None` if it begins later.
+    /// Returns the writer's cluster state at `until`, and whether the backup reaches that time. The
+    /// state includes the replicas that were added or removed around that time. Returns `None` if
+    /// the backup begins later.
     pub(crate) fn cluster_at(
         &self,
         archive: &Archive,
@@ -194,17 +218,16 @@ impl Writer {
         let Some(base) = bases.last() else {
             return Ok(None);
         };
-        let mut logs = log_from(archive, &self.id, (base.generation, base.first_log), until)?;
+        let mut logs = log_from(archive, &self.id, base.log_start(), until)?;
         let is_reached = reaches(base, &logs, until);
         let after = last_state(archive, &self.id, bases, &logs)?.cluster;
         logs.retain(|(log, _)| Some(log.time_ms) < limit_ms(until));
         let before = last_state(archive, &self.id, bases, &logs)?.cluster;
-        Ok(before.zip(after).map(|(mut all, after)| {
-            all.members.extend(after.members);
-            all.groups.extend(after.groups);
-            all.replicas.extend(after.replicas);
-            (all, is_reached)
-        }))
+        let (Some(mut state), Some(after)) = (before, after) else {
+            return Ok(None);
+        };
+        state.merge(after);
+        Ok(Some((state, is_reached)))
     }
 }
 
@@ -213,6 +236,7 @@ pub(crate) fn reaches(base: &BaseName, logs: &Logs, until: Until) -> bool {
     limit_ms(until).is_none_or(|time| time <= end_ms(base, logs).next_multiple_of(1000))
 }
 
+/// Reads the state of the newest undamaged log object, or else of the newest undamaged base.
 fn last_state(
     archive: &Archive,
     id: &str,
@@ -229,14 +253,14 @@ fn last_state(
         .rev()
         .take(DAMAGED_OBJECTS_MAX)
         .map(|base| Ok(archive.manifest(id, base)?.state));
-    let mut first = None;
+    let mut first_error = None;
     for state in of_logs.chain(of_bases) {
         match state {
-            Err(error @ Error::Damaged { .. }) => first = first.or(Some(error)),
+            Err(error @ Error::Damaged { .. }) => first_error = first_error.or(Some(error)),
             state => return state,
         }
     }
-    Err(first.unwrap_or_else(|| Error::Unreadable(format!("{id}/base/ has no manifest"))))
+    Err(first_error.unwrap_or_else(|| Error::Unreadable(format!("{id}/base/ has no manifest"))))
 }
 
 #[cfg(test)]

@@ -14,16 +14,18 @@ use serde::Serialize;
 
 use crate::error::Error;
 
-/// The contents of the marker.
+/// The contents of the marker during a restore.
 pub(crate) const RESTORING: &str = "unfinished restore\n";
+/// The contents of the marker in a standby's directory.
 pub(crate) const FOLLOWING: &str = "standby\n";
+/// The name of the file that records a promotion.
 pub(crate) const PROMOTED: &str = "standby-promoted";
 const WORK: &str = ".restore";
 const LOCK: &str = "lock";
 
 pub(crate) struct Target {
     path: PathBuf,
-    /// For downloads.
+    /// The subdirectory for downloads.
     pub(crate) work: PathBuf,
     _lock: File,
 }
@@ -36,12 +38,12 @@ pub fn needs_restore(data_dir: &Path) -> bool {
     }
 }
 
-/// Whether a standby has become a normal server in this directory. If so, what it has left is
+/// Whether a standby has become a normal server in this directory. If so, its downloads are
 /// deleted.
 pub fn is_promoted(data_dir: &Path) -> bool {
     let is_promoted = data_dir.join(PROMOTED).exists() && !data_dir.join(MANIFEST).exists();
     if is_promoted {
-        // It only takes space.
+        // A failure only wastes disk space.
         let _ = remove_directory(&data_dir.join(WORK));
     }
     is_promoted
@@ -50,12 +52,7 @@ pub fn is_promoted(data_dir: &Path) -> bool {
 impl Target {
     /// Takes an empty directory, or one that has the same marker.
     pub(crate) fn claim(path: &Path, marker: &str) -> Result<Self, Error> {
-        let is_ours = || fs::read(path.join(MANIFEST)).is_ok_and(|one| one == marker.as_bytes());
-        let check = || match first_file(path).map_err(Error::at(path))? {
-            Some(name) if !is_ours() => Err(Error::at(path)(BackupError::NotEmpty(name))),
-            Some(_) | None => Ok(()),
-        };
-        check()?;
+        check_claimable(path, marker)?;
         let work = path.join(WORK);
         let lock = OsDisk::new(path)
             .and_then(|_| create_directory(&work))
@@ -65,10 +62,9 @@ impl Target {
             return Err(Error::at(path)("another restore or standby is using it"));
         }
         // Another restore may have finished meanwhile.
-        check()?;
+        check_claimable(path, marker)?;
         let temporary = work.join(MANIFEST);
-        let marked = write_file(&temporary, &path.join(MANIFEST), marker.as_bytes());
-        marked.map_err(Error::at(path))?;
+        write_file(&temporary, &path.join(MANIFEST), marker.as_bytes()).map_err(Error::at(path))?;
         Ok(Self {
             path: path.to_owned(),
             work,
@@ -76,7 +72,7 @@ impl Target {
         })
     }
 
-    /// Deletes the downloads, except for those directories.
+    /// Deletes the downloads, except for the directories in `kept`.
     pub(crate) fn clear_work(&self, kept: &[PathBuf]) -> Result<(), Error> {
         let clear = || {
             for entry in fs::read_dir(&self.work)? {
@@ -104,12 +100,12 @@ impl Target {
         install().map_err(Error::at(&self.path))
     }
 
-    /// Call it after [`Target::install`].
+    /// Deletes the subdirectory for downloads. Call it after [`Target::install`].
     pub(crate) fn remove_work(&self) -> Result<(), Error> {
         remove_directory(&self.work).map_err(Error::at(&self.work))
     }
 
-    /// Those of an installation that was interrupted.
+    /// Deletes the files that an interrupted installation has left.
     fn remove_earlier_files(&self) -> io::Result<()> {
         for name in names(&self.path)? {
             let path = self.path.join(&name);
@@ -125,9 +121,20 @@ impl Target {
     }
 }
 
-/// A file that an empty data directory does not have.
+/// Fails unless the directory is empty or has this marker.
+fn check_claimable(path: &Path, marker: &str) -> Result<(), Error> {
+    let Some(name) = first_file(path).map_err(Error::at(path))? else {
+        return Ok(());
+    };
+    if fs::read(path.join(MANIFEST)).is_ok_and(|contents| contents == marker.as_bytes()) {
+        return Ok(());
+    }
+    Err(Error::at(path)(BackupError::NotEmpty(name)))
+}
+
+/// Returns the name of a file that an empty data directory does not have.
 fn first_file(path: &Path) -> io::Result<Option<String>> {
-    let counts = |name: &String| {
+    let is_data = |name: &String| {
         name != "lost+found"
             && name != LOCK
             && !name.starts_with('.')
@@ -135,7 +142,7 @@ fn first_file(path: &Path) -> io::Result<Option<String>> {
     };
     match names(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        names => Ok(names?.into_iter().find(counts)),
+        names => Ok(names?.into_iter().find(is_data)),
     }
 }
 
@@ -153,9 +160,9 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Erro
     .map_err(Error::at(path))
 }
 
+/// Replaces a file atomically and durably.
 fn write_file(temporary: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut options = File::options();
-    let mut file = options
+    let mut file = File::options()
         .write(true)
         .create(true)
         .truncate(true)

@@ -1,7 +1,35 @@
 //! The thread that backs a server up continuously.
 //!
-//! It uploads the log itself, and starts a second thread for each base and for retention.
-//! Invariant: no commit waits for either, and the journal keeps only a limited amount for them.
+//! A backup consists of *bases*, which are full copies, and a *log* of the journal's batches. A
+//! *generation* is a log without a gap. This thread uploads the log, and runs one job at a time on
+//! a second thread: a base, or the deletion of expired objects.
+//!
+//! # States
+//!
+//! | State | The thread | Next state |
+//! |---|---|---|
+//! | Connecting | Finds where the store's log ends ([`resume`]) | Following, or Waiting after an error |
+//! | Following | Uploads batches ([`log`]) and starts jobs ([`jobs`]) | Finishing, or Waiting if the log cannot continue |
+//! | Waiting | Sleeps for at most [`PAUSE_MAX`] | Connecting |
+//! | Finishing | Commits and uploads the rest, because the server is stopping | The thread ends |
+//!
+//! A failed upload of a log object is repeated without leaving Following. A new generation cannot
+//! be restored until its first base is complete, and the status reports a lag until then.
+//!
+//! # Why it is safe
+//!
+//! - No commit waits for the backup. The journal keeps only a limited amount of data for it, and
+//!   an uploader that falls further behind starts a new generation.
+//! - A generation has no gap, because an object is begun only when the store has the previous one.
+//!   After a restart, the position comes from the store and is checked against the journal.
+//! - A base and its log leave out nothing. This thread pins the base between two uploads, so the
+//!   base has everything before the next log object. The two may overlap, because committed bytes
+//!   never change.
+//! - An interrupted base is never restored, because its manifest is uploaded last.
+//! - Retention cannot delete a block that a new base reuses, because the two jobs never run at the
+//!   same time, and retention always keeps the newest base.
+//! - Two processes do not overwrite each other's log objects or manifests, whose keys contain a
+//!   random number of the process. A process that finds an unknown number takes a new backup ID.
 
 mod base;
 mod jobs;
@@ -26,7 +54,7 @@ use crate::error::Error;
 use crate::identity::Identity;
 use crate::names::new_run;
 use crate::status::Monitor;
-use jobs::Jobs;
+use jobs::{JobThread, Jobs};
 use log::Log;
 use reporter::Reporter;
 
@@ -48,9 +76,9 @@ pub struct Uploader<'a> {
 
 /// Blocks until everything that has been appended is on this node's disk.
 pub fn commit_all(node: &Node) {
-    node.shards
-        .all()
-        .for_each(|shard| _ = node.log.sync_blocking(&shard.marks));
+    for shard in node.shards.all() {
+        let _ = node.log.sync_blocking(&shard.marks);
+    }
     if let Some(cluster) = &node.cluster {
         catch_up::sync_replicas(node, cluster);
     }
@@ -66,7 +94,8 @@ impl Uploader<'_> {
         });
     }
 
-    /// Returns once the server is finishing, and the store has everything or has failed.
+    /// Runs the backup. Returns once the server is stopping and the store has everything or has
+    /// failed.
     pub fn run(&self) {
         let mut tail = self.node.journal.tail();
         let member = self.node.cluster.as_ref().map(Cluster::me);
@@ -79,17 +108,17 @@ impl Uploader<'_> {
         let mut reporter = Reporter::new(self, identity);
         let run = new_run();
         for failures in 0.. {
-            let is_last = self.is_finishing();
-            tail.limit(self.room().min(LOG_BYTES_MAX));
+            let is_last_attempt = self.is_finishing();
+            tail.limit(self.log_pin_bytes_max());
             let followed = resume::connect(self, &mut tail, &mut reporter, run)
                 .and_then(|(log, jobs)| self.follow(log, jobs, &mut tail, &mut reporter));
             match followed {
                 Ok(()) => break,
                 // The next connection decides how the backup continues.
-                Err(Error::Overtaken) if !is_last => thread::sleep(POLL_EVERY),
+                Err(Error::Overtaken) if !is_last_attempt => thread::sleep(POLL_EVERY),
                 Err(error) => {
                     reporter.fail(&error);
-                    if is_last {
+                    if is_last_attempt {
                         break;
                     }
                     self.pause(failures);
@@ -100,6 +129,7 @@ impl Uploader<'_> {
         std::mem::forget(tail);
     }
 
+    /// Uploads the log and runs the jobs, until the server stops or the log cannot continue.
     fn follow<'a>(
         &'a self,
         mut log: Log<'a>,
@@ -109,14 +139,15 @@ impl Uploader<'_> {
     ) -> Result<(), Error> {
         let is_cancelled = AtomicBool::new(false);
         thread::scope(|scope| {
-            let mut running = None;
+            let mut job_thread = JobThread::new(scope, &is_cancelled);
             let mut is_committed = false;
             let mut follow = || loop {
-                if self.is_finishing() && !std::mem::replace(&mut is_committed, true) {
+                if self.is_finishing() && !is_committed {
+                    is_committed = true;
                     commit_all(self.node);
                 }
                 let is_current = log.advance(tail, reporter, &mut jobs, is_committed)?;
-                jobs.advance(self, (scope, &mut running, &is_cancelled), &log, reporter)?;
+                jobs.advance(self, &mut job_thread, &log, reporter)?;
                 if is_committed && is_current && jobs.may_finish() {
                     return Ok(());
                 }
@@ -138,11 +169,17 @@ impl Uploader<'_> {
         self.is_finishing.load(Ordering::Acquire)
     }
 
-    /// What one pin may keep: a quarter of the disk space that is left before the alarm.
-    fn room(&self) -> u64 {
+    /// Returns how many bytes one pin may keep in the journal: a quarter of the disk space that is
+    /// left before the alarm.
+    fn pin_bytes_max(&self) -> u64 {
         let reading = self.node.alarms.reading();
         let free = self.node.journal.free_bytes().unwrap_or(reading.disk_free);
         free.saturating_sub(reading.disk_free_limit) / 4
+    }
+
+    /// Returns how many bytes the journal may keep for the log.
+    fn log_pin_bytes_max(&self) -> u64 {
+        self.pin_bytes_max().min(LOG_BYTES_MAX)
     }
 
     /// Waits after a failure, unless the server is finishing.

@@ -1,4 +1,5 @@
-//! Uploads one base, in the order of every backup: the pin, the collections, then the journal.
+//! Uploads one base. As in every backup, the journal is pinned first, then the collections are
+//! read, and then the journal's segments.
 
 use std::cell::RefCell;
 use std::io;
@@ -19,19 +20,20 @@ use crate::names::BaseName;
 pub(super) struct BaseUpload<'a> {
     pub(super) uploader: &'a Uploader<'a>,
     pub(super) id: String,
-    /// Without its time.
+    /// The name of the base. Its time is set when the base is closed.
     pub(super) name: BaseName,
     /// The log's state when the base began.
     pub(super) state: State,
     pub(super) previous: Option<BaseName>,
     /// Whether to check that the store still has the previous base's blocks.
-    pub(super) checks: bool,
+    pub(super) check_blocks: bool,
     /// Whether the log already has a base, which is better than one that lacks documents.
     pub(super) is_optional: bool,
     pub(super) is_cancelled: &'a AtomicBool,
 }
 
 impl BaseUpload<'_> {
+    /// Uploads the blocks and then the manifest. Returns the final name and the manifest.
     pub(super) fn run(self, mut base: Base<'_, OsDisk>) -> Result<(BaseName, Manifest), Error> {
         let uploader = self.uploader;
         let archive = self.uploader.archive;
@@ -39,23 +41,26 @@ impl BaseUpload<'_> {
             uploader
                 .monitor
                 .update(|status| status.uploaded_bytes += bytes);
-            let is_cancelled = self.is_cancelled.load(Ordering::Relaxed);
-            (!is_cancelled).then_some(()).ok_or(Error::Overtaken)
+            if self.is_cancelled.load(Ordering::Relaxed) {
+                return Err(Error::Overtaken);
+            }
+            Ok(())
         };
-        base.tail.limit(uploader.room());
+        base.tail.limit(uploader.pin_bytes_max());
         let mut builder = Builder::new(archive, &self.id, self.name.number, &report);
-        builder.reuse(&self.previous_blocks()?, self.checks)?;
-        while let Some(checkpoint) = base.next_checkpoint()? {
-            builder.add_file(checkpoint)?;
+        builder.reuse(&self.previous_blocks()?, self.check_blocks)?;
+        while let Some((file, data)) = base.next_checkpoint()? {
+            builder.add_file(file, &data)?;
         }
+
         let builder = RefCell::new(builder);
-        let post = |frame: Vec<u8>| {
+        let add_frame = |frame: Vec<u8>| {
             builder
                 .borrow_mut()
                 .add_frame(&frame)
                 .map_err(io::Error::other)
         };
-        let collections = Sender::start(uploader.ingest, &post)?;
+        let collections = Sender::start(uploader.ingest, &add_frame)?;
         let mut builder = builder.into_inner();
         if self.is_optional && !builder.damage.is_empty() {
             return Err(Error::Other(format!(
@@ -63,6 +68,7 @@ impl BaseUpload<'_> {
                 builder.damage.join(", and ")
             )));
         }
+
         let time_ms = system_ms();
         let extents = base.close()?;
         let state = State {
@@ -72,34 +78,47 @@ impl BaseUpload<'_> {
             ..self.state.clone()
         };
         for extent in extents {
-            base.tail.limit(uploader.room());
-            // First, because the segment may be freed once it has been read.
-            if let Some(sidecar) = base.sidecar(&extent) {
-                builder.add_file(sidecar)?;
-            }
-            for start in extent.range.clone().step_by(DATA_BYTES_MAX) {
-                let range = start..extent.range.end.min(start + DATA_BYTES_MAX as u64);
-                let piece = piece_of(&extent, &range);
-                builder.add_lazily(piece, |out| Ok(base.tail.read(&extent, range, out)?))?;
-            }
+            base.tail.limit(uploader.pin_bytes_max());
+            add_extent(&mut builder, &mut base, &extent)?;
         }
+
         let name = BaseName {
             time_ms,
             ..self.name
         };
-        Ok((
-            name,
-            builder.finish(&name, state, observe::vhosts(uploader.node))?,
-        ))
+        let manifest = builder.finish(&name, state, observe::vhosts(uploader.node))?;
+        Ok((name, manifest))
     }
 
+    /// Returns the blocks of the previous base, or none if its manifest is damaged.
     fn previous_blocks(&self) -> Result<Vec<Block>, Error> {
-        let previous = self.previous.as_ref();
-        match previous.map(|base| self.uploader.archive.manifest(&self.id, base)) {
-            None | Some(Err(Error::Damaged { .. })) => Ok(Vec::new()),
-            Some(manifest) => Ok(manifest?.blocks),
+        let Some(previous) = &self.previous else {
+            return Ok(Vec::new());
+        };
+        match self.uploader.archive.manifest(&self.id, previous) {
+            Ok(manifest) => Ok(manifest.blocks),
+            Err(Error::Damaged { .. }) => Ok(Vec::new()),
+            Err(error) => Err(error),
         }
     }
+}
+
+/// Adds a file of the journal and its sidecar (index file) to a base.
+fn add_extent(
+    builder: &mut Builder<'_>,
+    base: &mut Base<'_, OsDisk>,
+    extent: &Extent<OsFile>,
+) -> Result<(), Error> {
+    // The sidecar comes first, because the segment may be freed once it has been read.
+    if let Some((file, data)) = base.sidecar(extent) {
+        builder.add_file(file, &data)?;
+    }
+    for start in extent.range.clone().step_by(DATA_BYTES_MAX) {
+        let range = start..extent.range.end.min(start + DATA_BYTES_MAX as u64);
+        let piece = piece_of(extent, &range);
+        builder.add_lazily(piece, |out| Ok(base.tail.read(extent, range, out)?))?;
+    }
+    Ok(())
 }
 
 pub(super) fn piece_of(extent: &Extent<OsFile>, range: &Range<u64>) -> Piece {

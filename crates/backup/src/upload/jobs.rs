@@ -23,19 +23,22 @@ const LOG_BYTES: u64 = 512 << 20;
 const LOG_OBJECTS: u64 = 10_000;
 const AGE_MS_MAX: u64 = 24 * 3600 * 1000;
 const CHECK_BLOCKS_EVERY: Duration = Duration::from_hours(1);
+const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_mins(1);
+const RETRY_WITHOUT_BASE_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Jobs {
-    /// The writer's, oldest first.
+    /// The writer's bases, oldest first.
     bases: Vec<BaseName>,
     generation: u64,
     /// The size of the log since the newest base began.
     log_bytes: u64,
-    /// What that base had to read whether it had changed or not.
+    /// The bytes that the newest base had to read even if they were unchanged.
     reread_bytes: u64,
-    /// When it ended.
-    based_ms: u64,
+    /// When the newest base was completed.
+    base_completed_ms: u64,
     is_base_due: bool,
+    /// The number of consecutive bases that have failed.
     failures: u32,
     retry_at: Instant,
     blocks_checked_at: Option<Instant>,
@@ -46,16 +49,31 @@ pub(super) struct Jobs {
 
 pub(super) enum Outcome {
     Base(Result<(BaseName, Box<Manifest>), Error>),
-    /// With the oldest base that is left.
+    /// The oldest base that is kept, and the result of the deletion.
     Retention(BaseName, Result<(), Error>),
 }
 
-type Running<'scope> = Option<ScopedJoinHandle<'scope, Outcome>>;
+/// The thread on which the current job runs.
+pub(super) struct JobThread<'scope, 'env> {
+    scope: &'scope Scope<'scope, 'env>,
+    running: Option<ScopedJoinHandle<'scope, Outcome>>,
+    is_cancelled: &'env AtomicBool,
+}
+
+impl<'scope, 'env> JobThread<'scope, 'env> {
+    pub(super) fn new(scope: &'scope Scope<'scope, 'env>, is_cancelled: &'env AtomicBool) -> Self {
+        Self {
+            scope,
+            running: None,
+            is_cancelled,
+        }
+    }
+}
 
 impl Jobs {
     pub(super) fn new(bases: Vec<BaseName>, generation: u64, log_bytes: u64) -> Self {
         Self {
-            based_ms: bases.last().map_or(0, |base| base.time_ms),
+            base_completed_ms: bases.last().map_or(0, |base| base.time_ms),
             bases,
             generation,
             log_bytes,
@@ -69,7 +87,7 @@ impl Jobs {
         }
     }
 
-    /// Whether the log can be restored.
+    /// Whether the current generation has a base, so that its log can be restored.
     pub(super) fn has_base(&self) -> bool {
         self.bases
             .last()
@@ -85,58 +103,59 @@ impl Jobs {
         self.has_base() || self.failures > 0
     }
 
-    /// The log has grown, and now has this many objects.
-    pub(super) fn count(&mut self, uploader: &Uploader<'_>, objects: u64, bytes: u64) {
+    /// Records that the log has grown by `bytes` to `objects` objects, which can make jobs due.
+    pub(super) fn record_upload(&mut self, uploader: &Uploader<'_>, objects: u64, bytes: u64) {
         self.log_bytes += bytes;
         let first_log = self.bases.last().map_or(0, |base| base.first_log);
         let age_ms_max = (retention_ms(uploader) / 4).min(AGE_MS_MAX);
         self.is_base_due |= self.log_bytes >= LOG_BYTES.max(2 * self.reread_bytes)
             || objects >= first_log + LOG_OBJECTS
-            || system_ms() >= self.based_ms + age_ms_max;
+            || system_ms() >= self.base_completed_ms + age_ms_max;
         self.is_retention_due = true;
     }
 
     /// Takes the outcome of a job that has ended, and starts the next one that is due.
-    pub(super) fn advance<'scope, 'env>(
+    pub(super) fn advance<'env>(
         &mut self,
         uploader: &'env Uploader<'env>,
-        (scope, running, is_cancelled): (
-            &'scope Scope<'scope, 'env>,
-            &mut Running<'scope>,
-            &'env AtomicBool,
-        ),
+        job_thread: &mut JobThread<'_, 'env>,
         log: &Log<'_>,
         reporter: &mut Reporter<'_>,
     ) -> Result<(), Error> {
-        if let Some(job) = running.take_if(|job| job.is_finished()) {
+        if let Some(job) = job_thread.running.take_if(|job| job.is_finished()) {
             let panicked =
                 |_| Error::Other("a thread failed: this is a bug, please report it".into());
-            self.end(uploader, job.join().map_err(panicked)?, reporter);
+            self.record_outcome(uploader, job.join().map_err(panicked)?, reporter);
         }
-        if running.is_some() {
+        if job_thread.running.is_some() {
             return Ok(());
         }
+
         let thread = Builder::new().name("backup-base".to_owned());
         let id = log.id.clone();
-        let is_wanted = !self.has_base() || self.is_base_due && !uploader.is_finishing();
+        let is_cancelled = job_thread.is_cancelled;
+        let needs_base = !self.has_base() || (self.is_base_due && !uploader.is_finishing());
         let expired = retention::expired(
             &self.bases,
             system_ms().saturating_sub(retention_ms(uploader)),
         );
-        if std::mem::take(&mut self.is_retention_due)
+        let is_retention_due = std::mem::take(&mut self.is_retention_due);
+
+        if is_retention_due
             && self.has_base()
             && let Some(kept) = self.bases.get(expired).copied()
             && self.retained != Some(kept)
         {
-            *running = Some(thread.spawn_scoped(scope, move || {
+            job_thread.running = Some(thread.spawn_scoped(job_thread.scope, move || {
                 let deleted = retention::delete_before(uploader.archive, &id, &kept, is_cancelled);
                 Outcome::Retention(kept, deleted)
             })?);
-        } else if is_wanted && Instant::now() >= self.retry_at {
-            // On this thread, so that the base has every segment that the log has yet to upload.
+        } else if needs_base && Instant::now() >= self.retry_at {
+            // The base is pinned on this thread, so that it has every segment that the log has yet
+            // to upload.
             let base = uploader.node.journal.base()?;
             let upload = self.begin_base(uploader, log, is_cancelled);
-            *running = Some(thread.spawn_scoped(scope, move || {
+            job_thread.running = Some(thread.spawn_scoped(job_thread.scope, move || {
                 Outcome::Base(
                     upload
                         .run(base)
@@ -161,58 +180,71 @@ impl Jobs {
             name: BaseName {
                 number: previous.map_or(1, |base| base.number + 1),
                 generation: self.generation,
-                first_log: log.place.1,
+                first_log: log.position.number,
                 time_ms: 0,
                 run: log.run,
             },
             state: log.state.clone(),
             previous,
-            checks: self
-                .blocks_checked_at
-                .is_none_or(|at| at.elapsed() >= CHECK_BLOCKS_EVERY),
+            check_blocks: self.is_block_check_due(),
             is_optional: self.has_base(),
             is_cancelled,
         }
     }
 
-    fn end(&mut self, uploader: &Uploader<'_>, outcome: Outcome, reporter: &mut Reporter<'_>) {
+    fn is_block_check_due(&self) -> bool {
+        self.blocks_checked_at
+            .is_none_or(|at| at.elapsed() >= CHECK_BLOCKS_EVERY)
+    }
+
+    /// Returns the wait after a failed base, which doubles with each failure.
+    fn retry_delay(&self) -> Duration {
+        let delay_max = if self.has_base() {
+            RETRY_MAX
+        } else {
+            RETRY_WITHOUT_BASE_MAX
+        };
+        (RETRY_MIN * (1 << self.failures.min(8))).min(delay_max)
+    }
+
+    fn record_outcome(
+        &mut self,
+        uploader: &Uploader<'_>,
+        outcome: Outcome,
+        reporter: &mut Reporter<'_>,
+    ) {
         match outcome {
             Outcome::Base(Ok((name, manifest))) => {
                 log::debug("backup base uploaded", &[("number", &name.number)]);
                 let reread = manifest.pieces().filter(|piece| piece.salt == 0);
                 self.reread_bytes = reread.map(|piece| piece.bytes).sum();
                 self.bases.push(name);
-                self.based_ms = system_ms();
+                self.base_completed_ms = system_ms();
                 self.failures = 0;
                 self.is_base_due = false;
                 self.is_retention_due = true;
-                self.blocks_checked_at
-                    .take_if(|at| at.elapsed() >= CHECK_BLOCKS_EVERY);
-                self.blocks_checked_at.get_or_insert_with(Instant::now);
+                if self.is_block_check_due() {
+                    self.blocks_checked_at = Some(Instant::now());
+                }
                 reporter.end_base(None);
             }
             Outcome::Base(Err(error)) => {
-                let pause =
-                    (Duration::from_millis(500) * (1 << self.failures.min(8))).min(RETRY_MAX);
-                let pause = if self.has_base() {
-                    pause
-                } else {
-                    pause.min(RETRY_MAX / 12)
-                };
-                (self.retry_at, self.failures) = (Instant::now() + pause, self.failures + 1);
+                self.retry_at = Instant::now() + self.retry_delay();
+                self.failures += 1;
                 reporter.end_base(Some(&error));
             }
             Outcome::Retention(kept, deleted) => {
                 let error = deleted.err().map(|error| error.to_string());
-                if let Some(why) = &error {
+                if let Some(reason) = &error {
                     log::warn(
                         "cannot delete expired objects of the backup",
-                        &[("why", why)],
+                        &[("why", reason)],
                     );
                 } else {
                     self.bases.retain(|base| base.number >= kept.number);
                 }
-                // After a failure too, so that it is repeated only when the next base expires.
+                // This is set after a failure too, so that retention is repeated only when the next
+                // base expires.
                 self.retained = Some(kept);
                 uploader
                     .monitor

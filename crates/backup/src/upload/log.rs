@@ -17,11 +17,11 @@ use menzil_journal::backup::Extent;
 use super::jobs::Jobs;
 use super::observe::Observed;
 use super::reporter::Reporter;
-use super::{LOG_BYTES_MAX, Tail, Uploader};
+use super::{Tail, Uploader};
 use crate::builder::SPARE_BYTES;
 use crate::error::Error;
 use crate::format::{DATA_BYTES_MAX, LogEntry, Piece, State, VERSION};
-use crate::names::{BaseName, LogName};
+use crate::names::{BaseName, LogName, LogPosition};
 
 const ROUND_EVERY: Duration = Duration::from_secs(1);
 /// A round begins early at this size, so that it usually fits into one object.
@@ -31,28 +31,33 @@ const CHECK_AFTER_PAUSE: Duration = Duration::from_secs(2);
 const CHECK_EVERY: Duration = Duration::from_secs(30);
 const OBSERVATIONS_MAX: usize = 16;
 
+/// The uploader of one generation's log. A *round* uploads the new batches of one segment.
 pub(super) struct Log<'a> {
     uploader: &'a Uploader<'a>,
     pub(super) id: String,
     pub(super) run: u64,
     /// The generation and number of the next object.
-    pub(super) place: (u64, u64),
-    /// That of the last object.
+    pub(super) position: LogPosition,
+    /// The state in the last object.
     pub(super) state: State,
     last: Option<LogName>,
     collections: Sender<'a>,
     buffer: Vec<u8>,
-    /// When the last round that uploaded something began, and when the last of any kind did.
+    /// When the last round that uploaded something began.
     uploaded_at: Option<Instant>,
+    /// When the last round began.
     polled_at: Option<Instant>,
     /// Whether the last round ended before the end of the journal.
     is_behind: bool,
-    /// The store was last checked up to this place.
-    checked: ((u64, u64), Instant),
+    /// The position up to which the store was last checked.
+    checked_position: LogPosition,
+    checked_at: Instant,
     written_at: Instant,
     /// The newest base, and when it was last seen in the store.
-    base: (Option<BaseName>, Instant),
-    /// Of the last rounds, oldest first. A slow disk reaches them only later.
+    base: Option<BaseName>,
+    base_seen_at: Instant,
+    /// The replicas as the last rounds observed them, oldest first. On a slow disk, the journal
+    /// reaches an observed state only in a later round.
     observations: VecDeque<Observed>,
 }
 
@@ -61,7 +66,7 @@ impl<'a> Log<'a> {
         uploader: &'a Uploader<'a>,
         id: String,
         run: u64,
-        place: (u64, u64),
+        position: LogPosition,
         last: Option<LogName>,
         state: State,
     ) -> Self {
@@ -69,7 +74,7 @@ impl<'a> Log<'a> {
             uploader,
             id,
             run,
-            place,
+            position,
             state,
             last,
             collections: Sender::follow(uploader.ingest),
@@ -77,9 +82,11 @@ impl<'a> Log<'a> {
             uploaded_at: None,
             polled_at: None,
             is_behind: false,
-            checked: (place, Instant::now()),
+            checked_position: position,
+            checked_at: Instant::now(),
             written_at: Instant::now(),
-            base: (None, Instant::now()),
+            base: None,
+            base_seen_at: Instant::now(),
             observations: VecDeque::new(),
         }
     }
@@ -87,10 +94,11 @@ impl<'a> Log<'a> {
     /// Whether new batches should be uploaded now.
     pub(super) fn is_due(&self, tail: &Tail<'_>) -> bool {
         let bytes = tail.bytes_behind();
-        bytes >= ROUND_BYTES || bytes > 0 && (self.is_behind || is_past(self.uploaded_at))
+        bytes >= ROUND_BYTES
+            || (bytes > 0 && (self.is_behind || is_interval_over(self.uploaded_at)))
     }
 
-    /// Makes one round if it is due, or `is_urgent`. Returns whether the store has everything.
+    /// Runs one round if it is due or urgent. Returns whether the store has everything.
     pub(super) fn advance(
         &mut self,
         tail: &mut Tail<'_>,
@@ -98,21 +106,22 @@ impl<'a> Log<'a> {
         jobs: &mut Jobs,
         is_urgent: bool,
     ) -> Result<bool, Error> {
-        tail.limit(self.uploader.room().min(LOG_BYTES_MAX));
-        let is_poll_due = is_past(self.polled_at) && is_past(self.uploaded_at);
+        tail.limit(self.uploader.log_pin_bytes_max());
+        let is_poll_due = is_interval_over(self.polled_at) && is_interval_over(self.uploaded_at);
         if is_urgent || is_poll_due || self.is_due(tail) {
             self.polled_at = Some(Instant::now());
-            self.base.0 = jobs.newest_base();
-            let before = self.place;
+            self.base = jobs.newest_base();
+            let before = self.position;
             let bytes = self.round(tail, reporter)?;
-            if self.place != before {
+            if self.position != before {
                 self.uploaded_at = self.polled_at;
-                jobs.count(self.uploader, self.place.1, bytes);
+                jobs.record_upload(self.uploader, self.position.number, bytes);
             }
         }
+
         let time_ms = system_ms();
         if tail.bytes_behind() == 0 {
-            reporter.reach(tail.mark().batch, time_ms);
+            reporter.caught_up(tail.mark().batch, time_ms);
             return Ok(true);
         }
         if reporter.log_behind_ms.is_none() {
@@ -124,23 +133,16 @@ impl<'a> Log<'a> {
 
     /// Uploads the new batches of one segment, with whatever else has changed. Returns their size.
     fn round(&mut self, tail: &mut Tail<'_>, reporter: &mut Reporter<'_>) -> Result<u64, Error> {
-        let changes = RefCell::new(Vec::new());
-        self.collections.round(&|frame| {
-            if let Part::Change(change) = Part::of(&frame)? {
-                changes.borrow_mut().push(change);
-            }
-            Ok(())
-        })?;
-        let mut changes = changes.into_inner();
+        let mut changes = self.collection_changes()?;
         let observed = Observed::take(self.uploader.node);
         let time_ms = system_ms();
-        let last = self.uploader.node.journal.last_batch();
+        let last_batch = self.uploader.node.journal.last_batch();
         let step = tail.next_step()?;
-        let mark = step
-            .as_ref()
-            .map_or_else(|| tail.mark(), |step| &step.mark)
-            .clone();
-        self.is_behind = mark.batch < last;
+        let mark = match &step {
+            Some(step) => step.mark.clone(),
+            None => tail.mark().clone(),
+        };
+        self.is_behind = mark.batch < last_batch;
         self.observations.extend(observed);
         let cluster = Observed::latest_at(&self.observations, &mark, self.state.cluster.as_ref());
         if self.observations.len() > OBSERVATIONS_MAX {
@@ -149,6 +151,7 @@ impl<'a> Log<'a> {
         if step.is_none() && changes.is_empty() && cluster == self.state.cluster {
             return Ok(0);
         }
+
         self.note_lag(tail, reporter)?;
         let mut next = State {
             time_ms,
@@ -158,12 +161,14 @@ impl<'a> Log<'a> {
             cluster,
             ..self.state.clone()
         };
+
         let extent = step.map(|step| step.extent);
         let range = extent.as_ref().map_or(0..0, |extent| extent.range.clone());
         let mut start = range.start;
         loop {
             let end = range.end.min(start + DATA_BYTES_MAX as u64);
             let pieces = self.read(tail, extent.as_ref(), start..end)?;
+            // Only the last object of a round carries the new state.
             if end == range.end {
                 tail.pass(next.mark.clone());
                 if self.is_behind {
@@ -177,7 +182,7 @@ impl<'a> Log<'a> {
                 state: self.state.clone(),
                 pieces,
                 changes: std::mem::take(&mut changes),
-                has_base: self.base.0.is_some(),
+                has_base: self.base.is_some(),
             };
             self.upload(&entry, tail, reporter)?;
             if end == range.end {
@@ -185,13 +190,27 @@ impl<'a> Log<'a> {
             }
             start = end;
         }
+
         reporter.log_behind_ms = Some(self.state.time_ms);
         reporter.publish();
         Ok(range.end - range.start)
     }
 
+    /// Returns the changes of the collections since the last round.
+    fn collection_changes(&mut self) -> Result<Vec<String>, Error> {
+        let changes = RefCell::new(Vec::new());
+        self.collections.round(&|frame| {
+            if let Part::Change(change) = Part::of(&frame)? {
+                changes.borrow_mut().push(change);
+            }
+            Ok(())
+        })?;
+        Ok(changes.into_inner())
+    }
+
     /// Sets the lag to the time of the first batch that the store lacks. A batch has only seconds,
-    /// but is later than the last state.
+    /// Sets the start of the lag to the time of the first batch that the store lacks. A batch
+    /// records only whole seconds, but it cannot be older than the last state.
     fn note_lag(&self, tail: &mut Tail<'_>, reporter: &mut Reporter<'_>) -> Result<(), Error> {
         let now_ms = system_ms();
         let earliest_ms = self.state.time_ms.max(reporter.reached_ms);
@@ -201,6 +220,7 @@ impl<'a> Log<'a> {
         Ok(())
     }
 
+    /// Replaces the buffer's contents with a range of the extent, if there is one.
     fn read(
         &mut self,
         tail: &mut Tail<'_>,
@@ -218,6 +238,8 @@ impl<'a> Log<'a> {
         Ok(vec![piece])
     }
 
+    /// Appends `entry` to the buffer, and uploads it as the next object. A failed request is
+    /// repeated until the server stops or the log cannot continue.
     fn upload(
         &mut self,
         entry: &LogEntry,
@@ -225,8 +247,8 @@ impl<'a> Log<'a> {
         reporter: &mut Reporter<'_>,
     ) -> Result<(), Error> {
         let name = LogName {
-            generation: self.place.0,
-            number: self.place.1,
+            generation: self.position.generation,
+            number: self.position.number,
             time_ms: entry.state.time_ms,
             run: self.run,
         };
@@ -238,25 +260,28 @@ impl<'a> Log<'a> {
         let archive = self.uploader.archive;
         archive.envelope.seal(&key, &mut self.buffer)?;
         for failures in 0.. {
-            let is_last = self.uploader.is_finishing();
+            let is_last_attempt = self.uploader.is_finishing();
             match self
                 .check(reporter)
                 .and_then(|()| archive.put_sealed(&key, &self.buffer))
             {
                 Ok(()) => break,
-                Err(error) if is_last || matches!(error, Error::Overtaken) => return Err(error),
+                Err(error) if is_last_attempt || matches!(error, Error::Overtaken) => {
+                    return Err(error);
+                }
                 Err(error) => reporter.fail(&error),
             }
-            tail.limit(self.uploader.room().min(LOG_BYTES_MAX));
+            tail.limit(self.uploader.log_pin_bytes_max());
             self.uploader.pause(failures);
         }
+
         let bytes = self.buffer.len() as u64;
         self.uploader
             .monitor
             .update(|status| status.uploaded_bytes += bytes);
         self.last = Some(name);
         self.written_at = Instant::now();
-        self.place.1 += 1;
+        self.position.number += 1;
         reporter.recover();
         Ok(())
     }
@@ -264,9 +289,10 @@ impl<'a> Log<'a> {
     /// Fails with [`Error::Overtaken`] if the store has lost objects, or if a snapshot of this data
     /// directory runs elsewhere and has continued the log.
     fn check(&mut self, reporter: &Reporter<'_>) -> Result<(), Error> {
-        if let (Some(base), seen_at) = self.base
-            && seen_at.elapsed() >= CHECK_EVERY
+        if let Some(base) = self.base
+            && self.base_seen_at.elapsed() >= CHECK_EVERY
         {
+            // This name sorts just before the base, so the listing starts with the base.
             let before = BaseName { time_ms: 0, ..base };
             if !self
                 .uploader
@@ -276,17 +302,20 @@ impl<'a> Log<'a> {
             {
                 return Err(Error::Overtaken);
             }
-            self.base.1 = Instant::now();
+            self.base_seen_at = Instant::now();
         }
-        let (from, at) = self.checked;
-        let paused = self.written_at.max(at).elapsed();
-        if paused < CHECK_AFTER_PAUSE && at.elapsed() < CHECK_EVERY {
+
+        let paused = self.written_at.max(self.checked_at).elapsed();
+        if paused < CHECK_AFTER_PAUSE && self.checked_at.elapsed() < CHECK_EVERY {
             return Ok(());
         }
         let archive = self.uploader.archive;
         let mut is_shared = false;
-        let mut has_last = self.last.is_none() && self.place.1 == 0;
-        let from = self.last.map_or(from, |last| from.min(last.place()));
+        let mut has_last = self.last.is_none() && self.position.number == 0;
+        let from = match self.last {
+            Some(last) => self.checked_position.min(last.position()),
+            None => self.checked_position,
+        };
         archive.logs(&self.id, from, &mut |log, _| {
             has_last |= Some(log) == self.last;
             is_shared |= !reporter.identity.has_run(log.run);
@@ -295,11 +324,13 @@ impl<'a> Log<'a> {
         if is_shared || !has_last {
             return Err(Error::Overtaken);
         }
-        self.checked = (self.place, Instant::now());
+
+        self.checked_position = self.position;
+        self.checked_at = Instant::now();
         Ok(())
     }
 }
 
-fn is_past(round: Option<Instant>) -> bool {
+fn is_interval_over(round: Option<Instant>) -> bool {
     round.is_none_or(|at| at.elapsed() >= ROUND_EVERY)
 }

@@ -1,4 +1,4 @@
-//! What an object says about the node, besides its journal.
+//! Reads the node's cluster state and virtual hosts, which objects record besides the journal.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::thread;
@@ -13,62 +13,90 @@ use crate::format::ClusterState;
 
 const SYNC_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// A member's replicas as they are in memory, each with the last record of its shard.
-pub(super) struct Observed(ClusterState, BTreeMap<u64, Position>);
+/// A member's replicas as they were in memory at one moment.
+pub(super) struct Observed {
+    state: ClusterState,
+    /// The last journal record of each replica's shard, by group.
+    last_records: BTreeMap<u64, Position>,
+}
 
 impl Observed {
-    /// `None` for a single node. It waits a moment for the entries to reach the disk.
+    /// Observes the replicas, and waits briefly for their entries to reach the disk. Returns `None`
+    /// outside a cluster.
     pub(super) fn take(node: &Node) -> Option<Self> {
         let cluster = node.cluster.as_ref()?;
         let catalog = node.catalog.read();
-        let groups = catalog.groups.iter();
+
         let mut state = ClusterState {
             id: cluster.peers.credentials().cluster_id().to_owned(),
             member: cluster.me(),
-            members: catalog.members.iter().map(|(_, one)| one.peer.id).collect(),
-            groups: groups
+            members: catalog
+                .members
+                .iter()
+                .map(|(_, member)| member.peer.id)
+                .collect(),
+            groups: catalog
+                .groups
+                .iter()
                 .map(|([name], group)| (group.id, text_of(name.as_bytes())))
                 .collect(),
             replicas: BTreeMap::new(),
         };
         drop(catalog);
-        let (groups, mut records) = (cluster.engine().groups(), BTreeMap::new());
+
+        let groups = cluster.engine().groups();
+        let mut last_records = BTreeMap::new();
         for group in groups {
             let engine = cluster.engine();
-            if let Some((end, place)) = engine.log_end(group).zip(engine.locate(group, 0)) {
-                let index = node.journal.appended(place.shard);
+            if let Some(end) = engine.log_end(group)
+                && let Some(position) = engine.locate(group, 0)
+            {
+                let index = node.journal.appended(position.shard);
                 state.replicas.insert(group.0, (end.term, end.index));
-                records.insert(group.0, Position { index, ..place });
+                last_records.insert(group.0, Position { index, ..position });
             }
         }
+
         let deadline = Instant::now() + SYNC_TIMEOUT;
         let is_synced = |last: &Position| node.journal.committed(last.shard) >= last.index;
-        while !records.values().all(is_synced) && Instant::now() < deadline {
+        while !last_records.values().all(is_synced) && Instant::now() < deadline {
             thread::sleep(SYNC_TIMEOUT / 25);
         }
-        Some(Self(state, records))
+
+        Some(Self {
+            state,
+            last_records,
+        })
     }
 
-    /// The state of a backup that ends at `mark`, from observations in the order of their times. Each
-    /// replica counts as far as the backup is known to have it.
+    /// Returns the cluster state of a backup that ends at `mark`, from observations that are sorted
+    /// oldest first. Each replica ends at the last entry that the backup is known to have.
     pub(super) fn latest_at(
         observations: &VecDeque<Self>,
         mark: &Mark,
         before: Option<&ClusterState>,
     ) -> Option<ClusterState> {
-        let mut state = observations.back()?.0.clone();
+        let mut state = observations.back()?.state.clone();
         for (group, end) in &mut state.replicas {
-            let covered = observations.iter().rev().find_map(|Self(state, records)| {
-                let last = records.get(group)?;
-                (mark.ends.get(&last.shard.0) >= Some(&last.index))
-                    .then(|| state.replicas.get(group))?
-            });
+            let covered = observations
+                .iter()
+                .rev()
+                .find_map(|observed| observed.covered_end(*group, mark));
             *end = covered
                 .or_else(|| before?.replicas.get(group))
                 .copied()
                 .unwrap_or_default();
         }
         Some(state)
+    }
+
+    /// Returns the term and index of a replica's last entry, if a backup that ends at `mark` has it.
+    fn covered_end(&self, group: u64, mark: &Mark) -> Option<&(u64, u64)> {
+        let last = self.last_records.get(&group)?;
+        if *mark.ends.get(&last.shard.0)? < last.index {
+            return None;
+        }
+        self.state.replicas.get(&group)
     }
 }
 
@@ -82,8 +110,8 @@ pub(super) fn vhosts(node: &Node) -> BTreeMap<u32, String> {
     };
     let catalog = node.catalog.read();
     let replicas = catalog.groups.iter().filter_map(|([name], group)| {
-        let place = cluster.engine().locate(GroupId(group.id), 0)?;
-        Some((place.shard.0, text_of(name.as_bytes())))
+        let position = cluster.engine().locate(GroupId(group.id), 0)?;
+        Some((position.shard.0, text_of(name.as_bytes())))
     });
     replicas.collect()
 }

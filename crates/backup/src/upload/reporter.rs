@@ -1,6 +1,7 @@
 //! Keeps the status and the log messages of a continuous backup up to date.
 //!
-//! Invariant: a lag never counts from when this thread notices it, which may be much later.
+//! Invariant: the lag is never measured from the time at which this thread notices it, which may be
+//! much later than its start.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use menzil_base::log;
 use super::Uploader;
 use crate::error::Error;
 use crate::identity::Identity;
+use crate::status::Uploaded;
 
 /// A longer lag is stored, so that it survives a restart.
 const STORED_LAG_MS: u64 = 10_000;
@@ -50,16 +52,21 @@ impl<'a> Reporter<'a> {
         reporter
     }
 
-    /// The store has the log through that batch, and the journal had nothing later at that time.
-    pub(super) fn reach(&mut self, batch: u64, time_ms: u64) {
+    /// Records that the store has the log through `batch`, which was the journal's last at
+    /// `time_ms`.
+    pub(super) fn caught_up(&mut self, batch: u64, time_ms: u64) {
         self.log_behind_ms = None;
         self.reached_ms = time_ms;
         let node = Arc::downgrade(self.uploader.node);
-        *self.uploader.monitor.uploaded.lock() = Some((node, batch, time_ms));
+        *self.uploader.monitor.uploaded.lock() = Some(Uploaded {
+            node,
+            batch,
+            time_ms,
+        });
         self.publish();
     }
 
-    /// The log cannot be uploaded.
+    /// Records that the log cannot be uploaded.
     pub(super) fn fail(&mut self, error: &Error) {
         self.log_behind_ms.get_or_insert(self.reached_ms);
         self.log_error = Some(self.warn(error));
@@ -71,16 +78,23 @@ impl<'a> Reporter<'a> {
         self.publish();
     }
 
+    /// Records that the upload of a base has succeeded, or has failed with `error`.
     pub(super) fn end_base(&mut self, error: Option<&Error>) {
-        if error.is_none() && !std::mem::replace(&mut self.identity.has_base, true) {
-            // The next connection stores it too.
-            let _ = self.identity.store();
+        if let Some(error) = error {
+            self.base_error = Some(self.warn(error));
+        } else {
+            if !self.identity.has_base {
+                self.identity.has_base = true;
+                // If this fails, the next connection stores the identity.
+                let _ = self.identity.store();
+            }
+            self.base_behind_ms = None;
+            self.base_error = None;
         }
-        self.base_behind_ms = error.and(self.base_behind_ms);
-        self.base_error = error.map(|error| self.warn(error));
         self.publish();
     }
 
+    /// Copies the lag and the error to the status, and stores or clears a lasting lag.
     pub(super) fn publish(&mut self) {
         let since = self
             .log_behind_ms
@@ -88,9 +102,11 @@ impl<'a> Reporter<'a> {
             .chain(self.base_behind_ms)
             .min();
         let error = self.log_error.as_ref().or(self.base_error.as_ref());
-        if error.is_none() && self.warned_at.take().is_some() {
+        if error.is_none() && self.warned_at.is_some() {
+            self.warned_at = None;
             log::info("the backup continues", &[]);
         }
+
         self.uploader.monitor.update(|status| {
             status.behind_since_ms = since;
             status.error = error.cloned();
@@ -99,21 +115,22 @@ impl<'a> Reporter<'a> {
         let stored = &mut self.identity.behind_since_ms;
         if lasting.is_some() != stored.is_some() {
             *stored = lasting;
-            // Without it, the lag counts from the next start.
+            // If this fails, the lag is measured from the next start.
             let _ = self.identity.store();
         }
     }
 
+    /// Counts a failure, logs it unless one was logged recently, and returns its text.
     fn warn(&mut self, error: &Error) -> String {
-        let why = error.to_string();
+        let reason = error.to_string();
         self.uploader.monitor.update(|status| status.failures += 1);
         if self
             .warned_at
             .is_none_or(|at| at.elapsed() >= REPEAT_WARNING_EVERY)
         {
             self.warned_at = Some(Instant::now());
-            log::warn("the backup failed; it will be retried", &[("why", &why)]);
+            log::warn("the backup failed; it will be retried", &[("why", &reason)]);
         }
-        why
+        reason
     }
 }

@@ -14,28 +14,29 @@ use super::jobs::Jobs;
 use super::log::Log;
 use super::observe::Observed;
 use super::reporter::Reporter;
-use super::{LOG_BYTES_MAX, Tail, Uploader};
+use super::{Tail, Uploader};
 use crate::error::Error;
 use crate::format::State;
-use crate::names::{BaseName, LogName};
+use crate::names::{BaseName, LogPosition};
 use crate::survey::{Logs, without_forks};
 
 /// A writer's newest objects.
 #[derive(Default)]
-struct Found {
+struct NewestObjects {
     bases: Vec<BaseName>,
-    /// From the last object before the newest base on.
+    /// The log, starting with the last object before the newest base.
     logs: Logs,
 }
 
+/// Compares the store with the journal, and moves `tail` to where the upload continues.
 pub(super) fn connect<'a>(
     uploader: &'a Uploader<'a>,
     tail: &mut Tail<'a>,
     reporter: &mut Reporter<'_>,
     run: u64,
 ) -> Result<(Log<'a>, Jobs), Error> {
-    let mut found = Found::read(uploader, &reporter.identity.id)?;
-    // With the same ID, its numbers would start again, and a standby would never see them.
+    let mut found = NewestObjects::read(uploader, &reporter.identity.id)?;
+    // Under the old ID, the objects' numbers would start again, and a standby would never see them.
     if found.bases.is_empty() && reporter.identity.has_base {
         let fields: &[log::Field<'_>] = &[("old_backup", &reporter.identity.id)];
         log::warn(
@@ -43,19 +44,23 @@ pub(super) fn connect<'a>(
             fields,
         );
         reporter.identity.renew();
-        found = Found::default();
+        found = NewestObjects::default();
     }
+
     warn_about_others(uploader, &reporter.identity.id)?;
-    let last = found.last_state(uploader, &reporter.identity.id)?;
-    // The old one may have been overtaken.
+    let last_state = found.last_state(uploader, &reporter.identity.id)?;
+    // The journal may have reclaimed segments that the previous tail needed.
     *tail = uploader.node.journal.tail();
-    tail.limit(uploader.room().min(LOG_BYTES_MAX));
-    let is_ours = found
+    tail.limit(uploader.log_pin_bytes_max());
+
+    // The backup is this directory's if its last runs are known and the journal has its end.
+    let mut is_ours = found
         .newest_runs()
-        .all(|run| reporter.identity.has_run(run))
-        && last
-            .as_ref()
-            .map_or(Ok(true), |last| tail.resume(last.mark.clone()))?;
+        .into_iter()
+        .all(|run| reporter.identity.has_run(run));
+    if is_ours && let Some(last_state) = &last_state {
+        is_ours = tail.resume(last_state.mark.clone())?;
+    }
     if !is_ours {
         log::warn(
             "the backup does not match this data directory, which is a copy or was rolled back, or \
@@ -63,29 +68,32 @@ pub(super) fn connect<'a>(
             &[("old_backup", &reporter.identity.id)],
         );
         reporter.identity.renew();
-        found = Found::default();
+        found = NewestObjects::default();
     }
-    let continues = is_ours && last.is_some();
-    let continues = continues && !matches!(tail.next_step(), Err(BackupError::Overtaken));
+
+    let continues =
+        is_ours && last_state.is_some() && !matches!(tail.next_step(), Err(BackupError::Overtaken));
     let last_log = found.logs.last().map(|(log, _)| *log);
-    let last_base = found.bases.last();
-    let last_run = last_log
-        .map(|log| log.run)
-        .or_else(|| last_base.map(|base| base.run));
-    reporter.identity.begin(run, last_run)?;
-    let (generation, next) = found.next_place();
-    let (place, state) = if let Some(last) = last.filter(|_| continues) {
-        ((generation, next), last)
+    reporter.identity.begin(run, found.last_run())?;
+
+    let next = found.next_position();
+    let (position, state) = if continues && let Some(last_state) = last_state {
+        (next, last_state)
     } else {
         *tail = uploader.node.journal.tail();
-        ((generation + 1, 0), first_state(uploader, tail))
+        (
+            LogPosition::start_of(next.generation + 1),
+            first_state(uploader, tail),
+        )
     };
+
     let id = reporter.identity.id.clone();
     let since_base = found.logs.iter().map(|(_, bytes)| bytes).sum();
-    let jobs = Jobs::new(found.bases, place.0, since_base);
+    let jobs = Jobs::new(found.bases, position.generation, since_base);
     if !jobs.has_base() && reporter.base_behind_ms.is_none() {
         reporter.base_behind_ms = reporter.log_behind_ms.or(Some(reporter.reached_ms));
     }
+
     let fields: &[log::Field<'_>] = &[("url", &uploader.archive.to_string()), ("backup", &id)];
     log::info(
         if continues {
@@ -97,11 +105,12 @@ pub(super) fn connect<'a>(
     );
     uploader.monitor.update(|status| status.id.clone_from(&id));
     reporter.recover();
-    let last_log = last_log.filter(|_| continues);
-    Ok((Log::new(uploader, id, run, place, last_log, state), jobs))
+    let last_log = if continues { last_log } else { None };
+    Ok((Log::new(uploader, id, run, position, last_log, state), jobs))
 }
 
-/// A server that was started before its restore would silently become the newest backup.
+/// Warns if a new, empty server finds other backups in the store. A server that was started before
+/// its restore would otherwise silently become the newest backup.
 fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
     if !uploader
         .monitor
@@ -110,6 +119,7 @@ fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
     {
         return Ok(());
     }
+
     let hides_others = uploader.archive.ids()?.iter().any(|other| other != id);
     if hides_others {
         log::warn(
@@ -118,12 +128,15 @@ fn warn_about_others(uploader: &Uploader<'_>, id: &str) -> Result<(), Error> {
             &[("url", &uploader.archive.to_string())],
         );
     }
-    uploader
-        .monitor
-        .update(|status| (status.is_new, status.hides_others) = (false, hides_others));
+
+    uploader.monitor.update(|status| {
+        status.is_new = false;
+        status.hides_others = hides_others;
+    });
     Ok(())
 }
 
+/// Returns the state with which a new generation begins.
 fn first_state(uploader: &Uploader<'_>, tail: &Tail<'_>) -> State {
     let observed = Observed::take(uploader.node);
     State {
@@ -137,61 +150,85 @@ fn first_state(uploader: &Uploader<'_>, tail: &Tail<'_>) -> State {
     }
 }
 
-impl Found {
+impl NewestObjects {
     fn read(uploader: &Uploader<'_>, id: &str) -> Result<Self, Error> {
         let bases = uploader.archive.bases(id, None)?;
         let mut logs = Logs::new();
-        let start = |base: &BaseName| (base.generation, base.first_log.saturating_sub(1));
-        uploader
-            .archive
-            .logs(id, bases.last().map_or((0, 0), start), &mut |log, bytes| {
-                logs.push((log, bytes));
-                true
-            })?;
+        let start = match bases.last() {
+            Some(base) => base.log_start().saturating_previous(),
+            None => LogPosition::default(),
+        };
+        uploader.archive.logs(id, start, &mut |log, bytes| {
+            logs.push((log, bytes));
+            true
+        })?;
         Ok(Self { bases, logs })
     }
 
-    /// The runs that wrote the last log objects and any later base. Several runs with one number
-    /// mean that two processes have continued the log.
-    fn newest_runs(&self) -> impl Iterator<Item = u64> {
-        let logs = self.logs.iter().map(|(log, _)| log);
-        let forks = logs
-            .clone()
-            .zip(logs.clone().skip(1))
-            .filter(|(one, other)| one.place() == other.place());
-        let last = logs.clone().next_back();
-        let is_later = move |base: &&BaseName| last.is_none_or(|log| log.time_ms <= base.time_ms);
-        let base = self.bases.last().filter(is_later).map(|base| base.run);
-        forks
-            .flat_map(<[&LogName; 2]>::from)
-            .chain(last)
-            .map(|log| log.run)
-            .chain(base)
+    /// Returns the run that wrote the last log object, or else the last base.
+    fn last_run(&self) -> Option<u64> {
+        match self.logs.last() {
+            Some((log, _)) => Some(log.run),
+            None => self.bases.last().map(|base| base.run),
+        }
+    }
+
+    /// Returns the runs that wrote the last log object and any later base. It also includes the
+    /// runs of objects that share a position, which means that two processes have continued the
+    /// log.
+    fn newest_runs(&self) -> Vec<u64> {
+        let mut runs = Vec::new();
+        for pair in self.logs.windows(2) {
+            if let [(first, _), (second, _)] = pair
+                && first.position() == second.position()
+            {
+                runs.extend([first.run, second.run]);
+            }
+        }
+        let last_log = self.logs.last().map(|(log, _)| log);
+        if let Some(log) = last_log {
+            runs.push(log.run);
+        }
+        if let Some(base) = self.bases.last()
+            && last_log.is_none_or(|log| log.time_ms <= base.time_ms)
+        {
+            runs.push(base.run);
+        }
+        runs
     }
 
     /// The state at the end of the log. `None` if the log is empty, damaged or has a gap.
     fn last_state(&self, uploader: &Uploader<'_>, id: &str) -> Result<Option<State>, Error> {
         let archive = uploader.archive;
         let logs = without_forks(self.logs.clone());
-        let base = self.bases.last();
         let last = logs.last().map(|(log, _)| log);
-        let generation = self.next_place().0;
-        let base = base.filter(|base| base.generation == generation);
+        let generation = self.next_position().generation;
+        let base = self
+            .bases
+            .last()
+            .filter(|base| base.generation == generation);
         let first = base.map_or(0, |base| base.first_log);
-        let due = logs
+        let start = LogPosition {
+            generation,
+            number: first,
+        };
+
+        let has_gap = logs
             .iter()
-            .filter(|(log, _)| log.place() >= (generation, first));
-        if !due
+            .filter(|(log, _)| log.position() >= start)
             .zip(first..)
-            .all(|((log, _), number)| log.number == number)
-        {
+            .any(|((log, _), number)| log.number != number);
+        if has_gap {
             return Ok(None);
         }
+
         let state = match (last.filter(|log| log.generation == generation), base) {
             (Some(log), _) => archive
                 .log(id, log, &mut Vec::new())
                 .map(|entry| entry.state),
-            (None, Some(base)) if first == 0 => archive.manifest(id, base).map(|one| one.state),
+            (None, Some(base)) if first == 0 => {
+                archive.manifest(id, base).map(|manifest| manifest.state)
+            }
             (None, _) => return Ok(None),
         };
         match state {
@@ -200,16 +237,10 @@ impl Found {
         }
     }
 
-    /// The place after all objects.
-    fn next_place(&self) -> (u64, u64) {
-        let after_log = self
-            .logs
-            .last()
-            .map(|(log, _)| (log.generation, log.number + 1));
-        let of_base = self
-            .bases
-            .last()
-            .map(|base| (base.generation, base.first_log));
+    /// Returns the position that follows all objects.
+    fn next_position(&self) -> LogPosition {
+        let after_log = self.logs.last().map(|(log, _)| log.position().next());
+        let of_base = self.bases.last().map(BaseName::log_start);
         after_log.max(of_base).unwrap_or_default()
     }
 }
