@@ -32,8 +32,12 @@ impl FromStr for CollectionName {
                 Self::BYTES_MAX
             ));
         }
+
         let lower_case = name.to_ascii_lowercase();
-        match RESERVED.iter().find(|one| lower_case.starts_with(**one)) {
+        match RESERVED_PREFIXES
+            .iter()
+            .find(|prefix| lower_case.starts_with(**prefix))
+        {
             Some(prefix) => Err(format!(
                 "{name:?} is not a valid collection name: the prefix {prefix} is reserved in SQL"
             )),
@@ -48,7 +52,7 @@ impl fmt::Display for CollectionName {
     }
 }
 
-const RESERVED: [&str; 3] = ["sqlite_", "pragma_", "pg_"];
+const RESERVED_PREFIXES: [&str; 3] = ["sqlite_", "pragma_", "pg_"];
 
 #[cfg(test)]
 mod tests {

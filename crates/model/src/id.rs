@@ -72,51 +72,53 @@ impl QueueId {
     pub fn store_of(exchange: ExchangeId, purpose: StorePurpose) -> Self {
         let purpose = match purpose {
             StorePurpose::Retention => 0,
-            StorePurpose::Delay => STORE_OF_DELAYS,
+            StorePurpose::Delay => DELAY_FLAG,
         };
-        Self(STORE | purpose | exchange.0 & EXCHANGE)
+        Self(STORE_FLAG | purpose | (exchange.0 & EXCHANGE_MASK))
     }
 
     /// Whether this is the hidden queue of an exchange.
     #[inline]
     pub fn is_store(self) -> bool {
-        self.0 & STORE != 0
+        self.0 & STORE_FLAG != 0
     }
 
     /// Returns the id of a collection's hidden queue. No other queue may have the same `number`.
     pub fn backlog(number: u64) -> Self {
-        Self(BACKLOG | number)
+        Self(BACKLOG_FLAG | number)
     }
 
     /// Whether this is the hidden queue of a collection.
     #[inline]
     pub fn is_backlog(self) -> bool {
-        self.0 & (STORE | BACKLOG) == BACKLOG
+        self.0 & (STORE_FLAG | BACKLOG_FLAG) == BACKLOG_FLAG
     }
 
     /// Returns the allocated number, without the backlog flag. Not meaningful for an exchange's
     /// hidden queue.
     pub fn number(self) -> u64 {
-        self.0 & !BACKLOG
+        self.0 & !BACKLOG_FLAG
     }
 
     /// If this is the hidden queue of an exchange, returns the exchange and the queue's purpose.
     pub fn store(self) -> Option<(ExchangeId, StorePurpose)> {
-        let purpose = if self.0 & STORE_OF_DELAYS == 0 {
+        let purpose = if self.0 & DELAY_FLAG == 0 {
             StorePurpose::Retention
         } else {
             StorePurpose::Delay
         };
         self.is_store()
-            .then_some((ExchangeId(self.0 & EXCHANGE), purpose))
+            .then_some((ExchangeId(self.0 & EXCHANGE_MASK), purpose))
     }
 }
 
-const STORE: u64 = 1 << 63;
-const STORE_OF_DELAYS: u64 = 1 << 62;
-/// Marks a collection's backlog if [`STORE`] is not set.
-const BACKLOG: u64 = 1 << 62;
-const EXCHANGE: u64 = STORE_OF_DELAYS - 1;
+/// Marks the id of an exchange's hidden queue.
+const STORE_FLAG: u64 = 1 << 63;
+/// Marks a store of delayed messages if [`STORE_FLAG`] is set.
+const DELAY_FLAG: u64 = 1 << 62;
+/// Marks a collection's backlog if [`STORE_FLAG`] is not set.
+const BACKLOG_FLAG: u64 = 1 << 62;
+const EXCHANGE_MASK: u64 = DELAY_FLAG - 1;
 
 /// An AMQP channel number. Zero denotes the connection itself (AMQP 0-9-1 §4.2.3) and cannot be
 /// represented.

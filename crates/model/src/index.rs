@@ -1,11 +1,11 @@
-//! The two numberings of a shard's log.
+//! Index types for facts and for journal records.
 //!
-//! They agree on a single node. In a cluster each node's journal also holds votes and superseded
-//! entries, so reading the record with a fact's number returns another fact.
+//! On a single node, a fact and its record have the same index. In a cluster, each node's journal
+//! also holds votes and superseded entries, so a fact's index cannot be used to read its record.
 
 use super::fact::{Chunks, Origin};
 
-/// The number of a fact, which is the same on all replicas. Queues name their messages by it.
+/// The number of a fact, which is the same on all replicas. Queues refer to messages by it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FactIndex(pub u64);
 

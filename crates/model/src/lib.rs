@@ -1,6 +1,6 @@
 //! Names, ids, messages, field tables and facts: the types that all other crates share.
 //!
-//! No IO, no clock, no threads, no randomness.
+//! This crate uses no I/O, clock, threads or randomness.
 
 mod collection;
 pub mod fact;

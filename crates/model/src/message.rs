@@ -38,8 +38,8 @@ impl Lengths {
         if properties > PART_BYTES_MAX || notes > PART_BYTES_MAX {
             return None;
         }
-        let [exchange, routing_key] =
-            [exchange, routing_key].map(|length| length.min(Name::BYTES_MAX) as u64);
+        let exchange = exchange.min(Name::BYTES_MAX) as u64;
+        let routing_key = routing_key.min(Name::BYTES_MAX) as u64;
         Some(Self(
             exchange | routing_key << 8 | (properties as u64) << 16 | (notes as u64) << 40,
         ))
@@ -66,7 +66,7 @@ impl Lengths {
     }
 }
 
-/// exchange ++ routing key ++ properties ++ notes ++ inline body
+/// The exchange, routing key, properties, notes and inline body, concatenated in that order.
 #[derive(Clone)]
 enum Data {
     /// Stored in place. Bytes beyond `length` are unspecified.
@@ -87,7 +87,7 @@ impl Eq for Data {}
 
 impl Data {
     #[inline]
-    fn of(parts: [&[u8]; 4]) -> Self {
+    fn from_parts(parts: [&[u8]; 4]) -> Self {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         if length > SHORT_BYTES_MAX {
             return Self::Long(Bytes::from(parts.concat()));
@@ -115,9 +115,9 @@ impl Data {
                     return false;
                 }
                 match std::mem::take(bytes).try_into_mut() {
-                    Ok(mut own) => {
-                        fill(&mut own, parts);
-                        *bytes = own.freeze();
+                    Ok(mut unshared) => {
+                        fill(&mut unshared, parts);
+                        *bytes = unshared.freeze();
                         true
                     }
                     Err(shared) => {
@@ -146,12 +146,12 @@ fn fill(bytes: &mut [u8], parts: [&[u8]; 4]) {
         if part.is_empty() {
             continue;
         }
-        let at = part.len().min(rest.len());
-        let (place, left) = rest.split_at_mut(at);
-        if let Some(part) = part.get(..at) {
-            place.copy_from_slice(part);
+        let count = part.len().min(rest.len());
+        let (target, after) = rest.split_at_mut(count);
+        if let Some(part) = part.get(..count) {
+            target.copy_from_slice(part);
         }
-        rest = left;
+        rest = after;
     }
 }
 
@@ -185,11 +185,9 @@ impl Message {
         let exchange = exchange.as_bytes();
         let routing_key = routing_key.as_bytes();
         let (properties, lengths) = checked_lengths(exchange, routing_key, properties);
+        let inline_bytes = if inline { body_bytes } else { 0 };
         let mut data = Vec::with_capacity(
-            exchange.len()
-                + routing_key.len()
-                + properties.len()
-                + if inline { body_bytes } else { 0 },
+            exchange.len() + routing_key.len() + properties.len() + inline_bytes,
         );
         data.extend_from_slice(exchange);
         data.extend_from_slice(routing_key);
@@ -204,7 +202,7 @@ impl Message {
         };
         Self {
             data: if data.len() <= SHORT_BYTES_MAX {
-                Data::of([&data, &[], &[], &[]])
+                Data::from_parts([&data, &[], &[], &[]])
             } else {
                 Data::Long(Bytes::from(data))
             },
@@ -221,7 +219,7 @@ impl Message {
         let routing_key = routing_key.get(..Name::BYTES_MAX).unwrap_or(routing_key);
         let (properties, lengths) = checked_lengths(exchange, routing_key, properties);
         Self {
-            data: Data::of([exchange, routing_key, properties, body]),
+            data: Data::from_parts([exchange, routing_key, properties, body]),
             lengths,
             chunks: Vec::new(),
             body_bytes: body.len() as u64,
@@ -239,9 +237,11 @@ impl Message {
     ) -> bool {
         let parts = [exchange, routing_key, properties, body];
         let new_length: usize = parts.iter().map(|part| part.len()).sum();
-        let is_short = exchange.len() <= Name::BYTES_MAX && routing_key.len() <= Name::BYTES_MAX;
-        let lengths = Lengths::new(exchange.len(), routing_key.len(), properties.len(), 0);
-        let Some(lengths) = lengths.filter(|_| is_short) else {
+        if exchange.len() > Name::BYTES_MAX || routing_key.len() > Name::BYTES_MAX {
+            return false;
+        }
+        let Some(lengths) = Lengths::new(exchange.len(), routing_key.len(), properties.len(), 0)
+        else {
             return false;
         };
         if !self.chunks.is_empty() || !self.data.refill(parts, new_length) {
@@ -262,10 +262,10 @@ impl Message {
         body: &[u8],
     ) -> Arc<Self> {
         if let Some(mut message) = spare
-            && let Some(own) = Arc::get_mut(&mut message)
+            && let Some(unshared) = Arc::get_mut(&mut message)
         {
-            if !own.become_copied(exchange, routing_key, properties, body) {
-                *own = Self::copied(exchange, routing_key, properties, body);
+            if !unshared.become_copied(exchange, routing_key, properties, body) {
+                *unshared = Self::copied(exchange, routing_key, properties, body);
             }
             return message;
         }
@@ -276,8 +276,9 @@ impl Message {
     pub fn noted_into(spare: Option<Arc<Self>>, notes: &[u8], body: &[u8]) -> Arc<Self> {
         // Copy the notes as if they were properties, then correct the lengths.
         let mut message = Self::copied_into(spare, b"", b"", notes, body);
-        let own = Arc::make_mut(&mut message);
-        own.lengths = Lengths::new(0, 0, 0, own.lengths.properties()).unwrap_or(own.lengths);
+        let unshared = Arc::make_mut(&mut message);
+        unshared.lengths =
+            Lengths::new(0, 0, 0, unshared.lengths.properties()).unwrap_or(unshared.lengths);
         message
     }
 
@@ -303,9 +304,9 @@ impl Message {
         let [exchange, routing_key, properties] = self.envelope_lengths();
         let lengths = Lengths::new(exchange, routing_key, properties, notes.len());
         let notes = if lengths.is_some() { notes } else { &[] };
-        self.data = Data::of([self.envelope(), notes, self.inline_body(), &[]]);
-        let without = Lengths::new(exchange, routing_key, properties, 0);
-        self.lengths = lengths.or(without).unwrap_or(self.lengths);
+        self.data = Data::from_parts([self.envelope(), notes, self.inline_body(), &[]]);
+        let without_notes = Lengths::new(exchange, routing_key, properties, 0);
+        self.lengths = lengths.or(without_notes).unwrap_or(self.lengths);
         self
     }
 
@@ -402,7 +403,8 @@ impl Message {
     /// Bytes of memory that the message pins: envelope, properties and body.
     #[inline]
     pub fn total_bytes(&self) -> u64 {
-        self.data.as_slice().len() as u64 + self.chunks.iter().map(|c| c.len() as u64).sum::<u64>()
+        let chunk_bytes: u64 = self.chunks.iter().map(|chunk| chunk.len() as u64).sum();
+        self.data.as_slice().len() as u64 + chunk_bytes
     }
 }
 
@@ -426,14 +428,14 @@ mod tests {
     #[test]
     fn a_small_body_is_inline_and_a_large_one_is_chunked() {
         let parts = || vec![Bytes::from_static(b"one"), Bytes::from_static(b"two")];
-        let x = Name::from("x");
-        let k = Name::from("key");
-        let small = Message::new(&x, &k, b"\0\0", parts(), 6);
+        let exchange = Name::from("x");
+        let routing_key = Name::from("key");
+        let small = Message::new(&exchange, &routing_key, b"\0\0", parts(), 6);
         assert_eq!(small.exchange(), b"x");
         assert_eq!(small.routing_key(), b"key");
         assert_eq!(small.properties(), b"\0\0");
         assert_eq!(small.inline_body(), b"onetwo");
-        let large = Message::new(&x, &k, b"\0\0", parts(), 5);
+        let large = Message::new(&exchange, &routing_key, b"\0\0", parts(), 5);
         assert_eq!(large.inline_body(), b"");
         assert_eq!(large.body_parts().collect::<Vec<_>>().concat(), b"onetwo");
         assert_eq!((small.body_bytes(), large.body_bytes()), (6, 6));
@@ -467,6 +469,7 @@ mod tests {
             assert!(message.become_copied(b"x", b"other", b"\0\0\0", body));
             assert_eq!(message, Message::copied(b"x", b"other", b"\0\0\0", body));
         }
+
         let before = message.clone();
         assert!(!message.become_copied(b"x", b"", b"", &long));
         assert_eq!(message, before);

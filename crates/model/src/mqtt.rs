@@ -31,7 +31,8 @@ pub enum SessionLimit {
     Disconnect,
 }
 
-/// The response to a denied publish before 5.0. Only a bridge's state is acknowledged.
+/// The response to a denied publish in MQTT versions before 5.0. A message that reports a bridge's
+/// connection state is acknowledged regardless.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Denied {
     /// The connection closes.

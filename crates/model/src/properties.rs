@@ -63,7 +63,25 @@ pub struct Properties<'a> {
     pub cluster_id: Option<&'a [u8]>,
 }
 
+// The position of each property's bit in the property flags.
+const CONTENT_TYPE_BIT: u16 = 15;
+const CONTENT_ENCODING_BIT: u16 = 14;
+const HEADERS_BIT: u16 = 13;
+const DELIVERY_MODE_BIT: u16 = 12;
+const PRIORITY_BIT: u16 = 11;
+const CORRELATION_ID_BIT: u16 = 10;
+const REPLY_TO_BIT: u16 = 9;
+const EXPIRATION_BIT: u16 = 8;
+const MESSAGE_ID_BIT: u16 = 7;
+const TIMESTAMP_BIT: u16 = 6;
+const TYPE_BIT: u16 = 5;
+const USER_ID_BIT: u16 = 4;
+const APP_ID_BIT: u16 = 3;
+const CLUSTER_ID_BIT: u16 = 2;
 const FLAGS_UNKNOWN: u16 = 0b11;
+
+/// The length of the marker and the size that precede an extension.
+const EXTENSION_HEADER_BYTES: usize = 6;
 
 impl<'a> Properties<'a> {
     /// The marker that starts an extension. These bytes are not valid property flags.
@@ -76,7 +94,7 @@ impl<'a> Properties<'a> {
             .strip_prefix(&Self::EXTENSION)
             .and_then(<[u8]>::first_chunk);
         let end = size.map_or(0, |size| {
-            (u32::from_be_bytes(*size) as usize).saturating_add(6)
+            (u32::from_be_bytes(*size) as usize).saturating_add(EXTENSION_HEADER_BYTES)
         });
         stored.split_at_checked(end).unwrap_or((&[], stored))
     }
@@ -84,22 +102,26 @@ impl<'a> Properties<'a> {
     /// Reads stored properties, which were checked when they were published.
     #[inline]
     pub fn of_stored(stored: &'a [u8]) -> Self {
-        Self::parse(Self::split(stored).1).unwrap_or_default()
+        let (_, properties) = Self::split(stored);
+        Self::parse(properties).unwrap_or_default()
     }
 
     /// Whether stored properties include a priority. Reads only their flags.
     #[doc(hidden)]
     #[inline]
     pub fn stored_has_priority(stored: &[u8]) -> bool {
-        let flags = Self::split(stored).1.first_chunk();
-        flags.is_some_and(|flags| u16::from_be_bytes(*flags) & (1 << 11) != 0)
+        let (_, properties) = Self::split(stored);
+        properties
+            .first_chunk()
+            .is_some_and(|flags| u16::from_be_bytes(*flags) & (1 << PRIORITY_BIT) != 0)
     }
 
     /// Encodes these properties, keeping the extension of the `stored` properties that they
     /// replace.
     pub fn replacing(&self, stored: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(stored.len() + 64);
-        out.put(Self::split(stored).0);
+        let (extension, _) = Self::split(stored);
+        out.put(extension);
         self.write(&mut out);
         out
     }
@@ -128,54 +150,55 @@ impl<'a> Properties<'a> {
         if flags & FLAGS_UNKNOWN != 0 {
             return Err(PropertiesError::UnknownFlag);
         }
+
         let has = |bit: u16| flags & (1 << bit) != 0;
-        let mut read = Self::default();
-        if has(15) {
-            read.content_type = Some(reader.short_string()?);
+        let mut parsed = Self::default();
+        if has(CONTENT_TYPE_BIT) {
+            parsed.content_type = Some(reader.short_string()?);
         }
-        if has(14) {
-            read.content_encoding = Some(reader.short_string()?);
+        if has(CONTENT_ENCODING_BIT) {
+            parsed.content_encoding = Some(reader.short_string()?);
         }
-        if has(13) {
+        if has(HEADERS_BIT) {
             let headers = reader.long_string()?;
             check_fields(headers, 0, each_name).map_err(PropertiesError::Headers)?;
-            read.headers = Some(headers);
+            parsed.headers = Some(headers);
         }
-        if has(12) {
-            read.delivery_mode = Some(reader.u8()?);
+        if has(DELIVERY_MODE_BIT) {
+            parsed.delivery_mode = Some(reader.u8()?);
         }
-        if has(11) {
-            read.priority = Some(reader.u8()?);
+        if has(PRIORITY_BIT) {
+            parsed.priority = Some(reader.u8()?);
         }
-        if has(10) {
-            read.correlation_id = Some(reader.short_string()?);
+        if has(CORRELATION_ID_BIT) {
+            parsed.correlation_id = Some(reader.short_string()?);
         }
-        if has(9) {
-            read.reply_to = Some(reader.short_string()?);
+        if has(REPLY_TO_BIT) {
+            parsed.reply_to = Some(reader.short_string()?);
         }
-        if has(8) {
-            read.expiration = Some(reader.short_string()?);
+        if has(EXPIRATION_BIT) {
+            parsed.expiration = Some(reader.short_string()?);
         }
-        if has(7) {
-            read.message_id = Some(reader.short_string()?);
+        if has(MESSAGE_ID_BIT) {
+            parsed.message_id = Some(reader.short_string()?);
         }
-        if has(6) {
-            read.timestamp = Some(reader.u64()?);
+        if has(TIMESTAMP_BIT) {
+            parsed.timestamp = Some(reader.u64()?);
         }
-        if has(5) {
-            read.kind = Some(reader.short_string()?);
+        if has(TYPE_BIT) {
+            parsed.kind = Some(reader.short_string()?);
         }
-        if has(4) {
-            read.user_id = Some(reader.short_string()?);
+        if has(USER_ID_BIT) {
+            parsed.user_id = Some(reader.short_string()?);
         }
-        if has(3) {
-            read.app_id = Some(reader.short_string()?);
+        if has(APP_ID_BIT) {
+            parsed.app_id = Some(reader.short_string()?);
         }
-        if has(2) {
-            read.cluster_id = Some(reader.short_string()?);
+        if has(CLUSTER_ID_BIT) {
+            parsed.cluster_id = Some(reader.short_string()?);
         }
         if reader.is_empty() {
-            Ok(read)
+            Ok(parsed)
         } else {
             Err(PropertiesError::Trailing)
         }
@@ -195,28 +218,29 @@ impl<'a> Properties<'a> {
     pub fn write(&self, out: &mut Vec<u8>) {
         let mut flags = 0_u16;
         let mut set = |bit: u16, present: bool| flags |= u16::from(present) << bit;
-        set(15, self.content_type.is_some());
-        set(14, self.content_encoding.is_some());
-        set(13, self.headers.is_some());
-        set(12, self.delivery_mode.is_some());
-        set(11, self.priority.is_some());
-        set(10, self.correlation_id.is_some());
-        set(9, self.reply_to.is_some());
-        set(8, self.expiration.is_some());
-        set(7, self.message_id.is_some());
-        set(6, self.timestamp.is_some());
-        set(5, self.kind.is_some());
-        set(4, self.user_id.is_some());
-        set(3, self.app_id.is_some());
-        set(2, self.cluster_id.is_some());
+        set(CONTENT_TYPE_BIT, self.content_type.is_some());
+        set(CONTENT_ENCODING_BIT, self.content_encoding.is_some());
+        set(HEADERS_BIT, self.headers.is_some());
+        set(DELIVERY_MODE_BIT, self.delivery_mode.is_some());
+        set(PRIORITY_BIT, self.priority.is_some());
+        set(CORRELATION_ID_BIT, self.correlation_id.is_some());
+        set(REPLY_TO_BIT, self.reply_to.is_some());
+        set(EXPIRATION_BIT, self.expiration.is_some());
+        set(MESSAGE_ID_BIT, self.message_id.is_some());
+        set(TIMESTAMP_BIT, self.timestamp.is_some());
+        set(TYPE_BIT, self.kind.is_some());
+        set(USER_ID_BIT, self.user_id.is_some());
+        set(APP_ID_BIT, self.app_id.is_some());
+        set(CLUSTER_ID_BIT, self.cluster_id.is_some());
         out.put_u16(flags);
-        let short = |out: &mut Vec<u8>, value: Option<&[u8]>| {
+
+        let put_optional = |out: &mut Vec<u8>, value: Option<&[u8]>| {
             if let Some(value) = value {
                 out.put_short_string(value);
             }
         };
-        short(out, self.content_type);
-        short(out, self.content_encoding);
+        put_optional(out, self.content_type);
+        put_optional(out, self.content_encoding);
         if let Some(headers) = self.headers {
             out.put_long_string(headers);
         }
@@ -226,17 +250,17 @@ impl<'a> Properties<'a> {
         if let Some(priority) = self.priority {
             out.put_u8(priority);
         }
-        short(out, self.correlation_id);
-        short(out, self.reply_to);
-        short(out, self.expiration);
-        short(out, self.message_id);
+        put_optional(out, self.correlation_id);
+        put_optional(out, self.reply_to);
+        put_optional(out, self.expiration);
+        put_optional(out, self.message_id);
         if let Some(timestamp) = self.timestamp {
             out.put_u64(timestamp);
         }
-        short(out, self.kind);
-        short(out, self.user_id);
-        short(out, self.app_id);
-        short(out, self.cluster_id);
+        put_optional(out, self.kind);
+        put_optional(out, self.user_id);
+        put_optional(out, self.app_id);
+        put_optional(out, self.cluster_id);
     }
 }
 
@@ -265,14 +289,14 @@ mod tests {
             let mut bytes = vec![0x20, 0];
             bytes.put_long_string(&headers[..length]);
             let mut names = Vec::new();
-            let read = Properties::parse_with_header_names(&bytes, |name| names.put(name));
+            let parsed = Properties::parse_with_header_names(&bytes, |name| names.put(name));
             let (expected, expected_names): (_, Option<&[u8]>) = match length {
                 0 => (Ok(()), Some(b"")),
                 3 => (Ok(()), Some(b"a")),
                 13 => (Ok(()), Some(b"abc")),
                 _ => (Err(PropertiesError::Headers(TableError::Truncated)), None),
             };
-            assert_eq!(read.map(|_| ()), expected, "{length}");
+            assert_eq!(parsed.map(|_| ()), expected, "{length}");
             assert_eq!(Properties::check(&bytes), expected, "{length}");
             assert!(expected_names.is_none_or(|expected| expected == names));
         }
@@ -299,11 +323,11 @@ mod tests {
         };
         let mut written = Vec::new();
         properties.write(&mut written);
-        let read = Properties::parse(&written).unwrap();
+        let parsed = Properties::parse(&written).unwrap();
         let mut again = Vec::new();
-        read.write(&mut again);
+        parsed.write(&mut again);
         assert_eq!(written, again);
-        assert!(read.is_persistent());
-        assert_eq!(read.header_fields().count(), 1);
+        assert!(parsed.is_persistent());
+        assert_eq!(parsed.header_fields().count(), 1);
     }
 }

@@ -389,13 +389,13 @@ pub fn write_value(out: &mut Vec<u8>, value: Value<'_>) {
         Value::Bool(v) => out.put(&[b't', u8::from(v)]),
         Value::I8(v) => out.put(&[b'b', v.to_be_bytes()[0]]),
         Value::U8(v) => out.put(&[b'B', v]),
-        Value::I16(v) => tagged(out, b's', &v.to_be_bytes()),
-        Value::U16(v) => tagged(out, b'u', &v.to_be_bytes()),
-        Value::I32(v) => tagged(out, b'I', &v.to_be_bytes()),
-        Value::U32(v) => tagged(out, b'i', &v.to_be_bytes()),
-        Value::I64(v) => tagged(out, b'l', &v.to_be_bytes()),
-        Value::F32(v) => tagged(out, b'f', &v.to_be_bytes()),
-        Value::F64(v) => tagged(out, b'd', &v.to_be_bytes()),
+        Value::I16(v) => write_tagged(out, b's', &v.to_be_bytes()),
+        Value::U16(v) => write_tagged(out, b'u', &v.to_be_bytes()),
+        Value::I32(v) => write_tagged(out, b'I', &v.to_be_bytes()),
+        Value::U32(v) => write_tagged(out, b'i', &v.to_be_bytes()),
+        Value::I64(v) => write_tagged(out, b'l', &v.to_be_bytes()),
+        Value::F32(v) => write_tagged(out, b'f', &v.to_be_bytes()),
+        Value::F64(v) => write_tagged(out, b'd', &v.to_be_bytes()),
         Value::Decimal(places, number) => {
             out.put(&[b'D', places]);
             out.put_u32(number);
@@ -408,7 +408,7 @@ pub fn write_value(out: &mut Vec<u8>, value: Value<'_>) {
             out.put_u8(b'A');
             out.put_long_string(items.as_bytes());
         }
-        Value::Timestamp(v) => tagged(out, b'T', &v.to_be_bytes()),
+        Value::Timestamp(v) => write_tagged(out, b'T', &v.to_be_bytes()),
         Value::Table(fields) => {
             out.put_u8(b'F');
             out.put_long_string(fields.rest());
@@ -421,7 +421,7 @@ pub fn write_value(out: &mut Vec<u8>, value: Value<'_>) {
     }
 }
 
-fn tagged(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
+fn write_tagged(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     out.put_u8(tag);
     out.put(bytes);
 }

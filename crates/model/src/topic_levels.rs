@@ -2,7 +2,10 @@
 
 use std::str::FromStr;
 
-/// Keys that documents, series or their metrics already have.
+/// The maximum length of a pattern.
+const PATTERN_BYTES_MAX: usize = 255;
+
+/// The names that a level cannot have, because documents, series or their metrics use them as keys.
 const RESERVED: [&str; 13] = [
     "avg",
     "collection",
@@ -53,7 +56,8 @@ impl TopicLevels {
         has_name
     }
 
-    /// The named levels that a topic has; none if it contradicts a literal level.
+    /// Returns the name and value of each named level in a topic. The result is empty if the topic
+    /// differs from the pattern in a literal level.
     pub fn of<'a>(&'a self, topic: &'a str, separator: char) -> Vec<(&'a str, &'a str)> {
         let mut named = Vec::new();
         for (level, value) in self.0.iter().zip(topic.split(separator)) {
@@ -72,19 +76,22 @@ impl FromStr for TopicLevels {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let separator = if text.contains('/') { '/' } else { '.' };
-        let levels = text.split(separator).map(Level::parse);
-        let levels = Self(levels.collect::<Result<_, _>>()?);
+        let levels = Self(
+            text.split(separator)
+                .map(Level::parse)
+                .collect::<Result<_, _>>()?,
+        );
         let names: Vec<_> = levels.names().collect();
-        if names.is_empty() || text.len() > 255 {
+        if names.is_empty() || text.len() > PATTERN_BYTES_MAX {
             return Err(
                 "write up to 255 bytes that name levels, as in site/{site}/{device}".into(),
             );
         }
-        if let Some(twice) = names
-            .iter()
-            .find(|a| names.iter().filter(|b| a == b).count() > 1)
-        {
-            return Err(format!("two levels are named {twice}: rename one"));
+        for name in &names {
+            let uses = names.iter().filter(|other| *other == name).count();
+            if uses > 1 {
+                return Err(format!("two levels are named {name}: rename one"));
+            }
         }
         Ok(levels)
     }
@@ -92,7 +99,9 @@ impl FromStr for TopicLevels {
 
 impl Level {
     fn parse(text: &str) -> Result<Self, String> {
-        let name = text.strip_prefix('{').and_then(|it| it.strip_suffix('}'));
+        let name = text
+            .strip_prefix('{')
+            .and_then(|rest| rest.strip_suffix('}'));
         let is_word = |name: &str| {
             name.starts_with(|first: char| first.is_ascii_alphabetic())
                 && name
@@ -127,8 +136,8 @@ mod tests {
         assert_eq!(levels.of("site.s1.x.d", '.'), both);
         assert_eq!(levels.of("site/s1", '/'), [("site", "s1")]);
         assert_eq!(levels.of("other/s1/x/d", '/'), []);
-        for (filter, can) in [("#", true), ("+/a", true), ("site", false), ("z/#", false)] {
-            assert_eq!(levels.can_name(filter), can, "{filter}");
+        for (filter, expected) in [("#", true), ("+/a", true), ("site", false), ("z/#", false)] {
+            assert_eq!(levels.can_name(filter), expected, "{filter}");
         }
         for text in [
             "a/b", "{a}/{a}", "a/x{b}", "{time}", "{_id}", "a/{}", "{a-b}",

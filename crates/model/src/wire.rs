@@ -40,7 +40,7 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
-    /// The next `count` bytes.
+    /// Reads the next `count` bytes.
     #[inline]
     pub fn bytes(&mut self, count: usize) -> Result<&'a [u8], Truncated> {
         let (taken, rest) = self.rest.split_at_checked(count).ok_or(Truncated)?;
@@ -56,43 +56,43 @@ impl<'a> Reader<'a> {
     }
 
     read_number! {
-        /// One octet.
+        /// Reads one octet.
         u8: u8,
-        /// A signed octet.
+        /// Reads a signed octet.
         i8: i8,
-        /// Two octets.
+        /// Reads two octets.
         u16: u16,
-        /// Two octets, signed.
+        /// Reads two octets, signed.
         i16: i16,
-        /// Four octets.
+        /// Reads four octets.
         u32: u32,
-        /// Four octets, signed.
+        /// Reads four octets, signed.
         i32: i32,
-        /// Eight octets.
+        /// Reads eight octets.
         u64: u64,
-        /// Eight octets, signed.
+        /// Reads eight octets, signed.
         i64: i64,
-        /// IEEE 754 single.
+        /// Reads an IEEE 754 single.
         f32: f32,
-        /// IEEE 754 double.
+        /// Reads an IEEE 754 double.
         f64: f64,
     }
 
-    /// A short string: one length octet, then bytes (AMQP 0-9-1 §4.2.5.3).
+    /// Reads a short string: one length octet, then bytes (AMQP 0-9-1 §4.2.5.3).
     #[inline]
     pub fn short_string(&mut self) -> Result<&'a [u8], Truncated> {
         let length = self.u8()?;
         self.bytes(usize::from(length))
     }
 
-    /// A long string: four length octets, then bytes.
+    /// Reads a long string: four length octets, then bytes.
     #[inline]
     pub fn long_string(&mut self) -> Result<&'a [u8], Truncated> {
         let length = self.u32()?;
         self.bytes(usize::try_from(length).map_err(|_| Truncated)?)
     }
 
-    /// An unsigned number in 7-bit groups, lowest first; at most ten octets.
+    /// Reads an unsigned number in 7-bit groups, lowest first; at most ten octets.
     #[inline]
     pub fn varint(&mut self) -> Result<u64, Truncated> {
         let mut value = 0_u64;
@@ -112,25 +112,25 @@ pub trait Writer {
     /// Appends bytes as they are.
     fn put(&mut self, bytes: &[u8]);
 
-    /// One octet.
+    /// Appends one octet.
     #[inline]
     fn put_u8(&mut self, value: u8) {
         self.put(&[value]);
     }
 
-    /// Two octets.
+    /// Appends two octets.
     #[inline]
     fn put_u16(&mut self, value: u16) {
         self.put(&value.to_be_bytes());
     }
 
-    /// Four octets.
+    /// Appends four octets.
     #[inline]
     fn put_u32(&mut self, value: u32) {
         self.put(&value.to_be_bytes());
     }
 
-    /// Eight octets.
+    /// Appends eight octets.
     #[inline]
     fn put_u64(&mut self, value: u64) {
         self.put(&value.to_be_bytes());
@@ -152,7 +152,7 @@ pub trait Writer {
         self.put(bytes.get(..length as usize).unwrap_or(bytes));
     }
 
-    /// See [`Reader::varint`].
+    /// Appends an unsigned number in the format that [`Reader::varint`] reads.
     #[inline]
     fn put_varint(&mut self, mut value: u64) {
         while value >= 0x80 {
@@ -173,8 +173,8 @@ impl Writer for Vec<u8> {
 /// Compares slices that are often empty. `==` would pass the dangling pointer of an empty `Vec` to
 /// `memcmp`, whose masked load of an unmapped page takes about 150 ns with AVX-512.
 #[inline]
-pub fn is_same<T: PartialEq>(one: &[T], other: &[T]) -> bool {
-    one.len() == other.len() && (one.is_empty() || one == other)
+pub fn is_same<T: PartialEq>(left: &[T], right: &[T]) -> bool {
+    left.len() == right.len() && (left.is_empty() || left == right)
 }
 
 #[cfg(test)]

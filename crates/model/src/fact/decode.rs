@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::{
     Binding, Chunks, Content, Destination, Entries, Entry, ExchangeDefinition, ExchangeKind,
     Extent, FORMAT_VERSION, Fact, Kept, Keys, MessageKey, Packed, PolicyDefinition, Published,
-    QueueDefinition, Range, Ranges, SeenKey, SessionChange, Why, requeued, tag,
+    QueueDefinition, Range, Ranges, SeenKey, SessionChange, Why, flag, requeued, tag,
 };
 use crate::table::TableError;
 use crate::wire::{Reader, Truncated};
@@ -123,14 +123,16 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
             Fact::Published(decode_published(&mut reader, Some(keys), content)?)
         }
         tag::NOTED => return decode_with_notes(reader, content),
-        tag::SETTLED => {
-            let (queue, why, ranges) = decode_removal(&mut reader)?;
-            Fact::Settled { queue, ranges, why }
-        }
-        tag::DYING => {
-            let (queue, why, ranges) = decode_removal(&mut reader)?;
-            Fact::Dying { queue, why, ranges }
-        }
+        tag::SETTLED => Fact::Settled {
+            queue: QueueId(reader.varint()?),
+            why: decode_removal_reason(&mut reader)?,
+            ranges: decode_ranges(&mut reader)?,
+        },
+        tag::DYING => Fact::Dying {
+            queue: QueueId(reader.varint()?),
+            why: decode_removal_reason(&mut reader)?,
+            ranges: decode_ranges(&mut reader)?,
+        },
         tag::ANNOTATED => Fact::Annotated {
             queue: QueueId(reader.varint()?),
             sequence: Sequence(reader.varint()?),
@@ -141,17 +143,17 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
             queue: QueueId(reader.varint()?),
             below: Sequence(reader.varint()?),
         },
-        found @ (tag::RETURNED | tag::RETURNED_GROUPED | tag::RETURNED_RUNS) => Fact::Returned {
+        fact_tag @ (tag::RETURNED | tag::RETURNED_GROUPED | tag::RETURNED_RUNS) => Fact::Returned {
             queue: QueueId(reader.varint()?),
-            entries: requeued::decode(&mut reader, found)?,
+            entries: requeued::decode(&mut reader, fact_tag)?,
         },
         tag::GROUP if depth < GROUP_DEPTH_MAX => {
             let count = reader.varint()?;
             let mut facts = Vec::new();
             for _ in 0..count {
-                let length = length(&mut reader)?;
-                let one = Reader::new(reader.bytes(length)?);
-                facts.push(decode_body(one, content, depth + 1)?);
+                let length = decode_length(&mut reader)?;
+                let part = Reader::new(reader.bytes(length)?);
+                facts.push(decode_body(part, content, depth + 1)?);
             }
             Fact::Group(facts)
         }
@@ -212,7 +214,7 @@ fn decode_body(mut reader: Reader<'_>, content: Content, depth: u8) -> Result<Fa
 
 /// Decodes a published message that is preceded by its notes.
 fn decode_with_notes(mut reader: Reader<'_>, content: Content) -> Result<Fact, FactError> {
-    let length = length(&mut reader)?;
+    let length = decode_length(&mut reader)?;
     let notes = reader.bytes(length)?;
     if reader.rest().first() == Some(&tag::NOTED) {
         return Err(FactError::Invalid("nested annotations"));
@@ -240,7 +242,10 @@ fn decode_without_envelope(bytes: &[u8], notes: &[u8]) -> Option<Published> {
     let has_no_envelope = reader.short_string().ok()?.is_empty()
         && reader.short_string().ok()?.is_empty()
         && reader.long_string().ok()?.is_empty();
-    has_no_envelope.then(|| Published {
+    if !has_no_envelope {
+        return None;
+    }
+    Some(Published {
         message: Some(Message::noted_into(None, notes, reader.rest())),
         extent,
         entries,
@@ -248,11 +253,8 @@ fn decode_without_envelope(bytes: &[u8], notes: &[u8]) -> Option<Published> {
     })
 }
 
-/// Decodes a queue id, a removal reason and the ranges of entries.
-fn decode_removal(reader: &mut Reader<'_>) -> Result<(QueueId, Why, Ranges), FactError> {
-    let queue = QueueId(reader.varint()?);
-    let why = Why::from_byte(reader.u8()?).ok_or(FactError::Invalid("settle reason"))?;
-    Ok((queue, why, decode_ranges(reader)?))
+fn decode_removal_reason(reader: &mut Reader<'_>) -> Result<Why, FactError> {
+    Why::from_byte(reader.u8()?).ok_or(FactError::Invalid("settle reason"))
 }
 
 fn decode_packed(reader: &mut Reader<'_>) -> Result<(QueueId, Packed), FactError> {
@@ -261,7 +263,7 @@ fn decode_packed(reader: &mut Reader<'_>) -> Result<(QueueId, Packed), FactError
     Ok((queue, entries))
 }
 
-pub(super) fn length(reader: &mut Reader<'_>) -> Result<usize, FactError> {
+pub(super) fn decode_length(reader: &mut Reader<'_>) -> Result<usize, FactError> {
     usize::try_from(reader.varint()?).map_err(|_| FactError::Truncated)
 }
 
@@ -282,9 +284,9 @@ fn decode_exchange(reader: &mut Reader<'_>) -> Result<ExchangeDefinition, FactEr
         id,
         name,
         kind,
-        durable: flags & 1 != 0,
-        auto_delete: flags & 2 != 0,
-        internal: flags & 4 != 0,
+        durable: flags & flag::EXCHANGE_DURABLE != 0,
+        auto_delete: flags & flag::EXCHANGE_AUTO_DELETE != 0,
+        internal: flags & flag::EXCHANGE_INTERNAL != 0,
         arguments: decode_table(reader)?,
     })
 }
@@ -296,9 +298,9 @@ fn decode_queue(reader: &mut Reader<'_>) -> Result<QueueDefinition, FactError> {
     Ok(QueueDefinition {
         id,
         name,
-        durable: flags & 1 != 0,
-        exclusive: flags & 2 != 0,
-        auto_delete: flags & 4 != 0,
+        durable: flags & flag::QUEUE_DURABLE != 0,
+        exclusive: flags & flag::QUEUE_EXCLUSIVE != 0,
+        auto_delete: flags & flag::QUEUE_AUTO_DELETE != 0,
         arguments: decode_table(reader)?,
     })
 }
@@ -343,12 +345,12 @@ fn decode_published(
 fn decode_keys(reader: &mut Reader<'_>) -> Result<Keys, FactError> {
     let at = reader.varint()?;
     let count = reader.varint()?;
-    let mut of = SmallVec::new();
+    let mut keys = SmallVec::new();
     for _ in 0..count {
         let queue = QueueId(reader.varint()?);
-        of.push((queue, decode_key(reader)?));
+        keys.push((queue, decode_key(reader)?));
     }
-    Ok(Keys { at, of })
+    Ok(Keys { at, of: keys })
 }
 
 fn decode_key(reader: &mut Reader<'_>) -> Result<MessageKey, FactError> {
@@ -394,11 +396,10 @@ pub(super) fn decode_extent(reader: &mut Reader<'_>) -> Result<Extent, FactError
     let invalid = FactError::Invalid("chunk count");
     let count = u32::try_from(reader.varint()?).map_err(|_| invalid)?;
     let first = if count == 0 { 0 } else { reader.varint()? };
-    let chunks = Chunks { first, count };
     Ok(Extent {
         body_bytes,
         total_bytes,
-        chunks,
+        chunks: Chunks { first, count },
     })
 }
 
@@ -451,7 +452,7 @@ pub fn read_message(
     part: u32,
     chunks: Vec<Bytes>,
 ) -> Result<Arc<Message>, FactError> {
-    let (message, extent) = published_in(record, part)?;
+    let (message, extent) = read_message_and_extent(record, part)?;
     if extent.chunks.count == 0 {
         return Ok(message);
     }
@@ -468,7 +469,7 @@ pub fn read_message(
 }
 
 /// Decodes a record's message and its extent. A chunked body is not included.
-fn published_in(record: &[u8], part: u32) -> Result<(Arc<Message>, Extent), FactError> {
+fn read_message_and_extent(record: &[u8], part: u32) -> Result<(Arc<Message>, Extent), FactError> {
     let missing = FactError::Invalid("no message in the record");
     let mut fact = Fact::decode(record, Content::Keep)?;
     if let Fact::Group(facts) = fact {
@@ -494,12 +495,13 @@ pub fn read_parts(record: &[u8]) -> Result<Vec<Option<Arc<Message>>>, FactError>
 
 /// As [`read_message`], but omits a chunked body.
 pub fn read_without_chunks(record: &[u8], part: u32) -> Result<Arc<Message>, FactError> {
-    Ok(published_in(record, part)?.0)
+    let (message, _) = read_message_and_extent(record, part)?;
+    Ok(message)
 }
 
 /// Returns only the routing key of the message that [`read_message`] would decode.
 pub fn read_routing_key(record: &[u8], part: u32) -> Result<Name, FactError> {
-    let (message, _) = published_in(record, part)?;
+    let (message, _) = read_message_and_extent(record, part)?;
     Name::new(message.routing_key()).ok_or(FactError::Invalid("name"))
 }
 

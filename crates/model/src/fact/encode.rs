@@ -2,7 +2,7 @@
 
 use super::{
     Binding, Destination, Entries, ExchangeDefinition, Extent, FORMAT_VERSION, Fact, Packed,
-    Published, PublishedRef, QueueDefinition, Ranges, SeenKey, requeued, tag,
+    Published, PublishedRef, QueueDefinition, Ranges, SeenKey, flag, requeued, tag,
 };
 use crate::wire::Writer;
 use crate::{Message, QueueId};
@@ -128,12 +128,12 @@ impl Fact {
             Self::Group(facts) => {
                 out.put_u8(tag::GROUP);
                 out.put_varint(facts.len() as u64);
-                let mut one = Vec::new();
+                let mut part = Vec::new();
                 for fact in facts {
-                    one.clear();
-                    fact.encode_body(&mut one);
-                    out.put_varint(one.len() as u64);
-                    out.put(&one);
+                    part.clear();
+                    fact.encode_body(&mut part);
+                    out.put_varint(part.len() as u64);
+                    out.put(&part);
                 }
             }
             Self::Copied { queue, entries } => {
@@ -186,20 +186,34 @@ fn encode_exchange(exchange: &ExchangeDefinition, out: &mut Vec<u8>) {
     out.put_varint(exchange.id.0);
     out.put_short_string(exchange.name.as_bytes());
     out.put_u8(exchange.kind as u8);
-    out.put_u8(
-        u8::from(exchange.durable)
-            | u8::from(exchange.auto_delete) << 1
-            | u8::from(exchange.internal) << 2,
-    );
+    let mut flags = 0;
+    if exchange.durable {
+        flags |= flag::EXCHANGE_DURABLE;
+    }
+    if exchange.auto_delete {
+        flags |= flag::EXCHANGE_AUTO_DELETE;
+    }
+    if exchange.internal {
+        flags |= flag::EXCHANGE_INTERNAL;
+    }
+    out.put_u8(flags);
     out.put_long_string(exchange.arguments.as_bytes());
 }
 
 fn encode_queue(queue: &QueueDefinition, out: &mut Vec<u8>) {
     out.put_varint(queue.id.0);
     out.put_short_string(queue.name.as_bytes());
-    out.put_u8(
-        u8::from(queue.durable) | u8::from(queue.exclusive) << 1 | u8::from(queue.auto_delete) << 2,
-    );
+    let mut flags = 0;
+    if queue.durable {
+        flags |= flag::QUEUE_DURABLE;
+    }
+    if queue.exclusive {
+        flags |= flag::QUEUE_EXCLUSIVE;
+    }
+    if queue.auto_delete {
+        flags |= flag::QUEUE_AUTO_DELETE;
+    }
+    out.put_u8(flags);
     out.put_long_string(queue.arguments.as_bytes());
 }
 
@@ -235,15 +249,13 @@ impl PublishedRef<'_> {
 
     /// Converts to a fact that owns its content.
     pub fn to_fact(&self) -> Fact {
-        let exchange = self.exchange;
-        let routing_key = self.routing_key;
-        let message = Message::copied(exchange, routing_key, self.properties, self.body);
+        let mut message =
+            Message::copied(self.exchange, self.routing_key, self.properties, self.body);
+        if !self.notes.is_empty() {
+            message = message.with_notes(self.notes);
+        }
         Fact::Published(Published {
-            message: Some(Arc::new(if self.notes.is_empty() {
-                message
-            } else {
-                message.with_notes(self.notes)
-            })),
+            message: Some(Arc::new(message)),
             extent: self.extent,
             entries: self.entries.clone(),
             keys: None,
@@ -265,8 +277,8 @@ fn put_notes(notes: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Layout: extent, durable entries, then exchange, routing key, properties and the inline
-/// body, so that an index is rebuilt without reading past the entries.
+/// Writes the tag and keys, the extent and the durable entries, and then the message. The message
+/// comes last, so that an index can be rebuilt without reading it.
 fn encode_published(published: &Published, out: &mut Vec<u8>) {
     encode_keys(published, out);
     encode_extent(&published.extent, out);
@@ -286,13 +298,16 @@ fn encode_published(published: &Published, out: &mut Vec<u8>) {
 
 /// Writes the tag and any deduplication keys: the time, then the queue and key of each.
 fn encode_keys(published: &Published, out: &mut Vec<u8>) {
-    let keys = published.keys.as_deref();
-    let durable = keys.map(|keys| keys.durable(&published.entries));
-    let count = durable.map_or(0, Iterator::count);
-    let Some(keys) = keys.filter(|_| count > 0) else {
+    let Some(keys) = &published.keys else {
         out.put_u8(tag::PUBLISHED);
         return;
     };
+    let count = keys.durable(&published.entries).count();
+    if count == 0 {
+        out.put_u8(tag::PUBLISHED);
+        return;
+    }
+
     out.put_u8(tag::PUBLISHED_KEYED);
     out.put_varint(keys.at);
     out.put_varint(count as u64);
@@ -321,12 +336,15 @@ fn encode_entries(entries: &Entries, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes a varint. Those of nine bytes, as in a quorum queue, take no loop.
+/// Writes a sequence as a varint. The sequences of a quorum queue take nine bytes, so that length
+/// has a fast path without a loop.
 #[inline]
 fn encode_sequence(sequence: u64, out: &mut Vec<u8>) {
+    // A varint has nine bytes if its highest set bit is one of bits 56 to 62.
     let [last @ 1..0x80, ..] = sequence.to_be_bytes() else {
         return out.put_varint(sequence);
     };
+    // The first eight bytes each have the continuation bit.
     out.put(&(spread_over_bytes(sequence) | 0x8080_8080_8080_8080).to_le_bytes());
     out.put_u8(last);
 }
@@ -334,16 +352,20 @@ fn encode_sequence(sequence: u64, out: &mut Vec<u8>) {
 /// Spreads the low 56 bits over eight bytes, seven in each.
 #[inline]
 fn spread_over_bytes(bits: u64) -> u64 {
-    let bits = bits & 0x0FFF_FFFF | (bits & 0x00FF_FFFF_F000_0000) << 4;
-    let bits = bits & 0x0000_3FFF_0000_3FFF | (bits & 0x0FFF_C000_0FFF_C000) << 2;
-    bits & 0x007F_007F_007F_007F | (bits & 0x3F80_3F80_3F80_3F80) << 1
+    let halves = (bits & 0x0FFF_FFFF) | ((bits & 0x00FF_FFFF_F000_0000) << 4);
+    let quarters = (halves & 0x0000_3FFF_0000_3FFF) | ((halves & 0x0FFF_C000_0FFF_C000) << 2);
+    (quarters & 0x007F_007F_007F_007F) | ((quarters & 0x3F80_3F80_3F80_3F80) << 1)
 }
 
-/// Writes a flag and, if it is set, a varint. Times from 1971 to 2109 have six bytes, and take no
-/// loop.
+/// The times whose varint has six bytes: the years 1971 to 2109.
+const SIX_BYTE_TIMES: std::ops::Range<u64> = 1 << 35..1 << 42;
+
+/// Writes an optional time: a flag and, if it is set, a varint. Times of the usual length have a
+/// fast path without a loop.
 pub(super) fn encode_time(at: Option<u64>, out: &mut Vec<u8>) {
     match at {
-        Some(at) if (1 << 35..1 << 42).contains(&at) => {
+        Some(at) if SIX_BYTE_TIMES.contains(&at) => {
+            // Set the continuation bit in the first five bytes, and put the flag before them.
             let varint = spread_over_bytes(at) | 0x80_8080_8080;
             let [bytes @ .., _] = (varint << 8 | 1).to_le_bytes();
             out.put(&bytes);
@@ -387,7 +409,8 @@ mod tests {
     proptest! {
         #[test]
         fn a_sequence_is_encoded_as_a_varint(bits: u64, shift in 0..12_u32) {
-            let (mut sequence, mut varint) = (Vec::new(), Vec::new());
+            let mut sequence = Vec::new();
+            let mut varint = Vec::new();
             encode_sequence(bits >> shift, &mut sequence);
             varint.put_varint(bits >> shift);
             prop_assert_eq!(sequence, varint);
@@ -395,7 +418,8 @@ mod tests {
 
         #[test]
         fn a_time_is_encoded_as_a_flag_and_a_varint(bits: u64, shift in 20..32_u32) {
-            let (mut time, mut expected) = (Vec::new(), vec![1]);
+            let mut time = Vec::new();
+            let mut expected = vec![1];
             encode_time(Some(bits >> shift), &mut time);
             expected.put_varint(bits >> shift);
             prop_assert_eq!(time, expected);

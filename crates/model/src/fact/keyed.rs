@@ -23,7 +23,7 @@ impl Keys {
     pub fn in_queue(&self, queue: QueueId) -> Option<MessageKey> {
         self.of
             .iter()
-            .find(|(of, _)| *of == queue)
+            .find(|(id, _)| *id == queue)
             .map(|(_, key)| *key)
     }
 

@@ -12,6 +12,7 @@
 
 mod decode;
 mod encode;
+mod flag;
 mod keyed;
 mod packed;
 mod packing;
@@ -158,10 +159,11 @@ impl ExchangeDefinition {
             return self.kind;
         }
         match self.arguments.find(b"x-delayed-type") {
-            Some(Value::LongString(name)) => ExchangeKind::from_name(name),
-            _ => None,
+            Some(Value::LongString(name)) => {
+                ExchangeKind::from_name(name).unwrap_or(ExchangeKind::Direct)
+            }
+            _ => ExchangeKind::Direct,
         }
-        .unwrap_or(ExchangeKind::Direct)
     }
 
     /// Whether the exchange holds messages that have an `x-delay` header until they are due.
@@ -329,7 +331,7 @@ impl Why {
             Damaged,
             DeliveryLimit,
         ];
-        known.into_iter().find(|why| *why as u8 == byte)
+        known.into_iter().find(|reason| *reason as u8 == byte)
     }
 }
 
@@ -580,10 +582,11 @@ impl Fact {
             | Self::Seen { .. } => Class::Message,
             Self::Session { .. } | Self::Retained { .. } => Class::Session,
             Self::Group(facts) => {
-                let of = |class| facts.iter().any(|fact| fact.class() == class);
-                let classes = [Class::Topology, Class::Message, Class::Session];
-                let first = classes.into_iter().find(|class| of(*class));
-                first.unwrap_or(Class::Message)
+                // A group has the most critical class of its facts.
+                [Class::Topology, Class::Message, Class::Session]
+                    .into_iter()
+                    .find(|class| facts.iter().any(|fact| fact.class() == *class))
+                    .unwrap_or(Class::Message)
             }
         }
     }

@@ -70,8 +70,10 @@ struct Columns<'a> {
     sequences: Column<'a>,
     records: Column<'a>,
     bodies: Column<'a>,
-    around: Column<'a>,
+    /// The total size of each message minus the size of its body.
+    overheads: Column<'a>,
     parts: Option<Column<'a>>,
+    /// The chunk counts, and the indexes of the first chunks.
     chunks: Option<(Column<'a>, Column<'a>)>,
     expiries: Option<Column<'a>>,
 }
@@ -85,18 +87,26 @@ impl<'a> Columns<'a> {
             let length = usize::try_from(reader.varint()?).map_err(|_| FactError::Truncated)?;
             Ok(Column::new(reader.bytes(length)?))
         };
-        let columns = Self {
+        let mut columns = Self {
             count,
             sequences: column()?,
             records: column()?,
             bodies: column()?,
-            around: column()?,
-            parts: (flags & HAS_PARTS != 0).then(&mut column).transpose()?,
-            chunks: (flags & HAS_CHUNKS != 0)
-                .then(|| Ok::<_, FactError>((column()?, column()?)))
-                .transpose()?,
-            expiries: (flags & HAS_EXPIRY != 0).then(&mut column).transpose()?,
+            overheads: column()?,
+            parts: None,
+            chunks: None,
+            expiries: None,
         };
+        if flags & HAS_PARTS != 0 {
+            columns.parts = Some(column()?);
+        }
+        if flags & HAS_CHUNKS != 0 {
+            columns.chunks = Some((column()?, column()?));
+        }
+        if flags & HAS_EXPIRY != 0 {
+            columns.expiries = Some(column()?);
+        }
+
         if reader.is_empty() {
             Ok(columns)
         } else {
@@ -139,53 +149,34 @@ impl Packed {
         if count == 0 || count > COUNT_MAX {
             return Err(invalid);
         }
-        let mut first = None;
-        let mut last = 0_u64;
-        let mut seen = 0;
-        let mut column = columns.sequences;
-        while let Some((step, times)) = column.next_run() {
-            seen += times;
-            let length = step.checked_mul(times).ok_or(invalid)?;
-            first = first.or_else(|| last.checked_add(step));
-            last = last.checked_add(length).ok_or(invalid)?;
-            if seen > 1 && step == 0 {
-                return Err(invalid);
-            }
-        }
-        if seen != count || !column.is_at_end() {
-            return Err(invalid);
-        }
+        let (first, last) = check_sequences(columns.sequences, count).ok_or(invalid)?;
+
         let mut body_bytes = 0_u64;
-        runs_of(columns.bodies, count, |bytes, times| {
+        for_each_run(columns.bodies, count, |bytes, times| {
             body_bytes = body_bytes.saturating_add(bytes.saturating_mul(times));
         })?;
         let mut total_bytes = body_bytes;
-        runs_of(columns.around, count, |symbol, times| {
+        for_each_run(columns.overheads, count, |symbol, times| {
             total_bytes = total_bytes.wrapping_add(unzigzag(0, symbol).wrapping_mul(times));
         })?;
-        let plain = [Some(columns.records), columns.parts];
-        let chunks = columns
-            .chunks
-            .iter()
-            .flat_map(|(count, first)| [*count, *first]);
-        for column in plain.into_iter().flatten().chain(chunks) {
-            runs_of(column, count, |_, _| {})?;
+
+        check_length(columns.records, count)?;
+        if let Some(parts) = columns.parts {
+            check_length(parts, count)?;
         }
-        let mut expires_first = None;
-        if let Some(column) = columns.expiries {
-            let mut expiry = Expiry::default();
-            runs_of(column, count, |symbol, times| {
-                // A run of equal steps is monotonic, so its minimum is at one end.
-                let ends = [expiry.next(symbol), expiry.skip(symbol, times - 1)];
-                for at in ends.into_iter().flatten() {
-                    expires_first = Some(expires_first.map_or(at, |least: u64| least.min(at)));
-                }
-            })?;
+        if let Some((counts, firsts)) = columns.chunks {
+            check_length(counts, count)?;
+            check_length(firsts, count)?;
         }
+
+        let expires_first = match columns.expiries {
+            Some(column) => earliest_expiry(column, count)?,
+            None => None,
+        };
         Ok(PackedSummary {
             count,
-            first: Sequence(first.ok_or(invalid)?),
-            last: Sequence(last),
+            first,
+            last,
             body_bytes,
             total_bytes,
             expires_first,
@@ -206,17 +197,19 @@ impl Packed {
         let mut column = Column::new(reader.bytes(length).ok()?);
         let mut sequences = Runs::default();
         let mut is_first = true;
-        while let Some((step, times)) = column.next_run() {
+        while let Some((step, mut times)) = column.next_run() {
             // Only the first step is absolute. The others are differences and do not change.
-            let first = u64::from(std::mem::take(&mut is_first));
-            if first > 0 {
+            if is_first {
+                is_first = false;
                 sequences.push(step.checked_add(by)?);
+                times -= 1;
             }
-            if times > first {
+            if times > 0 {
                 sequences.push(step);
-                sequences.repeat(times - first - 1);
+                sequences.repeat(times - 1);
             }
         }
+
         let mut shifted = Vec::with_capacity(length);
         sequences.write(&mut shifted);
         let mut out = Vec::with_capacity(self.0.len() + 16);
@@ -250,28 +243,31 @@ impl Packed {
             return;
         };
         let mut column = columns.records;
-        let mut run = (0_u64, 0_u64);
+        let mut run_first = 0_u64;
+        let mut run_length = 0_u64;
         let mut record = 0_u64;
         while let Some((symbol, times)) = column.next_run() {
-            if symbol == NEXT_RECORD && run.0.wrapping_add(run.1) == record.wrapping_add(1) {
-                run.1 += times;
+            if symbol == NEXT_RECORD && run_first.wrapping_add(run_length) == record.wrapping_add(1)
+            {
+                run_length += times;
                 record = record.wrapping_add(times);
                 continue;
             }
             for _ in 0..times {
                 record = unzigzag(record, symbol);
-                if run.1 > 0 && run.0.wrapping_add(run.1) == record {
-                    run.1 += 1;
+                if run_length > 0 && run_first.wrapping_add(run_length) == record {
+                    run_length += 1;
                 } else {
-                    if run.1 > 0 {
-                        each(run.0, run.1);
+                    if run_length > 0 {
+                        each(run_first, run_length);
                     }
-                    run = (record, 1);
+                    run_first = record;
+                    run_length = 1;
                 }
             }
         }
-        if run.1 > 0 {
-            each(run.0, run.1);
+        if run_length > 0 {
+            each(run_first, run_length);
         }
         if columns.chunks.is_some() {
             let chunks = self.entries().map(|entry| entry.extent.chunks);
@@ -294,8 +290,45 @@ impl std::fmt::Debug for Packed {
     }
 }
 
+/// Returns the first and last sequence, or `None` unless the column has `count` ascending ones.
+fn check_sequences(mut column: Column<'_>, count: u64) -> Option<(Sequence, Sequence)> {
+    let mut first = None;
+    let mut last = 0_u64;
+    let mut seen = 0;
+    while let Some((step, times)) = column.next_run() {
+        seen += times;
+        first.get_or_insert(step);
+        last = last.checked_add(step.checked_mul(times)?)?;
+        if seen > 1 && step == 0 {
+            return None;
+        }
+    }
+    if seen != count || !column.is_at_end() {
+        return None;
+    }
+    Some((Sequence(first?), Sequence(last)))
+}
+
+/// Returns the earliest time in a column of expiry times, or `None` if no entry expires.
+fn earliest_expiry(column: Column<'_>, count: u64) -> Result<Option<u64>, FactError> {
+    let mut earliest: Option<u64> = None;
+    let mut expiry = Expiry::default();
+    for_each_run(column, count, |symbol, times| {
+        // A run of equal steps is monotonic, so its minimum is at one end.
+        let ends = [expiry.next(symbol), expiry.skip(symbol, times - 1)];
+        for time in ends.into_iter().flatten() {
+            earliest = Some(earliest.map_or(time, |known| known.min(time)));
+        }
+    })?;
+    Ok(earliest)
+}
+
+fn check_length(column: Column<'_>, count: u64) -> Result<(), FactError> {
+    for_each_run(column, count, |_, _| {})
+}
+
 /// Calls `each` with the runs of a column that must have exactly `count` symbols.
-fn runs_of(
+fn for_each_run(
     mut column: Column<'_>,
     count: u64,
     mut each: impl FnMut(u64, u64),
@@ -335,6 +368,7 @@ impl Expiry {
         at.map_or(0, |at| zigzag(self.last, at).wrapping_add(1))
     }
 
+    /// Decodes an expiry time and makes it the base for the next one.
     pub(super) fn next(&mut self, symbol: u64) -> Option<u64> {
         if symbol == 0 {
             return None;
@@ -375,7 +409,7 @@ impl Iterator for PackedEntries<'_> {
         self.sequence = self.sequence.wrapping_add(columns.sequences.next_symbol()?);
         self.record = unzigzag(self.record, columns.records.next_symbol()?);
         let body_bytes = columns.bodies.next_symbol()?;
-        let total_bytes = unzigzag(body_bytes, columns.around.next_symbol()?);
+        let total_bytes = unzigzag(body_bytes, columns.overheads.next_symbol()?);
         let part = match &mut columns.parts {
             Some(column) => u32::try_from(column.next_symbol()?).ok()?,
             None => 0,
@@ -421,7 +455,7 @@ pub(super) struct PackWriter {
     sequences: Runs,
     records: Runs,
     bodies: Runs,
-    around: Runs,
+    overheads: Runs,
     parts: Runs,
     chunk_counts: Runs,
     chunk_firsts: Runs,
@@ -449,7 +483,7 @@ impl PackWriter {
         self.records.push(zigzag(self.record, origin.index));
         self.record = origin.index;
         self.bodies.push(extent.body_bytes);
-        self.around
+        self.overheads
             .push(zigzag(extent.body_bytes, extent.total_bytes));
         self.parts.push(origin.part.into());
         let chunks = extent.chunks;
@@ -459,9 +493,16 @@ impl PackWriter {
             _ => zigzag(origin.index, chunks.first),
         });
         self.expiries.push(self.expiry.symbol(expires_at));
-        self.flags |= if origin.part > 0 { HAS_PARTS } else { 0 };
-        self.flags |= if chunks.count > 0 { HAS_CHUNKS } else { 0 };
-        self.flags |= if expires_at.is_some() { HAS_EXPIRY } else { 0 };
+
+        if origin.part > 0 {
+            self.flags |= HAS_PARTS;
+        }
+        if chunks.count > 0 {
+            self.flags |= HAS_CHUNKS;
+        }
+        if expires_at.is_some() {
+            self.flags |= HAS_EXPIRY;
+        }
     }
 
     /// Adds `times` entries by repeating the last symbol of every column.
@@ -474,7 +515,7 @@ impl PackWriter {
         self.expiry.skip(self.expiries.repeat(times), times);
         for column in [
             &mut self.bodies,
-            &mut self.around,
+            &mut self.overheads,
             &mut self.parts,
             &mut self.chunk_counts,
             &mut self.chunk_firsts,
@@ -499,7 +540,12 @@ impl PackWriter {
             out.put_varint(bytes.len() as u64);
             out.put(&bytes);
         };
-        for column in [&self.sequences, &self.records, &self.bodies, &self.around] {
+        for column in [
+            &self.sequences,
+            &self.records,
+            &self.bodies,
+            &self.overheads,
+        ] {
             put(column, &mut out);
         }
         if self.flags & HAS_PARTS != 0 {

@@ -69,7 +69,7 @@ impl Packing {
         if flags == 0 {
             self.repeated += 1;
         } else {
-            self.flush();
+            self.flush_repeated();
             self.put_row(flags, entry);
         }
         let last = &mut self.last;
@@ -86,21 +86,31 @@ impl Packing {
     fn changed_flags(&self, entry: &StoredEntry) -> u8 {
         let last = &self.last;
         let extent = &entry.extent;
-        let around_symbol = zigzag(extent.body_bytes, extent.total_bytes);
-        let flag = |is_new: bool, flag: u8| if is_new { flag } else { 0 };
-        flag(entry.sequence.0 != last.sequence.wrapping_add(1), SEQUENCE)
-            | flag(
-                zigzag(last.record, entry.origin.index) != last.record_symbol,
-                RECORD,
-            )
-            | flag(extent.body_bytes != last.body_bytes, BODY)
-            | flag(around_symbol != last.overhead_symbol, OVERHEAD)
-            | flag(entry.origin.part != 0, PART)
-            | flag(extent.chunks.count != 0, CHUNKS)
-            | flag(
-                last.expiry.peek(entry.expires_at) != last.expiry_symbol,
-                EXPIRY,
-            )
+        let overhead_symbol = zigzag(extent.body_bytes, extent.total_bytes);
+
+        let mut flags = 0;
+        if entry.sequence.0 != last.sequence.wrapping_add(1) {
+            flags |= SEQUENCE;
+        }
+        if zigzag(last.record, entry.origin.index) != last.record_symbol {
+            flags |= RECORD;
+        }
+        if extent.body_bytes != last.body_bytes {
+            flags |= BODY;
+        }
+        if overhead_symbol != last.overhead_symbol {
+            flags |= OVERHEAD;
+        }
+        if entry.origin.part != 0 {
+            flags |= PART;
+        }
+        if extent.chunks.count != 0 {
+            flags |= CHUNKS;
+        }
+        if last.expiry.peek(entry.expires_at) != last.expiry_symbol {
+            flags |= EXPIRY;
+        }
+        flags
     }
 
     fn put_row(&mut self, flags: u8, entry: &StoredEntry) {
@@ -123,7 +133,7 @@ impl Packing {
         put(EXPIRY, last.expiry.peek(entry.expires_at));
     }
 
-    fn flush(&mut self) {
+    fn flush_repeated(&mut self) {
         if self.repeated > 0 {
             self.rows.put_u8(REPEAT);
             self.rows.put_varint(self.repeated.into());
@@ -197,23 +207,26 @@ struct Row {
     /// The sequence difference, encoded by [`zigzag`].
     sequence_step: u64,
     part: u32,
-    chunks: (u32, u64),
+    chunk_count: u32,
+    /// The first chunk's index relative to the message's record, encoded by [`zigzag`].
+    first_chunk_symbol: u64,
 }
 
 impl Default for Row {
     fn default() -> Self {
         Self {
-            sequence_step: NEXT,
+            sequence_step: NEXT_SEQUENCE,
             part: 0,
-            chunks: (0, 0),
+            chunk_count: 0,
+            first_chunk_symbol: 0,
         }
     }
 }
 
 /// The zigzag encoding of +1: the next consecutive sequence.
-const NEXT: u64 = 2;
+const NEXT_SEQUENCE: u64 = 2;
 
-/// Reads rows.
+/// A cursor that decodes the rows of a [`Packing`].
 struct Rows<'a> {
     reader: Reader<'a>,
     repeated: u32,
@@ -236,6 +249,7 @@ impl<'a> Rows<'a> {
             let times = std::mem::take(&mut self.repeated);
             return (times > 0).then_some((row, times.into()));
         }
+
         let flags = self.reader.u8().ok()?;
         if flags & REPEAT != 0 {
             return Some((row, self.reader.varint().ok()?));
@@ -255,10 +269,10 @@ impl<'a> Rows<'a> {
         read(OVERHEAD, &mut self.last.overhead_symbol)?;
         read(PART, &mut part)?;
         read(CHUNKS, &mut chunk_count)?;
-        read(CHUNKS, &mut row.chunks.1)?;
+        read(CHUNKS, &mut row.first_chunk_symbol)?;
         read(EXPIRY, &mut self.last.expiry_symbol)?;
         row.part = u32::try_from(part).ok()?;
-        row.chunks.0 = u32::try_from(chunk_count).ok()?;
+        row.chunk_count = u32::try_from(chunk_count).ok()?;
         Some((row, 1))
     }
 
@@ -267,7 +281,6 @@ impl<'a> Rows<'a> {
         let last = &mut self.last;
         last.sequence = unzigzag(last.sequence, row.sequence_step);
         last.record = unzigzag(last.record, last.record_symbol);
-        let (count, first) = row.chunks;
         StoredEntry {
             sequence: Sequence(last.sequence),
             origin: Origin {
@@ -277,10 +290,10 @@ impl<'a> Rows<'a> {
             extent: Extent {
                 body_bytes: last.body_bytes,
                 total_bytes: unzigzag(last.body_bytes, last.overhead_symbol),
-                chunks: match count {
+                chunks: match row.chunk_count {
                     0 => Chunks::default(),
-                    _ => Chunks {
-                        first: unzigzag(last.record, first),
+                    count => Chunks {
+                        first: unzigzag(last.record, row.first_chunk_symbol),
                         count,
                     },
                 },

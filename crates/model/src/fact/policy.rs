@@ -48,11 +48,11 @@ impl ApplyTo {
     pub fn from_name(name: &[u8]) -> Option<Self> {
         Self::ALL
             .into_iter()
-            .find(|one| one.name().as_bytes() == name)
+            .find(|value| value.name().as_bytes() == name)
     }
 
     fn from_byte(byte: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|one| *one as u8 == byte)
+        Self::ALL.into_iter().find(|value| *value as u8 == byte)
     }
 }
 
@@ -74,7 +74,7 @@ pub struct PolicyDefinition {
 }
 
 impl PolicyDefinition {
-    /// name · flags · pattern · apply-to · priority · definition
+    /// Writes the name, flags, pattern, apply-to value, priority and definition, in that order.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.put_short_string(self.name.as_bytes());
         out.put_u8(u8::from(self.is_operator));
@@ -90,16 +90,13 @@ impl PolicyDefinition {
         let pattern = reader.long_string()?.to_vec();
         let apply_to =
             ApplyTo::from_byte(reader.u8()?).ok_or(FactError::Invalid("policy apply-to"))?;
-        let priority = reader
-            .bytes(8)?
-            .try_into()
-            .map_err(|_| FactError::Truncated)?;
+        let priority = reader.i64()?;
         Ok(Self {
             name,
             is_operator: flags & 1 != 0,
             pattern,
             apply_to,
-            priority: i64::from_be_bytes(priority),
+            priority,
             definition: Table::copy_from(reader.long_string()?)?,
         })
     }

@@ -15,68 +15,82 @@ const RUN_ENTRIES_MAX: usize = 1024;
 
 /// Encodes the fact with its tag. Message groups are written only if an entry has one.
 pub(super) fn encode(queue: QueueId, entries: &[Returned], out: &mut Vec<u8>) {
-    let found = if entries.iter().any(|entry| entry.group.is_some()) {
+    let fact_tag = if entries.iter().any(|entry| entry.group.is_some()) {
         tag::RETURNED_GROUPED
     } else if entries.len() <= RUN_ENTRIES_MAX && 2 * runs(entries).count() < entries.len() {
         tag::RETURNED_RUNS
     } else {
         tag::RETURNED
     };
-    out.put_u8(found);
+    out.put_u8(fact_tag);
     out.put_varint(queue.0);
     out.put_varint(entries.len() as u64);
-    if found == tag::RETURNED_RUNS {
-        for (first, more, step) in runs(entries) {
-            encode_entry(first, out);
-            out.put_varint(more as u64);
-            out.put_varint(step);
+    if fact_tag == tag::RETURNED_RUNS {
+        for run in runs(entries) {
+            encode_entry(run.first, out);
+            out.put_varint(run.following as u64);
+            out.put_varint(run.step);
         }
         return;
     }
+
     for entry in entries {
         encode_entry(entry, out);
-        if found == tag::RETURNED_GROUPED {
+        if fact_tag == tag::RETURNED_GROUPED {
             encode_time(entry.group, out);
         }
     }
 }
 
-/// Decodes the entries that follow the tag `found` and the queue id.
-pub(super) fn decode(reader: &mut Reader<'_>, found: u8) -> Result<Vec<Returned>, FactError> {
+/// Decodes the entries that follow the fact's tag and the queue id.
+pub(super) fn decode(reader: &mut Reader<'_>, fact_tag: u8) -> Result<Vec<Returned>, FactError> {
     let count = reader.varint()?;
     let mut entries = Vec::new();
     while (entries.len() as u64) < count {
         let mut entry = decode_entry(reader)?;
-        if found == tag::RETURNED_GROUPED {
+        if fact_tag == tag::RETURNED_GROUPED {
             entry.group = decode_time(reader)?;
         }
         entries.push(entry);
-        if found == tag::RETURNED_RUNS {
-            let more = reader.varint()?;
+        if fact_tag == tag::RETURNED_RUNS {
+            let following = reader.varint()?;
             let step = reader.varint()?;
-            if count > RUN_ENTRIES_MAX as u64 || more > count - entries.len() as u64 {
+            if count > RUN_ENTRIES_MAX as u64 || following > count - entries.len() as u64 {
                 return Err(FactError::Invalid("run length"));
             }
-            entries.extend((1..=more).map(|nth| nth_in_run(&entry, nth, step)));
+            entries.extend((1..=following).map(|nth| nth_in_run(&entry, nth, step)));
         }
     }
     Ok(entries)
 }
 
-/// Splits entries into runs: the first entry, the number that follow, and the sequence step.
-fn runs(mut entries: &[Returned]) -> impl Iterator<Item = (&Returned, usize, u64)> {
+/// Entries with equal state and evenly spaced sequences.
+struct Run<'a> {
+    first: &'a Returned,
+    /// The number of entries after the first.
+    following: usize,
+    /// The difference between the sequences of adjacent entries.
+    step: u64,
+}
+
+/// Splits entries into runs.
+fn runs(mut entries: &[Returned]) -> impl Iterator<Item = Run<'_>> {
     std::iter::from_fn(move || {
         let (first, rest) = entries.split_first()?;
         let step = rest
             .first()
             .map_or(0, |next| next.sequence.0.wrapping_sub(first.sequence.0));
-        let more = rest
+        let following = rest
             .iter()
             .zip(1..)
             .take_while(|(entry, nth)| **entry == nth_in_run(first, *nth, step))
             .count();
-        entries = rest.get(more..)?;
-        Some((first, more, step))
+        entries = rest.get(following..)?;
+        Some(Run {
+            first,
+            following,
+            step,
+        })
     })
 }
 
@@ -93,11 +107,12 @@ fn encode_entry(entry: &Returned, out: &mut Vec<u8>) {
 }
 
 fn decode_entry(reader: &mut Reader<'_>) -> Result<Returned, FactError> {
-    let times = |number| u16::try_from(number).map_err(|_| FactError::Invalid("delivery count"));
+    let delivery_count =
+        |number| u16::try_from(number).map_err(|_| FactError::Invalid("delivery count"));
     Ok(Returned {
         sequence: Sequence(reader.varint()?),
-        failed: times(reader.varint()?)?,
-        acquired: times(reader.varint()?)?,
+        failed: delivery_count(reader.varint()?)?,
+        acquired: delivery_count(reader.varint()?)?,
         ready_at: decode_time(reader)?,
         group: None,
     })
@@ -119,13 +134,19 @@ mod tests {
             let mut entries = Vec::new();
             for &(mut at, step, count, failed) in &runs {
                 for _ in 0..count {
-                    let (sequence, ready_at, group) = (Sequence(at), None, None);
-                    entries.push(Returned { sequence, failed, acquired: 1, ready_at, group });
+                    entries.push(Returned {
+                        sequence: Sequence(at),
+                        failed,
+                        acquired: 1,
+                        ready_at: None,
+                        group: None,
+                    });
                     at = at.wrapping_add_signed(step);
                 }
             }
             let is_short = entries.len() <= RUN_ENTRIES_MAX;
-            let (fact, mut bytes) = (Fact::Returned { queue: QueueId(1), entries }, Vec::new());
+            let fact = Fact::Returned { queue: QueueId(1), entries };
+            let mut bytes = Vec::new();
             fact.encode(&mut bytes);
             prop_assert!(!is_short || bytes.len() <= 8 + 32 * runs.len());
             prop_assert_eq!(Fact::decode(&bytes, Content::Keep), Ok(fact));
@@ -134,9 +155,9 @@ mod tests {
 
     #[test]
     fn a_run_longer_than_the_entry_count_is_refused() {
-        let decoded = |more| {
+        let decoded = |following| {
             decode(
-                &mut Reader::new(&[3, 7, 0, 1, 0, more, 1]),
+                &mut Reader::new(&[3, 7, 0, 1, 0, following, 1]),
                 tag::RETURNED_RUNS,
             )
         };

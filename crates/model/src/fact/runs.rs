@@ -28,31 +28,27 @@ impl Runs {
 
     /// Repeats the last symbol `times` more times, and returns it.
     pub(super) fn repeat(&mut self, times: u64) -> u64 {
-        self.0.last_mut().map_or(0, |(symbol, count)| {
-            *count += times;
-            *symbol
-        })
+        let Some((symbol, count)) = self.0.last_mut() else {
+            return 0;
+        };
+        *count += times;
+        *symbol
     }
 
     /// Appends the column.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        let mut literals: &[(u64, u64)] = &[];
-        let mut rest = self.0.as_slice();
-        while let Some(((symbol, times), behind)) = rest.split_first() {
-            if *times >= RUN_LENGTH_MIN {
-                write_literals(literals, out);
+        let runs = self.0.as_slice();
+        // Adjacent short runs are written together, as one group of literals.
+        let mut literals_start = 0;
+        for (position, &(symbol, times)) in runs.iter().enumerate() {
+            if times >= RUN_LENGTH_MIN {
+                write_literals(runs.get(literals_start..position).unwrap_or_default(), out);
                 out.put_varint(times << 1);
-                out.put_varint(*symbol);
-                literals = &[];
-            } else {
-                // This run directly follows `literals`, so extend that slice.
-                let end = self.0.len() - behind.len();
-                let start = end - 1 - literals.len();
-                literals = self.0.get(start..end).unwrap_or_default();
+                out.put_varint(symbol);
+                literals_start = position + 1;
             }
-            rest = behind;
         }
-        write_literals(literals, out);
+        write_literals(runs.get(literals_start..).unwrap_or_default(), out);
     }
 }
 
@@ -74,8 +70,9 @@ fn write_literals(runs: &[(u64, u64)], out: &mut Vec<u8>) {
 pub(super) struct Column<'a> {
     reader: Reader<'a>,
     symbol: u64,
+    /// The number of unread symbols in the current group.
     left: u64,
-    literal: bool,
+    is_literal: bool,
 }
 
 impl<'a> Column<'a> {
@@ -84,7 +81,7 @@ impl<'a> Column<'a> {
             reader: Reader::new(bytes),
             symbol: 0,
             left: 0,
-            literal: false,
+            is_literal: false,
         }
     }
 
@@ -93,7 +90,7 @@ impl<'a> Column<'a> {
     #[inline]
     pub(super) fn next_run(&mut self) -> Option<(u64, u64)> {
         self.fill()?;
-        let count = if self.literal { 1 } else { self.left };
+        let count = if self.is_literal { 1 } else { self.left };
         self.left -= count;
         Some((self.symbol, count))
     }
@@ -112,15 +109,15 @@ impl<'a> Column<'a> {
         if self.left == 0 {
             let header = self.reader.varint().ok()?;
             self.left = header >> 1;
-            self.literal = header & 1 == 1;
+            self.is_literal = header & 1 == 1;
             if self.left == 0 {
                 return None;
             }
-            if !self.literal {
+            if !self.is_literal {
                 self.symbol = self.reader.varint().ok()?;
             }
         }
-        if self.literal {
+        if self.is_literal {
             self.symbol = self.reader.varint().ok()?;
         }
         Some(())

@@ -7,10 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::decode::decode_extent;
-use super::decode::{decode_message, decode_time, length};
-use super::encode::encode_extent;
-use super::encode::encode_time;
+use super::decode::{decode_extent, decode_length, decode_message, decode_time};
+use super::encode::{encode_extent, encode_time};
 use super::{Extent, FactError, Origin};
 use crate::wire::{Reader, Writer};
 use crate::{Message, Name, QueueId, Sequence};
@@ -169,6 +167,7 @@ pub struct Subscription {
     pub id: u32,
 }
 
+// The tag byte of each kind of `SessionChange`.
 const OPENED: u8 = 1;
 const ENDED: u8 = 2;
 const STATE: u8 = 3;
@@ -234,17 +233,17 @@ impl SessionChange {
                 out.put_u8(LENT);
                 out.put_varint(group.0);
                 out.put_varint(entries.len() as u64);
-                for lent in entries {
-                    out.put_varint(lent.here.0);
-                    out.put_varint(lent.there.0);
+                for entry in entries {
+                    out.put_varint(entry.here.0);
+                    out.put_varint(entry.there.0);
                 }
             }
             Self::GivenBack { entries } => {
                 out.put_u8(GIVEN_BACK);
                 out.put_varint(entries.len() as u64);
-                for given in entries {
-                    out.put_varint(given.sequence.0);
-                    out.put_u8(u8::from(given.was_sent));
+                for entry in entries {
+                    out.put_varint(entry.sequence.0);
+                    out.put_u8(u8::from(entry.was_sent));
                 }
             }
             Self::RetainedBehind {
@@ -278,7 +277,7 @@ impl SessionChange {
             OPENED => Self::Opened {
                 durable: reader.u8()? & 1 != 0,
                 user: Name::new(reader.short_string()?).ok_or(FactError::Invalid("name"))?,
-                client_id: rest(reader)?,
+                client_id: decode_rest(reader)?,
             },
             ENDED => Self::Ended,
             STATE => Self::State(SessionState::decode(reader, None)?),
@@ -288,11 +287,11 @@ impl SessionChange {
             }
             SUBSCRIBED => Self::Subscribed(Subscription {
                 options: reader.u8()?,
-                id: number(reader)?,
-                filter: rest(reader)?,
+                id: decode_u32(reader)?,
+                filter: decode_rest(reader)?,
             }),
             UNSUBSCRIBED => Self::Unsubscribed {
-                filter: rest(reader)?,
+                filter: decode_rest(reader)?,
             },
             PACKET_RECEIVED => Self::PacketReceived {
                 packet_id: reader.u16()?,
@@ -323,10 +322,10 @@ impl SessionChange {
             RETAINED_BEHIND => Self::RetainedBehind {
                 options: reader.u8()?,
                 topic: {
-                    let length = length(reader)?;
+                    let length = decode_length(reader)?;
                     Bytes::copy_from_slice(reader.bytes(length)?)
                 },
-                filter: rest(reader)?,
+                filter: decode_rest(reader)?,
             },
             RENUMBERED => Self::Renumbered {
                 shifts: decode_list(reader, |reader| {
@@ -337,7 +336,7 @@ impl SessionChange {
                 })?,
             },
             RETAINED_CAME => Self::RetainedCame {
-                filter: rest(reader)?,
+                filter: decode_rest(reader)?,
             },
             _ => return Err(FactError::Invalid("session change")),
         })
@@ -356,7 +355,7 @@ impl SessionState {
 
     fn decode(reader: &mut Reader<'_>, exchange: Option<Name>) -> Result<Self, FactError> {
         Ok(Self {
-            expiry: number(reader)?,
+            expiry: decode_u32(reader)?,
             left_at: decode_time(reader)?,
             will: Will::decode(reader)?.map(Box::new),
             exchange,
@@ -388,9 +387,9 @@ impl Will {
             _ => return Err(FactError::Invalid("will flag")),
         }
         let flags = reader.u8()?;
-        let delay = number(reader)?;
+        let delay = decode_u32(reader)?;
         let expiry = decode_time(reader)?.map(to_u32).transpose()?;
-        let length = length(reader)?;
+        let length = decode_length(reader)?;
         let notes = reader.bytes(length)?;
         let message = decode_message(reader, None)?;
         Ok(Some(Self {
@@ -416,7 +415,7 @@ impl Kept {
         Ok(Self {
             origin: Origin {
                 index: reader.varint()?,
-                part: number(reader)?,
+                part: decode_u32(reader)?,
             },
             extent: decode_extent(reader)?,
             expires_at: decode_time(reader)?,
@@ -428,25 +427,25 @@ impl Kept {
 /// Decodes a counted list. Each item takes at least two bytes, which bounds the allocation.
 fn decode_list<T>(
     reader: &mut Reader<'_>,
-    mut one: impl FnMut(&mut Reader<'_>) -> Result<T, FactError>,
+    mut decode_item: impl FnMut(&mut Reader<'_>) -> Result<T, FactError>,
 ) -> Result<Vec<T>, FactError> {
-    let count = length(reader)?;
+    let count = decode_length(reader)?;
     if count > reader.rest().len() / 2 {
         return Err(FactError::Invalid("count"));
     }
-    let mut all = Vec::with_capacity(count);
+    let mut items = Vec::with_capacity(count);
     for _ in 0..count {
-        all.push(one(reader)?);
+        items.push(decode_item(reader)?);
     }
-    Ok(all)
+    Ok(items)
 }
 
-fn rest(reader: &mut Reader<'_>) -> Result<Bytes, FactError> {
+fn decode_rest(reader: &mut Reader<'_>) -> Result<Bytes, FactError> {
     let rest = reader.bytes(reader.rest().len())?;
     Ok(Bytes::copy_from_slice(rest))
 }
 
-fn number(reader: &mut Reader<'_>) -> Result<u32, FactError> {
+fn decode_u32(reader: &mut Reader<'_>) -> Result<u32, FactError> {
     to_u32(reader.varint()?)
 }
 

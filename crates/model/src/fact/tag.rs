@@ -21,7 +21,9 @@ pub(super) const COPIED: u8 = 22;
 pub(super) const PUBLISHED_KEYED: u8 = 23;
 /// Requeued entries with their delivery counts.
 pub(super) const RETURNED: u8 = 21;
+/// A message's notes (broker metadata), followed by the fact that publishes the message.
 pub(super) const NOTED: u8 = 24;
+/// Entries that are waiting to be dead-lettered.
 pub(super) const DYING: u8 = 25;
 /// As [`RETURNED`], with message groups.
 pub(super) const RETURNED_GROUPED: u8 = 26;

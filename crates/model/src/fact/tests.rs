@@ -361,11 +361,13 @@ fn transient_entries_are_not_written_and_neither_are_their_keys() {
         expires_at: None,
         durable,
     };
-    let of = |queues: &[u64]| {
-        let of = queues.iter().map(|id| (QueueId(*id), MessageKey(5)));
+    let keys_in = |queues: &[u64]| {
         Some(Box::new(Keys {
             at: 9,
-            of: of.collect(),
+            of: queues
+                .iter()
+                .map(|id| (QueueId(*id), MessageKey(5)))
+                .collect(),
         }))
     };
     let read = |keys| {
@@ -384,9 +386,9 @@ fn transient_entries_are_not_written_and_neither_are_their_keys() {
     };
     let (plain, bytes) = read(None);
     assert_eq!(plain.entries.as_slice(), [entry(1, true)]);
-    assert_eq!(read(of(&[2])), (plain.clone(), bytes));
-    let (keyed, _) = read(of(&[1, 2]));
-    assert_eq!(keyed.keys, of(&[1]));
+    assert_eq!(read(keys_in(&[2])), (plain.clone(), bytes));
+    let (keyed, _) = read(keys_in(&[1, 2]));
+    assert_eq!(keyed.keys, keys_in(&[1]));
     assert_eq!(keyed.entries, plain.entries);
 }
 
@@ -447,7 +449,8 @@ proptest! {
             },
             entries: &entries,
         };
-        let (mut borrowed, mut owned) = (Vec::new(), Vec::new());
+        let mut borrowed = Vec::new();
+        let mut owned = Vec::new();
         published.encode(&mut borrowed);
         published.to_fact().encode(&mut owned);
         prop_assert_eq!(borrowed, owned);

@@ -21,14 +21,17 @@ pub fn topic_of_channel(channel: &[u8]) -> Cow<'_, [u8]> {
     let is_shared = channel.starts_with(b"$share/");
     if channel.is_empty() {
         return EMPTY_CHANNEL.to_string().into_bytes().into();
-    } else if !is_shared && channel.iter().all(is_plain) {
+    }
+    if !is_shared && channel.iter().all(is_plain) {
         return channel.into();
     }
+
     let escape = |byte: u8| char::from_u32(ESCAPE_FIRST + u32::from(byte));
     let mut topic = String::with_capacity(channel.len() + 8);
     for chunk in channel.utf8_chunks() {
         for character in chunk.valid().chars() {
-            if needs_escape(character) || is_shared && topic.is_empty() {
+            let starts_share_prefix = is_shared && topic.is_empty();
+            if needs_escape(character) || starts_share_prefix {
                 topic.extend(
                     character
                         .encode_utf8(&mut [0; 4])
@@ -46,18 +49,21 @@ pub fn topic_of_channel(channel: &[u8]) -> Cow<'_, [u8]> {
 
 /// Returns the channel that has this topic name. Any other topic is returned unchanged.
 pub fn channel_of_topic(topic: &[u8]) -> Cow<'_, [u8]> {
-    let may_have_escapes = topic.contains(&ESCAPE_LEAD_BYTE);
-    let Some(Ok(text)) = may_have_escapes.then(|| str::from_utf8(topic)) else {
+    if !topic.contains(&ESCAPE_LEAD_BYTE) {
+        return topic.into();
+    }
+    let Ok(text) = str::from_utf8(topic) else {
         return topic.into();
     };
     let mut channel = Vec::with_capacity(topic.len());
-    for character in text.chars().filter(|one| *one != EMPTY_CHANNEL) {
+    for character in text.chars().filter(|character| *character != EMPTY_CHANNEL) {
         match u8::try_from(u32::from(character).wrapping_sub(ESCAPE_FIRST)) {
             Ok(byte) => channel.push(byte),
             Err(_) => channel.extend(character.encode_utf8(&mut [0; 4]).bytes()),
         }
     }
-    // An MQTT client could escape `/` or a letter, to pass for a channel that it may not write to.
+    // Accept only the canonical escapes. Otherwise an MQTT client could escape `/` or a letter, and
+    // so publish to a channel for which it has no permission.
     if topic_of_channel(&channel) == topic {
         channel.into()
     } else {
@@ -70,7 +76,8 @@ pub fn channel_of_topic(topic: &[u8]) -> Cow<'_, [u8]> {
 fn needs_escape(character: char) -> bool {
     matches!(character, '+' | '#' | '\u{F000}'..=EMPTY_CHANNEL | '\u{FDD0}'..='\u{FDEF}')
         || character.is_control()
-        || u32::from(character) & 0xFFFE == 0xFFFE
+        // The last two code points of each Unicode plane are noncharacters.
+|| u32::from(character) & 0xFFFE == 0xFFFE
 }
 
 #[cfg(test)]

@@ -30,6 +30,21 @@ const KEY_ESCAPES: [Escape; 2] = [(b'.', *b"2E"), (b'*', *b"2A")];
 /// Characters of a routing key's word that are escaped in a topic.
 const TOPIC_ESCAPES: [Escape; 3] = [(b'/', *b"2F"), (b'+', *b"2B"), (b'#', *b"23")];
 
+/// The separator and the escapes of topics or of routing keys.
+struct Syntax {
+    separator: u8,
+    escapes: &'static [Escape],
+}
+
+const TOPIC_SYNTAX: Syntax = Syntax {
+    separator: b'/',
+    escapes: &TOPIC_ESCAPES,
+};
+const KEY_SYNTAX: Syntax = Syntax {
+    separator: b'.',
+    escapes: &KEY_ESCAPES,
+};
+
 impl Translation {
     /// Appends the routing key of a topic or the binding key of a filter, however long it is.
     pub fn write_key(self, text: &[u8], out: &mut Vec<u8>) {
@@ -56,11 +71,7 @@ impl Translation {
         let is_plain = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'%');
         let key = match self {
             _ if topic.iter().all(is_plain) => Cow::Borrowed(topic),
-            Self::Reversible => Cow::Owned(translate(
-                topic,
-                (b'/', &TOPIC_ESCAPES),
-                (b'.', &KEY_ESCAPES),
-            )),
+            Self::Reversible => Cow::Owned(translate(topic, &TOPIC_SYNTAX, &KEY_SYNTAX)),
             Self::Plain => Cow::Owned(topic.iter().copied().map(swapped).collect()),
             Self::Sparkplug => Cow::Owned(with_sparkplug(topic, b".", b'/', b"___")),
         };
@@ -73,9 +84,7 @@ impl Translation {
         let is_plain = |byte: &u8| !matches!(byte, b'/' | b'.' | b'*' | b'+' | b'#' | b'%' | 0);
         let topic = match self {
             _ if key.iter().all(is_plain) => Cow::Borrowed(key),
-            Self::Reversible => {
-                Cow::Owned(translate(key, (b'.', &KEY_ESCAPES), (b'/', &TOPIC_ESCAPES)))
-            }
+            Self::Reversible => Cow::Owned(translate(key, &KEY_SYNTAX, &TOPIC_SYNTAX)),
             Self::Plain => Cow::Owned(key.iter().copied().map(swapped).collect()),
             Self::Sparkplug => Cow::Owned(with_sparkplug(key, b"___", b'.', b".")),
         };
@@ -100,37 +109,48 @@ fn swapped(byte: u8) -> u8 {
 /// the `dot` of its version becomes `new_dot`.
 #[inline(never)]
 fn with_sparkplug(text: &[u8], dot: &[u8], separator: u8, new_dot: &[u8]) -> Vec<u8> {
-    let after_major = || {
-        let version = text
-            .strip_prefix(b"spAv")
-            .or_else(|| text.strip_prefix(b"spBv"))?;
-        let rest = after_digits(version)?;
-        let minor = rest.strip_prefix(dot)?;
-        (after_digits(minor)?.first() == Some(&separator))
-            .then_some((text.strip_suffix(rest)?, minor))
-    };
-    let (major, new_dot, rest) = match after_major() {
-        Some((major, minor)) => (major, new_dot, minor),
-        None => (&[][..], &[][..], text),
+    let Some((major, rest)) = split_sparkplug_version(text, dot, separator) else {
+        return text.iter().copied().map(swapped).collect();
     };
     let namespace = major.iter().chain(new_dot).copied();
     namespace.chain(rest.iter().copied().map(swapped)).collect()
 }
 
-/// What follows one or more digits.
+/// Returns the text before and after the `dot` in the version of a leading Sparkplug namespace, or
+/// `None` unless the text starts with such a namespace and `separator`.
+fn split_sparkplug_version<'a>(
+    text: &'a [u8],
+    dot: &[u8],
+    separator: u8,
+) -> Option<(&'a [u8], &'a [u8])> {
+    let version = text
+        .strip_prefix(b"spAv")
+        .or_else(|| text.strip_prefix(b"spBv"))?;
+    let after_major = after_digits(version)?;
+    let after_dot = after_major.strip_prefix(dot)?;
+    if after_digits(after_dot)?.first() != Some(&separator) {
+        return None;
+    }
+    Some((text.strip_suffix(after_major)?, after_dot))
+}
+
+/// Returns the text after its leading digits, or `None` if it does not start with a digit.
 fn after_digits(text: &[u8]) -> Option<&[u8]> {
     let count = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    text.get(count..).filter(|_| count > 0)
+    if count == 0 {
+        return None;
+    }
+    text.get(count..)
 }
 
 /// Translates text from one separator and set of escapes to another.
-fn translate(text: &[u8], from: (u8, &[Escape]), to: (u8, &[Escape])) -> Vec<u8> {
+fn translate(text: &[u8], from: &Syntax, to: &Syntax) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len() + 8);
-    for (number, part) in text.split(|byte| *byte == from.0).enumerate() {
+    for (number, part) in text.split(|byte| *byte == from.separator).enumerate() {
         if number > 0 {
-            out.push(to.0);
+            out.push(to.separator);
         }
-        escape(&unescape(part, from.1), to.1, &mut out);
+        escape(&unescape(part, from.escapes), to.escapes, &mut out);
     }
     out
 }
@@ -142,17 +162,17 @@ fn unescape<'a>(part: &'a [u8], escapes: &[Escape]) -> Cow<'a, [u8]> {
     }
     let mut out = Vec::with_capacity(part.len());
     let mut rest = part;
-    while let Some((&byte, behind)) = rest.split_first() {
-        rest = behind;
-        match parse_escape(byte, behind, escapes) {
+    while let Some((&byte, following)) = rest.split_first() {
+        rest = following;
+        match parse_escape(byte, following, escapes) {
             None => out.push(byte),
             Some((0, character)) => {
                 out.push(character);
-                rest = behind.get(2..).unwrap_or_default();
+                rest = following.get(2..).unwrap_or_default();
             }
             Some((_, _)) => {
                 out.push(b'%');
-                rest = behind.get(2..).unwrap_or_default();
+                rest = following.get(2..).unwrap_or_default();
                 // The rest is literal text that only looks like an escape, so copy it.
                 while let Some(after) = rest.strip_prefix(b"25") {
                     out.extend_from_slice(b"25");
@@ -170,26 +190,26 @@ fn unescape<'a>(part: &'a [u8], escapes: &[Escape]) -> Cow<'a, [u8]> {
 /// Escapes the characters in `escapes`, and inserts `25` into text that looks like an escape.
 fn escape(part: &[u8], escapes: &[Escape], out: &mut Vec<u8>) {
     let mut rest = part;
-    while let Some((&byte, behind)) = rest.split_first() {
-        rest = behind;
-        if let Some((_, digits)) = escapes.iter().find(|(own, _)| *own == byte) {
+    while let Some((&byte, following)) = rest.split_first() {
+        rest = following;
+        if let Some((_, digits)) = escapes.iter().find(|(character, _)| *character == byte) {
             out.push(b'%');
             out.extend_from_slice(digits);
             continue;
         }
         out.push(byte);
-        if parse_escape(byte, behind, escapes).is_some() {
+        if parse_escape(byte, following, escapes).is_some() {
             out.extend_from_slice(b"25");
         }
     }
 }
 
 /// If an escape begins at this byte, returns its number of `25` pairs and its character.
-fn parse_escape(byte: u8, behind: &[u8], escapes: &[Escape]) -> Option<(usize, u8)> {
+fn parse_escape(byte: u8, following: &[u8], escapes: &[Escape]) -> Option<(usize, u8)> {
     if byte != b'%' {
         return None;
     }
-    let mut rest = behind;
+    let mut rest = following;
     let mut count = 0;
     while let Some(after) = rest.strip_prefix(b"25") {
         rest = after;

@@ -49,13 +49,13 @@ fn entries() -> impl Strategy<Value = Vec<StoredEntry>> {
     let number = || prop_oneof![8 => Just(1_u64), 2 => 1..5_u64, 1 => 0..1_u64 << 40];
     let sparse = || prop_oneof![6 => Just(0_u32), 1 => any::<u32>()];
     let expiry = prop_oneof![3 => Just(None), 3 => Just(Some(7_u64)), 1 => any::<Option<u64>>()];
-    let one = (number(), any::<u16>(), number(), sparse(), sparse(), expiry);
-    prop::collection::vec(one, 1..60).prop_map(|steps| {
+    let step_fields = (number(), any::<u16>(), number(), sparse(), sparse(), expiry);
+    prop::collection::vec(step_fields, 1..60).prop_map(|steps| {
         let mut sequence = 0;
         let mut record = 1 << 41;
         let step = |(gap, size, body_bytes, part, count, expires_at)| {
             sequence += u64::max(gap, 1);
-            record = u64::wrapping_add(record, u64::from(u16::wrapping_add(size, 0) % 3));
+            record = u64::wrapping_add(record, u64::from(size) % 3);
             StoredEntry {
                 sequence: Sequence(sequence),
                 origin: Origin {
@@ -81,23 +81,27 @@ fn entries() -> impl Strategy<Value = Vec<StoredEntry>> {
 fn regular() -> impl Strategy<Value = Vec<StoredEntry>> {
     let mostly = |usual: u64, other: u64| prop_oneof![20 => Just(usual), 1 => Just(other)];
     let sparse = || prop_oneof![30 => Just(0_u32), 1 => 1..3_u32];
-    let later = prop_oneof![9 => Just(Some(5_u64)), 1 => Just(None)];
-    let one = (
+    let expiry_step = prop_oneof![9 => Just(Some(5_u64)), 1 => Just(None)];
+    let step_fields = (
         mostly(1, 3),
         mostly(70, 80),
         mostly(100, 2),
         sparse(),
-        later,
+        expiry_step,
     );
-    let many = (prop::collection::vec(one, 1..90), any::<bool>());
-    many.prop_map(|(steps, expires)| {
+    let inputs = (prop::collection::vec(step_fields, 1..90), any::<bool>());
+    inputs.prop_map(|(steps, expires)| {
         let mut last = entry(0, 0, 0);
         let mut at = 1000;
-        let step = |(gap, records, size, part, later): (u64, u64, u64, u32, Option<u64>)| {
+        let step = |(gap, records, size, part, expiry_step): (u64, u64, u64, u32, Option<u64>)| {
             last = entry(last.sequence.0 + gap, last.origin.index + records, size);
             last.origin.part = part;
-            at += later.unwrap_or_default();
-            last.expires_at = later.filter(|_| expires).map(|_| at);
+            at += expiry_step.unwrap_or_default();
+            last.expires_at = if expires && expiry_step.is_some() {
+                Some(at)
+            } else {
+                None
+            };
             last
         };
         steps.into_iter().map(step).collect()
@@ -142,14 +146,14 @@ proptest! {
         let (read, summary) = Packed::read(packed.as_bytes()).unwrap();
         prop_assert_eq!(&read, &packed);
         prop_assert_eq!(summary.count, entries.len() as u64);
-        prop_assert_eq!(Some(summary.first), entries.first().map(|e| e.sequence));
-        prop_assert_eq!(Some(summary.last), entries.last().map(|e| e.sequence));
-        let expires_first = entries.iter().filter_map(|e| e.expires_at).min();
+        prop_assert_eq!(Some(summary.first), entries.first().map(|entry| entry.sequence));
+        prop_assert_eq!(Some(summary.last), entries.last().map(|entry| entry.sequence));
+        let expires_first = entries.iter().filter_map(|entry| entry.expires_at).min();
         prop_assert_eq!(summary.expires_first, expires_first);
         let mut needed = Vec::new();
         packed.needs(&mut |first, count| needed.push((first, count)));
         let records: u64 = needed.iter().map(|(_, count)| count).sum();
-        let chunks: u64 = entries.iter().map(|e| u64::from(e.extent.chunks.count)).sum();
+        let chunks: u64 = entries.iter().map(|entry| u64::from(entry.extent.chunks.count)).sum();
         prop_assert_eq!(records, entries.len() as u64 + chunks);
     }
 
