@@ -19,7 +19,7 @@ use std::sync::Arc;
 use crate::disk::{Disk, DiskFile, is_disk_full};
 use crate::format::batch::{self, BatchHeader, RecordClassSet};
 use crate::format::names::{FileName, RECLAMATION_RESERVE, temporary_name, write_atomic};
-use crate::format::record::{self, Record};
+use crate::format::record::{self, RecordHeader};
 use crate::format::segment::{self, Segment, SegmentHeader};
 use crate::index::contents::FileIndex;
 use crate::index::sidecar;
@@ -42,7 +42,7 @@ impl<F: DiskFile> CompactedFileWriter<F> {
     }
 
     /// Adds a record. Records must be added in ascending order.
-    pub(crate) fn push_record(&mut self, (header, payload): &Record) -> io::Result<()> {
+    pub(crate) fn push_record(&mut self, header: &RecordHeader, payload: &[u8]) -> io::Result<()> {
         let size = header.size();
         if self.records > 0 && self.batch.len() as u64 + size > BATCH_BYTES {
             self.write_batch()?;
@@ -95,15 +95,15 @@ impl<F: DiskFile> CompactedFileWriter<F> {
     }
 }
 
-/// Creates the cold (compacted) file `id`. If `reserved`, it uses the space set aside for
+/// Creates the cold (compacted) file `id`. If `uses_reserve`, it uses the space set aside for
 /// reclamation on a full disk.
 pub(crate) fn create_compacted_file<D: Disk>(
     disk: &D,
     id: u64,
-    reserved: bool,
+    uses_reserve: bool,
 ) -> io::Result<CompactedFileWriter<D::File>> {
     let temporary = temporary_name(&FileName::Cold(id).to_string());
-    let file = if reserved {
+    let file = if uses_reserve {
         disk.rename(RECLAMATION_RESERVE, &temporary)?;
         disk.open(&temporary)?
     } else {

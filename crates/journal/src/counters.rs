@@ -86,15 +86,15 @@ pub(crate) struct AtomicCounters {
 }
 
 impl AtomicCounters {
-    pub(crate) fn count_batch(&self, records: u64, bytes: u64, took: Duration) {
-        let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+    pub(crate) fn count_batch(&self, records: u64, bytes: u64, duration: Duration) {
+        let duration_us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         add_to_counter(&self.syncs, 1);
         add_to_counter(&self.batches, 1);
         add_to_counter(&self.records, records);
         add_to_counter(&self.bytes, bytes);
-        add_to_counter(&self.commit_us, took_us);
+        add_to_counter(&self.commit_us, duration_us);
         add_to_histogram(&self.batch_records, &BATCH_RECORDS_BOUNDS, records);
-        add_to_histogram(&self.commit_time, &COMMIT_BOUNDS_US, took_us);
+        add_to_histogram(&self.commit_time, &COMMIT_BOUNDS_US, duration_us);
         self.batch_records_max.fetch_max(records, Ordering::Relaxed);
         self.batch_bytes_max.fetch_max(bytes, Ordering::Relaxed);
     }
@@ -164,8 +164,8 @@ impl AtomicCounters {
     }
 }
 
-fn add_to_counter(count: &AtomicU64, more: u64) {
-    count.fetch_add(more, Ordering::Relaxed);
+fn add_to_counter(count: &AtomicU64, amount: u64) {
+    count.fetch_add(amount, Ordering::Relaxed);
 }
 
 fn add_to_histogram(counts: &[AtomicU64; 8], bounds: &[u64; 7], value: u64) {

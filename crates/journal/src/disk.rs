@@ -73,8 +73,8 @@ pub trait DiskFile: Send + Sync {
     /// Hints that a sequential reader has reached this offset. The call may block while it reads
     /// ahead.
     fn read_ahead(&self, _offset: u64) {}
-    /// Hints that what the file holds now will be read in order, perhaps many times. A complete
-    /// file gets no more appends.
+    /// Hints that the file's current contents will be read in order, perhaps many times.
+    /// `is_complete` means that nothing more will be appended.
     #[doc(hidden)]
     fn expect_replays(&self, _is_complete: bool) {}
     /// Makes the bytes (and the length needed to find them) durable.

@@ -172,12 +172,12 @@ impl OpenError {
     /// Returns the error message without the advice at its end.
     pub(crate) fn message_without_advice(&self) -> String {
         let text = self.to_string();
-        let advised = |advice: &&str| text.ends_with(*advice);
-        let advice = [REPAIR, SALVAGE, RESTORE_FILES].into_iter().find(advised);
-        advice
-            .and_then(|advice| text.strip_suffix(advice))
-            .map_or(text.as_str(), |what| what.trim_end_matches("; "))
-            .to_owned()
+        for advice in [REPAIR, SALVAGE, RESTORE_FILES] {
+            if let Some(problem) = text.strip_suffix(advice) {
+                return problem.trim_end_matches("; ").to_owned();
+            }
+        }
+        text
     }
 }
 

@@ -101,6 +101,16 @@ pub(crate) struct RecordLocation<F> {
     pub(crate) last: u64,
 }
 
+/// A copy of a record whose references must move to the copy in a cold (compacted) file.
+struct ReferencedDuplicate {
+    shard: ShardId,
+    index: u64,
+    source_file: u64,
+    source_rank: u32,
+    target_rank: u32,
+    references: u32,
+}
+
 impl<F> Default for LocationIndex<F> {
     fn default() -> Self {
         Self {
@@ -122,6 +132,7 @@ impl<F> LocationIndex<F> {
                 .or_default()
                 .add(id, run.first, kind);
         }
+
         let mut entry = FileEntry {
             segment,
             contents,
@@ -206,18 +217,18 @@ impl<F> LocationIndex<F> {
 
     /// Applies reference changes in order. Returns the number of references that could not be
     /// applied, because the record is absent or has none.
-    pub(crate) fn apply_reference_changes(&mut self, releases: &[ReferenceChange]) -> u64 {
+    pub(crate) fn apply_reference_changes(&mut self, changes: &[ReferenceChange]) -> u64 {
         let mut unknown = 0;
         let mut missed = Vec::new();
-        for release in releases {
-            self.change_references_in_segments(release, &mut missed);
+        for change in changes {
+            self.change_references_in_segments(change, &mut missed);
             for (index, count) in missed.drain(..) {
-                unknown += u64::from(match release.direction {
+                unknown += u64::from(match change.direction {
                     ReferenceDirection::Down => {
-                        self.release_refs_in_compacted_files(release.shard, index, count)
+                        self.release_refs_in_compacted_files(change.shard, index, count)
                     }
                     ReferenceDirection::Up => {
-                        self.retain_refs_in_compacted_files(release.shard, index, count)
+                        self.retain_refs_in_compacted_files(change.shard, index, count)
                     }
                 });
             }
@@ -236,7 +247,8 @@ impl<F> LocationIndex<F> {
         let Some(shard_files) = self.shards.get(&shard) else {
             return 0;
         };
-        let mut needed = 0;
+        let mut found = 0;
+        // The index ranges that no segment holds, which may be in cold (compacted) files.
         let mut elsewhere = Vec::new();
         let mut next = first;
         for file in shard_files.segments_in_range(first, last) {
@@ -254,18 +266,19 @@ impl<F> LocationIndex<F> {
             let to = last.min(run.last);
             // A record that a repair dropped from the log may still have a copy in a cold
             // (compacted) file.
-            needed += run
+            found += run
                 .add_segment_references(from, to, count, &mut |hole| elsewhere.push((hole, hole)));
             next = next.max(run.last.saturating_add(1));
         }
         if next <= last {
             elsewhere.push((next, last));
         }
+
         let cold = shard_files.cold.clone();
         for (first, last) in elsewhere {
-            needed += self.add_refs_in_compacted_files(shard, &cold, first, last, count);
+            found += self.add_refs_in_compacted_files(shard, &cold, first, last, count);
         }
-        needed
+        found
     }
 
     /// Moves the references of each duplicated record to the newest cold (compacted) file that has
@@ -285,48 +298,50 @@ impl<F> LocationIndex<F> {
     /// Moves the references of all records in a cold (compacted) file from their other copies to
     /// that file, except from copies in newer cold files.
     pub(crate) fn move_references_to_file(&mut self, file: u64) {
+        for copy in self.referenced_duplicates(file) {
+            if let Some(run) = self.shard_records_mut(copy.source_file, copy.shard) {
+                run.remove_record_references(copy.index, copy.source_rank, copy.references);
+            }
+            if let Some(run) = self.shard_records_mut(file, copy.shard) {
+                run.add_record_references(copy.index, copy.target_rank, copy.references);
+            }
+        }
+    }
+
+    /// Finds the referenced copies of a cold file's records in segments and in older cold files.
+    fn referenced_duplicates(&self, file: u64) -> Vec<ReferencedDuplicate> {
         let Some(entry) = self.files.get(&file) else {
-            return;
+            return Vec::new();
         };
-        let mut moved = Vec::new();
-        for (shard, run) in &entry.contents.runs {
-            let Some(shard_files) = self.shards.get(shard) else {
+        let mut duplicates = Vec::new();
+        for (&shard, run) in &entry.contents.runs {
+            let Some(shard_files) = self.shards.get(&shard) else {
                 continue;
             };
-            for (index, rank) in run.record_indexes_and_ordinals(0, u64::MAX) {
-                let is_newer = |other: u64| other > file && self.is_compacted_file(other);
-                let others = shard_files
-                    .files_that_may_hold_record(index)
-                    .filter(|other| *other != file && !is_newer(*other));
-                for other in others {
-                    let run = self
-                        .files
-                        .get(&other)
-                        .and_then(|entry| entry.contents.runs.get(shard));
-                    let found = run.and_then(|run| Some((run, run.ordinal_in_file(index)?)));
-                    if let Some((run, old)) =
-                        found.filter(|(run, old)| run.references.count_of(*old) > 0)
+            for (index, target_rank) in run.record_indexes_and_ordinals(0, u64::MAX) {
+                for source_file in shard_files.files_that_may_hold_record(index) {
+                    let is_in_newer_file =
+                        source_file > file && self.is_compacted_file(source_file);
+                    if source_file == file || is_in_newer_file {
+                        continue;
+                    }
+                    if let Some(source) = self.shard_records(source_file, shard)
+                        && let Some(source_rank) = source.ordinal_in_file(index)
+                        && source.references.count_of(source_rank) > 0
                     {
-                        moved.push((
-                            *shard,
+                        duplicates.push(ReferencedDuplicate {
+                            shard,
                             index,
-                            rank,
-                            other,
-                            old,
-                            run.references.count_of(old),
-                        ));
+                            source_file,
+                            source_rank,
+                            target_rank,
+                            references: source.references.count_of(source_rank),
+                        });
                     }
                 }
             }
         }
-        for (shard, index, rank, other, old, count) in moved {
-            if let Some(run) = self.shard_records_mut(other, shard) {
-                run.remove_record_references(index, old, count);
-            }
-            if let Some(run) = self.shard_records_mut(file, shard) {
-                run.add_record_references(index, rank, count);
-            }
-        }
+        duplicates
     }
 
     /// Sets whether compaction is still moving reference counts from the old files to this one,
@@ -394,10 +409,10 @@ impl<F> LocationIndex<F> {
     /// Returns the total size of the files that checkpoints at these indexes would free.
     pub(crate) fn unneeded_bytes(&self, index: impl Fn(ShardId) -> u64) -> u64 {
         let is_unneeded = |entry: &&FileEntry<F>| {
-            let gone = |(shard, run): (&ShardId, &ShardRecords)| {
+            let is_run_unneeded = |(shard, run): (&ShardId, &ShardRecords)| {
                 run.free || self.are_records_unneeded(*shard, run, index(*shard))
             };
-            entry.is_immutable() && entry.contents.runs.iter().all(gone)
+            entry.is_immutable() && entry.contents.runs.iter().all(is_run_unneeded)
         };
         self.files
             .values()
@@ -422,7 +437,7 @@ impl<F> LocationIndex<F> {
         let unneeded: Vec<_> = self
             .files
             .values()
-            .filter(|one| one.is_unneeded_by_all_shards())
+            .filter(|entry| entry.is_unneeded_by_all_shards())
             .collect();
         self.pins.revoke_pins_above_limit(&unneeded);
         let dead: Vec<u64> = unneeded
@@ -468,13 +483,19 @@ impl<F> LocationIndex<F> {
         entry.is_some_and(|entry| entry.kind == FileKind::Cold)
     }
 
+    fn shard_records(&self, file: u64, shard: ShardId) -> Option<&ShardRecords> {
+        self.files.get(&file)?.contents.runs.get(&shard)
+    }
+
     fn shard_records_mut(&mut self, file: u64, shard: ShardId) -> Option<&mut ShardRecords> {
         self.files.get_mut(&file)?.contents.runs.get_mut(&shard)
     }
 
+    /// Applies a change to the records in log segments. For each record to which it could not be
+    /// fully applied, adds the index and the remaining count to `missed`.
     fn change_references_in_segments(
         &mut self,
-        release: &ReferenceChange,
+        change: &ReferenceChange,
         missed: &mut Vec<(u64, u32)>,
     ) {
         let ReferenceChange {
@@ -483,8 +504,8 @@ impl<F> LocationIndex<F> {
             count,
             direction,
             ..
-        } = *release;
-        let last = release.last_index();
+        } = *change;
+        let last = change.last_index();
         let Some(shard_files) = self.shards.get(&shard) else {
             missed.extend((first..=last).map(|index| (index, count)));
             return;
@@ -508,6 +529,8 @@ impl<F> LocationIndex<F> {
         missed.extend((next..=last).map(|index| (index, count)));
     }
 
+    /// Removes references from a record in the cold (compacted) files. Returns the number that
+    /// could not be removed.
     fn release_refs_in_compacted_files(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
         let mut left = count;
         let Some(shard_files) = self.shards.get(&shard) else {
@@ -558,26 +581,23 @@ impl<F> LocationIndex<F> {
         last: u64,
         count: u32,
     ) -> u64 {
-        let mut needed = 0;
-        for (n, file) in cold.iter().enumerate() {
+        let mut found = 0;
+        for (newer_files, file) in cold.iter().enumerate() {
             let Some(mut entry) = self.files.remove(file) else {
                 continue;
             };
             if let Some(run) = entry.contents.runs.get_mut(&shard) {
-                let is_newer = |index: u64| {
-                    cold.iter().take(n).any(|newer| {
-                        let run = self
-                            .files
-                            .get(newer)
-                            .and_then(|entry| entry.contents.runs.get(&shard));
-                        run.is_some_and(|run| run.ordinal_in_file(index).is_some())
+                let is_in_newer_file = |index: u64| {
+                    cold.iter().take(newer_files).any(|newer| {
+                        self.shard_records(*newer, shard)
+                            .is_some_and(|run| run.ordinal_in_file(index).is_some())
                     })
                 };
-                needed += run.add_compacted_file_references(first, last, count, &is_newer);
+                found += run.add_compacted_file_references(first, last, count, &is_in_newer_file);
             }
             self.files.insert(*file, entry);
         }
-        needed
+        found
     }
 }
 

@@ -47,7 +47,9 @@ pub struct Journal<D: Disk> {
     pub(crate) disk: D,
     pub(crate) options: Options,
     pub(crate) pending: Mutex<PendingAppends>,
+    /// Wakes the writer thread, which waits with the lock of `pending`.
     pub(crate) wake: Condvar,
+    /// The records of the commit that is being written.
     pub(crate) in_flight: RwLock<RecordBuffer>,
     pub(crate) writer: Mutex<Writer<D::File>>,
     pub(crate) locations: RwLock<LocationIndex<D::File>>,
@@ -140,7 +142,9 @@ impl<D: Disk> Journal<D> {
     /// waits for.
     pub fn request_commit(&self) {
         let mut pending = lock_mutex(&self.pending);
-        pending.commit_requested |= !pending.buffer.is_empty();
+        if !pending.buffer.is_empty() {
+            pending.commit_requested = true;
+        }
         if pending.commit_requested && pending.should_wake_writer() {
             drop(pending);
             self.wake.notify_all();
@@ -281,8 +285,8 @@ impl<D: Disk> Journal<D> {
         &self,
         change: impl FnOnce(&mut BTreeSet<FileName>),
     ) -> io::Result<()> {
-        let stored = lock_mutex(&self.inventory).update(&self.disk, change);
-        stored.map_err(|error| io::Error::other(format!("writing the inventory: {error}")))
+        let result = lock_mutex(&self.inventory).update(&self.disk, change);
+        result.map_err(|error| io::Error::other(format!("writing the inventory: {error}")))
     }
 
     /// Adds a new file to the inventory (the list of required files).
@@ -439,13 +443,13 @@ impl Batch<'_> {
         let Some(pending) = self.pending.as_mut() else {
             return Position { shard, index: 0 };
         };
-        let spec = RecordProperties {
+        let properties = RecordProperties {
             shard,
             class,
             references,
             payload_max: self.payload_max,
         };
-        let (position, bytes) = pending.append(self.marks, spec, encode);
+        let (position, bytes) = pending.append(self.marks, properties, encode);
         self.bytes += bytes;
         position
     }

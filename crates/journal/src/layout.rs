@@ -9,6 +9,9 @@ pub(crate) const SECTOR: u64 = 512;
 /// The unit in which the operating system caches and writes files.
 pub(crate) const PAGE: u64 = 4096;
 
+/// The limit to which the size in a request for space is reduced, so that sums cannot overflow.
+pub(crate) const REQUEST_BYTES_MAX: u64 = 1 << 40;
+
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     read_field(bytes, at).map(u16::from_le_bytes)
 }
@@ -37,7 +40,7 @@ pub(crate) fn byte_range(bytes: &[u8], start: u64, end: u64) -> Option<&[u8]> {
     bytes.get(usize::try_from(start).ok()?..usize::try_from(end).ok()?)
 }
 
-/// CRC-32C.
+/// Computes the CRC-32C of the bytes.
 pub(crate) fn checksum(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::layout::PAGE;
+
 /// Sizes and delays of a journal.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -74,21 +76,22 @@ impl Options {
     pub(crate) fn clamp_to_valid_ranges(mut self) -> Self {
         self.segment_bytes = self
             .segment_bytes
-            .clamp(4096, SEGMENT_BYTES_MAX)
-            .next_multiple_of(4096);
+            .clamp(PAGE, SEGMENT_BYTES_MAX)
+            .next_multiple_of(PAGE);
         self.log_reserve_bytes = self
             .log_reserve_bytes
-            .next_multiple_of(4096)
-            .min(self.segment_bytes / 8192 * 4096);
+            .next_multiple_of(PAGE)
+            .min(self.segment_bytes / 2 / PAGE * PAGE);
         self.record_bytes_max = self.record_bytes_max.min(RECORD_BYTES_MAX);
         self.prepared_segments = self.prepared_segments.max(1);
-        self.evacuate_below_percent = self.evacuate_below_percent.min(90);
+        self.evacuate_below_percent = self.evacuate_below_percent.min(RECLAIM_PERCENT_MAX);
         self.evacuate_bytes = self
             .evacuate_bytes
-            .clamp(4096, (self.segment_bytes / 2).max(4096));
+            .clamp(PAGE, (self.segment_bytes / 2).max(PAGE));
         self
     }
 }
 
+const RECLAIM_PERCENT_MAX: u64 = 90;
 const SEGMENT_BYTES_MAX: u64 = 2 << 30;
 const RECORD_BYTES_MAX: u64 = 1 << 30;

@@ -51,6 +51,7 @@ impl fmt::Display for OpenReport {
         if let Some(torn) = &self.torn {
             write!(f, "\n{torn}")?;
         }
+
         for quarantined in &self.quarantined {
             write!(f, "\n{quarantined}")?;
         }
@@ -188,25 +189,28 @@ impl Report {
         // A cold (compacted) file may duplicate part of a segment, so ranges can be nested. Extend
         // each range to the highest end so far, or an inner range would hide the rest of the outer
         // one.
-        let mut reach = 0;
+        let mut highest_end = 0;
         for run in &mut held {
-            reach = reach.max(*run.end());
-            *run = *run.start()..=reach;
+            highest_end = highest_end.max(*run.end());
+            *run = *run.start()..=highest_end;
         }
-        let of_shard = |one: &&Quarantined| one.position.shard == shard;
-        let named: BTreeSet<u64> = self
+
+        let quarantined: BTreeSet<u64> = self
             .quarantined
             .iter()
-            .filter(of_shard)
-            .map(|one| one.position.index)
+            .filter(|record| record.position.shard == shard)
+            .map(|record| record.position.index)
             .collect();
         let is_held = |index: &u64| {
             let after = held.partition_point(|run| run.start() <= index);
             let run = after.checked_sub(1).and_then(|at| held.get(at));
             run.is_some_and(|run| run.contains(index))
         };
-        let gone = |index: &&u64| !is_held(index) && !named.contains(index);
-        indexes.iter().filter(gone).copied().collect()
+        indexes
+            .iter()
+            .filter(|index| !is_held(index) && !quarantined.contains(index))
+            .copied()
+            .collect()
     }
 }
 
@@ -225,20 +229,27 @@ impl fmt::Display for Report {
         for name in &self.checkpoints_damaged {
             write!(f, "\n{name} is damaged")?;
         }
+
         for line in &self.segments_damaged {
             write!(f, "\n{line}")?;
         }
         if let Some(torn) = &self.torn {
             write!(f, "\n{torn}")?;
         }
+
         for quarantined in &self.quarantined {
             write!(f, "\n{quarantined}")?;
         }
         for damage in &self.harmless {
             write!(f, "\n{damage}; this affects no records")?;
         }
-        let did = self.actions.iter().chain(&self.unmended);
-        for line in self.refusals.iter().chain(did) {
+
+        for line in self
+            .refusals
+            .iter()
+            .chain(&self.actions)
+            .chain(&self.unmended)
+        {
             write!(f, "\n{line}")?;
         }
         Ok(())
@@ -257,7 +268,7 @@ mod tests {
             .held
             .insert(shard, vec![10..=20, 30..=35, 12..=13, 15..=15]);
         let indexes: Vec<u64> = (9..=36).collect();
-        let gone: Vec<u64> = [9].into_iter().chain(21..=29).chain([36]).collect();
-        assert_eq!(report.missing(shard, &indexes), gone);
+        let expected: Vec<u64> = [9].into_iter().chain(21..=29).chain([36]).collect();
+        assert_eq!(report.missing(shard, &indexes), expected);
     }
 }

@@ -31,17 +31,26 @@ pub(crate) struct WriteTarget {
     pub(crate) room: u64,
 }
 
+/// A byte range of one chunk of the record buffer.
+#[derive(Debug)]
+struct ChunkRange {
+    chunk: usize,
+    start: usize,
+    end: usize,
+}
+
 /// The records of one batch.
 #[derive(Debug, Default)]
 pub(crate) struct BatchBuilder {
-    /// The batch's records, as byte ranges of the record buffer: chunk number, start and end.
-    slices: Vec<(usize, usize, usize)>,
+    /// The batch's records, as byte ranges of the record buffer.
+    slices: Vec<ChunkRange>,
     /// The checksums and the size of each record, in order.
     checksums: Vec<(record::Checksums, usize)>,
     /// The offsets and reference counts of each shard's records. Only the first `used` elements are
     /// valid; the rest are kept for their allocations.
     runs: Vec<(ShardId, ShardRecords)>,
     used: usize,
+    /// The position of each shard in `runs`.
     shards: Map<ShardId, usize>,
     /// The position in `runs`, the per-shard lists, of the shard whose record was added last.
     recent: usize,
@@ -82,7 +91,11 @@ impl BatchBuilder {
             let start = cursor.at;
             self.fill_from_chunk(chunk, cursor, target);
             if cursor.at > start {
-                self.slices.push((cursor.chunk, start, cursor.at));
+                self.slices.push(ChunkRange {
+                    chunk: cursor.chunk,
+                    start,
+                    end: cursor.at,
+                });
             }
             if self.overflow_bytes > 0 {
                 return;
@@ -123,8 +136,9 @@ impl BatchBuilder {
     #[inline(never)] // `scripts/bench locks` looks for this function.
     pub(crate) fn seal(&mut self, buffer: &mut RecordBuffer) {
         let mut records = self.checksums.drain(..);
-        for &(chunk, mut at, end) in &self.slices {
+        for &ChunkRange { chunk, start, end } in &self.slices {
             let chunk = buffer.chunk_mut(chunk).unwrap_or_default();
+            let mut at = start;
             while at < end
                 && let Some((checksums, size)) = records.next()
             {
@@ -144,14 +158,14 @@ impl BatchBuilder {
     fn find_or_add_shard(&mut self, shard: ShardId) -> usize {
         let used = self.runs.get(..self.used);
         let recent = used.and_then(|runs| runs.get(self.recent));
-        if recent.is_none_or(|(of, _)| *of != shard) {
+        if recent.is_none_or(|(run_shard, _)| *run_shard != shard) {
             self.recent = *self.shards.entry(shard).or_insert(self.used);
         }
         if self.recent == self.used {
             self.used += 1;
             match self.runs.get_mut(self.recent) {
-                Some((of, run)) => {
-                    *of = shard;
+                Some((run_shard, run)) => {
+                    *run_shard = shard;
                     run.clear();
                 }
                 None => self.runs.push((shard, ShardRecords::default())),
@@ -192,7 +206,7 @@ impl BatchBuilder {
     ) -> Vec<IoSlice<'a>> {
         let mut slices = Vec::with_capacity(self.slices.len() + 2);
         slices.push(IoSlice::new(header));
-        for (chunk, start, end) in &self.slices {
+        for ChunkRange { chunk, start, end } in &self.slices {
             let bytes = buffer
                 .chunk(*chunk)
                 .and_then(|chunk| chunk.get(*start..*end));

@@ -11,7 +11,7 @@ use crate::layout::{to_u32, to_usize, write_field};
 /// Encoded records, in the order in which they were appended.
 #[derive(Debug, Default)]
 pub(crate) struct Chunks {
-    all: Vec<Vec<u8>>,
+    chunks: Vec<Vec<u8>>,
     /// The number of chunks in use. Later chunks are empty and kept for reuse.
     used: usize,
     /// The end offset of the last complete record in the last used chunk.
@@ -41,12 +41,12 @@ pub(crate) struct Place {
 impl Chunks {
     /// Returns the records of a chunk, or `None` if it is not in use.
     pub(crate) fn get(&self, chunk: usize) -> Option<&[u8]> {
-        self.all.get(..self.used)?.get(chunk).map(Vec::as_slice)
+        self.chunks.get(..self.used)?.get(chunk).map(Vec::as_slice)
     }
 
     /// As [`get`](Self::get), but mutable, for adding the checksums.
     pub(crate) fn get_mut(&mut self, chunk: usize) -> Option<&mut [u8]> {
-        let used = self.all.get_mut(..self.used)?;
+        let used = self.chunks.get_mut(..self.used)?;
         used.get_mut(chunk).map(Vec::as_mut_slice)
     }
 
@@ -55,7 +55,7 @@ impl Chunks {
     pub(crate) fn push(
         &mut self,
         index: u64,
-        spec: RecordProperties,
+        properties: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> (Place, u64) {
         if self.open_chunk().is_none() {
@@ -65,35 +65,37 @@ impl Chunks {
             chunk: self.used - 1,
             offset: 0,
         };
-        let Some(chunk) = self.all.get_mut(place.chunk) else {
+        let Some(chunk) = self.chunks.get_mut(place.chunk) else {
             return (place, 0);
         };
         let start = chunk.len();
         let mut header = RecordHeader {
             position: Position {
-                shard: spec.shard,
+                shard: properties.shard,
                 index,
             },
-            class: spec.class,
+            class: properties.class,
             flags: 0,
             term: 0,
             length: 0,
             payload_crc: 0,
         };
-        chunk.extend_from_slice(&header.encode(spec.references));
+        chunk.extend_from_slice(&header.encode(properties.references));
         encode(chunk);
         if chunk.len() < start + HEADER {
             self.is_corrupted = true;
             panic!("an encoder may only append to the buffer");
         }
+
         let length = chunk.len() - start - HEADER;
         assert!(
-            length as u64 <= spec.payload_max,
+            length as u64 <= properties.payload_max,
             "a payload of {length} bytes is over its bound"
         );
         header.length = to_u32(length);
         write_field(chunk, start, &header.length.to_le_bytes());
         let padding = start + to_usize(header.size()) - chunk.len();
+
         // A large payload fills the chunk exactly, and its padding would double the capacity.
         chunk.reserve_exact(padding);
         chunk.extend_from_slice(PADDING.get(..padding).unwrap_or_default());
@@ -102,11 +104,12 @@ impl Chunks {
         (place, header.size())
     }
 
-    /// Appends the records of one chunk of `source`, and returns the place of the first. Few bytes
-    /// are copied. Otherwise the chunk itself is taken, in exchange for an empty one.
+    /// Appends the records of one chunk of `source`, and returns the place of the first. A short
+    /// chunk is copied. A longer one is moved, and `source` gets an empty chunk in exchange.
     pub(crate) fn take_chunk(&mut self, source: &mut Self, number: usize) -> Option<Place> {
+        // This call only discards a partial record, as does the one before the move below.
         source.open_chunk();
-        let records = source.all.get_mut(number)?;
+        let records = source.chunks.get_mut(number)?;
         if records.len() <= COPIED_BYTES_MAX
             && let Some(chunk) = self.open_chunk()
         {
@@ -116,12 +119,13 @@ impl Chunks {
             let chunk = self.used - 1;
             return Some(Place { chunk, offset });
         }
+
         self.open_chunk();
         let chunk = self.used;
         self.tail = records.len();
-        match self.all.get_mut(chunk) {
+        match self.chunks.get_mut(chunk) {
             Some(spare) => std::mem::swap(spare, records),
-            None => self.all.push(std::mem::take(records)),
+            None => self.chunks.push(std::mem::take(records)),
         }
         self.used += 1;
         Some(Place { chunk, offset: 0 })
@@ -130,7 +134,7 @@ impl Chunks {
     /// Removes all records, and keeps chunks for about `kept_bytes` of later ones.
     pub(crate) fn clear(&mut self, kept_bytes: usize) {
         let mut bytes = 0;
-        self.all.retain_mut(|chunk| {
+        self.chunks.retain_mut(|chunk| {
             bytes += chunk.len().clamp(CHUNK_BYTES / 4, CHUNK_BYTES);
             chunk.clear();
             bytes <= kept_bytes && (CHUNK_BYTES..=2 * CHUNK_BYTES).contains(&chunk.capacity())
@@ -144,14 +148,14 @@ impl Chunks {
     /// encoder has left in it by panicking.
     #[inline]
     fn open_chunk(&mut self) -> Option<&mut Vec<u8>> {
-        let chunk = self.all.get_mut(self.used.checked_sub(1)?)?;
+        let chunk = self.chunks.get_mut(self.used.checked_sub(1)?)?;
         chunk.truncate(self.tail);
-        (chunk.len() < CHUNK_BYTES - CHUNK_BYTES / 8).then_some(chunk)
+        (chunk.len() < NEARLY_FULL_BYTES).then_some(chunk)
     }
 
     fn start_chunk(&mut self) {
-        if self.all.len() == self.used {
-            self.all.push(Vec::with_capacity(CHUNK_BYTES));
+        if self.chunks.len() == self.used {
+            self.chunks.push(Vec::with_capacity(CHUNK_BYTES));
         }
         self.used += 1;
         self.tail = 0;
@@ -160,7 +164,9 @@ impl Chunks {
 
 const PADDING: [u8; 8] = [0; 8];
 const CHUNK_BYTES: usize = 256 << 10;
-/// Copying this much takes about a microsecond. Fewer bytes would waste most of a chunk.
+const NEARLY_FULL_BYTES: usize = CHUNK_BYTES - CHUNK_BYTES / 8;
+/// The length up to which a chunk is copied instead of moved. Such a copy takes about a
+/// microsecond, whereas a move would leave most of the chunk unused.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
 #[cfg(test)]
@@ -170,15 +176,15 @@ mod tests {
     #[test]
     fn a_large_record_reserves_only_its_own_size() {
         let payload = vec![7; (1 << 20) + 1];
-        let spec = RecordProperties {
+        let properties = RecordProperties {
             shard: ShardId(1),
             class: Class::Message,
             references: 1,
             payload_max: u64::MAX,
         };
         let mut chunks = Chunks::default();
-        let (_, bytes) = chunks.push(1, spec, |chunk| chunk.extend_from_slice(&payload));
-        let capacity: usize = chunks.all.iter().map(Vec::capacity).sum();
+        let (_, bytes) = chunks.push(1, properties, |chunk| chunk.extend_from_slice(&payload));
+        let capacity: usize = chunks.chunks.iter().map(Vec::capacity).sum();
         assert_eq!(capacity as u64, bytes);
     }
 }

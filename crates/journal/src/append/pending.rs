@@ -24,6 +24,7 @@ use crate::layout::to_usize;
 pub(crate) struct PendingAppends {
     pub(crate) buffer: RecordBuffer,
     shards: Vec<ShardIndexCounter>,
+    /// The position of each shard in `shards`.
     slots: Map<ShardId, usize>,
     /// The position in `shards` of the most recently used shard, which the next append probably
     /// uses too.
@@ -53,6 +54,7 @@ pub(crate) enum WriterWaitCondition {
     GroupCommit { awaited: u64 },
 }
 
+/// The index that a shard's next record will get.
 #[derive(Debug)]
 struct ShardIndexCounter {
     shard: ShardId,
@@ -64,17 +66,17 @@ impl PendingAppends {
     /// Encodes a record in place. Returns its position and its size on disk.
     pub(crate) fn append(
         &mut self,
-        all: &CommitProgress,
-        spec: RecordProperties,
+        progress: &CommitProgress,
+        properties: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> (Position, u64) {
-        let slot = self.find_or_add_shard(all, spec.shard, None);
+        let slot = self.find_or_add_shard(progress, properties.shard, None);
         let index = self.shards.get(slot).map_or(0, |next| next.index);
         let position = Position {
-            shard: spec.shard,
+            shard: properties.shard,
             index,
         };
-        let bytes = self.buffer.push(position, spec, encode);
+        let bytes = self.buffer.push(position, properties, encode);
         if let Some(next) = self.shards.get_mut(slot) {
             next.index += 1;
             next.marks.set_appended_index(index);
@@ -85,7 +87,7 @@ impl PendingAppends {
     /// Takes over staged records, which start at `first`, and their reference changes.
     pub(crate) fn accept(
         &mut self,
-        all: &CommitProgress,
+        progress: &CommitProgress,
         first: Position,
         staged: &mut StagedAppends,
     ) {
@@ -94,7 +96,7 @@ impl PendingAppends {
         if staged.bytes == 0 {
             return;
         }
-        let slot = self.find_or_add_shard(all, first.shard, Some(first.index));
+        let slot = self.find_or_add_shard(progress, first.shard, Some(first.index));
         if let Some(next) = self.shards.get_mut(slot) {
             self.buffer.chunks.is_corrupted |= next.index != first.index;
             next.index += staged.index.records();
@@ -147,10 +149,11 @@ impl PendingAppends {
         wake
     }
 
-    /// `next` is the index of the shard's next record, if staged records have taken it already.
+    /// Returns the shard's position in `shards`, adding the shard if necessary. `next` is the index
+    /// of its next record, if a staged record already has that index.
     fn find_or_add_shard(
         &mut self,
-        all: &CommitProgress,
+        progress: &CommitProgress,
         shard: ShardId,
         next: Option<u64>,
     ) -> usize {
@@ -160,7 +163,7 @@ impl PendingAppends {
         }
         let shards = &mut self.shards;
         self.recent = *self.slots.entry(shard).or_insert_with(|| {
-            let marks = all.get_or_create(shard);
+            let marks = progress.get_or_create(shard);
             let index = next.unwrap_or_else(|| marks.appended() + 1);
             shards.push(ShardIndexCounter {
                 shard,
@@ -249,10 +252,10 @@ impl RecordBuffer {
     fn push(
         &mut self,
         position: Position,
-        spec: RecordProperties,
+        properties: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        let (place, bytes) = self.chunks.push(position.index, spec, encode);
+        let (place, bytes) = self.chunks.push(position.index, properties, encode);
         let slot = self.find_or_add_run(position);
         if let Some(run) = self.runs.get_mut(slot) {
             run.index.push(place);
@@ -336,6 +339,7 @@ mod tests {
                 Some(expected.as_slice())
             );
         }
+
         let beyond = Position {
             shard: ShardId(0),
             index: 35,

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::format::batch;
 use crate::format::record;
-use crate::layout::{SECTOR, align_to_8};
+use crate::layout::{REQUEST_BYTES_MAX, SECTOR, align_to_8};
 
 /// Whether the disk has space for new segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,15 +31,19 @@ pub enum Space {
 /// The free bytes in the active and prepared segments.
 #[derive(Debug, Default)]
 pub(crate) struct SegmentSpace {
+    /// The bytes left in the active segment.
     active: AtomicU64,
+    /// The total length of the prepared segments, except the reserve.
     prepared: AtomicU64,
+    /// The length of the reserve, or 0 if no segment is prepared.
     reserve: AtomicU64,
+    /// The bytes that are appended but not yet committed.
     unwritten: AtomicU64,
     /// The free bytes that callers have set aside with a [`Reservation`], or for staged records.
     promised: AtomicU64,
     full: AtomicBool,
-    short: AtomicBool,
-    short_reserve_missing: AtomicBool,
+    is_emergency: AtomicBool,
+    is_log_reserve_missing: AtomicBool,
 }
 
 impl SegmentSpace {
@@ -57,28 +61,28 @@ impl SegmentSpace {
 
     /// Sets the bytes left in the active segment. The emergency segment, used on a full disk,
     /// counts as having none, so that it gets no messages: a live message would prevent its reuse.
-    pub(crate) fn set_active_segment_bytes_left(&self, bytes: u64, is_short: bool) {
-        self.short.store(is_short, Ordering::Release);
-        let bytes = if is_short { 0 } else { bytes };
+    pub(crate) fn set_active_segment_bytes_left(&self, bytes: u64, is_emergency: bool) {
+        self.is_emergency.store(is_emergency, Ordering::Release);
+        let bytes = if is_emergency { 0 } else { bytes };
         self.active.store(bytes, Ordering::Release);
     }
 
     /// Whether the log is being written to the small emergency segment, because the disk is full.
     pub(crate) fn is_in_emergency_segment(&self) -> bool {
-        self.short.load(Ordering::Acquire)
+        self.is_emergency.load(Ordering::Acquire)
     }
 
     /// Records whether the `log-reserve` file, which becomes the emergency segment on a full disk,
     /// is missing because it is in use or could not be allocated.
     pub(crate) fn set_log_reserve_file_missing(&self, is_missing: bool) {
-        self.short_reserve_missing
+        self.is_log_reserve_missing
             .store(is_missing, Ordering::Release);
     }
 
     /// Whether the disk is full and the space reserved for that case is used up too.
     pub(crate) fn is_reserve_exhausted(&self) -> bool {
         self.disk_space_state() == Space::Full
-            && (self.short_reserve_missing.load(Ordering::Acquire)
+            && (self.is_log_reserve_missing.load(Ordering::Acquire)
                 || self.unwritten_bytes() > self.free_bytes())
     }
 
@@ -196,6 +200,6 @@ fn disk_space_for_payload(bytes: u64) -> u64 {
     align_to_8(
         bytes
             .saturating_add(record::HEADER_BYTES + batch::HEADER_BYTES + SECTOR)
-            .min(1 << 40),
+            .min(REQUEST_BYTES_MAX),
     )
 }

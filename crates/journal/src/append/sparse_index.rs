@@ -1,6 +1,8 @@
 //! Finds one shard's records in the chunks of a buffer.
 //!
-//! Invariant: the shard's first record in each chunk has a point, so a search never leaves a chunk.
+//! The index stores the places of only some records, as *points*, and a search continues from the
+//! preceding point. Invariant: the shard's first record in each chunk has a point, so a search
+//! never leaves a chunk.
 
 use crate::append::chunks::Place;
 
@@ -8,7 +10,14 @@ use crate::append::chunks::Place;
 #[derive(Debug, Default)]
 pub(crate) struct SparseIndex {
     records: u64,
-    points: Vec<(u64, Place)>,
+    points: Vec<Point>,
+}
+
+/// The number and the place of one record.
+#[derive(Debug)]
+struct Point {
+    number: u64,
+    place: Place,
 }
 
 impl SparseIndex {
@@ -19,11 +28,14 @@ impl SparseIndex {
     /// Adds a record. It gets a point unless a record shortly before it has one.
     #[inline]
     pub(crate) fn push(&mut self, place: Place) {
-        let is_near = |(number, point): &(u64, Place)| {
-            point.chunk == place.chunk && self.records - number < INTERVAL
+        let is_near = |point: &Point| {
+            point.place.chunk == place.chunk && self.records - point.number < RECORDS_PER_POINT_MAX
         };
         if !self.points.last().is_some_and(is_near) {
-            self.points.push((self.records, place));
+            self.points.push(Point {
+                number: self.records,
+                place,
+            });
         }
         self.records += 1;
     }
@@ -35,13 +47,16 @@ impl SparseIndex {
         later: &Self,
         mut relocate: impl FnMut(usize) -> Option<Place>,
     ) {
-        for points in later.points.chunk_by(|a, b| a.1.chunk == b.1.chunk) {
-            let Some(start) = points.first().and_then(|(_, first)| relocate(first.chunk)) else {
+        for points in later.points.chunk_by(|a, b| a.place.chunk == b.place.chunk) {
+            let Some(start) = points.first().and_then(|first| relocate(first.place.chunk)) else {
                 continue;
             };
-            self.points.extend(points.iter().map(|(number, point)| {
-                let offset = start.offset + point.offset;
-                (self.records + number, Place { offset, ..start })
+            self.points.extend(points.iter().map(|point| Point {
+                number: self.records + point.number,
+                place: Place {
+                    chunk: start.chunk,
+                    offset: start.offset + point.place.offset,
+                },
             }));
         }
         self.records += later.records;
@@ -49,9 +64,12 @@ impl SparseIndex {
 
     /// The place from which to search for the record with that number, if there is such a record.
     pub(crate) fn find(&self, number: u64) -> Option<Place> {
-        (number < self.records).then_some(())?;
-        let after = self.points.partition_point(|(at, _)| *at <= number);
-        Some(self.points.get(after.checked_sub(1)?)?.1)
+        if number >= self.records {
+            return None;
+        }
+        let after = self.points.partition_point(|point| point.number <= number);
+        let point = self.points.get(after.checked_sub(1)?)?;
+        Some(point.place)
     }
 
     pub(crate) fn clear(&mut self) {
@@ -61,5 +79,5 @@ impl SparseIndex {
     }
 }
 
-const INTERVAL: u64 = 32;
+const RECORDS_PER_POINT_MAX: u64 = 32;
 const POINTS_KEPT: usize = 256;

@@ -9,7 +9,7 @@ use crate::append::sparse_index::SparseIndex;
 use crate::format::record;
 use crate::index::releases::ReferenceChangeQueue;
 
-/// What one [`ShardBatch`](crate::ShardBatch) has collected.
+/// The records and reference changes of one [`ShardBatch`](crate::ShardBatch).
 #[derive(Debug, Default)]
 pub(crate) struct StagedAppends {
     pub(crate) chunks: Chunks,
@@ -49,16 +49,15 @@ impl StagedAppends {
     pub(crate) fn push(
         &mut self,
         index: u64,
-        spec: RecordProperties,
+        properties: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) {
-        let (place, bytes) = self.chunks.push(index, spec, encode);
-        if bytes >= SUMMED_BYTES_MIN
+        let (place, bytes) = self.chunks.push(index, properties, encode);
+        if bytes >= EARLY_CHECKSUM_BYTES_MIN
             && let Some(chunk) = self.chunks.get_mut(place.chunk)
+            && let Some(encoded) = chunk.get_mut(place.offset..)
         {
-            chunk
-                .get_mut(place.offset..)
-                .and_then(record::write_payload_checksum);
+            record::write_payload_checksum(encoded);
         }
         self.index.push(place);
         self.bytes += bytes;
@@ -66,6 +65,7 @@ impl StagedAppends {
 }
 
 const KEPT_BYTES: usize = 256 << 10;
-/// From this size on, a payload's checksum is computed here, while the payload is in the cache and
-/// the disk is the bottleneck. For small records the appending thread is, so the writer does it.
-const SUMMED_BYTES_MIN: u64 = 2 << 10;
+/// The record size from which the appending thread computes the payload's checksum, while the
+/// payload is in the CPU cache. With large records, the disk is the bottleneck. With small ones,
+/// the appending thread is the bottleneck, so the writer thread computes their checksums.
+const EARLY_CHECKSUM_BYTES_MIN: u64 = 2 << 10;

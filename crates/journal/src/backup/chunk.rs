@@ -28,7 +28,7 @@ pub struct Chunk {
     pub length: u64,
     /// The place of `data` in the file.
     pub offset: u64,
-    /// At most 1 MiB.
+    /// The contents of this part of the file, at most 1 MiB.
     pub data: Vec<u8>,
 }
 
@@ -48,26 +48,38 @@ impl Chunk {
 
     /// Reads the next chunk of a stream.
     pub fn read(source: &mut dyn Read) -> Result<Self, BackupError> {
-        let mut header = [0; 28];
+        let mut header = [0; HEADER_BYTES];
         source.read_exact(&mut header)?;
-        let mut part = |at, most| {
-            let bytes = u64::from(u32_at(&header, at).unwrap_or(u32::MAX));
-            if bytes > most || !header.starts_with(MAGIC) {
-                return Err(BackupError::Malformed);
-            }
-            let mut part = vec![0; to_usize(bytes)];
-            source.read_exact(&mut part)?;
-            Ok(part)
-        };
-        let name = String::from_utf8(part(4, NAME_BYTES_MAX)?).ok();
-        let name = name.filter(|name| name.is_empty() || name == FORMAT || is_data_file_name(name));
+        if !header.starts_with(MAGIC) {
+            return Err(BackupError::Malformed);
+        }
+        let name_bytes = u32_at(&header, 4).ok_or(BackupError::Malformed)?;
+        let data_bytes = u32_at(&header, 8).ok_or(BackupError::Malformed)?;
+
+        let name = String::from_utf8(read_field(source, name_bytes, NAME_BYTES_MAX)?)
+            .map_err(|_| BackupError::Malformed)?;
+        let is_valid_name = name.is_empty() || name == FORMAT || is_data_file_name(&name);
+        if !is_valid_name {
+            return Err(BackupError::Malformed);
+        }
+
         Ok(Self {
-            name: name.ok_or(BackupError::Malformed)?,
-            data: part(8, DATA_BYTES_MAX)?,
+            name,
+            data: read_field(source, data_bytes, DATA_BYTES_MAX)?,
             length: u64_at(&header, 12).unwrap_or_default(),
             offset: u64_at(&header, 20).unwrap_or_default(),
         })
     }
+}
+
+/// Reads `length` bytes, or fails without reading if the length is above its limit.
+fn read_field(source: &mut dyn Read, length: u32, length_max: u64) -> Result<Vec<u8>, BackupError> {
+    if u64::from(length) > length_max {
+        return Err(BackupError::Malformed);
+    }
+    let mut field = vec![0; to_usize(length.into())];
+    source.read_exact(&mut field)?;
+    Ok(field)
 }
 
 /// Whether a backup directory can have a journal file of this name.
@@ -85,6 +97,7 @@ fn is_data_file_name(name: &str) -> bool {
 }
 
 const MAGIC: &[u8] = b"mBk1";
+const HEADER_BYTES: usize = 28;
 const NAME_BYTES_MAX: u64 = 64;
 
 #[cfg(test)]
@@ -98,11 +111,9 @@ mod tests {
             ("/x.tmp", 1),
             (FORMAT, DATA_BYTES_MAX + 1),
         ] {
-            let name = name.to_owned();
-            let data = vec![0; to_usize(bytes)];
             let sent = Chunk {
-                name,
-                data,
+                name: name.to_owned(),
+                data: vec![0; to_usize(bytes)],
                 ..Chunk::default()
             }
             .encode();

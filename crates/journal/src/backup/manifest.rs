@@ -19,8 +19,8 @@ pub(super) struct Manifest {
 impl Manifest {
     /// Checks that the directory is empty, and marks it as an unfinished backup.
     pub(super) fn mark_backup_unfinished<D: Disk>(disk: &D) -> Result<(), BackupError> {
-        let counts = |name: &String| name != "lost+found" && !name.starts_with('.');
-        match disk.list()?.into_iter().find(counts) {
+        let is_content = |name: &String| name != "lost+found" && !name.starts_with('.');
+        match disk.list()?.into_iter().find(is_content) {
             Some(name) => Err(BackupError::NotEmpty(name)),
             None => Ok(write_atomic(disk, MANIFEST, &[b"unfinished\n"])?),
         }

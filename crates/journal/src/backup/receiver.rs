@@ -67,7 +67,9 @@ impl<'a, D: Disk> Receiver<'a, D> {
         if chunk.offset == 0 {
             self.sync_current_file()?;
             let file = create_sparse_file(self.disk, &chunk.name, chunk.length)?;
-            self.files += usize::from(chunk.name != FORMAT);
+            if chunk.name != FORMAT {
+                self.files += 1;
+            }
             self.current = Some((chunk.name.clone(), file));
         }
         match &self.current {

@@ -32,30 +32,33 @@ pub fn restore_with<D: Disk>(
     complete: &mut dyn FnMut() -> io::Result<()>,
 ) -> Result<Option<u32>, BackupError> {
     let (listing, search) = search_restore_points(backup, until)?;
-    let cut = search.into_restore_point()?;
+    let last_batch = search.into_restore_point()?;
     Manifest::mark_backup_unfinished(target)?;
     let copy =
         |name: &str| write_and_sync(&target.create(name)?, &[&read_all(&backup.open(name)?)?]);
     copy(FORMAT)?;
-    for (shard, index, payload) in &listing.checkpoints.newest {
-        for name in FileName::checkpoint_files(*shard, *index) {
-            checkpoint_file::write(target, name, &[payload])?;
+    for checkpoint in &listing.checkpoints.newest {
+        for name in checkpoint.file_names() {
+            checkpoint_file::write(target, name, &[&checkpoint.payload])?;
         }
     }
+
     for cold in &listing.cold {
         copy(&FileName::Cold(cold.segment.id).to_string())?;
     }
-    if let Some(cut) = &cut {
+    if let Some(last_batch) = &last_batch {
         for segment_file in &listing.used {
-            if segment_file.segment.id == cut.segment {
-                copy_last_segment(segment_file, cut, target)?;
+            if segment_file.segment.id == last_batch.segment {
+                copy_last_segment(segment_file, last_batch, target)?;
                 break;
             }
             copy(&FileName::Segment(segment_file.segment.id).to_string())?;
         }
     }
     finish(target, complete)?;
-    Ok(cut.map(|cut| cut.seconds).filter(|seconds| *seconds > 0))
+    Ok(last_batch
+        .map(|batch| batch.seconds)
+        .filter(|seconds| *seconds > 0))
 }
 
 /// Turns the restored files into a data directory.
@@ -74,16 +77,20 @@ pub(super) fn finish<D: Disk>(
 /// is filled with zeros: a commit must never have to allocate space.
 fn copy_last_segment<D: Disk>(
     segment_file: &SegmentFile<D::File>,
-    cut: &BatchHeader,
+    last_batch: &BatchHeader,
     target: &D,
 ) -> io::Result<()> {
     let mut bytes = segment_file.read()?;
     let length = bytes.len();
-    bytes.truncate(to_usize(cut.offset + u64::from(cut.length)));
+    bytes.truncate(to_usize(last_batch.offset + u64::from(last_batch.length)));
     bytes.resize(length, 0);
-    write_field(&mut bytes, to_usize(cut.offset), &cut.encode());
+    write_field(
+        &mut bytes,
+        to_usize(last_batch.offset),
+        &last_batch.encode(),
+    );
     write_and_sync(
-        &target.create(&FileName::Segment(cut.segment).to_string())?,
+        &target.create(&FileName::Segment(last_batch.segment).to_string())?,
         &[&bytes],
     )
 }

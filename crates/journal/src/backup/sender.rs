@@ -42,9 +42,11 @@ pub enum Next {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct LogEnd {
-    /// Number of the first batch of the segment.
+    /// The number of the last segment's first batch.
     floor: u64,
+    /// The offset in that segment at which the next batch begins.
     offset: u64,
+    /// The number of the last batch.
     batch: u64,
 }
 
@@ -60,11 +62,10 @@ impl<D: Disk> Journal<D> {
                 |name: &FileName| matches!(checkpoint_file::read(&self.disk, *name), Ok(Some(_)));
             let name = FileName::Checkpoint(*shard, *index);
             let source = files.into_iter().find(is_intact).unwrap_or(name);
-            let name = name.to_string();
             let file = Arc::new(self.disk.open(&source.to_string())?);
             let length = file.len()?;
             extents.push_back(Extent {
-                name,
+                name: name.to_string(),
                 salt: 0,
                 file,
                 length,
@@ -72,6 +73,7 @@ impl<D: Disk> Journal<D> {
                 floor: 0,
             });
         }
+
         let mut locations = write_lock(&self.locations);
         let cold = locations
             .file_entries()
@@ -94,7 +96,8 @@ impl<D: Disk> Sender<'_, D> {
         if !self.is_in_round {
             self.enqueue_unsent_segment_data();
         }
-        if !std::mem::replace(&mut self.has_sent_format, true) {
+        if !self.has_sent_format {
+            self.has_sent_format = true;
             self.unpin_segments_before(0)?;
             // A backup has a manifest instead of the journal's list of required files.
             let data = format_file_content(FORMAT_WITHOUT_INVENTORY).into_bytes();
@@ -106,6 +109,7 @@ impl<D: Disk> Sender<'_, D> {
             };
             return Ok(Next::Part(format.encode()));
         }
+
         let Some(mut extent) = self.extents.pop_front() else {
             self.is_in_round = false;
             self.unpin_segments_before(self.end.floor)?;
@@ -116,6 +120,7 @@ impl<D: Disk> Sender<'_, D> {
             return Ok(Next::Last(last.encode()));
         };
         let chunk = extent.read_next_chunk()?;
+
         // Check after the read: if the backup still protects the segment, it was not reused
         // meanwhile.
         self.unpin_segments_before(extent.floor)?;
@@ -139,9 +144,12 @@ impl<D: Disk> Sender<'_, D> {
     fn enqueue_unsent_segment_data(&mut self) {
         self.is_in_round = true;
         let locations = read_lock(&self.journal.locations);
-        let is_due =
+        let may_have_unsent_data =
             |entry: &&FileEntry<D::File>| pins::segment_starts_at_or_after(self.end.floor, entry);
-        let mut segments: Vec<_> = locations.file_entries().filter(is_due).collect();
+        let mut segments: Vec<_> = locations
+            .file_entries()
+            .filter(may_have_unsent_data)
+            .collect();
         segments.sort_by_key(|entry| entry.contents.first_number);
         for entry in segments {
             let floor = entry.contents.first_number;
@@ -166,7 +174,10 @@ impl<D: Disk> Sender<'_, D> {
         let is_valid = write_lock(&self.journal.locations)
             .pins
             .advance_pin(self.pin, floor);
-        is_valid.then_some(()).ok_or(BackupError::Overtaken)
+        if !is_valid {
+            return Err(BackupError::Overtaken);
+        }
+        Ok(())
     }
 }
 

@@ -40,7 +40,8 @@ pub struct Span {
 
 /// Returns the restore points of a backup. This reads its whole log.
 pub fn span<D: Disk>(backup: &D) -> Result<Span, BackupError> {
-    Ok(search_restore_points(backup, Until::End)?.1.span)
+    let (_, search) = search_restore_points(backup, Until::End)?;
+    Ok(search.span)
 }
 
 /// The search for a restore point. A restore point is represented by the header that its batch
@@ -54,12 +55,14 @@ pub(super) struct RestorePointSearch {
     last: Option<BatchHeader>,
     /// The latest valid restore point, used if the next record is the one in [`Until::Before`].
     latest: Option<BatchHeader>,
+    /// The restore point that `until` selects, once the scan has reached it.
     found: Option<BatchHeader>,
     /// The latest batch timestamp so far. It is a maximum because the clock may have been set back.
     seconds: u32,
     span: Span,
 }
 
+/// Scans the log of a backup up to its last complete batch, and checks it against the manifest.
 pub(super) fn search_restore_points<D: Disk>(
     backup: &D,
     until: Until,
@@ -99,6 +102,7 @@ pub(super) fn search_restore_points<D: Disk>(
                 ScanEvent::Missing(_) | ScanEvent::Harmless(_) => {}
             });
     }
+
     let batch = search.last.map_or(0, |last| last.number);
     if manifest != (Manifest { files, batch }) {
         return Err(BackupError::Incomplete);
@@ -130,6 +134,7 @@ impl RestorePointSearch {
             let first = *self.span.seconds.as_ref().unwrap_or(&between).start();
             self.span.seconds = Some(first..=header.seconds);
         }
+
         self.seconds = self.seconds.max(header.seconds);
         self.last = Some(*header);
         let length = to_u32(to_usize(batch::HEADER_BYTES));
@@ -154,6 +159,7 @@ impl RestorePointSearch {
         if found.is_filler_record() {
             return;
         }
+
         let Position { shard, index } = found.position();
         if self
             .checkpoints
@@ -167,6 +173,7 @@ impl RestorePointSearch {
         } else if self.until == Until::Before(found.position()) {
             self.found = self.latest;
         }
+
         self.latest = self.current;
         let indexes = self.span.indexes.entry(shard).or_insert(index..=index);
         *indexes = *indexes.start()..=index;

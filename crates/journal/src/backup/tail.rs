@@ -1,8 +1,9 @@
-//! Reads a journal for a continuous backup: a [`Tail`] follows the log, and a [`Base`] has the files
-//! of one moment.
+//! Reads a journal for a continuous backup: a [`Tail`] follows the log, and a [`Base`] has the
+//! files of one moment.
 //!
 //! Invariant: the bytes of a segment before a [`Mark`] never change, so a base and the log may
-//! overlap. A tail fails rather than pass anything that the log alone does not explain.
+//! overlap. A tail fails if batches or records are missing after its mark, or if a shard's state
+//! was imported and so cannot be rebuilt from the log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -22,7 +23,7 @@ use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 
 const READ_BYTES: u64 = 1 << 20;
-/// More than the padding of a batch.
+/// The number of bytes that a mark's checksum covers. It exceeds the padding of any batch.
 const CHECKSUM_BYTES: u64 = 16 << 10;
 
 /// A place in the log, after a committed batch.
@@ -36,7 +37,7 @@ pub struct Mark {
     pub offset: u64,
     /// The number of the last batch.
     pub batch: u64,
-    /// Of the last bytes. It tells two copies of a directory apart that have diverged.
+    /// The checksum of the bytes just before the mark. It detects diverged copies of a directory.
     pub checksum: u32,
     /// The last record of each shard.
     pub ends: BTreeMap<u32, u64>,
@@ -49,7 +50,7 @@ pub struct Mark {
 pub struct Extent<F> {
     /// The file's name.
     pub name: String,
-    /// Together with the name, it identifies the contents of a segment or cold file.
+    /// The file's salt. The name and the salt identify the contents of a segment or cold file.
     pub salt: u64,
     /// The file's length.
     pub length: u64,
@@ -63,9 +64,9 @@ pub struct Extent<F> {
 /// The new batches of one segment.
 #[derive(Debug)]
 pub struct Step<F> {
-    /// Their bytes.
+    /// The byte range of the batches.
     pub extent: Extent<F>,
-    /// Their end.
+    /// The position after the last batch.
     pub mark: Mark,
 }
 
@@ -79,14 +80,14 @@ pub struct Tail<'a, D: Disk> {
 
 /// The files that a restore starts from.
 pub struct Base<'a, D: Disk> {
-    /// Reads the extents.
+    /// The tail through which the base's extents are read.
     pub tail: Tail<'a, D>,
     checkpoints: VecDeque<Extent<D::File>>,
     cold: Vec<Extent<D::File>>,
 }
 
 impl<D: Disk> Journal<D> {
-    /// A tail at the end of the log. Until it moves, it keeps all segments.
+    /// Creates a tail at the end of the log. No segment is reused until the tail advances.
     #[doc(hidden)]
     pub fn tail(&self) -> Tail<'_, D> {
         let checkpoints = lock_mutex(&self.checkpoints);
@@ -100,6 +101,7 @@ impl<D: Disk> Journal<D> {
             let end = ends.entry(shard.0).or_default();
             *end = run.last.max(*end);
         }
+
         let last = segments_from(&locations, 0).max_by_key(|entry| entry.contents.first_number);
         let mark = Mark {
             ends,
@@ -118,7 +120,8 @@ impl<D: Disk> Journal<D> {
     pub fn base(&self) -> Result<Base<'_, D>, BackupError> {
         let tail = self.tail();
         let files = std::mem::take(&mut self.backup()?.extents).into_iter();
-        let is_cold = |one: &Extent<_>| matches!(FileName::parse(&one.name), FileName::Cold(_));
+        let is_cold =
+            |extent: &Extent<_>| matches!(FileName::parse(&extent.name), FileName::Cold(_));
         let (cold, checkpoints): (Vec<_>, _) = files.partition(is_cold);
         Ok(Base {
             tail,
@@ -137,47 +140,49 @@ impl<D: Disk> Journal<D> {
 }
 
 impl<D: Disk> Tail<'_, D> {
-    /// Its place.
+    /// Returns the tail's position in the log.
     pub fn mark(&self) -> &Mark {
         &self.mark
     }
 
-    /// Moves it to a mark of an earlier tail. Returns false if this journal's log is shorter, or has
-    /// other contents there.
+    /// Moves the tail to a mark of an earlier tail. Returns false if this journal's log is shorter,
+    /// or has other contents there.
     pub fn resume(&mut self, mark: Mark) -> io::Result<bool> {
         let locations = read_lock(&self.journal.locations);
         let entry = locations.file_entry(mark.segment);
         let extent = entry.map(|entry| Extent::of(entry, 0, mark.floor));
         drop(locations);
-        let is_ours = match extent {
+        let is_same_log = match extent {
             Some(extent) => {
                 mark.offset <= extent.range.end
                     && self.checksum(&extent, mark.offset)? == mark.checksum
             }
             None => mark.batch <= self.journal.last_batch(),
         };
-        if is_ours {
+        if is_same_log {
             self.mark = mark;
         }
-        Ok(is_ours)
+        Ok(is_same_log)
     }
 
-    /// Lets the journal overtake it rather than keep more than this for it.
+    /// Limits the size of the segments that are kept only for this tail. Above the limit they are
+    /// freed, and reads fail with [`BackupError::Overtaken`].
     pub fn limit(&self, bytes_max: u64) {
         if let Some(pin) = write_lock(&self.journal.locations).pins.get_mut(self.pin) {
             pin.bytes_max = bytes_max;
         }
     }
 
-    /// The size of the log after its place.
+    /// Returns the size of the log after the tail's mark.
     pub fn bytes_behind(&self) -> u64 {
         let locations = read_lock(&self.journal.locations);
-        let due = segments_from(&locations, self.mark.floor);
-        due.map(|entry| entry.contents.end.saturating_sub(self.mark.start_in(entry)))
+        let unread = segments_from(&locations, self.mark.floor);
+        unread
+            .map(|entry| entry.contents.end.saturating_sub(self.mark.start_in(entry)))
             .sum()
     }
 
-    /// The committed batches that follow its place in one segment; `None` at the end of the log.
+    /// Returns the next committed batches of one segment, or `None` at the end of the log.
     /// [`BackupError::Overtaken`] means that the log cannot be continued from here.
     pub fn next_step(&mut self) -> Result<Option<Step<D::File>>, BackupError> {
         let locations = read_lock(&self.journal.locations);
@@ -197,14 +202,15 @@ impl<D: Disk> Tail<'_, D> {
         Ok(Some(Step { extent, mark }))
     }
 
-    /// Moves it to the end of a step that has been copied.
+    /// Moves the tail to the end of a step that has been copied.
     pub fn pass(&mut self, mark: Mark) {
         // If the pin was revoked, the next read fails.
         let _ = self.release_before(mark.floor);
         self.mark = mark;
     }
 
-    /// When the first batch after its place was written, in seconds since 1970.
+    /// Returns the time of the first batch after the mark, in seconds since 1970, or `None` at the
+    /// end of the log.
     pub fn next_seconds(&mut self) -> Result<Option<u32>, BackupError> {
         let Some(Step { extent, mark }) = self.next_step()? else {
             return Ok(None);
@@ -234,7 +240,10 @@ impl<D: Disk> Tail<'_, D> {
     fn release_before(&self, floor: u64) -> Result<(), BackupError> {
         let mut locations = write_lock(&self.journal.locations);
         let is_valid = locations.pins.advance_pin(self.pin, floor);
-        is_valid.then_some(()).ok_or(BackupError::Overtaken)
+        if !is_valid {
+            return Err(BackupError::Overtaken);
+        }
+        Ok(())
     }
 
     fn checksum(&mut self, extent: &Extent<D::File>, end: u64) -> io::Result<u32> {
@@ -250,7 +259,7 @@ impl<D: Disk> Drop for Tail<'_, D> {
 }
 
 impl<D: Disk> Base<'_, D> {
-    /// The name and contents of the next checkpoint.
+    /// Returns the name and contents of the next checkpoint, or `None` after the last one.
     pub fn next_checkpoint(&mut self) -> io::Result<Option<(String, Vec<u8>)>> {
         let Some(Extent { name, file, .. }) = self.checkpoints.pop_front() else {
             return Ok(None);
@@ -273,9 +282,13 @@ impl<D: Disk> Base<'_, D> {
         while tail.mark.batch < last {
             tail.mark = tail.next_step()?.ok_or(BackupError::Overtaken)?.mark;
         }
+
         let mut locations = write_lock(&tail.journal.locations);
-        let pin = locations.pins.get_mut(tail.pin);
-        pin.ok_or(BackupError::Overtaken)?.ceiling = tail.mark.floor;
+        let pin = locations
+            .pins
+            .get_mut(tail.pin)
+            .ok_or(BackupError::Overtaken)?;
+        pin.ceiling = tail.mark.floor;
         let mut segments: Vec<_> = segments_from(&locations, 0)
             .map(|entry| Extent::of(entry, 0, entry.contents.first_number))
             .filter(|extent| extent.floor <= tail.mark.floor)
@@ -289,23 +302,24 @@ impl<D: Disk> Base<'_, D> {
         Ok(self.cold.drain(..).chain(segments).collect())
     }
 
-    /// The name and contents of a file's sidecar, which saves a start from reading the file. The
-    /// last segment must have none.
+    /// Returns the name and contents of a file's sidecar (index file), with which recovery need not
+    /// scan the file. Returns `None` for the last segment, which must not have one.
     pub fn sidecar(&self, extent: &Extent<D::File>) -> Option<(String, Vec<u8>)> {
         let (FileName::Segment(id) | FileName::Cold(id)) = FileName::parse(&extent.name) else {
             return None;
         };
         let locations = read_lock(&self.tail.journal.locations);
-        let entry = locations
-            .file_entry(id)
-            .filter(|_| id != self.tail.mark.segment)?;
+        let entry = locations.file_entry(id)?;
+        if id == self.tail.mark.segment {
+            return None;
+        }
         let bytes = sidecar::encode(id, extent.salt, &entry.contents);
         Some((FileName::Sidecar(id).to_string(), bytes))
     }
 }
 
 impl Mark {
-    /// The end of a segment, without the checksum and the shards' ends.
+    /// Returns the mark at the end of a segment, without the checksum and the shards' ends.
     fn after<F>(entry: &FileEntry<F>) -> Self {
         Self {
             segment: entry.segment.id,
@@ -317,7 +331,7 @@ impl Mark {
         }
     }
 
-    /// Where the bytes after the mark begin in a segment that is not before it.
+    /// Returns the offset of the first unread byte, in the mark's segment or a later one.
     fn start_in<F>(&self, entry: &FileEntry<F>) -> u64 {
         if entry.segment.id == self.segment {
             self.offset
@@ -326,20 +340,29 @@ impl Mark {
         }
     }
 
-    /// The end of that segment, if its batches and each shard's records continue those so far.
+    /// Returns the mark at the end of the segment, or `None` if batches or records are missing
+    /// between this mark and that segment.
     fn follow<F>(&self, entry: &FileEntry<F>, locations: &LocationIndex<F>) -> Option<Self> {
-        let is_same = entry.segment.id == self.segment;
-        (is_same || entry.contents.first_number == self.batch + 1).then_some(())?;
+        let is_same_segment = entry.segment.id == self.segment;
+        if !is_same_segment && entry.contents.first_number != self.batch + 1 {
+            return None;
+        }
         let mut ends = self.ends.clone();
-        // An import is complete only once its shard has a record, which must begin a new base.
+
+        // An import is complete only once its shard has a record. Forget the end of an imported
+        // shard, so that this record fails the check below and the backup starts a new base.
         for (shard, index) in &locations.pins.imports {
             if ends.get(&shard.0) == Some(index) {
                 ends.remove(&shard.0);
             }
         }
+
         for (shard, run) in &entry.contents.runs {
             let end = ends.insert(shard.0, run.last).unwrap_or(0);
-            (is_same && self.open.contains(&shard.0) || run.first == end + 1).then_some(())?;
+            let is_same_run = is_same_segment && self.open.contains(&shard.0);
+            if !is_same_run && run.first != end + 1 {
+                return None;
+            }
         }
         Some(Self {
             ends,
@@ -347,7 +370,8 @@ impl Mark {
         })
     }
 
-    /// Moves it to the end of a chunk of a backup stream. That suffices for a restore, not for a tail.
+    /// Moves the mark to the end of a chunk of a backup stream. Only the fields that a restore
+    /// needs are updated, so a tail cannot resume from the result.
     pub fn pass(&mut self, chunk: &Chunk) {
         if chunk.name.is_empty() {
             self.batch = chunk.offset;
@@ -357,7 +381,7 @@ impl Mark {
         }
     }
 
-    /// The name of its segment's file.
+    /// Returns the file name of the mark's segment.
     pub(super) fn file_name(&self) -> String {
         FileName::Segment(self.segment).to_string()
     }
@@ -384,7 +408,8 @@ fn segments_from<F>(
     entries.filter(move |entry| pins::segment_starts_at_or_after(floor, entry))
 }
 
-/// Reads at most [`READ_BYTES`] past the page cache, whose pages the next commit would have to drop.
+/// Reads at most [`READ_BYTES`]. The read bypasses the page cache, because the next commit would
+/// have to invalidate the cached pages.
 fn read_pages<'a, F: DiskFile>(
     buffer: &'a mut AlignedBuffer,
     extent: &Extent<F>,

@@ -10,18 +10,18 @@ use super::BackupError;
 use super::manifest::Manifest;
 use super::restore::finish;
 use super::tail::Mark;
-use crate::disk::os::OsDisk;
+use crate::disk::os::{OsDisk, OsFile};
 use crate::disk::{Disk, DiskFile};
 use crate::format::checkpoint_file;
 use crate::format::names::{FORMAT, FileName, write_atomic};
 use crate::format::version::{FORMAT_WITHOUT_INVENTORY, format_file_content};
-use crate::recovery::listing::list_files;
+use crate::recovery::listing::{SegmentFile, list_files};
 
-/// Makes downloaded files a backup that ends at `end`.
+/// Writes the format file and the manifest, so that downloaded files form a backup up to `end`.
 pub fn seal(backup: &OsDisk, end: &Mark) -> Result<(), BackupError> {
     write_format(backup)?;
     let listing = list_files(backup)?;
-    let segments = listing.used.iter().filter(|one| one.number <= end.batch);
+    let segments = listing.used.iter().filter(|file| file.number <= end.batch);
     let manifest = Manifest {
         files: listing.checkpoints.newest.len() + listing.cold.len() + segments.count(),
         batch: end.batch,
@@ -29,8 +29,8 @@ pub fn seal(backup: &OsDisk, end: &Mark) -> Result<(), BackupError> {
     Ok(manifest.write(backup)?)
 }
 
-/// As [`super::restore_with`] to the end of a sealed backup. Files that no server changes are linked
-/// rather than copied, so delete the backup before a server reuses them.
+/// Restores a sealed backup to its end, as [`super::restore_with`] does. Files that no server
+/// changes are linked rather than copied, so delete the backup before a server reuses them.
 pub fn restore_whole(
     backup: &OsDisk,
     target: &OsDisk,
@@ -43,29 +43,20 @@ pub fn restore_whole(
     }
     Manifest::mark_backup_unfinished(target)?;
     write_format(target)?;
-    let link = |name: FileName| {
-        let [from, to] = [backup, target].map(|disk| disk.path().join(name.to_string()));
-        // Not every file system has hard links.
-        fs::hard_link(&from, &to)
-            .or_else(|_| fs::copy(&from, &to).and_then(|_| File::open(&to)?.sync_data()))
-    };
-    for (shard, index, payload) in &listing.checkpoints.newest {
-        let [first, copy] = FileName::checkpoint_files(*shard, *index);
-        link(first)?;
-        checkpoint_file::write(target, copy, &[payload])?;
+
+    for checkpoint in &listing.checkpoints.newest {
+        let [first, copy] = checkpoint.file_names();
+        link_or_copy(backup, target, first)?;
+        checkpoint_file::write(target, copy, &[&checkpoint.payload])?;
     }
-    let cold = listing
-        .cold
-        .iter()
-        .map(|one| (one, FileName::Cold(one.segment.id)));
-    let sealed = listing
-        .used
-        .iter()
-        .filter(|one| one.number <= end.batch && one.segment.id != end.segment);
-    for (file, name) in cold.chain(sealed.map(|one| (one, FileName::Segment(one.segment.id)))) {
-        link(name)?;
-        if file.contents.is_some() {
-            link(FileName::Sidecar(file.segment.id))?;
+
+    for file in &listing.cold {
+        link_with_sidecar(backup, target, file, FileName::Cold(file.segment.id))?;
+    }
+    for file in &listing.used {
+        let is_sealed = file.number <= end.batch && file.segment.id != end.segment;
+        if is_sealed {
+            link_with_sidecar(backup, target, file, FileName::Segment(file.segment.id))?;
         }
     }
     if end.batch > 0 {
@@ -74,7 +65,32 @@ pub fn restore_whole(
     finish(target, complete)
 }
 
-/// The log continues in this segment, so all of it is allocated.
+/// Links a segment or cold file into `target`, with its sidecar (index file) if that is valid.
+fn link_with_sidecar(
+    backup: &OsDisk,
+    target: &OsDisk,
+    file: &SegmentFile<OsFile>,
+    name: FileName,
+) -> io::Result<()> {
+    link_or_copy(backup, target, name)?;
+    if file.contents.is_some() {
+        link_or_copy(backup, target, FileName::Sidecar(file.segment.id))?;
+    }
+    Ok(())
+}
+
+fn link_or_copy(backup: &OsDisk, target: &OsDisk, name: FileName) -> io::Result<()> {
+    let from = backup.path().join(name.to_string());
+    let to = target.path().join(name.to_string());
+    if fs::hard_link(&from, &to).is_ok() {
+        return Ok(());
+    }
+    // Not every file system has hard links.
+    fs::copy(&from, &to)?;
+    File::open(&to)?.sync_data()
+}
+
+/// Copies the last segment up to `end`. The log continues in it, so its whole length is allocated.
 fn copy_last_segment(backup: &OsDisk, target: &OsDisk, end: &Mark) -> io::Result<()> {
     let name = end.file_name();
     let source = File::open(backup.path().join(&name))?;

@@ -19,13 +19,17 @@ pub(crate) fn reopen_for_direct_io(file: &File) -> Option<File> {
 
     use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
 
-    let found = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
-    let memory = found.stx_dio_mem_align;
-    let offset = found.stx_dio_offset_align;
+    let status = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN).ok()?;
+    let memory = status.stx_dio_mem_align;
+    let offset = status.stx_dio_offset_align;
     // The alignments are zero if the kernel or the file system does not report support.
-    let can = memory > 0 && PAGE.is_multiple_of(u64::from(memory));
-    let can = can && offset > 0 && crate::layout::SECTOR.is_multiple_of(u64::from(offset));
-    can.then_some(())?;
+    let is_supported = memory > 0
+        && offset > 0
+        && PAGE.is_multiple_of(u64::from(memory))
+        && crate::layout::SECTOR.is_multiple_of(u64::from(offset));
+    if !is_supported {
+        return None;
+    }
     File::options()
         .read(true)
         .write(true)
@@ -190,14 +194,15 @@ impl BlockCache {
             return;
         };
         let is_cached = cached.iter().any(|block| block.contains(version, next));
-        let is_soon = next - offset <= BLOCK_BYTES as u64 / 2;
-        if is_cached || !is_soon || !next.is_multiple_of(PAGE) || next >= source.stable {
+        let is_near_end = next - offset <= BLOCK_BYTES as u64 / 2;
+        if is_cached || !is_near_end || !next.is_multiple_of(PAGE) || next >= source.stable {
             return;
         }
         drop(cached);
         if source.history.was_read(next + REGION_BYTES) {
             return;
         }
+
         let mut block = self.allocate_or_evict_block(version);
         if block.load_from_file(source, next, BLOCK_BYTES).is_ok() {
             block.truncate_at(source.stable);
@@ -209,15 +214,15 @@ impl BlockCache {
     /// reuse: one that ends at `offset`, or the oldest.
     fn take_block(&self, version: FileVersion, offset: u64) -> CachedBlock {
         let mut cached = self.lock_blocks();
-        let has = cached
+        let position = cached
             .iter()
-            .position(|block| block.contains(version, offset));
-        let ends = || {
-            cached
-                .iter()
-                .position(|block| block.ends_at(version, offset))
-        };
-        if let Some(at) = has.or_else(ends) {
+            .position(|block| block.contains(version, offset))
+            .or_else(|| {
+                cached
+                    .iter()
+                    .position(|block| block.ends_at(version, offset))
+            });
+        if let Some(at) = position {
             return cached.remove(at);
         }
         drop(cached);
@@ -288,7 +293,7 @@ impl CachedBlock {
         self.length = loop {
             match source.direct.read_at(memory, start) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                done => break done?,
+                result => break result?,
             }
         };
         source
@@ -334,6 +339,7 @@ mod tests {
         for file in &files {
             file.zero_fill(length as u64).unwrap();
         }
+
         let mut random = TestRng(7);
         let mut next_offset = 0;
         for _ in 0..600 {
@@ -379,6 +385,7 @@ mod tests {
                 }
             }
         }
+
         for (file, model) in files.iter().zip(&models) {
             let longer = file.len().unwrap();
             assert!(longer >= length as u64);

@@ -42,13 +42,14 @@ impl MemoryDisk {
         let mut state = self.lock_state();
         // File systems that order directory changes keep a prefix; others keep any subset.
         let ordered = choose(2) == 0;
-        let survive = to_usize(choose(state.changes.len() as u64 + 1));
+        let prefix_length = to_usize(choose(state.changes.len() as u64 + 1));
         for (at, change) in std::mem::take(&mut state.changes).into_iter().enumerate() {
-            if if ordered {
-                at < survive
+            let survives = if ordered {
+                at < prefix_length
             } else {
                 choose(2) == 0
-            } {
+            };
+            if survives {
                 change.apply(&mut state.durable);
             }
         }
@@ -194,11 +195,11 @@ impl Disk for MemoryDisk {
         let mut state = self.lock_state();
         state.count_down_to_power_failure()?;
         let inode = *state.names.get(source).ok_or(io::ErrorKind::NotFound)?;
-        state.apply_directory_change(DirectoryChange::Rename(
-            source.to_owned(),
-            target.to_owned(),
+        state.apply_directory_change(DirectoryChange::Rename {
+            source: source.to_owned(),
+            target: target.to_owned(),
             inode,
-        ));
+        });
         Ok(())
     }
 
@@ -214,11 +215,10 @@ impl Disk for MemoryDisk {
         let mut state = self.lock_state();
         state.fail_if_powered_off()?;
         if state.locks.insert(name.to_owned()) {
-            let generation = state.generation;
             Ok(MemoryLock {
                 disk: self.clone(),
                 name: name.to_owned(),
-                generation,
+                generation: state.generation,
             })
         } else {
             Err(io::ErrorKind::WouldBlock.into())
@@ -227,6 +227,7 @@ impl Disk for MemoryDisk {
 
     fn entropy(&self) -> u64 {
         let mut state = self.lock_state();
+        // This is the SplitMix64 generator.
         state.entropy = state.entropy.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (state.entropy ^ (state.entropy >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -256,15 +257,15 @@ impl DiskFile for MemoryFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let mut state = self.lock_state()?;
         // A write that is interrupted by a power failure may partly reach the disk.
-        let powered = state.count_down_to_power_failure();
-        let counted = count_down_to_failure(&mut state.writes_left, "planned write failure");
+        let power_result = state.count_down_to_power_failure();
+        let write_result = count_down_to_failure(&mut state.writes_left, "planned write failure");
         let mut offset = offset;
         for slice in slices {
             state.grow_file(self.inode, offset + slice.len() as u64)?;
             state.inode(self.inode)?.write(slice, offset);
             offset += slice.len() as u64;
         }
-        powered.and(counted)
+        power_result.and(write_result)
     }
 
     fn padding(&self) -> u64 {
@@ -441,9 +442,12 @@ fn count_down_to_failure(left: &mut Option<u64>, failure: &'static str) -> io::R
 enum DirectoryChange {
     Link(String, u64),
     Remove(String),
-    /// The old name, the new name and the inode. The inode ensures that the new name refers to this
-    /// file even if earlier changes are lost.
-    Rename(String, String, u64),
+    Rename {
+        source: String,
+        target: String,
+        /// The renamed file, to which the new name refers even if earlier changes are lost.
+        inode: u64,
+    },
 }
 
 impl DirectoryChange {
@@ -455,7 +459,11 @@ impl DirectoryChange {
             Self::Remove(name) => {
                 names.remove(name);
             }
-            Self::Rename(source, target, inode) => {
+            Self::Rename {
+                source,
+                target,
+                inode,
+            } => {
                 names.remove(source);
                 names.insert(target.clone(), *inode);
             }

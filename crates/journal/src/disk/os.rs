@@ -35,7 +35,7 @@ struct SharedBuffers {
     files: AtomicU64,
     blocks: BlockCache,
     /// The aligned buffer in which batches are assembled for direct writes.
-    stage: Mutex<Option<AlignedBuffer>>,
+    write_buffer: Mutex<Option<AlignedBuffer>>,
 }
 
 impl OsDisk {
@@ -155,7 +155,10 @@ impl Disk for OsDisk {
 
     fn lock_existing(&self, name: &str) -> io::Result<Option<File>> {
         let exists = self.path.join(name).try_exists()?;
-        exists.then(|| self.lock(name)).transpose()
+        if !exists {
+            return Ok(None);
+        }
+        self.lock(name).map(Some)
     }
 
     fn entropy(&self) -> u64 {
@@ -215,9 +218,9 @@ impl OsFile {
         write: impl FnOnce() -> io::Result<T>,
     ) -> io::Result<T> {
         self.changes.fetch_add(1, Ordering::SeqCst);
-        let done = write();
+        let result = write();
         self.changes.fetch_add(1, Ordering::SeqCst);
-        done
+        result
     }
 
     /// Runs a write to the log. Unlike
@@ -250,20 +253,25 @@ impl OsFile {
         slices: &[IoSlice<'_>],
         mut offset: u64,
     ) -> io::Result<()> {
-        let mut stage = self
+        let mut write_buffer = self
             .shared
-            .stage
+            .write_buffer
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let stage = stage.get_or_insert_with(|| AlignedBuffer::new(DIRECT_WRITE_BUFFER_BYTES));
+        let write_buffer =
+            write_buffer.get_or_insert_with(|| AlignedBuffer::new(DIRECT_WRITE_BUFFER_BYTES));
+
         // End each write on a page boundary: ending inside a new block makes the file system zero
         // the rest of it.
         let mut filled = 0;
-        let mut piece = DIRECT_WRITE_BUFFER_BYTES - to_usize(offset % PAGE);
+        let mut write_bytes = DIRECT_WRITE_BUFFER_BYTES - to_usize(offset % PAGE);
         for slice in slices {
             let mut rest: &[u8] = slice;
             while !rest.is_empty() {
-                let free = stage.bytes_mut().get_mut(filled..piece).unwrap_or_default();
+                let free = write_buffer
+                    .bytes_mut()
+                    .get_mut(filled..write_bytes)
+                    .unwrap_or_default();
                 let count = free.len().min(rest.len());
                 let (taken, after) = rest.split_at(count);
                 free.get_mut(..count)
@@ -271,15 +279,18 @@ impl OsFile {
                     .copy_from_slice(taken);
                 rest = after;
                 filled += count;
-                if filled == piece {
-                    direct.write_all_at(stage.bytes().get(..piece).unwrap_or_default(), offset)?;
+                if filled == write_bytes {
+                    direct.write_all_at(
+                        write_buffer.bytes().get(..write_bytes).unwrap_or_default(),
+                        offset,
+                    )?;
                     offset += filled as u64;
                     filled = 0;
-                    piece = DIRECT_WRITE_BUFFER_BYTES;
+                    write_bytes = DIRECT_WRITE_BUFFER_BYTES;
                 }
             }
         }
-        let rest = stage.bytes().get(..filled).unwrap_or_default();
+        let rest = write_buffer.bytes().get(..filled).unwrap_or_default();
         direct.write_all_at(rest, offset)
     }
 
@@ -328,14 +339,14 @@ impl DiskFile for OsFile {
 
     fn write_sectors_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let length: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
-        let are_sectors = (offset | length).is_multiple_of(SECTOR);
+        let are_sectors = offset.is_multiple_of(SECTOR) && length.is_multiple_of(SECTOR);
         self.append_preserving_cache(offset, length, || match self.direct_io_handle() {
             Some(direct) if are_sectors => match self.write_direct(direct, slices, offset) {
                 // The direct write was rejected and wrote nothing, so fall back to buffered I/O.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                     self.write_buffered(slices, offset)
                 }
-                done => done,
+                result => result,
             },
             _ => self.write_buffered(slices, offset),
         })
@@ -362,14 +373,14 @@ impl DiskFile for OsFile {
     }
 
     fn read_sectors_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        match self
-            .direct_io_handle()
-            .map(|direct| direct.read_exact_at(bytes, offset))
-        {
-            Some(Err(error)) if error.kind() != io::ErrorKind::InvalidInput => Err(error),
-            Some(Ok(())) => Ok(()),
-            None | Some(Err(_)) => self.file.read_exact_at(bytes, offset),
+        if let Some(direct) = self.direct_io_handle() {
+            match direct.read_exact_at(bytes, offset) {
+                // The direct read was rejected, so fall back to buffered I/O.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
+                result => return result,
+            }
         }
+        self.file.read_exact_at(bytes, offset)
     }
 
     fn read_ahead(&self, offset: u64) {
@@ -378,7 +389,8 @@ impl DiskFile for OsFile {
         }
     }
 
-    /// The kernel reads ahead without blocking a thread, and its copy serves all readers.
+    /// Switches reads of the written data to the page cache. The kernel then reads ahead without
+    /// blocking a thread, and its copy serves all readers.
     ///
     /// Cached pages do not outlive their contents: the kernel invalidates those that a direct write
     /// covers, and a segment is evicted before it is reused. A reused segment also has a new salt,
@@ -391,7 +403,8 @@ impl DiskFile for OsFile {
             u64::MAX => 0,
             end => end.saturating_sub(APPEND_DISTANCE_BYTES),
         };
-        if self.replayed_below.fetch_max(below, Ordering::Relaxed) == 0 && below > 0 {
+        let previous = self.replayed_below.fetch_max(below, Ordering::Relaxed);
+        if previous == 0 && below > 0 {
             // Doubles the kernel's read-ahead. A failure affects only performance.
             let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Sequential);
         }
@@ -450,10 +463,10 @@ impl DiskFile for OsFile {
 
     fn zero_fill(&self, length: u64) -> io::Result<()> {
         let zeros = AlignedBuffer::new(to_usize(length.min(ZEROS_BYTES)));
-        let file = self
-            .direct_io_handle()
-            .filter(|_| length.is_multiple_of(SECTOR))
-            .unwrap_or(&self.file);
+        let file = match self.direct_io_handle() {
+            Some(direct) if length.is_multiple_of(SECTOR) => direct,
+            _ => &self.file,
+        };
         self.overwrite_invalidating_cache(|| {
             let mut offset = 0;
             while offset < length {

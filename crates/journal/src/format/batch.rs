@@ -50,7 +50,11 @@ impl BatchHeader {
     pub(crate) fn encode(&self) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         write_field(&mut bytes, 0, &MAGIC);
-        let version = VERSION + u16::from(self.fills_page);
+        let version = if self.fills_page {
+            VERSION_PAGE_PADDED
+        } else {
+            VERSION
+        };
         write_field(&mut bytes, 4, &version.to_le_bytes());
         write_field(&mut bytes, 6, &self.classes.0.to_le_bytes());
         write_field(&mut bytes, 8, &self.salt.to_le_bytes());
@@ -61,8 +65,8 @@ impl BatchHeader {
         write_field(&mut bytes, 44, &self.count.to_le_bytes());
         write_field(&mut bytes, 48, &self.offset.to_le_bytes());
         write_field(&mut bytes, 56, &self.seconds.to_le_bytes());
-        let crc = checksum(bytes.get(..CRC).unwrap_or_default());
-        write_field(&mut bytes, CRC, &crc.to_le_bytes());
+        let crc = checksum(bytes.get(..CRC_OFFSET).unwrap_or_default());
+        write_field(&mut bytes, CRC_OFFSET, &crc.to_le_bytes());
         bytes
     }
 
@@ -100,11 +104,12 @@ impl BatchHeader {
         if header.get(..4)? != MAGIC || salt.is_some_and(|salt| u64_at(header, 8) != Some(salt)) {
             return None;
         }
-        let crc = checksum(header.get(..CRC)?);
+        let crc = checksum(header.get(..CRC_OFFSET)?);
         let version = u16_at(header, 4)?;
-        if u32_at(header, CRC)? != crc || !(VERSION..=VERSION + 1).contains(&version) {
+        if u32_at(header, CRC_OFFSET)? != crc || !matches!(version, VERSION | VERSION_PAGE_PADDED) {
             return None;
         }
+
         let batch = Self {
             classes: RecordClassSet(u16_at(header, 6)?),
             salt: u64_at(header, 8)?,
@@ -115,10 +120,10 @@ impl BatchHeader {
             count: u32_at(header, 44)?,
             offset: u64_at(header, 48)?,
             seconds: u32_at(header, 56)?,
-            fills_page: version > VERSION,
+            fills_page: version == VERSION_PAGE_PADDED,
         };
-        let placed = batch.segment == segment && batch.offset == offset;
-        (placed && u64::from(batch.length) >= HEADER_BYTES).then_some(batch)
+        let is_at_expected_location = batch.segment == segment && batch.offset == offset;
+        (is_at_expected_location && u64::from(batch.length) >= HEADER_BYTES).then_some(batch)
     }
 
     /// Returns the offset at which the last record ends.
@@ -179,6 +184,7 @@ impl RecordClassSet {
     }
 }
 
-const CRC: usize = 60;
+const CRC_OFFSET: usize = 60;
 const MAGIC: [u8; 4] = *b"mBat";
 const VERSION: u16 = 1;
+const VERSION_PAGE_PADDED: u16 = 2;

@@ -25,20 +25,26 @@ pub(crate) fn used_bytes(file: &impl DiskFile) -> Option<u64> {
 
 /// Returns the payload length from a header, if the header is valid.
 fn payload_bytes(header: &[u8]) -> Option<u64> {
-    let mut blank = [0; HEADER];
-    write_field(&mut blank, 0, header);
-    write_field(&mut blank, HEADER_CRC, &[0; 4]);
+    let mut without_crc = [0; HEADER];
+    write_field(&mut without_crc, 0, header);
+    write_field(&mut without_crc, HEADER_CRC, &[0; 4]);
     let is_valid = header.get(..4)? == MAGIC
         && u32_at(header, 4)? == VERSION
-        && u32_at(header, HEADER_CRC)? == crate::layout::checksum(&blank);
-    u64_at(header, 24).filter(|_| is_valid)
+        && u32_at(header, HEADER_CRC)? == crate::layout::checksum(&without_crc);
+    if !is_valid {
+        return None;
+    }
+    u64_at(header, 24)
 }
 
-/// The payload of a checkpoint file, `None` if it is damaged or of another shard or record.
+/// Returns the payload of a checkpoint file, or `None` if the file is damaged or belongs to another
+/// shard or index.
 pub(crate) fn decode(bytes: &[u8], shard: ShardId, index: u64) -> Option<&[u8]> {
     let header = bytes.get(..HEADER)?;
     let length = usize::try_from(payload_bytes(header)?).ok()?;
-    (u32_at(header, 8)? == shard.0 && u64_at(header, 16)? == index).then_some(())?;
+    if u32_at(header, 8)? != shard.0 || u64_at(header, 16)? != index {
+        return None;
+    }
     // On a full disk a checkpoint is written into a preallocated file, so unused bytes may follow
     // it.
     let payload = bytes.get(HEADER..HEADER.checked_add(length)?)?;
@@ -65,25 +71,28 @@ pub(crate) fn write<D: Disk>(disk: &D, name: FileName, payload: &[&[u8]]) -> io:
         .checkpoint_position()
         .ok_or(io::ErrorKind::InvalidInput)?;
     let header = encode_header(shard, index, payload);
-    write_atomic(disk, &name.to_string(), &[&[&header[..]], payload].concat())
+    let mut parts = vec![header.as_slice()];
+    parts.extend_from_slice(payload);
+    write_atomic(disk, &name.to_string(), &parts)
 }
 
 pub(crate) fn encode_header(shard: ShardId, index: u64, payload: &[&[u8]]) -> [u8; HEADER] {
     let length: u64 = payload.iter().map(|part| part.len() as u64).sum();
-    let mut crc = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
+    let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);
     for part in payload {
-        crc.update(part);
+        digest.update(part);
     }
-    let crc = u32::try_from(crc.finalize()).unwrap_or(u32::MAX);
+    let payload_crc = u32::try_from(digest.finalize()).unwrap_or(u32::MAX);
+
     let mut header = [0; HEADER];
     write_field(&mut header, 0, &MAGIC);
     write_field(&mut header, 4, &VERSION.to_le_bytes());
     write_field(&mut header, 8, &shard.0.to_le_bytes());
     write_field(&mut header, 16, &index.to_le_bytes());
     write_field(&mut header, 24, &length.to_le_bytes());
-    write_field(&mut header, PAYLOAD_CRC, &crc.to_le_bytes());
-    let crc = crate::layout::checksum(&header);
-    write_field(&mut header, HEADER_CRC, &crc.to_le_bytes());
+    write_field(&mut header, PAYLOAD_CRC, &payload_crc.to_le_bytes());
+    let header_crc = crate::layout::checksum(&header);
+    write_field(&mut header, HEADER_CRC, &header_crc.to_le_bytes());
     header
 }
 

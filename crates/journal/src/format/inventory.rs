@@ -54,7 +54,7 @@ impl FileInventory {
             is_required,
             ..Self::default()
         };
-        let mut refused = None;
+        let mut permission_error = None;
         for (name, state) in INVENTORIES.into_iter().zip(&mut inventory.files) {
             let decoded = match disk.open(name).and_then(|file| read_all(&file)) {
                 Ok(bytes) => decode(&bytes),
@@ -63,7 +63,7 @@ impl FileInventory {
                 }
                 Err(error) => {
                     if error.kind() == io::ErrorKind::PermissionDenied {
-                        refused = Some(error);
+                        permission_error = Some(error);
                     }
                     Err(InventoryFileState::Damaged)
                 }
@@ -79,7 +79,8 @@ impl FileInventory {
                 Err(state) => state,
             };
         }
-        match refused {
+
+        match permission_error {
             Some(error) if inventory.listed.is_none() => Err(error),
             Some(_) | None => Ok(inventory),
         }
@@ -209,24 +210,25 @@ fn encode(generation: u64, names: &BTreeSet<FileName>) -> Vec<u8> {
     let length = to_u32(list.len());
     let crc = checksum(&list);
     let mut bytes = vec![0; sector_count(list.len()) * to_usize(SECTOR)];
-    let mut parts = list.chunks(CRC - LIST);
+    let mut parts = list.chunks(CRC_OFFSET - LIST_OFFSET);
     for sector in bytes.chunks_mut(to_usize(SECTOR)) {
         write_field(sector, 0, &generation.to_le_bytes());
         write_field(sector, 8, &length.to_le_bytes());
         write_field(sector, 12, &crc.to_le_bytes());
-        write_field(sector, LIST, parts.next().unwrap_or_default());
-        let crc = checksum(sector.get(..CRC).unwrap_or_default());
-        write_field(sector, CRC, &crc.to_le_bytes());
+        write_field(sector, LIST_OFFSET, parts.next().unwrap_or_default());
+        let crc = checksum(sector.get(..CRC_OFFSET).unwrap_or_default());
+        write_field(sector, CRC_OFFSET, &crc.to_le_bytes());
     }
     bytes
 }
 
+/// Decodes an inventory file into its generation and its list of names.
 fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), InventoryFileState> {
-    let header = || {
-        verified_sector_data(bytes)?;
-        Some((u64_at(bytes, 0)?, u32_at(bytes, 8)?, u32_at(bytes, 12)?))
-    };
-    let (generation, length, crc) = header().ok_or(InventoryFileState::Damaged)?;
+    verified_sector_data(bytes).ok_or(InventoryFileState::Damaged)?;
+    let generation = u64_at(bytes, 0).ok_or(InventoryFileState::Damaged)?;
+    let length = u32_at(bytes, 8).ok_or(InventoryFileState::Damaged)?;
+    let crc = u32_at(bytes, 12).ok_or(InventoryFileState::Damaged)?;
+
     let mut list = Vec::new();
     let mut sectors = bytes.chunks(to_usize(SECTOR));
     for _ in 0..sector_count(length as usize) {
@@ -246,15 +248,18 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), InventoryFileState>
 
 /// Returns the inventory data in a sector, if the sector's checksum is valid.
 fn verified_sector_data(sector: &[u8]) -> Option<&[u8]> {
-    (u32_at(sector, CRC)? == checksum(sector.get(..CRC)?)).then_some(sector.get(LIST..CRC)?)
+    if u32_at(sector, CRC_OFFSET)? != checksum(sector.get(..CRC_OFFSET)?) {
+        return None;
+    }
+    sector.get(LIST_OFFSET..CRC_OFFSET)
 }
 
 fn sector_count(list_bytes: usize) -> usize {
-    list_bytes.div_ceil(CRC - LIST).max(1)
+    list_bytes.div_ceil(CRC_OFFSET - LIST_OFFSET).max(1)
 }
 
-const LIST: usize = 16;
-const CRC: usize = 508;
+const LIST_OFFSET: usize = 16;
+const CRC_OFFSET: usize = 508;
 
 #[cfg(test)]
 mod tests {

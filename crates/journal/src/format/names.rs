@@ -25,13 +25,14 @@ pub(crate) enum FileName {
 impl FileName {
     pub(crate) fn parse(name: &str) -> Self {
         if let Some(finished) = name.strip_suffix(TEMPORARY) {
-            let is_ours = !finished.ends_with(TEMPORARY) && is_own_name(finished);
-            return if is_ours || finished == MANIFEST {
+            let is_journal_file = !finished.ends_with(TEMPORARY) && is_own_name(finished);
+            return if is_journal_file || finished == MANIFEST {
                 Self::Temporary
             } else {
                 Self::Other
             };
         }
+
         let number = |text: &str| text.parse::<u64>().ok();
         let parsed = match name.split_once('-') {
             Some(("segment", rest)) => number(rest).map(Self::Segment),
@@ -47,6 +48,8 @@ impl FileName {
             }),
             _ => None,
         };
+
+        // Accept only the canonical spelling, with its leading zeros.
         parsed
             .filter(|parsed| parsed.to_string() == name)
             .unwrap_or(Self::Other)
@@ -86,9 +89,9 @@ impl std::fmt::Display for FileName {
 
 /// Whether this is the name of a journal file, including temporary and quarantined ones.
 pub fn is_own_name(name: &str) -> bool {
-    let kept = [LOCK, FORMAT, RESUME, RECLAMATION_RESERVE, LOG_RESERVE];
+    let fixed_names = [LOCK, FORMAT, RESUME, RECLAMATION_RESERVE, LOG_RESERVE];
     FileName::parse(name) != FileName::Other
-        || kept.contains(&name)
+        || fixed_names.contains(&name)
         || CHECKPOINT_RESERVES.contains(&name)
         || INVENTORIES.contains(&name)
         || name
@@ -111,22 +114,24 @@ fn is_quarantine_suffix(rest: &str) -> bool {
 /// Returns an unused name under which to quarantine a file. A directory may be repaired many times.
 pub(crate) fn quarantine_name<D: Disk>(disk: &D, name: &str) -> io::Result<String> {
     let names = disk.list()?;
-    let plain = format!("{QUARANTINE}{name}");
-    let numbered = (2_u64..).map(|number| format!("{plain}-{number}"));
-    let mut all = std::iter::once(plain.clone()).chain(numbered);
-    Ok(all.find(|name| !names.contains(name)).unwrap_or(plain))
+    let mut candidate = format!("{QUARANTINE}{name}");
+    let mut number = 1_u64;
+    while names.contains(&candidate) {
+        number += 1;
+        candidate = format!("{QUARANTINE}{name}-{number}");
+    }
+    Ok(candidate)
 }
 
 /// Writes a file atomically: writes and syncs a temporary file, renames it, and syncs the
 /// directory.
 pub(crate) fn write_atomic<D: Disk>(disk: &D, name: &str, parts: &[&[u8]]) -> io::Result<()> {
     let temporary = temporary_name(name);
-    let written = (|| {
-        let file = disk.create(&temporary)?;
+    let written = disk.create(&temporary).and_then(|file| {
         write_and_sync(&file, parts)?;
         disk.rename(&temporary, name)?;
         disk.sync_folder()
-    })();
+    });
     if written.is_err() {
         // Report the original error. The next open removes a leftover temporary file.
         drop(disk.remove(&temporary));
@@ -182,9 +187,9 @@ mod tests {
     fn only_journal_file_names_are_recognized() {
         let numbered = FileName::Cold(7).to_string();
         let unfinished = temporary_name(FORMAT);
-        let kept = [LOCK, FORMAT, RESUME, RECLAMATION_RESERVE, LOG_RESERVE];
-        let ours = kept.into_iter().chain([&*numbered, &*unfinished]);
-        for name in ours.chain(CHECKPOINT_RESERVES) {
+        let fixed_names = [LOCK, FORMAT, RESUME, RECLAMATION_RESERVE, LOG_RESERVE];
+        let journal_names = fixed_names.into_iter().chain([&*numbered, &*unfinished]);
+        for name in journal_names.chain(CHECKPOINT_RESERVES) {
             assert!(is_own_name(name), "{name}");
         }
         assert!(is_own_name("quarantine-0000000003-512"));

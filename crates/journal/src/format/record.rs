@@ -22,6 +22,8 @@ use crate::layout::{align_to_8, byte_range, checksum, to_usize, u32_at, u64_at, 
 /// The size of a record header.
 pub(crate) const HEADER_BYTES: u64 = 32;
 pub(crate) const HEADER: usize = 32;
+/// Records start at multiples of this many bytes.
+pub(crate) const ALIGNMENT: u64 = 8;
 
 /// The flag of a placeholder for records that a repair dropped. Its payload starts with the number
 /// (u64) of consecutive indexes that it covers. Without a payload it covers one.
@@ -85,7 +87,9 @@ impl RecordHeader {
     /// As [`decode_unchecked`](Self::decode_unchecked), but checks the magic number.
     #[inline]
     pub(crate) fn decode_if_magic_matches(record: &[u8]) -> Option<Self> {
-        (record.get(6..8)? == MAGIC).then_some(())?;
+        if record.get(6..8)? != MAGIC {
+            return None;
+        }
         Self::decode_unchecked(record)
     }
 
@@ -146,8 +150,8 @@ pub(crate) struct Checksums([u8; 8]);
 
 impl Checksums {
     /// Computes the checksums of the record at the start of `record`, for the given file offset,
-    /// and returns them with the record's reference count. A payload's checksum that is already
-    /// there is kept; one that happens to be 0 is only computed twice.
+    /// and returns them with the record's reference count. The payload's checksum is computed only
+    /// if its field in the header is 0.
     #[inline]
     pub(crate) fn compute(
         record: &[u8],
@@ -159,12 +163,12 @@ impl Checksums {
         let mut payload_crc = decoded.payload_crc;
         if payload_crc == 0 {
             payload_crc = checksum(payload(record, decoded)?);
-            // As a whole word, for the reason given in `header_crc`.
+            // Write the shard and the checksum as one word, for the reason given in `header_crc`.
             let word = u64::from(u32_at(&header, 8)?) | u64::from(payload_crc) << 32;
             write_field(&mut header, 8, &word.to_le_bytes());
         }
-        let both = u64::from(payload_crc) | u64::from(header_crc(&header, offset, salt)) << 32;
-        Some((Self(both.to_le_bytes()), u32_at(&header, HEADER_CRC)?))
+        let checksums = u64::from(payload_crc) | u64::from(header_crc(&header, offset, salt)) << 32;
+        Some((Self(checksums.to_le_bytes()), u32_at(&header, HEADER_CRC)?))
     }
 
     /// Seals the record at the start of `record`.

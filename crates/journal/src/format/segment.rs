@@ -57,13 +57,19 @@ impl SegmentHeader {
         let mut bytes = vec![0; to_usize(HEADER_BYTES)];
         write_field(&mut bytes, 0, &MAGIC);
         write_field(&mut bytes, 4, &VERSION.to_le_bytes());
-        let flags = u16::from(self.fresh) | u16::from(self.cold) << 1;
+        let mut flags = 0_u16;
+        if self.fresh {
+            flags |= FLAG_FRESH;
+        }
+        if self.cold {
+            flags |= FLAG_COLD;
+        }
         write_field(&mut bytes, 6, &flags.to_le_bytes());
         write_field(&mut bytes, 8, &self.id.to_le_bytes());
         write_field(&mut bytes, 16, &self.salt.to_le_bytes());
         write_field(&mut bytes, 24, &self.length.to_le_bytes());
-        let crc = checksum(bytes.get(..CRC).unwrap_or_default());
-        write_field(&mut bytes, CRC, &crc.to_le_bytes());
+        let crc = checksum(bytes.get(..CRC_OFFSET).unwrap_or_default());
+        write_field(&mut bytes, CRC_OFFSET, &crc.to_le_bytes());
         bytes
     }
 
@@ -82,20 +88,25 @@ impl SegmentHeader {
     /// segment.
     pub(crate) fn decode(bytes: &[u8], id: u64) -> Option<Self> {
         let is_intact = bytes.get(..4)? == MAGIC
-            && u32_at(bytes, CRC)? == checksum(bytes.get(..CRC)?)
+            && u32_at(bytes, CRC_OFFSET)? == checksum(bytes.get(..CRC_OFFSET)?)
             && u16_at(bytes, 4)? == VERSION
             && u64_at(bytes, 8)? == id;
-        is_intact.then_some(())?;
+        if !is_intact {
+            return None;
+        }
+        let flags = u16_at(bytes, 6)?;
         Some(Self {
             id,
             salt: u64_at(bytes, 16)?,
             length: u64_at(bytes, 24)?,
-            fresh: u16_at(bytes, 6)? & 1 != 0,
-            cold: u16_at(bytes, 6)? & 2 != 0,
+            fresh: flags & FLAG_FRESH != 0,
+            cold: flags & FLAG_COLD != 0,
         })
     }
 }
 
-const CRC: usize = 60;
+const FLAG_FRESH: u16 = 1;
+const FLAG_COLD: u16 = 2;
+const CRC_OFFSET: usize = 60;
 const MAGIC: [u8; 4] = *b"mSeg";
 const VERSION: u16 = 1;

@@ -26,7 +26,9 @@ use crate::layout::to_u32;
 pub(crate) struct FileIndex {
     /// The offset at which the last batch ends.
     pub(crate) end: u64,
+    /// The number of the file's first batch.
     pub(crate) first_number: u64,
+    /// The number of the file's last batch.
     pub(crate) last_number: u64,
     /// The number of the segment that holds the batch written just before this file's first batch.
     pub(crate) previous: u64,
@@ -170,6 +172,7 @@ impl ShardRecords {
                 self.deltas.push(0);
             }
         }
+
         self.last = index;
         self.records += 1;
         self.references.push(references);
@@ -197,8 +200,9 @@ impl ShardRecords {
                 }
                 _ => self.points.push(SparseIndexEntry { rank, ..*point }),
             }
-            end = point.index + u64::from(batch.records_in_sparse_entry(point));
+            end = point.index + u64::from(batch.sparse_entry_record_count(point));
         }
+
         self.last = batch.last;
         self.records += batch.records;
         self.references.extend(&batch.references);
@@ -218,7 +222,9 @@ impl ShardRecords {
 
     pub(crate) fn clear_references(&mut self) {
         self.references.reset_counts();
-        self.sealed_live_bytes = self.sealed_live_bytes.map(|_| 0);
+        if let Some(bytes) = &mut self.sealed_live_bytes {
+            *bytes = 0;
+        }
     }
 
     /// Records that no more records will be added, and releases unused memory.
@@ -241,15 +247,15 @@ impl ShardRecords {
         }
         let deltas = self.deltas.get(point.rank as usize + 1..end as usize)?;
         let mut rank = point.rank;
-        let mut at = point.index;
+        let mut current = point.index;
         for delta in deltas {
-            if at >= index {
+            if current >= index {
                 break;
             }
-            at += u64::from(*delta);
+            current += u64::from(*delta);
             rank += 1;
         }
-        (at == index).then_some(rank)
+        (current == index).then_some(rank)
     }
 
     /// Returns the byte range of the file that contains the record, and the last index up to which
@@ -276,23 +282,29 @@ impl ShardRecords {
     ) -> impl Iterator<Item = (u64, u32)> + '_ {
         let from = self.sparse_entry_at_or_before(first).unwrap_or(0);
         let points = self.points.get(from..).unwrap_or_default();
-        let groups = (from..)
+        (from..)
             .zip(points)
-            .take_while(move |(_, point)| point.index <= last);
-        groups
-            .flat_map(move |(at, point)| {
-                let mut index = point.index;
-                (point.rank..self.end_ordinal_of_sparse_entry(at)).map(move |rank| {
-                    if rank > point.rank {
-                        index += self
-                            .deltas
-                            .get(rank as usize)
-                            .map_or(1, |delta| u64::from(*delta));
-                    }
-                    (index, rank)
-                })
-            })
+            .take_while(move |(_, point)| point.index <= last)
+            .flat_map(move |(at, point)| self.records_of_sparse_entry(at, point))
             .filter(move |(index, _)| (first..=last).contains(index))
+    }
+
+    /// Iterates over the index and ordinal of each record that `point` covers. `at` is its position
+    /// in the sparse index.
+    fn records_of_sparse_entry(
+        &self,
+        at: usize,
+        point: &SparseIndexEntry,
+    ) -> impl Iterator<Item = (u64, u32)> {
+        let mut index = point.index;
+        (point.rank..self.end_ordinal_of_sparse_entry(at)).map(move |rank| {
+            if rank > point.rank {
+                // A log segment stores no deltas, because its indexes are consecutive.
+                let delta = self.deltas.get(rank as usize).copied().unwrap_or(1);
+                index += u64::from(delta);
+            }
+            (index, rank)
+        })
     }
 
     /// Removes `count` references from each record from `first` to `last`. If a record has fewer,
@@ -304,18 +316,18 @@ impl ShardRecords {
         count: u32,
         missed: &mut dyn FnMut(u64, u32),
     ) {
-        let mut gone = 0;
+        let mut released_bytes = 0;
         self.for_each_record_index(first, last, |references, index, rank, average_bytes| {
             let taken = rank.map_or(0, |rank| references.subtract(rank, count));
             if taken < count {
                 missed(index, count - taken);
             }
             if taken > 0 && rank.is_some_and(|rank| references.count_of(rank) == 0) {
-                gone += average_bytes;
+                released_bytes += average_bytes;
             }
         });
         if let Some(bytes) = &mut self.sealed_live_bytes {
-            *bytes = bytes.saturating_sub(gone);
+            *bytes = bytes.saturating_sub(released_bytes);
         }
     }
 
@@ -371,23 +383,24 @@ impl ShardRecords {
         count: u32,
         missed: &mut dyn FnMut(u64),
     ) -> u64 {
-        let mut needed = 0;
-        let mut more = 0;
+        let mut found = 0;
+        let mut added_bytes = 0;
         let records = self.records;
         self.for_each_record_index(first, last, |references, index, rank, average_bytes| {
             let Some(rank) = rank else {
-                return missed(index);
+                missed(index);
+                return;
             };
             if references.count_of(rank) == 0 {
-                more += average_bytes;
+                added_bytes += average_bytes;
             }
             references.add(rank, count, records);
-            needed += 1;
+            found += 1;
         });
         if let Some(bytes) = &mut self.sealed_live_bytes {
-            *bytes += more;
+            *bytes += added_bytes;
         }
-        needed
+        found
     }
 
     /// As [`add_segment_references`](Self::add_segment_references), for a cold (compacted) file,
@@ -397,29 +410,29 @@ impl ShardRecords {
         first: u64,
         last: u64,
         count: u32,
-        except: &dyn Fn(u64) -> bool,
+        is_excluded: &dyn Fn(u64) -> bool,
     ) -> u64 {
-        let mut needed = 0;
+        let mut found = 0;
         let ranks: Vec<(u64, u32)> = self.record_indexes_and_ordinals(first, last).collect();
-        for (index, rank) in ranks.into_iter().filter(|(index, _)| !except(*index)) {
+        for (index, rank) in ranks.into_iter().filter(|(index, _)| !is_excluded(*index)) {
             self.add_record_references(index, rank, count);
-            needed += 1;
+            found += 1;
         }
-        needed
+        found
     }
 
-    /// Calls `each` for every index from `first` to `last`, with the ordinal in this file and
+    /// Calls `visit` for every index from `first` to `last`, with the ordinal in this file and
     /// approximate size of its record, if there is one.
     fn for_each_record_index(
         &mut self,
         first: u64,
         last: u64,
-        mut each: impl FnMut(&mut ReferenceCounts, u64, Option<u32>, u64),
+        mut visit: impl FnMut(&mut ReferenceCounts, u64, Option<u32>, u64),
     ) {
         let mut index = first;
         while index <= last {
             let Some(rank) = self.ordinal_in_file(index) else {
-                each(&mut self.references, index, None, 0);
+                visit(&mut self.references, index, None, 0);
                 index += 1;
                 continue;
             };
@@ -436,7 +449,7 @@ impl ShardRecords {
                 if index > last {
                     break;
                 }
-                each(&mut self.references, index, Some(rank), average_bytes);
+                visit(&mut self.references, index, Some(rank), average_bytes);
                 index += 1;
             }
         }
@@ -452,12 +465,13 @@ impl ShardRecords {
         if self.references.live_record_count() == 0 {
             return 0;
         }
-        let groups = self.points.iter().enumerate();
-        let live = |(at, point): (usize, &SparseIndexEntry)| {
+        let mut bytes = 0;
+        for (at, point) in self.points.iter().enumerate() {
             let ranks = point.rank..self.end_ordinal_of_sparse_entry(at);
-            self.average_record_bytes(at) * self.references.count_referenced_in_range(ranks)
-        };
-        groups.map(live).sum()
+            bytes +=
+                self.average_record_bytes(at) * self.references.count_referenced_in_range(ranks);
+        }
+        bytes
     }
 
     /// Returns the average size of the records that one entry of the sparse index covers.
@@ -484,7 +498,7 @@ impl ShardRecords {
             .map_or(self.records, |next| next.rank)
     }
 
-    fn records_in_sparse_entry(&self, point: &SparseIndexEntry) -> u32 {
+    fn sparse_entry_record_count(&self, point: &SparseIndexEntry) -> u32 {
         let next = self
             .points
             .partition_point(|other| other.rank <= point.rank);
@@ -506,7 +520,7 @@ impl SparseIndexEntry {
     #[inline]
     fn can_include_record(&self, rank: u32, offset: u32, bytes: u32) -> bool {
         let records = rank - self.rank;
-        let is_large = bytes >= OWN_POINT_BYTES || records == 1 && self.bytes >= OWN_POINT_BYTES;
+        let is_large = bytes >= OWN_POINT_BYTES || (records == 1 && self.bytes >= OWN_POINT_BYTES);
         records < POINT_RECORDS_MAX && offset - self.offset < BATCH_DISTANCE_MAX && !is_large
     }
 }
@@ -541,10 +555,11 @@ mod tests {
             run.push(index, offset, size, u32::from(index % 3 == 0));
             offset += u32::try_from(size).unwrap();
         }
+
         let end = u64::from(offset);
-        let all: Vec<u64> = indexes.collect();
+        let stored: Vec<u64> = indexes.collect();
         for index in 0..700 {
-            let rank = all.iter().position(|other| *other == index);
+            let rank = stored.iter().position(|other| *other == index);
             assert_eq!(
                 run.ordinal_in_file(index).map(|rank| rank as usize),
                 rank,
@@ -552,6 +567,7 @@ mod tests {
             );
             assert_eq!(run.byte_range_of(index, end).is_some(), rank.is_some());
         }
+
         let ranks: Vec<u64> = run
             .record_indexes_and_ordinals(190, 312)
             .map(|(index, _)| index)
@@ -560,7 +576,7 @@ mod tests {
         assert_eq!(ranks, expected);
         assert_eq!(
             run.references.live_record_count(),
-            all.iter().filter(|i| *i % 3 == 0).count() as u64
+            stored.iter().filter(|i| *i % 3 == 0).count() as u64
         );
     }
 
@@ -571,36 +587,38 @@ mod tests {
         let mut contents = FileIndex::default();
         contents.push_lost_record_placeholder(position(5), 2);
         let offset = |index: u64| u32::try_from(512 + index * 64).unwrap();
-        let there = [7, 8, 12, 13, 20];
-        for (index, gone) in [(7, 0), (8, 3), (12, 0), (13, 6), (20, 4)] {
+        let present = [7, 8, 12, 13, 20];
+        for (index, dropped) in [(7, 0), (8, 3), (12, 0), (13, 6), (20, 4)] {
             contents.push(position(index), offset(index), 64);
-            if gone > 0 {
-                contents.push_lost_record_placeholder(position(index + 1), gone);
+            if dropped > 0 {
+                contents.push_lost_record_placeholder(position(index + 1), dropped);
             }
         }
+
         let mut run = contents.runs.remove(&shard).unwrap();
         let mut batch = ShardRecords::default();
         batch.push(25, offset(25), 64, 0);
         batch.push(26, offset(26), 64, 0);
         run.extend(&batch);
-        let all: Vec<u64> = there.into_iter().chain([25, 26]).collect();
+        let stored: Vec<u64> = present.into_iter().chain([25, 26]).collect();
         for index in 0..40 {
-            let rank = all.iter().position(|other| *other == index);
+            let rank = stored.iter().position(|other| *other == index);
             assert_eq!(
                 run.ordinal_in_file(index).map(|rank| rank as usize),
                 rank,
                 "{index}"
             );
         }
+
         let ranks: Vec<u64> = run
             .record_indexes_and_ordinals(0, 40)
             .map(|(index, _)| index)
             .collect();
-        assert_eq!(ranks, all);
+        assert_eq!(ranks, stored);
         assert!(run.has_dropped_records());
         let mut missed = Vec::new();
-        let needed = run.add_segment_references(5, 26, 2, &mut |index| missed.push(index));
-        assert_eq!((needed, run.references.live_record_count()), (7, 7));
+        let found = run.add_segment_references(5, 26, 2, &mut |index| missed.push(index));
+        assert_eq!((found, run.references.live_record_count()), (7, 7));
         assert_eq!(
             missed,
             [5, 6, 9, 10, 11, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24]
@@ -644,10 +662,10 @@ mod tests {
                 "{index}"
             );
         }
-        let all: Vec<u64> = run
+        let stored: Vec<u64> = run
             .record_indexes_and_ordinals(0, u64::MAX)
             .map(|(index, _)| index)
             .collect();
-        assert_eq!(all, indexes);
+        assert_eq!(stored, indexes);
     }
 }

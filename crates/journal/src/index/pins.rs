@@ -13,8 +13,8 @@ use crate::index::{FileEntry, FileKind};
 pub(crate) struct BackupSegmentPins {
     pins: BTreeMap<u64, Pin>,
     last_id: u64,
-    /// The shards that began with a checkpoint from another node since the journal was opened, with
-    /// its index. That state is not in the log.
+    /// The shards whose checkpoint was imported from another node since the journal was opened,
+    /// each with the index of that checkpoint. The imported state is not in the log.
     pub(crate) imports: BTreeMap<ShardId, u64>,
 }
 
@@ -40,7 +40,7 @@ impl BackupSegmentPins {
         self.last_id
     }
 
-    /// `None` if the pin was revoked.
+    /// Returns a pin by its id, or `None` if the pin was revoked.
     pub(crate) fn get_mut(&mut self, pin: u64) -> Option<&mut Pin> {
         self.pins.get_mut(&pin)
     }
@@ -48,7 +48,11 @@ impl BackupSegmentPins {
     /// Lets the segments before batch number `floor` be reused, because the backup has copied them.
     /// Returns false if the pin was revoked.
     pub(crate) fn advance_pin(&mut self, pin: u64, floor: u64) -> bool {
-        self.get_mut(pin).map(|own| own.floor = floor).is_some()
+        let Some(pin) = self.get_mut(pin) else {
+            return false;
+        };
+        pin.floor = floor;
+        true
     }
 
     pub(crate) fn remove(&mut self, pin: u64) {
@@ -63,7 +67,7 @@ impl BackupSegmentPins {
         self.pins.retain(|_, pin| !pin.covers(entry));
     }
 
-    /// Revokes the pins that keep too much of these files, which no shard needs.
+    /// Revokes each pin that protects more than its `bytes_max` of the files that no shard needs.
     pub(crate) fn revoke_pins_above_limit<F>(&mut self, unneeded: &[&FileEntry<F>]) {
         self.pins.retain(|_, pin| {
             let kept = unneeded.iter().filter(|entry| pin.covers(entry));

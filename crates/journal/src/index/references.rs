@@ -46,7 +46,11 @@ impl ReferenceCounts {
 
     pub(crate) fn count_of(&self, rank: u32) -> u32 {
         match self.bytes.get(rank as usize) {
-            Some(&LARGE) => self.large.get(&rank).copied().unwrap_or(MANY),
+            Some(&LARGE) => self
+                .large
+                .get(&rank)
+                .copied()
+                .unwrap_or_else(|| LARGE.into()),
             byte => byte.copied().map_or(0, u32::from),
         }
     }
@@ -105,7 +109,7 @@ impl ReferenceCounts {
 
     /// Returns the memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.bytes.capacity() as u64 + self.large.len() as u64 * 16
+        self.bytes.capacity() as u64 + self.large.len() as u64 * LARGE_ENTRY_BYTES
     }
 
     fn set(&mut self, rank: u32, count: u32) {
@@ -127,8 +131,10 @@ impl ReferenceCounts {
     }
 }
 
+/// The value in `bytes` which says that the count is stored in `large`.
 const LARGE: u8 = u8::MAX;
-const MANY: u32 = LARGE as u32;
+/// The approximate memory use of one entry of `large`.
+const LARGE_ENTRY_BYTES: u64 = 16;
 
 #[cfg(test)]
 mod tests {

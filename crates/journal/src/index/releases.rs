@@ -42,8 +42,8 @@ impl ReferenceChange {
             records: self.records - within,
             ..self
         };
-        let some = |part: Self| (part.records > 0).then_some(part);
-        (some(before), some(after))
+        let non_empty = |part: Self| (part.records > 0).then_some(part);
+        (non_empty(before), non_empty(after))
     }
 }
 
@@ -65,7 +65,8 @@ impl ReferenceChangeQueue {
             return;
         }
         if let Some(last) = self.runs.last_mut()
-            && (last.shard, last.direction) == (change.shard, change.direction)
+            && last.shard == change.shard
+            && last.direction == change.direction
         {
             if last.count == count && last.first + last.records == first {
                 last.records += records;
@@ -122,7 +123,7 @@ mod tests {
     #[test]
     fn adjacent_releases_are_merged() {
         let mut releases = ReferenceChangeQueue::default();
-        let one = |shard, first, count, direction| ReferenceChange {
+        let single_change = |shard, first, count, direction| ReferenceChange {
             shard: ShardId(shard),
             first,
             records: 1,
@@ -130,10 +131,10 @@ mod tests {
             direction,
         };
         for (index, count) in [(5, 1), (6, 1), (6, 1), (7, 2), (7, 1), (9, 1), (9, 0)] {
-            releases.push(one(1, index, count, ReferenceDirection::Down));
+            releases.push(single_change(1, index, count, ReferenceDirection::Down));
         }
-        releases.push(one(2, 10, 1, ReferenceDirection::Down));
-        releases.push(one(2, 11, 1, ReferenceDirection::Up));
+        releases.push(single_change(2, 10, 1, ReferenceDirection::Down));
+        releases.push(single_change(2, 11, 1, ReferenceDirection::Up));
         let runs: Vec<_> = releases
             .take_all()
             .iter()

@@ -6,6 +6,7 @@ use super::LocationIndex;
 use crate::index::contents::ShardRecords;
 
 impl<F> LocationIndex<F> {
+    /// Protects the shard's records from index `first` on. `u64::MAX` removes the protection.
     pub(crate) fn keep_records_from_index(&mut self, shard: ShardId, first: u64) {
         if first == u64::MAX {
             self.kept_from.remove(&shard);
@@ -23,24 +24,29 @@ impl<F> LocationIndex<F> {
     }
 
     pub(crate) fn has_shard_records(&self, shard: ShardId) -> bool {
-        let shard_files = self.shards.get(&shard);
-        shard_files
-            .is_some_and(|shard_files| !shard_files.log.is_empty() || !shard_files.cold.is_empty())
+        self.shards
+            .get(&shard)
+            .is_some_and(|files| !files.log.is_empty() || !files.cold.is_empty())
     }
 
     /// Returns the size of the shard's records in files that are no longer written, and the size of
     /// its referenced records in all files.
     pub(crate) fn stored_and_live_bytes(&self, shard: ShardId) -> (u64, u64) {
-        let mut held = 0;
-        let mut needed = 0;
+        let mut stored_bytes = 0;
+        let mut live_bytes = 0;
         for entry in self.files.values() {
             if let Some(run) = entry.contents.runs.get(&shard) {
-                let points = run.points.iter().filter(|_| entry.is_immutable());
-                held += points.map(|point| u64::from(point.bytes)).sum::<u64>();
-                needed += run.live_bytes();
+                if entry.is_immutable() {
+                    stored_bytes += run
+                        .points
+                        .iter()
+                        .map(|point| u64::from(point.bytes))
+                        .sum::<u64>();
+                }
+                live_bytes += run.live_bytes();
             }
         }
-        (held, needed)
+        (stored_bytes, live_bytes)
     }
 
     pub(crate) fn clear_references(&mut self, shard: ShardId) {
@@ -52,11 +58,10 @@ impl<F> LocationIndex<F> {
 
     /// Counts each of a shard's duplicated records only in its newest cold (compacted) file.
     pub(crate) fn resolve_shard_duplicates(&mut self, shard: ShardId) {
-        let shard_files = self.shards.get(&shard);
-        for file in shard_files
-            .map(|shard_files| shard_files.cold.clone())
-            .unwrap_or_default()
-        {
+        let Some(shard_files) = self.shards.get(&shard) else {
+            return;
+        };
+        for file in shard_files.cold.clone() {
             self.move_references_to_file(file);
         }
     }

@@ -32,6 +32,7 @@ pub(crate) fn encode(segment: u64, salt: u64, contents: &FileIndex) -> Vec<u8> {
     ] {
         bytes.extend_from_slice(&field.to_le_bytes());
     }
+
     for (shard, run) in &contents.runs {
         let points = to_u32(run.points.len());
         let deltas = to_u32(run.deltas.len());
@@ -61,12 +62,15 @@ pub(crate) fn decode(
     salt: u64,
     segment_bytes: u64,
 ) -> Option<FileIndex> {
-    let body = bytes.len().checked_sub(4)?;
-    let is_intact = u32_at(bytes, body)? == checksum(bytes.get(..body)?)
+    let crc_offset = bytes.len().checked_sub(4)?;
+    let is_intact = u32_at(bytes, crc_offset)? == checksum(bytes.get(..crc_offset)?)
         && bytes.get(..4)? == MAGIC
         && u64_at(bytes, 8)? == segment
         && u64_at(bytes, 16)? == salt;
-    is_intact.then_some(())?;
+    if !is_intact {
+        return None;
+    }
+
     let mut contents = FileIndex {
         end: u64_at(bytes, 24)?,
         first_number: u64_at(bytes, 32)?,
@@ -74,15 +78,15 @@ pub(crate) fn decode(
         previous: u64_at(bytes, 48)?,
         ..FileIndex::default()
     };
-    let mut at = 64;
-    for _ in 0..u64_at(bytes, 56)? {
-        let (shard, run, end) =
-            decode_shard_records(bytes, at, max_sparse_index_entries(segment_bytes))?;
+    let mut at = HEADER_BYTES;
+    let shard_count = u64_at(bytes, 56)?;
+    for _ in 0..shard_count {
+        let (shard, run) =
+            decode_shard_records(bytes, &mut at, max_sparse_index_entries(segment_bytes))?;
         contents.runs.insert(shard, run);
-        at = end;
     }
     let version = u32_at(bytes, 4)?;
-    (at == body as u64 && version == format_version_for(&contents)).then_some(contents)
+    (at == crc_offset as u64 && version == format_version_for(&contents)).then_some(contents)
 }
 
 /// Decodes the sidecar (index file) of a missing segment or cold file. Returns that file's name and
@@ -91,11 +95,11 @@ pub(crate) fn decode_orphaned_index_file(bytes: &[u8], id: u64) -> Option<(FileN
     let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
     let is_cold = contents.runs.values().any(|run| !run.deltas.is_empty());
     let name = if is_cold {
-        FileName::Cold
+        FileName::Cold(id)
     } else {
-        FileName::Segment
+        FileName::Segment(id)
     };
-    Some((name(id), contents))
+    Some((name, contents))
 }
 
 fn format_version_for(contents: &FileIndex) -> u32 {
@@ -110,37 +114,48 @@ fn format_version_for(contents: &FileIndex) -> u32 {
     }
 }
 
+/// Decodes the index of one shard's records at `offset`, and advances `offset` past it.
 fn decode_shard_records(
     bytes: &[u8],
-    at: u64,
+    offset: &mut u64,
     points_max: u32,
-) -> Option<(ShardId, ShardRecords, u64)> {
-    let head = byte_range(bytes, at, at + RUN_BYTES)?;
-    let points = u32_at(head, 4)?;
-    let deltas = u32_at(head, 12)?;
-    (points <= points_max && deltas <= points_max).then_some(())?;
-    let end = at + RUN_BYTES + u64::from(points) * POINT_BYTES as u64;
-    let points = byte_range(bytes, at + RUN_BYTES, end)?.chunks_exact(POINT_BYTES);
-    let point = |field: &[u8]| {
-        Some(SparseIndexEntry {
-            index: u64_at(field, 0)?,
-            offset: u32_at(field, 8)?,
-            rank: u32_at(field, 12)?,
-            bytes: u32_at(field, 16)?,
-        })
-    };
+) -> Option<(ShardId, ShardRecords)> {
+    let points_start = *offset + RUN_HEADER_BYTES;
+    let header = byte_range(bytes, *offset, points_start)?;
+    let point_count = u32_at(header, 4)?;
+    let delta_count = u32_at(header, 12)?;
+    if point_count > points_max || delta_count > points_max {
+        return None;
+    }
+
+    let deltas_start = points_start + u64::from(point_count) * POINT_BYTES as u64;
+    let end = deltas_start + u64::from(delta_count);
     let run = ShardRecords {
-        first: u64_at(head, 16)?,
-        last: u64_at(head, 24)?,
-        records: u32_at(head, 8)?,
-        points: points.map(point).collect::<Option<_>>()?,
-        deltas: byte_range(bytes, end, end + u64::from(deltas))?.to_vec(),
+        first: u64_at(header, 16)?,
+        last: u64_at(header, 24)?,
+        records: u32_at(header, 8)?,
+        points: byte_range(bytes, points_start, deltas_start)?
+            .chunks_exact(POINT_BYTES)
+            .map(decode_point)
+            .collect::<Option<_>>()?,
+        deltas: byte_range(bytes, deltas_start, end)?.to_vec(),
         ..ShardRecords::default()
     };
-    Some((ShardId(u32_at(head, 0)?), run, end + u64::from(deltas)))
+    *offset = end;
+    Some((ShardId(u32_at(header, 0)?), run))
 }
 
-const RUN_BYTES: u64 = 32;
+fn decode_point(bytes: &[u8]) -> Option<SparseIndexEntry> {
+    Some(SparseIndexEntry {
+        index: u64_at(bytes, 0)?,
+        offset: u32_at(bytes, 8)?,
+        rank: u32_at(bytes, 12)?,
+        bytes: u32_at(bytes, 16)?,
+    })
+}
+
+const HEADER_BYTES: u64 = 64;
+const RUN_HEADER_BYTES: u64 = 32;
 const POINT_BYTES: usize = 20;
 const MAGIC: [u8; 4] = *b"mDir";
 const VERSION: u32 = 2;
@@ -167,6 +182,7 @@ mod tests {
             let shard = ShardId(2);
             contents.push(Position { shard, index }, offset, 64);
         }
+
         let mut cold = ShardRecords::default();
         cold.push_nonconsecutive_record(70, 900, 64, 0);
         cold.push_nonconsecutive_record(90, 964, 64, 0);
@@ -198,9 +214,9 @@ mod tests {
         let mut bytes = encode(4, 77, &contents);
         assert!(decode(&bytes, 4, 77, 1 << 16).is_some());
         bytes[4..8].copy_from_slice(&VERSION.to_le_bytes());
-        let body = bytes.len() - 4;
-        let crc = checksum(&bytes[..body]);
-        bytes[body..].copy_from_slice(&crc.to_le_bytes());
+        let crc_offset = bytes.len() - 4;
+        let crc = checksum(&bytes[..crc_offset]);
+        bytes[crc_offset..].copy_from_slice(&crc.to_le_bytes());
         assert_eq!(decode(&bytes, 4, 77, 1 << 16), None);
     }
 }

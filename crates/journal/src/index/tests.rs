@@ -1,3 +1,5 @@
+//! Tests of reference counting in the location index.
+
 use std::sync::Arc;
 
 use super::*;

@@ -125,33 +125,20 @@ impl<D: Disk> Journal<D> {
             Ok(()) | Err(StorageError::Closed) => {}
             Err(error) => return Err(CheckpointError::Storage(error)),
         }
+
         let committed = self.committed(shard);
         if committed < index {
             return Err(CheckpointError::NotCommitted { index, committed });
         }
         let mut checkpoints = lock_mutex(&self.checkpoints);
         let current = checkpoints.get(&shard).copied();
-        if let Some(current) = current.filter(|current| index < *current) {
+        if let Some(current) = current
+            && index < current
+        {
             return Err(CheckpointError::Older { current });
         }
-        // Do not rewrite an identical checkpoint: on a full disk, that would use up reserved space
-        // without freeing any.
-        let is_new = current != Some(index) || !self.is_checkpoint_on_disk(shard, index, payload);
-        if is_new {
-            self.write_checkpoint(shard, index, payload)?;
-        }
-        let [first, copy] = FileName::checkpoint_files(shard, index);
-        let has_copy = !is_new && matches!(checkpoint_file::read(&self.disk, copy), Ok(Some(_)))
-            || self
-                .write_second_checkpoint_copy(copy, payload)
-                .map_err(CheckpointError::Io)?;
-        self.update_file_inventory(|names| {
-            names.retain(|name| !is_older_checkpoint(*name, shard, index));
-            names.insert(first);
-            names.extend(has_copy.then_some(copy));
-        })
-        .map_err(|error| self.mark_failed(directory_error("installing a checkpoint", error)))
-        .map_err(CheckpointError::Storage)?;
+
+        self.store_checkpoint(shard, index, payload, current)?;
         checkpoints.insert(shard, index);
         drop(checkpoints);
         let bytes = payload.iter().map(|part| part.len() as u64).sum();
@@ -163,12 +150,49 @@ impl<D: Disk> Journal<D> {
         if self.space() == Space::Full {
             locations.abort_blocking_backups();
         }
+
         let dead = locations.take_unneeded_files();
         drop(locations);
         self.remove_older_checkpoints(shard, index)
             .and_then(|()| self.recycle_files(dead))
             .map_err(|error| self.mark_failed(directory_error("recycling segments", error)))
             .map_err(CheckpointError::Storage)
+    }
+
+    /// Writes both copies of a checkpoint, and lists them in the inventory in place of older ones.
+    /// `current` is the index of the shard's current checkpoint.
+    fn store_checkpoint(
+        &self,
+        shard: ShardId,
+        index: u64,
+        payload: &[&[u8]],
+        current: Option<u64>,
+    ) -> Result<(), CheckpointError> {
+        // Do not rewrite an identical checkpoint: on a full disk, that would use up reserved space
+        // without freeing any.
+        let is_new = current != Some(index) || !self.is_checkpoint_on_disk(shard, index, payload);
+        if is_new {
+            self.write_checkpoint(shard, index, payload)?;
+        }
+
+        let [first, copy] = FileName::checkpoint_files(shard, index);
+        let mut has_copy =
+            !is_new && matches!(checkpoint_file::read(&self.disk, copy), Ok(Some(_)));
+        if !has_copy {
+            has_copy = self
+                .write_second_checkpoint_copy(copy, payload)
+                .map_err(CheckpointError::Io)?;
+        }
+
+        self.update_file_inventory(|names| {
+            names.retain(|name| !is_older_checkpoint(*name, shard, index));
+            names.insert(first);
+            if has_copy {
+                names.insert(copy);
+            }
+        })
+        .map_err(|error| self.mark_failed(directory_error("installing a checkpoint", error)))
+        .map_err(CheckpointError::Storage)
     }
 
     /// Returns the total size of the files that the next checkpoints would free.
@@ -184,16 +208,17 @@ impl<D: Disk> Journal<D> {
     fn apply_committed_ref_changes(&self) {
         let mut pending = lock_mutex(&self.pending);
         let releases = pending.releases.take_all();
-        let mut counted = Vec::new();
-        let mut later = Vec::new();
+        let mut applicable = Vec::new();
+        let mut deferred = Vec::new();
         for release in releases {
-            let (now, then) = release.split_at_committed_index(self.committed(release.shard));
-            counted.extend(now);
-            later.extend(then);
+            let (committed, uncommitted) =
+                release.split_at_committed_index(self.committed(release.shard));
+            applicable.extend(committed);
+            deferred.extend(uncommitted);
         }
-        pending.releases.put_back(later);
+        pending.releases.put_back(deferred);
         drop(pending);
-        self.apply_reference_changes(&counted);
+        self.apply_reference_changes(&applicable);
     }
 
     /// Whether an intact checkpoint with this index and payload exists. When space is short, any
@@ -205,12 +230,12 @@ impl<D: Disk> Journal<D> {
         else {
             return false;
         };
-        let mut parts = payload.iter();
-        let rest = parts.try_fold(written.as_slice(), |rest, part| rest.strip_prefix(*part));
+        let rest = payload
+            .iter()
+            .try_fold(written.as_slice(), |rest, part| rest.strip_prefix(*part));
+        let is_identical = rest.is_some_and(<[u8]>::is_empty);
         let lacks_space = |free| free < written.len() as u64 + self.options.segment_bytes;
-        rest.is_some_and(<[u8]>::is_empty)
-            || self.space() == Space::Full
-            || self.free_bytes().is_some_and(lacks_space)
+        is_identical || self.space() == Space::Full || self.free_bytes().is_some_and(lacks_space)
     }
 
     fn write_checkpoint(
@@ -221,10 +246,8 @@ impl<D: Disk> Journal<D> {
     ) -> Result<(), CheckpointError> {
         let name = FileName::Checkpoint(shard, index).to_string();
         let header = checkpoint_file::encode_header(shard, index, payload);
-        let parts: Vec<&[u8]> = [&header[..]]
-            .into_iter()
-            .chain(payload.iter().copied())
-            .collect();
+        let mut parts = vec![header.as_slice()];
+        parts.extend_from_slice(payload);
         let written = match write_atomic(&self.disk, &name, &parts) {
             Err(error) if is_disk_full(&error) => {
                 self.write_checkpoint_to_reserve_file(&name, &parts)
@@ -249,9 +272,9 @@ impl<D: Disk> Journal<D> {
     ) -> io::Result<bool> {
         let bytes: u64 = payload.iter().map(|part| part.len() as u64).sum();
         let wanted = bytes + self.checkpoint_reserved.load(Ordering::Relaxed);
-        let is_short =
+        let lacks_space =
             self.space() == Space::Full && self.free_bytes().is_none_or(|free| free < wanted);
-        if is_short {
+        if lacks_space {
             return Ok(false);
         }
         match checkpoint_file::write(&self.disk, name, payload) {
@@ -273,5 +296,5 @@ impl<D: Disk> Journal<D> {
 /// Whether the file belongs to an earlier checkpoint of the shard.
 fn is_older_checkpoint(name: FileName, shard: ShardId, index: u64) -> bool {
     name.checkpoint_position()
-        .is_some_and(|(of, at)| of == shard && at < index)
+        .is_some_and(|(file_shard, file_index)| file_shard == shard && file_index < index)
 }

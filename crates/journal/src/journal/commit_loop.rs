@@ -36,14 +36,16 @@ impl GroupCommit {
     fn predict_next_commit(
         commit: &Commit,
         waiting: u64,
-        took: Duration,
+        duration: Duration,
         now: Instant,
     ) -> Option<Self> {
         let awaited = commit.awaited + waiting;
-        let is_worth_it = awaited >= GROUP_RECORDS_MIN && commit.bytes <= GROUP_BYTES_MAX;
-        is_worth_it.then(|| Self {
+        if awaited < GROUP_RECORDS_MIN || commit.bytes > GROUP_BYTES_MAX {
+            return None;
+        }
+        Some(Self {
             awaited: awaited - awaited / GROUP_SLACK_DIVISOR,
-            until: now + (took / 2).min(GROUP_DELAY_MAX),
+            until: now + (duration / 2).min(GROUP_DELAY_MAX),
         })
     }
 
@@ -69,14 +71,18 @@ impl<D: Disk> Journal<D> {
             while has_more || self.wait_for_work(None, group) != WakeReason::Closed {
                 let start = Instant::now();
                 let (commit, is_partial) = self.commit_one_batch()?;
-                let took = start.elapsed();
+                let duration = start.elapsed();
                 group = None;
                 has_more = is_partial;
                 if commit.records > 0 {
                     on_commit(&commit);
                     let waiting = lock_mutex(&self.pending).awaited;
-                    group =
-                        GroupCommit::predict_next_commit(&commit, waiting, took, Instant::now());
+                    group = GroupCommit::predict_next_commit(
+                        &commit,
+                        waiting,
+                        duration,
+                        Instant::now(),
+                    );
                 }
             }
             if let Some(commit) = self.step()? {
@@ -87,7 +93,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Waits up to `timeout` for records to commit. Records that no caller waits for count only
-    /// after `Options::lazy_delay`. Also returns when the journal is closed or has failed.
+    /// after `Options::lazy_delay`. Returns true if a commit is due or the journal has failed, and
+    /// false if the time has passed or the journal is closed.
     pub fn wait_pending(&self, timeout: Duration) -> bool {
         self.wait_for_work(Instant::now().checked_add(timeout), None) == WakeReason::Work
     }
@@ -129,15 +136,18 @@ impl<D: Disk> Journal<D> {
                 (None, None) => WriterWaitCondition::Idle,
             };
             let group_deadline = group.map(|group| group.until);
-            let untils = [group_deadline, lazy_until, deadline];
-            pending = match untils.into_iter().flatten().min() {
+            let deadlines = [group_deadline, lazy_until, deadline];
+            pending = match deadlines.into_iter().flatten().min() {
                 None => self
                     .wake
                     .wait(pending)
                     .unwrap_or_else(PoisonError::into_inner),
                 Some(until) => {
-                    let wait = self.wake.wait_timeout(pending, until - now);
-                    wait.map_or_else(|error| error.into_inner().0, |(pending, _)| pending)
+                    let (guard, _) = self
+                        .wake
+                        .wait_timeout(pending, until - now)
+                        .unwrap_or_else(PoisonError::into_inner);
+                    guard
                 }
             };
             pending.waiting = WriterWaitCondition::No;
@@ -180,13 +190,13 @@ mod tests {
 
     #[test]
     fn a_commit_is_delayed_only_for_many_small_awaited_records() {
-        let took = Duration::from_micros(200);
+        let duration = Duration::from_micros(200);
         let now = Instant::now();
         let expected = |awaited, waiting, bytes| {
             let group = GroupCommit::predict_next_commit(
                 &commit_result(awaited, bytes),
                 waiting,
-                took,
+                duration,
                 now,
             );
             group.map(|group| group.awaited)
@@ -200,8 +210,9 @@ mod tests {
     #[test]
     fn the_delay_is_at_most_half_the_duration_of_the_last_commit() {
         let now = Instant::now();
-        let until = |took| {
-            let group = GroupCommit::predict_next_commit(&commit_result(100, 512), 0, took, now);
+        let until = |duration| {
+            let group =
+                GroupCommit::predict_next_commit(&commit_result(100, 512), 0, duration, now);
             group.map(|group| group.until - now)
         };
         let short = Duration::from_micros(150);

@@ -31,7 +31,7 @@ use crate::journal::writer::{ActiveSegment, Writer};
 use crate::journal::{Journal, lock_mutex};
 use crate::layout::to_usize;
 use crate::options::Options;
-use crate::recovery::cold_scan;
+use crate::recovery::cold_scan::{self, RecoveredCompactedFile};
 use crate::recovery::listing::{
     DirectoryListing, FoundCheckpoints, SegmentFile, ensure_locked, list_files,
     lock_or_create_journal,
@@ -52,18 +52,7 @@ impl<D: Disk> Journal<D> {
         disk.sync_folder()
             .map_err(OpenError::io("syncing the data directory"))?;
         let mut listing = list_files(&disk)?;
-        let mut walk = FullLogScan::new(&listing, false);
-        walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
-        walk.replay_checkpoints(&listing, replay)?;
-        let mut visitor = replay;
-        let walked = walk.run(&listing, &mut visitor);
-        walked.map_err(|error| missing::identify_missing_file(&listing, error))?;
-        walk.check_last_segment(&listing)?;
-        let cold = cold_scan::load_compacted_files(&listing, &mut visitor, &mut walk.report)?;
-        let contents: Vec<_> = cold.iter().map(|file| &file.contents).collect();
-        walk.fail_on_file_problems(missing::infer_missing_files(
-            &listing, &walk, &contents, visitor,
-        ))?;
+        let (walk, cold) = check_and_replay(&listing, replay)?;
 
         let lock = ensure_locked(&disk, lock)?;
         let last = listing.used.last();
@@ -71,11 +60,13 @@ impl<D: Disk> Journal<D> {
             let name = FileName::Segment(segment_file.segment.id).to_string();
             truncate_torn_tail(segment_file, walk.report.torn).map_err(OpenError::io(name))?;
         }
+
         let mut report = build_open_report(&listing, &walk);
         let warnings = missing::recovery_warnings(&listing, &walk);
         for name in &listing.temporaries {
             disk.remove(name).map_err(OpenError::io(name))?;
         }
+
         let required = listing.required_files(|unused| is_reusable_segment(unused, &options));
         let mut inventory = std::mem::take(&mut listing.inventory);
         inventory
@@ -88,11 +79,12 @@ impl<D: Disk> Journal<D> {
         for (shard, index) in walk.last_record_indexes() {
             marks.set_recovered_index(shard, index);
         }
-        let active = last
-            .zip(walk.contents.last())
-            .map(|(segment_file, contents)| {
-                ActiveSegment::new(segment_file.segment.clone(), contents.end)
-            });
+        let active = match (last, walk.contents.last()) {
+            (Some(file), Some(contents)) => {
+                Some(ActiveSegment::new(file.segment.clone(), contents.end))
+            }
+            _ => None,
+        };
         let writer = Writer {
             previous: last_nonempty_segment(&listing, &walk),
             active,
@@ -110,6 +102,7 @@ impl<D: Disk> Journal<D> {
             }
             locations.add_file(file.segment, file.contents, FileKind::Cold);
         }
+
         let journal = Self {
             disk,
             options,
@@ -149,12 +142,15 @@ impl<D: Disk> Journal<D> {
     /// Writes the checkpoint files that are absent or damaged from their intact copies.
     fn restore_checkpoint_copies(&self, found: &FoundCheckpoints) -> Result<(), OpenError> {
         let mut written = Vec::new();
-        for (shard, index, payload) in &found.newest {
-            for name in FileName::checkpoint_files(*shard, *index) {
-                let write = || self.write_second_checkpoint_copy(name, &[payload]);
-                if found.bad_copies.contains(&name)
-                    && write().map_err(OpenError::io(name.to_string()))?
-                {
+        for checkpoint in &found.newest {
+            for name in checkpoint.file_names() {
+                if !found.bad_copies.contains(&name) {
+                    continue;
+                }
+                let is_written = self
+                    .write_second_checkpoint_copy(name, &[&checkpoint.payload])
+                    .map_err(OpenError::io(name.to_string()))?;
+                if is_written {
                     written.push(name);
                 }
             }
@@ -172,6 +168,7 @@ impl<D: Disk> Journal<D> {
                 .and_then(|()| self.disk.sync_folder())
                 .map_err(OpenError::io("cleaning up the data directory"))?;
         }
+
         let mut writer = lock_mutex(&self.writer);
         self.recount_preallocated_space();
         match &writer.active {
@@ -183,12 +180,36 @@ impl<D: Disk> Journal<D> {
                 self.roll_segment(&mut writer, 0)?;
             }
         }
+
         let space = self.prepare_segments_up_to(1)?;
         self.write_end_marker(&mut writer)?;
         self.room.set_disk_space_state(space);
         debug_assert!(matches!(space, Space::Ample | Space::Full));
         Ok(())
     }
+}
+
+/// Checks the files of the directory and replays them, without changing any. Returns the completed
+/// scan of the log, and the cold (compacted) files.
+fn check_and_replay<F: DiskFile>(
+    listing: &DirectoryListing<F>,
+    replay: &mut dyn Replay,
+) -> Result<(FullLogScan, Vec<RecoveredCompactedFile<F>>), OpenError> {
+    let mut walk = FullLogScan::strict(listing);
+    walk.fail_on_file_problems(missing::required_file_problems(listing)?)?;
+    walk.replay_checkpoints(listing, replay)?;
+
+    let mut visitor = replay;
+    walk.run(listing, &mut visitor)
+        .map_err(|error| missing::identify_missing_file(listing, error))?;
+    walk.check_last_segment(listing)?;
+
+    let cold = cold_scan::load_compacted_files(listing, &mut visitor, &mut walk.report)?;
+    let contents: Vec<_> = cold.iter().map(|file| &file.contents).collect();
+    walk.fail_on_file_problems(missing::infer_missing_files(
+        listing, &walk, &contents, visitor,
+    ))?;
+    Ok((walk, cold))
 }
 
 /// Zeroes an incompletely written batch at the end of the log, and syncs the last segment.
@@ -250,11 +271,12 @@ fn remove_obsolete_files<D: Disk>(
         .split_last()
         .map_or(&[][..], |(_, sealed)| sealed);
     for id in &listing.sidecars {
-        let described = |segment_file: &SegmentFile<D::File>| segment_file.segment.id == *id;
-        if !sealed.iter().any(described) && !listing.cold.iter().any(described) {
+        let has_id = |segment_file: &SegmentFile<D::File>| segment_file.segment.id == *id;
+        if !sealed.iter().any(has_id) && !listing.cold.iter().any(has_id) {
             disk.remove(&FileName::Sidecar(*id).to_string())?;
         }
     }
+
     // The removal of the last segment's sidecar (index file) must be durable before unused segments
     // are removed. Otherwise `segment_with_missing_successor` would report a missing segment after
     // a crash.
@@ -273,6 +295,7 @@ fn remove_obsolete_files<D: Disk>(
             disk.remove(&name)?;
         }
     }
+
     let mut spares = Vec::new();
     for id in &listing.spares {
         let name = FileName::Spare(*id).to_string();
@@ -293,14 +316,11 @@ fn remove_obsolete_files<D: Disk>(
 /// Returns the number of the last segment that has a batch, or 0 if none. A segment is empty if a
 /// crash interrupted its first batch.
 fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, walk: &FullLogScan) -> u64 {
-    let mut with_batches = listing
+    listing
         .used
         .iter()
         .zip(&walk.contents)
-        .rev()
-        .filter(|(_, contents)| contents.end > segment::HEADER_BYTES);
-    with_batches
-        .next()
+        .rfind(|(_, contents)| contents.end > segment::HEADER_BYTES)
         .map_or(0, |(segment_file, _)| segment_file.segment.id)
 }
 

@@ -14,7 +14,7 @@ use crate::format::record;
 use crate::format::segment::{self, Segment};
 use crate::journal::preparer::directory_error;
 use crate::journal::{Journal, lock_mutex};
-use crate::layout::PAGE;
+use crate::layout::{PAGE, REQUEST_BYTES_MAX};
 
 /// A segment prepared for an oversized record that has not been written yet.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl<D: Disk> Journal<D> {
             return true;
         }
         let _busy = lock_mutex(&self.preparer.busy);
-        let made = self.remove_unused_large_segments().and_then(|()| {
+        let created = self.remove_unused_large_segments().and_then(|()| {
             let length = segment_length_for_payload(bytes);
             while self.free_bytes().is_some_and(|free| free < length) {
                 if !self.remove_spare_segment() {
@@ -45,7 +45,7 @@ impl<D: Disk> Journal<D> {
             }
             self.make_segment(length)
         });
-        match made {
+        match created {
             Ok(segment) => {
                 let after = self.appended(shard);
                 lock_mutex(&self.preparer.oversized).push(OversizedSegment {
@@ -75,29 +75,28 @@ impl<D: Disk> Journal<D> {
         if length <= self.options.segment_bytes {
             return None;
         }
-        let mut waiting = lock_mutex(&self.preparer.oversized);
-        let (_, at) = waiting
+        let mut prepared = lock_mutex(&self.preparer.oversized);
+        let (at, _) = prepared
             .iter()
-            .map(|oversized| oversized.segment.length)
-            .zip(0..)
-            .filter(|(own, _)| length <= *own)
-            .min()?;
-        Some(waiting.swap_remove(at).segment)
+            .enumerate()
+            .filter(|(_, oversized)| oversized.segment.length >= length)
+            .min_by_key(|(_, oversized)| oversized.segment.length)?;
+        Some(prepared.swap_remove(at).segment)
     }
 
     /// Removes the oversized segments whose records fitted into a regular segment after all: the
     /// shard has committed a later record, and no oversized record is pending.
     pub(crate) fn remove_unused_large_segments(&self) -> io::Result<()> {
-        let mut waiting = lock_mutex(&self.preparer.oversized);
-        let is_due = |oversized: &mut OversizedSegment<D::File>| {
+        let mut prepared = lock_mutex(&self.preparer.oversized);
+        let is_unused = |oversized: &mut OversizedSegment<D::File>| {
             oversized.after < self.committed(oversized.shard)
                 && !self.is_longer_than_segment(self.room.unwritten_bytes())
         };
-        let unused: Vec<FileName> = waiting
-            .extract_if(.., is_due)
+        let unused: Vec<FileName> = prepared
+            .extract_if(.., is_unused)
             .map(|oversized| FileName::Segment(oversized.segment.id))
             .collect();
-        drop(waiting);
+        drop(prepared);
         for name in unused {
             self.update_file_inventory(|names| {
                 names.remove(&name);
@@ -111,5 +110,5 @@ impl<D: Disk> Journal<D> {
 /// The length of a segment for one record with a payload of that many bytes.
 fn segment_length_for_payload(bytes: u64) -> u64 {
     let headers = segment::HEADER_BYTES + batch::HEADER_BYTES + record::HEADER_BYTES;
-    (headers + bytes.min(1 << 40)).next_multiple_of(PAGE)
+    (headers + bytes.min(REQUEST_BYTES_MAX)).next_multiple_of(PAGE)
 }

@@ -102,64 +102,74 @@ impl<D: Disk> Journal<D> {
             // is handled below.
             drop(reserve::ensure_log_reserve_file(self));
         }
+
+        let mut space = self.add_prepared_segments(count)?;
+        if space == Space::Ample && lock_mutex(&self.preparer.state).reserve_due {
+            space = self.allocate_reserve_files()?;
+        }
+        self.room.set_disk_space_state(space);
+        Ok(space)
+    }
+
+    /// Creates segments until `count` are ready or the disk is full. The caller holds `busy`.
+    fn add_prepared_segments(&self, count: usize) -> Result<Space, StorageError> {
         while lock_mutex(&self.preparer.state).ready.len() < count {
             // First reserve the checkpoint space that the new segment's records will need, because
             // a small disk may fill before the caller next estimates the checkpoint size. The
             // segment reserved for a full disk is exempt: it holds no messages.
             let is_reserve = self.room.is_in_emergency_segment() && !self.has_prepared_segment();
             if !is_reserve && self.grow_checkpoint_reserve_files() == Space::Full {
-                self.room.set_disk_space_state(Space::Full);
                 return Ok(Space::Full);
             }
             match self.make_segment(self.options.segment_bytes) {
-                Ok(segment) => {
-                    let mut state = lock_mutex(&self.preparer.state);
-                    state.ready.push_back(segment);
-                    self.update_preallocated_space(&state);
-                    drop(state);
-                    self.notify_space_available();
-                    if self.room.is_in_emergency_segment() {
-                        // Wake the writer, so that it moves from the emergency segment, used on a
-                        // full disk, to the new one.
-                        lock_mutex(&self.pending).commit_requested = true;
-                        self.wake.notify_all();
-                    }
-                }
-                Err(error) if is_disk_full(&error) => {
-                    self.room.set_disk_space_state(Space::Full);
-                    return Ok(Space::Full);
-                }
+                Ok(segment) => self.push_prepared_segment(segment),
+                Err(error) if is_disk_full(&error) => return Ok(Space::Full),
                 Err(error) => {
                     return Err(self.mark_failed(directory_error("preparing a segment", error)));
                 }
             }
         }
-        if lock_mutex(&self.preparer.state).reserve_due {
-            if self.grow_checkpoint_reserve_files() == Space::Full {
-                self.room.set_disk_space_state(Space::Full);
+        Ok(Space::Ample)
+    }
+
+    fn push_prepared_segment(&self, segment: Segment<D::File>) {
+        let mut state = lock_mutex(&self.preparer.state);
+        state.ready.push_back(segment);
+        self.update_preallocated_space(&state);
+        drop(state);
+
+        self.notify_space_available();
+        if self.room.is_in_emergency_segment() {
+            // Wake the writer, so that it moves from the emergency segment, used on a full disk, to
+            // the new one.
+            lock_mutex(&self.pending).commit_requested = true;
+            self.wake.notify_all();
+        }
+    }
+
+    /// Creates or enlarges the files that reserve space for a full disk. The caller holds `busy`.
+    fn allocate_reserve_files(&self) -> Result<Space, StorageError> {
+        if self.grow_checkpoint_reserve_files() == Space::Full {
+            return Ok(Space::Full);
+        }
+        let allocate = || {
+            reserve::ensure_log_reserve_file(self)?;
+            reserve::ensure_reclamation_reserve_file(self)
+        };
+        while let Err(error) = allocate() {
+            if !is_disk_full(&error) {
+                return Err(self.mark_failed(directory_error("reserving disk space", error)));
+            }
+            if self.remove_spare_segment() {
+                continue;
+            }
+            if self.expected_checkpoint_bytes() > 0 {
+                lock_mutex(&self.preparer.state).reserve_due = true;
                 return Ok(Space::Full);
             }
-            let keep = || {
-                reserve::ensure_log_reserve_file(self)?;
-                reserve::ensure_reclamation_reserve_file(self)
-            };
-            while let Err(error) = keep() {
-                if !is_disk_full(&error) {
-                    return Err(self.mark_failed(directory_error("reserving disk space", error)));
-                }
-                if self.remove_spare_segment() {
-                    continue;
-                }
-                if self.expected_checkpoint_bytes() > 0 {
-                    lock_mutex(&self.preparer.state).reserve_due = true;
-                    self.room.set_disk_space_state(Space::Full);
-                    return Ok(Space::Full);
-                }
-                break;
-            }
-            lock_mutex(&self.preparer.state).reserve_due = false;
+            break;
         }
-        self.room.set_disk_space_state(Space::Ample);
+        lock_mutex(&self.preparer.state).reserve_due = false;
         Ok(Space::Ample)
     }
 
@@ -208,9 +218,15 @@ impl<D: Disk> Journal<D> {
             let mut state = lock_mutex(&self.preparer.state);
             // If no segment is prepared, keep one spare file to replace the segment reserved for a
             // full disk.
-            std::mem::take(&mut state.taken).max(state.ready.is_empty().into())
+            let taken = std::mem::take(&mut state.taken);
+            if state.ready.is_empty() {
+                taken.max(1)
+            } else {
+                taken
+            }
         };
         let busy = lock_mutex(&self.preparer.busy);
+
         // Ignore a failure: if there is no space to create a smaller reserve file, the existing one
         // stays.
         drop(reserve::ensure_checkpoint_reserve_files(self, true));
@@ -222,8 +238,7 @@ impl<D: Disk> Journal<D> {
             removed |= self.remove_spare_segment();
         }
         if removed {
-            let synced = self.disk.sync_folder();
-            synced.map_err(|error| {
+            self.disk.sync_folder().map_err(|error| {
                 self.mark_failed(directory_error("removing spare segments", error))
             })?;
         }
@@ -250,7 +265,7 @@ impl<D: Disk> Journal<D> {
                     self.check_not_failed()?;
                     std::thread::sleep(self.options.full_retry);
                 }
-                done => return done,
+                result => return result,
             }
         }
     }
@@ -263,6 +278,7 @@ impl<D: Disk> Journal<D> {
             .store(tries.into(), Ordering::Relaxed);
     }
 
+    /// Whether the writer may retry on a full disk. Each retry counts against `waits_left`.
     fn may_wait_for_space(&self) -> bool {
         self.preparer.background.load(Ordering::Acquire)
             && !lock_mutex(&self.pending).closed
@@ -277,17 +293,18 @@ impl<D: Disk> Journal<D> {
         if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
         }
-        let whole = length
+
+        let file_length = length
             .max(self.options.segment_bytes)
-            .next_multiple_of(4096);
-        let made = self.make_segment(whole).or_else(|error| {
+            .next_multiple_of(PAGE);
+        let created = self.make_segment(file_length).or_else(|error| {
             if !is_disk_full(&error) {
                 return Err(error);
             }
             self.room.set_disk_space_state(Space::Full);
             self.make_segment_from_reserve_file(length)?.ok_or(error)
         });
-        made.map_err(|error| {
+        created.map_err(|error| {
             if is_disk_full(&error) {
                 StorageError::Full
             } else {
@@ -327,9 +344,11 @@ impl<D: Disk> Journal<D> {
     pub fn reserve_room(&self, bytes: u64) -> Option<Reservation<'_>> {
         // Allocate the disk space before setting it aside, so that a failed attempt does not block
         // other callers.
-        let reservation = self
-            .make_room(bytes)
-            .then(|| self.room.reserve_bytes(bytes))?;
+        if !self.make_room(bytes) {
+            return None;
+        }
+        let reservation = self.room.reserve_bytes(bytes);
+        // Check again, because another caller may have reserved the same space meanwhile.
         self.make_room(0).then_some(reservation)
     }
 
@@ -353,16 +372,17 @@ impl<D: Disk> Journal<D> {
         let records_at_estimate = self.records_at_estimate.swap(records, Ordering::Relaxed);
         let estimate = self.checkpoint_estimate.swap(bytes, Ordering::Relaxed);
         self.checkpoint_added.store(0, Ordering::Relaxed);
-        let since = records.saturating_sub(records_at_estimate);
-        if since >= SAMPLE_RECORDS_MIN {
-            let each = bytes.saturating_sub(estimate).div_ceil(since);
+        let new_records = records.saturating_sub(records_at_estimate);
+        if new_records >= SAMPLE_RECORDS_MIN {
+            let growth_per_record = bytes.saturating_sub(estimate).div_ceil(new_records);
             let known = self.checkpoint_record_bytes.load(Ordering::Relaxed);
             // Queues that are being drained shrink the checkpoint and so hide its growth per
             // record; lower that estimate only slowly.
-            let kept = known - known / 64;
+            let decayed = known - known / GROWTH_DECAY_DIVISOR;
             self.checkpoint_record_bytes
-                .store(each.max(kept), Ordering::Relaxed);
+                .store(growth_per_record.max(decayed), Ordering::Relaxed);
         }
+
         let before = self.checkpoint_bytes.load(Ordering::Relaxed);
         // Ignore a decrease of the estimate that is small, either in proportion or compared with a
         // segment.
@@ -386,9 +406,11 @@ impl<D: Disk> Journal<D> {
         let record_bytes = (counters.bytes / counters.records.max(1)).max(AVERAGE_RECORD_BYTES_MIN);
         let records = counters.records.saturating_sub(records_at_estimate)
             + self.room.free_bytes() / record_bytes;
-        let each = self.checkpoint_record_bytes.load(Ordering::Relaxed);
+        let growth_per_record = self.checkpoint_record_bytes.load(Ordering::Relaxed);
         let known = estimate + self.checkpoint_added.load(Ordering::Relaxed);
-        known.saturating_add(records.saturating_mul(each.max(CHECKPOINT_RECORD_BYTES_MIN)))
+        known.saturating_add(
+            records.saturating_mul(growth_per_record.max(CHECKPOINT_RECORD_BYTES_MIN)),
+        )
     }
 
     /// Asks the preparer thread to check the files that reserve space for a full disk, because one
@@ -415,12 +437,12 @@ impl<D: Disk> Journal<D> {
             }
         })?;
         let mut spares = Vec::new();
-        let kept = lock_mutex(&self.preparer.state).spares.len();
+        let existing_spares = lock_mutex(&self.preparer.state).spares.len();
         for FileEntry { segment, kind, .. } in dead {
             let Segment { id, length, .. } = segment;
             let name = file_name(id, kind).to_string();
-            let room = kept + spares.len() < self.options.spare_segments_max;
-            if room && length == self.options.segment_bytes && kind != FileKind::Cold {
+            let wants_spare = existing_spares + spares.len() < self.options.spare_segments_max;
+            if wants_spare && length == self.options.segment_bytes && kind != FileKind::Cold {
                 self.disk.rename(&name, &FileName::Spare(id).to_string())?;
                 spares.push(id);
             } else if length == self.options.log_reserve_bytes && kind != FileKind::Cold {
@@ -437,6 +459,7 @@ impl<D: Disk> Journal<D> {
                 .retain(|sealed| *sealed != id);
             self.counts.count_recycled_segment();
         }
+
         // Sync the renames before the files are reused. Otherwise a crash could restore a segment's
         // old name with new contents.
         self.disk.sync_folder()?;
@@ -453,21 +476,24 @@ impl<D: Disk> Journal<D> {
                 return;
             };
             let state = lock_mutex(&self.preparer.state);
-            let idle = |state: &mut PreparerState<D::File>| {
+            let is_idle = |state: &mut PreparerState<D::File>| {
                 !state.stop
                     && state.ready.len() >= self.target_prepared_segment_count()
                     && state.sealed.is_empty()
                     && !state.reserve_due
             };
             let state = if space == Space::Full && !state.stop {
-                let wait = self
+                let (guard, _) = self
                     .preparer
                     .wake
-                    .wait_timeout(state, self.options.full_retry);
-                wait.map_or_else(|error| error.into_inner().0, |(state, _)| state)
+                    .wait_timeout(state, self.options.full_retry)
+                    .unwrap_or_else(PoisonError::into_inner);
+                guard
             } else {
-                let wait = self.preparer.wake.wait_while(state, idle);
-                wait.unwrap_or_else(PoisonError::into_inner)
+                self.preparer
+                    .wake
+                    .wait_while(state, is_idle)
+                    .unwrap_or_else(PoisonError::into_inner)
             };
             if state.stop {
                 return;
@@ -554,14 +580,17 @@ impl<D: Disk> Journal<D> {
             fresh: spare.is_none(),
             cold: false,
         };
-        let made = match spare {
+        let created = match spare {
             Some(spare) => self.reuse_segment_file(&FileName::Spare(spare).to_string(), header),
             None => self.allocate_segment_file(header),
         };
-        if let (Err(_), Some(spare)) = (&made, spare) {
+        if created.is_err()
+            && let Some(spare) = spare
+        {
             lock_mutex(&self.preparer.state).spares.push(spare);
         }
-        let file = Arc::new(made?);
+
+        let file = Arc::new(created?);
         self.counts.count_prepared_segment();
         Ok(Segment {
             id,
@@ -574,17 +603,18 @@ impl<D: Disk> Journal<D> {
     /// Turns the `log-reserve` file into a small emergency segment for a full disk. Returns `None`
     /// if the file is missing or too small.
     fn make_segment_from_reserve_file(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
-        let kept = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
+        let reserve_length = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            kept => kept?,
+            reserve_length => reserve_length?,
         };
-        if kept < length {
+        if reserve_length < length {
             return Ok(None);
         }
+
         let header = SegmentHeader {
             id: self.next_file_id(),
             salt: self.disk.entropy(),
-            length: kept,
+            length: reserve_length,
             fresh: false,
             cold: false,
         };
@@ -595,7 +625,7 @@ impl<D: Disk> Journal<D> {
         Ok(Some(Segment {
             id: header.id,
             salt: header.salt,
-            length: kept,
+            length: reserve_length,
             file,
         }))
     }
@@ -655,6 +685,8 @@ const CHECKPOINT_RECORD_BYTES_MIN: u64 = 4;
 /// The minimum number of records over which to measure the checkpoint growth per record. With
 /// fewer, their queue entries may not be in the compact encoding yet.
 const SAMPLE_RECORDS_MIN: u64 = 16 << 10;
+/// Each estimate lowers the assumed checkpoint growth per record by at most one part in this many.
+const GROWTH_DECAY_DIVISOR: u64 = 64;
 /// The minimum average record size assumed. Few records are shorter.
 const AVERAGE_RECORD_BYTES_MIN: u64 = 128;
 

@@ -38,10 +38,13 @@ impl<D: Disk> Journal<D> {
     /// The payload of a record, whether it is pending, being written or on disk.
     #[doc(hidden)]
     pub fn payload(&self, shard: ShardId, record: RecordIndex) -> Result<Vec<u8>, ReadError> {
-        let mut read = self.payloads(shard, [record]);
-        let index = record.0;
-        read.pop()
-            .unwrap_or(Err(ReadError::Gone(Position { shard, index })))
+        let position = Position {
+            shard,
+            index: record.0,
+        };
+        self.payloads(shard, [record])
+            .pop()
+            .unwrap_or(Err(ReadError::Gone(position)))
     }
 
     /// Returns the payloads of records, which must be in ascending order. Adjacent records are read
@@ -89,7 +92,9 @@ impl<D: Disk> Journal<D> {
     #[doc(hidden)]
     pub fn prefetch_for_replay(&self, shard: ShardId, RecordIndex(index): RecordIndex) {
         let locations = read_lock(&self.locations);
-        let active = locations.active_segment_entry().map(|one| one.segment.id);
+        let active = locations
+            .active_segment_entry()
+            .map(|entry| entry.segment.id);
         let location = locations.find_record(Position { shard, index });
         drop(locations);
         if let Some(RecordLocation {
@@ -141,13 +146,12 @@ impl<D: Disk> Journal<D> {
         each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
     ) {
         let committed = self.committed(shard);
-        let on_disk = indexes.partition_point(|index| *index <= committed);
-        let (on_disk, rest) = indexes.split_at(on_disk);
+        let committed_count = indexes.partition_point(|index| *index <= committed);
+        let (on_disk, rest) = indexes.split_at(committed_count);
         self.visit_records(shard, on_disk, &mut |at, record| {
             each(at, record.map(|(_, payload)| payload));
         });
-        for (at, index) in (on_disk.len()..).zip(rest) {
-            let index = *index;
+        for (at, &index) in (on_disk.len()..).zip(rest) {
             if let Some(payload) = self.read_uncommitted_record(Position { shard, index }) {
                 each(at, Ok(&payload));
                 continue;
@@ -170,6 +174,8 @@ impl<D: Disk> Journal<D> {
         read
     }
 
+    /// Reads committed records and passes them to `each`, retrying those that moved during the
+    /// read.
     fn visit_records(&self, shard: ShardId, indexes: &[u64], each: &mut RecordCallback<'_>) {
         let mut wanted: Vec<(usize, u64)> =
             if indexes.len() >= DENSE_RECORDS_MIN && are_record_indexes_dense(indexes) {
@@ -180,12 +186,12 @@ impl<D: Disk> Journal<D> {
         let mut buffer = BUFFER.take();
         for attempt in 1..=ATTEMPTS_MAX {
             let mut corrupt = Vec::new();
-            let mut sort = |at: usize, record: RecordResult<'_>| match record {
+            let mut defer_corrupt = |at: usize, record: RecordResult<'_>| match record {
                 Ok(intact) => each(at, Ok(intact)),
                 Err(error @ ReadError::Corrupt { .. }) => corrupt.push((at, error)),
                 Err(error @ (ReadError::Gone(_) | ReadError::Io(_))) => each(at, Err(error)),
             };
-            self.read_from_disk(shard, &wanted, &mut buffer, &mut sort);
+            self.read_from_disk(shard, &wanted, &mut buffer, &mut defer_corrupt);
             wanted.clear();
             for (at, error) in corrupt {
                 let ReadError::Corrupt {
@@ -195,14 +201,15 @@ impl<D: Disk> Journal<D> {
                     continue;
                 };
                 let locations = read_lock(&self.locations);
-                let is_there = locations.file_entry(segment).is_some();
+                let file_exists = locations.file_entry(segment).is_some();
                 // Retry if the file was freed during the read: the record may have moved.
-                let again = !is_there && attempt < ATTEMPTS_MAX;
-                let again = again && locations.find_record(position).is_some();
+                let should_retry = !file_exists
+                    && attempt < ATTEMPTS_MAX
+                    && locations.find_record(position).is_some();
                 drop(locations);
-                if again {
+                if should_retry {
                     wanted.push((at, position.index));
-                } else if is_there {
+                } else if file_exists {
                     each(at, Err(error));
                 } else {
                     each(at, Err(ReadError::Gone(position)));
@@ -215,7 +222,8 @@ impl<D: Disk> Journal<D> {
         BUFFER.set(buffer);
     }
 
-    /// Records move from the append buffer to the write buffer to disk, so search in that order.
+    /// Copies the payload of a record that is still in memory. Records move from the append buffer
+    /// to the write buffer and then to disk, so the buffers are searched in that order.
     fn read_uncommitted_record(&self, position: Position) -> Option<Vec<u8>> {
         let pending = lock_mutex(&self.pending)
             .buffer
@@ -236,9 +244,7 @@ impl<D: Disk> Journal<D> {
         each: &mut impl FnMut(usize, RecordResult<'_>),
     ) {
         let mut group: Option<AdjacentRecordsRead<D::File>> = None;
-        for (target, index) in wanted {
-            let target = *target;
-            let index = *index;
+        for &(target, index) in wanted {
             let position = Position { shard, index };
             if let Some(group) = &mut group
                 && index <= group.last_index_in_range
@@ -286,11 +292,9 @@ fn record_not_found_errors<T>(
     shard: ShardId,
     indexes: &[u64],
 ) -> impl Iterator<Item = Result<T, ReadError>> {
-    let gone_errors = move |index: &u64| {
-        let index = *index;
-        Err(ReadError::Gone(Position { shard, index }))
-    };
-    indexes.iter().map(gone_errors)
+    indexes
+        .iter()
+        .map(move |&index| Err(ReadError::Gone(Position { shard, index })))
 }
 
 /// Records that are fetched with one read.
@@ -299,6 +303,7 @@ struct AdjacentRecordsRead<F> {
     extent: Range<u64>,
     /// The last record known to start in the byte range to read. Records up to it need no lookup.
     last_index_in_range: u64,
+    /// The requested records, each with its offset in the request.
     wanted: Vec<(usize, Position)>,
 }
 
@@ -332,6 +337,7 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
             buffer.reserve_exact(length - buffer.len());
             buffer.resize(length, 0);
         }
+
         let buffer = buffer.get_mut(..length).unwrap_or_default();
         if let Err(error) = self.segment.file.read_at(buffer, self.extent.start) {
             for (target, _) in &self.wanted {
@@ -339,18 +345,20 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
             }
             return;
         }
+
         let cursor = RecordCursor {
             bytes: buffer,
             start: self.extent.start,
             salt: self.segment.salt,
         };
+
         // The offsets of the last record found and of the one after it.
         let mut at = 0;
         let mut next = 0;
         for (target, position) in &self.wanted {
             if let Some((header, payload)) = cursor.intact_record_at(*position, next) {
                 at = next;
-                next = next + header.size();
+                next += header.size();
                 each(*target, Ok((header, payload)));
                 continue;
             }
@@ -394,8 +402,10 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
         } else {
             let mut payload = vec![0; to_usize(u64::from(header.length))];
             let start = offset + record::HEADER_BYTES;
-            let read = self.segment.file.read_at(&mut payload, start);
-            read.map_err(ReadError::Io)?;
+            self.segment
+                .file
+                .read_at(&mut payload, start)
+                .map_err(ReadError::Io)?;
             Cow::Owned(payload)
         };
         let actual = checksum(&payload);
@@ -477,13 +487,7 @@ impl RecordCursor<'_> {
                 at = self.next_offset_after_padding(at, verify_headers)?;
                 continue;
             };
-            let is_it = header.position.shard == position.shard
-                && (header.position.index == position.index
-                    || header.flags & DROPPED != 0
-                        && header.position.index < position.index
-                        && position.index - header.position.index
-                            < covered_index_count(rest, &header));
-            if is_it {
+            if covers_position(rest, &header, position) {
                 let header = RecordHeader::decode_verified(rest, offset, self.salt)?;
                 return Some((at, header));
             }
@@ -498,7 +502,7 @@ impl RecordCursor<'_> {
     /// next batch header or, if `verify_headers`, at the next aligned offset.
     fn next_offset_after_padding(&self, at: u64, verify_headers: bool) -> Option<u64> {
         if verify_headers {
-            return (at < self.bytes.len() as u64).then_some(at + 8);
+            return (at < self.bytes.len() as u64).then_some(at + record::ALIGNMENT);
         }
         [SECTOR, PAGE].into_iter().find_map(|unit| {
             let next = (self.start + at).next_multiple_of(unit) - self.start;
@@ -506,6 +510,21 @@ impl RecordCursor<'_> {
             batch::starts_with_magic(header).then_some(next + batch::HEADER_BYTES)
         })
     }
+}
+
+/// Whether the record has this position, or is a placeholder for lost records that include it.
+#[inline]
+fn covers_position(record: &[u8], header: &RecordHeader, position: Position) -> bool {
+    let Position { shard, index } = header.position;
+    if shard != position.shard {
+        return false;
+    }
+    if index == position.index {
+        return true;
+    }
+    header.flags & DROPPED != 0
+        && index < position.index
+        && position.index - index < covered_index_count(record, header)
 }
 
 /// Returns the number of indexes that the record covers.

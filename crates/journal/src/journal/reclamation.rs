@@ -45,20 +45,28 @@ struct ReclamationState {
     /// Files that are skipped because they have an unreadable record.
     unreadable: BTreeSet<u64>,
     /// The number of referenced records in each file at the previous `reclaim_step`.
-    needed: BTreeMap<u64, u64>,
+    live_records: BTreeMap<u64, u64>,
 }
 
 impl ReclamationState {
     /// Returns the files that have fewer referenced records than at the previous `reclaim_step`.
     fn find_files_losing_live_records<F>(&mut self, locations: &LocationIndex<F>) -> BTreeSet<u64> {
-        let live = |entry: &FileEntry<F>| (entry.segment.id, entry.contents.live_record_count());
-        let now: BTreeMap<u64, u64> = locations.file_entries().map(live).collect();
-        let before = std::mem::replace(&mut self.needed, now);
-        let if_draining = |(file, live): (&u64, &u64)| {
-            let fewer = before.get(file).is_some_and(|before| live < before);
-            fewer.then_some(*file)
-        };
-        self.needed.iter().filter_map(if_draining).collect()
+        let current: BTreeMap<u64, u64> = locations
+            .file_entries()
+            .map(|entry| (entry.segment.id, entry.contents.live_record_count()))
+            .collect();
+        let mut draining = BTreeSet::new();
+        for (file, live) in &current {
+            if self
+                .live_records
+                .get(file)
+                .is_some_and(|before| live < before)
+            {
+                draining.insert(*file);
+            }
+        }
+        self.live_records = current;
+        draining
     }
 }
 
@@ -91,7 +99,7 @@ struct ReclaimableFile {
 #[derive(Default)]
 struct ReclamationPlan {
     record_sets: Vec<RecordsToCopy>,
-    victims: Vec<u64>,
+    sources: Vec<u64>,
 }
 
 /// The records to copy from one file, for one shard.
@@ -99,6 +107,14 @@ struct RecordsToCopy {
     shard: ShardId,
     file: u64,
     indexes: Vec<u64>,
+}
+
+/// A record that moves from `source_file` to a cold (compacted) file.
+#[derive(Clone, Copy)]
+struct MovedRecord {
+    shard: ShardId,
+    index: u64,
+    source_file: u64,
 }
 
 impl<D: Disk> Journal<D> {
@@ -116,25 +132,27 @@ impl<D: Disk> Journal<D> {
         if plan.record_sets.is_empty() {
             return Ok(None);
         }
+
         // The next checkpoint has priority for free space, because only a checkpoint frees files.
         if !self.is_checkpoint_reserve_used_up() {
             match self.run_reclamation_plan(&mut state, &plan, false) {
                 Err(error) if is_disk_full(&error) => {}
-                done => return self.check_reclamation_result(done),
+                result => return self.check_reclamation_result(result),
             }
         }
+
         // The disk is full, so use the space reserved for reclamation, but only for files whose
         // referenced records all fit in it.
-        let room = self.options.evacuation_reserve_bytes / 8 * 7;
-        let room = room.saturating_sub(ROOM_FOR_HEADERS);
+        let usable_bytes = self.options.evacuation_reserve_bytes / 8 * 7;
+        let room = usable_bytes.saturating_sub(ROOM_FOR_HEADERS);
         let plan = self.plan_reclamation_step(&state, &draining, room, true);
-        let done = if plan.record_sets.is_empty() {
+        let result = if plan.record_sets.is_empty() {
             Ok(Reclaimed::default())
         } else {
             self.run_reclamation_plan(&mut state, &plan, true)
         };
         self.schedule_reserve_file_check();
-        match done {
+        match result {
             Err(error) if is_disk_full(&error) || error.kind() == io::ErrorKind::NotFound => {
                 // Compaction cannot proceed, so report no reclaimable bytes. Otherwise publishers
                 // would stay throttled.
@@ -142,7 +160,7 @@ impl<D: Disk> Journal<D> {
                 self.notify_space_available();
                 Ok(None)
             }
-            done => self.check_reclamation_result(done),
+            result => self.check_reclamation_result(result),
         }
     }
 
@@ -185,20 +203,19 @@ impl<D: Disk> Journal<D> {
     fn wait_for_reclamation_signal(&self) {
         let signal = lock_mutex(&self.reclamation.signal);
         let idle = |signal: &mut ReclamationSignal| !signal.stop && !signal.due;
-        let wait = self
+        let (mut signal, _) = self
             .reclamation
             .wake
             .wait_timeout_while(signal, self.options.evacuate_every, idle)
             .unwrap_or_else(PoisonError::into_inner);
-        let (mut signal, _) = wait;
         signal.due = false;
     }
 
     fn check_reclamation_result(
         &self,
-        done: io::Result<Reclaimed>,
+        result: io::Result<Reclaimed>,
     ) -> Result<Option<Reclaimed>, StorageError> {
-        match done {
+        match result {
             Ok(reclaimed) if reclaimed.records == 0 => Ok(None),
             Ok(reclaimed) => Ok(Some(reclaimed)),
             Err(error) => Err(self.mark_failed(directory_error("reclaiming disk space", error))),
@@ -206,42 +223,43 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Updates the reclamation backlog, and selects up to `room` bytes of referenced records to
-    /// copy, from the files with the smallest share of them. If `whole`, only files that fit
+    /// copy, from the files with the smallest share of them. If `whole_files`, only files that fit
     /// completely are selected.
     fn plan_reclamation_step(
         &self,
         state: &ReclamationState,
         draining: &BTreeSet<u64>,
         room: u64,
-        whole: bool,
+        whole_files: bool,
     ) -> ReclamationPlan {
         let checkpoints = lock_mutex(&self.checkpoints).clone();
         let locations = read_lock(&self.locations);
-        let mut victims =
+        let mut sources =
             reclaimable_files(&locations, &checkpoints, &self.options, &state.unreadable);
-        let dead = victims
+        let dead = sources
             .iter()
-            .map(|victim| victim.length - victim.live_bytes);
+            .map(|source| source.length - source.live_bytes);
         let tolerated = live_bytes(&locations) + TOLERATED_SEGMENTS * self.options.segment_bytes;
         let debt = dead.sum::<u64>().saturating_sub(tolerated);
-        if self.debt.swap(debt, Ordering::Relaxed) > debt {
+        let previous_debt = self.debt.swap(debt, Ordering::Relaxed);
+        if debt < previous_debt {
             self.notify_space_available();
         }
         if debt == 0 {
-            victims.retain(|victim| !draining.contains(&victim.file));
+            sources.retain(|source| !draining.contains(&source.file));
         }
-        victims.sort_by_key(|victim| victim.live_bytes * 1024 / victim.length.max(1));
+        sources.sort_by_key(|source| source.live_bytes * 1024 / source.length.max(1));
         let mut room = room;
         let mut plan = ReclamationPlan::default();
-        for victim in victims.iter().take(FILES_PER_STEP_MAX) {
+        for source in sources.iter().take(FILES_PER_STEP_MAX) {
             if room == 0 {
                 break;
             }
-            if whole && victim.live_bytes > room {
+            if whole_files && source.live_bytes > room {
                 continue;
             }
-            if let Some(entry) = locations.file_entry(victim.file) {
-                plan.victims.push(victim.file);
+            if let Some(entry) = locations.file_entry(source.file) {
+                plan.sources.push(source.file);
                 select_records_to_copy(entry, &mut room, &mut plan.record_sets);
             }
         }
@@ -256,9 +274,9 @@ impl<D: Disk> Journal<D> {
         &self,
         state: &mut ReclamationState,
         plan: &ReclamationPlan,
-        reserved: bool,
+        uses_reserve: bool,
     ) -> io::Result<Reclaimed> {
-        let mut cold = cold::create_compacted_file(&self.disk, self.next_file_id(), reserved)?;
+        let mut cold = cold::create_compacted_file(&self.disk, self.next_file_id(), uses_reserve)?;
         let finished = self
             .copy_records(state, &plan.record_sets, &mut cold)
             .and_then(|moved| Ok((moved, cold::finish_compacted_file(&self.disk, &mut cold)?)));
@@ -281,21 +299,23 @@ impl<D: Disk> Journal<D> {
         locations.add_file(segment, contents, FileKind::Cold);
         locations.set_compaction_target(file, true);
         drop(locations);
+
         // Release the lock between chunks, because commits wait for it.
         for part in moved.chunks(MOVES_PER_LOCK) {
             let mut locations = write_lock(&self.locations);
-            for (shard, index, source) in part {
-                locations.move_references(*shard, *index, *source, file);
+            for record in part {
+                locations.move_references(record.shard, record.index, record.source_file, file);
             }
         }
         write_lock(&self.locations).set_compaction_target(file, false);
         let locations = read_lock(&self.locations);
-        let is_done = |victim: &&u64| {
-            let entry = locations.file_entry(**victim);
+        let is_emptied = |source: &&u64| {
+            let entry = locations.file_entry(**source);
             entry.is_some_and(|entry| entry.contents.live_record_count() == 0)
         };
-        let files = plan.victims.iter().filter(is_done).count() as u64;
+        let files = plan.sources.iter().filter(is_emptied).count() as u64;
         drop(locations);
+
         self.counts.count_reclaimed_records(records, bytes);
         self.counts.count_reclaimed_files(files);
         Ok(Reclaimed {
@@ -311,18 +331,18 @@ impl<D: Disk> Journal<D> {
         state: &mut ReclamationState,
         record_sets: &[RecordsToCopy],
         cold: &mut CompactedFileWriter<D::File>,
-    ) -> io::Result<Vec<(ShardId, u64, u64)>> {
+    ) -> io::Result<Vec<MovedRecord>> {
         let mut moved = Vec::new();
         for (shard, records) in group_records_by_shard(record_sets) {
             for part in records.chunks(RECORDS_PER_READ) {
-                let indexes: Vec<u64> = part.iter().map(|(index, _)| *index).collect();
-                for ((index, file), record) in part.iter().zip(self.read_records(shard, &indexes)) {
-                    let Ok(record) = record else {
-                        state.unreadable.insert(*file);
+                let indexes: Vec<u64> = part.iter().map(|record| record.index).collect();
+                for (record, result) in part.iter().zip(self.read_records(shard, &indexes)) {
+                    let Ok((header, payload)) = result else {
+                        state.unreadable.insert(record.source_file);
                         continue;
                     };
-                    cold.push_record(&record)?;
-                    moved.push((shard, *index, *file));
+                    cold.push_record(&header, &payload)?;
+                    moved.push(*record);
                 }
             }
         }
@@ -332,19 +352,19 @@ impl<D: Disk> Journal<D> {
 }
 
 /// Groups the records by shard in ascending order, each with its source file.
-fn group_records_by_shard(record_sets: &[RecordsToCopy]) -> Vec<(ShardId, Vec<(u64, u64)>)> {
-    let mut shards: Vec<(ShardId, Vec<(u64, u64)>)> = Vec::new();
+fn group_records_by_shard(record_sets: &[RecordsToCopy]) -> BTreeMap<ShardId, Vec<MovedRecord>> {
+    let mut shards: BTreeMap<ShardId, Vec<MovedRecord>> = BTreeMap::new();
     for set in record_sets {
-        if shards.last().is_none_or(|(shard, _)| *shard != set.shard) {
-            shards.push((set.shard, Vec::new()));
-        }
-        if let Some((_, records)) = shards.last_mut() {
-            records.extend(set.indexes.iter().map(|index| (*index, set.file)));
-        }
+        let records = shards.entry(set.shard).or_default();
+        records.extend(set.indexes.iter().map(|&index| MovedRecord {
+            shard: set.shard,
+            index,
+            source_file: set.file,
+        }));
     }
-    for (_, records) in &mut shards {
-        records.sort_unstable();
-        records.dedup_by_key(|(index, _)| *index);
+    for records in shards.values_mut() {
+        records.sort_unstable_by_key(|record| (record.index, record.source_file));
+        records.dedup_by_key(|record| record.index);
     }
     shards
 }
@@ -360,15 +380,15 @@ fn select_records_to_copy<F>(
         if live == 0 || *room == 0 {
             continue;
         }
-        let bytes_each = (run.live_bytes() / live).max(1);
-        let most = usize::try_from((*room).div_ceil(bytes_each)).unwrap_or(usize::MAX);
+        let average_bytes = (run.live_bytes() / live).max(1);
+        let records_max = usize::try_from((*room).div_ceil(average_bytes)).unwrap_or(usize::MAX);
         let indexes: Vec<u64> = run
             .record_indexes_and_ordinals(0, u64::MAX)
             .filter(|(_, rank)| run.references.count_of(*rank) > 0)
             .map(|(index, _)| index)
-            .take(most)
+            .take(records_max)
             .collect();
-        *room = room.saturating_sub(bytes_each * indexes.len() as u64);
+        *room = room.saturating_sub(average_bytes * indexes.len() as u64);
         record_sets.push(RecordsToCopy {
             shard: *shard,
             file: entry.segment.id,
@@ -390,29 +410,36 @@ fn reclaimable_files<F>(
     options: &Options,
     unreadable: &BTreeSet<u64>,
 ) -> Vec<ReclaimableFile> {
-    let covered = |entry: &&FileEntry<F>| {
-        let mut runs = entry.contents.runs.iter();
-        entry.kind != FileKind::Open
-            && !unreadable.contains(&entry.segment.id)
-            && entry.contents.live_record_count() > 0
-            && runs.all(|(shard, run)| {
-                let checkpoint = checkpoints.get(shard);
-                checkpoint.is_some_and(|index| run.last <= *index)
-                    && !locations.must_keep_records(*shard, run)
-            })
-    };
     let newest = locations.file_entries().map(|entry| entry.segment.id).max();
-    let old = newest
+    let last_old_id = newest
         .unwrap_or(0)
         .saturating_sub(options.evacuate_age_segments);
     let is_small = |entry: &FileEntry<F>| {
         entry.kind == FileKind::Cold && entry.segment.length < options.segment_bytes / 8
     };
-    let small = locations
+    let small_files = locations
         .file_entries()
         .filter(|entry| is_small(entry) && entry.contents.live_record_count() > 0)
         .count();
-    let victim = |entry: &FileEntry<F>| {
+
+    let mut reclaimable = Vec::new();
+    for entry in locations.file_entries() {
+        if entry.kind == FileKind::Open
+            || unreadable.contains(&entry.segment.id)
+            || entry.contents.live_record_count() == 0
+        {
+            continue;
+        }
+        let is_covered = entry.contents.runs.iter().all(|(shard, run)| {
+            checkpoints
+                .get(shard)
+                .is_some_and(|index| run.last <= *index)
+                && !locations.must_keep_records(*shard, run)
+        });
+        if !is_covered {
+            continue;
+        }
+
         // For a cold (compacted) file, use the size of its records rather than the file length, so
         // that its headers do not count as reclaimable space.
         let length = match entry.kind {
@@ -421,20 +448,18 @@ fn reclaimable_files<F>(
         };
         let length = length.max(1);
         let live_bytes = entry.contents.live_bytes().min(length);
-        let is_dead = live_bytes * 100 < length * options.evacuate_below_percent
-            && (entry.kind == FileKind::Cold || entry.segment.id <= old);
-        let victim = ReclaimableFile {
-            file: entry.segment.id,
-            live_bytes,
-            length,
-        };
-        (is_dead || small > SMALL_FILES_MAX && is_small(entry)).then_some(victim)
-    };
-    locations
-        .file_entries()
-        .filter(covered)
-        .filter_map(victim)
-        .collect()
+        let is_mostly_dead = live_bytes * 100 < length * options.evacuate_below_percent;
+        let is_old = entry.kind == FileKind::Cold || entry.segment.id <= last_old_id;
+        let should_merge = small_files > SMALL_FILES_MAX && is_small(entry);
+        if (is_mostly_dead && is_old) || should_merge {
+            reclaimable.push(ReclaimableFile {
+                file: entry.segment.id,
+                live_bytes,
+                length,
+            });
+        }
+    }
+    reclaimable
 }
 
 /// The garbage, in segments, that is tolerated before it counts as a backlog for compaction.

@@ -59,11 +59,11 @@ impl<D: Disk> Journal<D> {
     /// Space reclamation is suspended meanwhile, and the caller must not start a checkpoint of the
     /// shard.
     pub fn recount<T>(&self, shard: ShardId, count: impl FnOnce() -> T) -> T {
-        let _evacuation = self.reclamation.suspend();
+        let _suspension = self.reclamation.suspend();
         write_lock(&self.locations).clear_references(shard);
-        let counted = count();
+        let result = count();
         write_lock(&self.locations).resolve_shard_duplicates(shard);
-        counted
+        result
     }
 
     /// Returns the index and reference count of each referenced record of the shard, in ascending
@@ -72,10 +72,10 @@ impl<D: Disk> Journal<D> {
         let mut counts = Vec::new();
         for entry in read_lock(&self.locations).file_entries() {
             if let Some(run) = entry.contents.runs.get(&shard) {
-                let all = run
+                let records = run
                     .record_indexes_and_ordinals(0, u64::MAX)
                     .map(|(index, rank)| (index, run.references.count_of(rank)));
-                counts.extend(all.filter(|(_, count)| *count > 0));
+                counts.extend(records.filter(|(_, count)| *count > 0));
             }
         }
         counts.sort_unstable();
@@ -132,7 +132,7 @@ impl<D: Disk> Journal<D> {
     /// reference counts of zero. Their indexes must be ascending.
     pub fn import(&self, shard: ShardId, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
         let mut file = cold::create_compacted_file(&self.disk, self.next_file_id(), false)?;
-        let pushed = records.into_iter().try_for_each(|(index, payload)| {
+        let written = records.into_iter().try_for_each(|(index, payload)| {
             let header = RecordHeader {
                 position: Position { shard, index },
                 class: Class::Message,
@@ -141,9 +141,9 @@ impl<D: Disk> Journal<D> {
                 length: to_u32(payload.len()),
                 payload_crc: checksum(&payload),
             };
-            file.push_record(&(header, payload))
+            file.push_record(&header, &payload)
         });
-        let finished = pushed.and_then(|()| cold::finish_compacted_file(&self.disk, &mut file));
+        let finished = written.and_then(|()| cold::finish_compacted_file(&self.disk, &mut file));
         let (segment, contents) =
             finished.inspect_err(|_| cold::discard_compacted_file(&self.disk, &file))?;
         if let Err(error) = self.add_to_file_inventory(FileName::Cold(segment.id)) {

@@ -34,11 +34,11 @@ impl<D: Disk> Journal<D> {
     /// them. If this returns false, [`grow_checkpoint_reserve`](Self::grow_checkpoint_reserve) may
     /// create the space.
     pub fn admit_checkpoint_bytes(&self, bytes: u64) -> bool {
-        let all = self.checkpoint_estimate.load(Ordering::Relaxed)
+        let total_bytes = self.checkpoint_estimate.load(Ordering::Relaxed)
             + self.checkpoint_added.load(Ordering::Relaxed)
             + bytes;
-        let is_reserved = all <= self.checkpoint_reserved.load(Ordering::Relaxed);
-        let is_ample = |free| AMPLE_FREE_BYTES <= free && all <= free / AMPLE_FACTOR;
+        let is_reserved = total_bytes <= self.checkpoint_reserved.load(Ordering::Relaxed);
+        let is_ample = |free| AMPLE_FREE_BYTES <= free && total_bytes <= free / AMPLE_FACTOR;
         if !is_reserved && !self.free_bytes().is_some_and(is_ample) {
             return false;
         }
@@ -67,7 +67,7 @@ impl<D: Disk> Journal<D> {
 
     /// Whether there is space for a checkpoint of this size, and for the one after it.
     pub fn holds_checkpoint(&self, bytes: u64) -> bool {
-        let longest = self.checkpoint_reserve_files().pop().unwrap_or_default().0;
+        let (longest, _) = self.checkpoint_reserve_files().pop().unwrap_or_default();
         bytes <= longest.max(self.checkpoint_reserved.load(Ordering::Relaxed))
             || self.free_bytes().is_none_or(|free| bytes <= free / 2)
     }
@@ -84,8 +84,10 @@ impl<D: Disk> Journal<D> {
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let lacks_space = |written: &io::Result<()>| written.as_ref().is_err_and(is_disk_full);
         let reserves = self.checkpoint_reserve_files();
-        let fits = |(length, _): &&(u64, &str)| bytes <= length.next_multiple_of(PAGE);
-        for (_, reserve) in reserves.iter().filter(fits) {
+        for (length, reserve) in &reserves {
+            if length.next_multiple_of(PAGE) < bytes {
+                continue;
+            }
             let written = write_and_sync(&self.disk.open(reserve)?, parts);
             if !lacks_space(&written) {
                 written?;
@@ -93,6 +95,8 @@ impl<D: Disk> Journal<D> {
                 return self.disk.sync_folder();
             }
         }
+
+        // No reserve file could take the checkpoint, so free reserved space for a new file.
         self.truncate_checkpoint_padding(bytes)?;
         let mut written = write_atomic(&self.disk, name, parts);
         for (_, reserve) in reserves.iter().rev().filter(|(length, _)| *length > 0) {
@@ -116,11 +120,11 @@ impl<D: Disk> Journal<D> {
             let file = self.disk.open(&name)?;
             let length = file.len()?;
             let used = checkpoint_file::used_bytes(&file).unwrap_or(length);
-            let cut = (length.saturating_sub(used) / PAGE * PAGE).min(missing);
-            if cut > 0 {
-                file.truncate(length - cut)?;
+            let freed = (length.saturating_sub(used) / PAGE * PAGE).min(missing);
+            if freed > 0 {
+                file.truncate(length - freed)?;
                 file.sync_data()?;
-                missing -= cut;
+                missing -= freed;
             }
         }
         Ok(())
@@ -129,15 +133,15 @@ impl<D: Disk> Journal<D> {
     /// Keeps an obsolete checkpoint file as reserved space for a later checkpoint, if a reserve
     /// file is missing or smaller. Otherwise removes it.
     pub(crate) fn recycle_checkpoint_file(&self, name: &str) -> io::Result<()> {
-        let smaller = || {
+        let find_smaller_reserve = || {
             let (length, reserve) = *self.checkpoint_reserve_files().first()?;
             (length < self.file_length(name)).then_some(reserve)
         };
         // Check again under the lock, because the preparer thread may be enlarging the reserve
         // file. The first check avoids waiting for that thread in the common case.
-        if smaller().is_some() {
+        if find_smaller_reserve().is_some() {
             let _busy = lock_mutex(&self.preparer.busy);
-            if let Some(reserve) = smaller() {
+            if let Some(reserve) = find_smaller_reserve() {
                 return self.disk.rename(name, reserve);
             }
         }
@@ -156,17 +160,22 @@ impl<D: Disk> Journal<D> {
         if self.options.checkpoint_reserve_bytes == 0 {
             return Vec::new();
         }
-        let names = CHECKPOINT_RESERVES.into_iter();
-        let names = names.take(self.marks.shard_count().max(1) + 1);
-        let mut reserves: Vec<_> = names.map(|name| (self.file_length(name), name)).collect();
+        let count = self.marks.shard_count().max(1) + 1;
+        let mut reserves: Vec<_> = CHECKPOINT_RESERVES
+            .into_iter()
+            .take(count)
+            .map(|name| (self.file_length(name), name))
+            .collect();
         reserves.sort_unstable();
         reserves
     }
 
     /// Returns the length of a file, or 0 if it does not exist.
     fn file_length(&self, name: &str) -> u64 {
-        let length = self.disk.open(name).and_then(|file| file.len());
-        length.unwrap_or(0)
+        self.disk
+            .open(name)
+            .and_then(|file| file.len())
+            .unwrap_or(0)
     }
 }
 
@@ -174,17 +183,17 @@ impl<D: Disk> Journal<D> {
 /// full disk.
 pub(crate) fn ensure_log_reserve_file<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.log_reserve_bytes;
-    let kept = ensure_reserve_file(journal, LOG_RESERVE, wanted..=wanted, wanted);
-    journal.room.set_log_reserve_file_missing(kept.is_err());
-    kept
+    let result = ensure_reserve_file(journal, LOG_RESERVE, wanted..=wanted, wanted);
+    journal.room.set_log_reserve_file_missing(result.is_err());
+    result
 }
 
 /// Ensures that the file exists that reserves space for one step of space reclamation on a full
 /// disk.
 pub(crate) fn ensure_reclamation_reserve_file<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.evacuation_reserve_bytes;
-    let made = wanted.next_multiple_of(PAGE);
-    ensure_reserve_file(journal, RECLAMATION_RESERVE, wanted..=u64::MAX, made)
+    let new_length = wanted.next_multiple_of(PAGE);
+    ensure_reserve_file(journal, RECLAMATION_RESERVE, wanted..=u64::MAX, new_length)
 }
 
 /// Ensures that each checkpoint reserve has at least the configured size and the expected
@@ -206,13 +215,16 @@ pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
             wanted = wanted.max(journal.disk.open(&name)?.len()?.saturating_mul(2));
         }
     }
+
     // Add headroom, so that the reserve files are not recreated for each new segment while a
     // backlog grows.
-    let made = wanted.saturating_add(expected / 2);
-    let made = made.checked_next_multiple_of(PAGE).unwrap_or(made);
-    let most = if trim { made } else { u64::MAX };
+    let with_headroom = wanted.saturating_add(expected / 2);
+    let new_length = with_headroom
+        .checked_next_multiple_of(PAGE)
+        .unwrap_or(with_headroom);
+    let length_max = if trim { new_length } else { u64::MAX };
     for (_, reserve) in journal.checkpoint_reserve_files() {
-        ensure_reserve_file(journal, reserve, wanted..=most, made)?;
+        ensure_reserve_file(journal, reserve, wanted..=length_max, new_length)?;
     }
     if let Some((length, _)) = journal.checkpoint_reserve_files().first() {
         journal
@@ -222,24 +234,25 @@ pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
     Ok(())
 }
 
-/// Ensures that the named file has a length in `enough`, by creating it with `bytes` if necessary.
+/// Ensures that the named file has a length in `accepted`, by creating it with `bytes` if
+/// necessary.
 fn ensure_reserve_file<D: Disk>(
     journal: &Journal<D>,
     name: &str,
-    enough: RangeInclusive<u64>,
+    accepted: RangeInclusive<u64>,
     bytes: u64,
 ) -> io::Result<()> {
-    if enough.contains(&journal.file_length(name)) || bytes == 0 {
+    if accepted.contains(&journal.file_length(name)) || bytes == 0 {
         return Ok(());
     }
     let temporary = temporary_name(name);
-    let made = journal.disk.create(&temporary).and_then(|file| {
+    let created = journal.disk.create(&temporary).and_then(|file| {
         journal.counts.count_zeroed_bytes(file.allocate(bytes)?);
         file.sync_data()?;
         journal.disk.rename(&temporary, name)
     });
-    if made.is_err() {
+    if created.is_err() {
         drop(journal.disk.remove(&temporary));
     }
-    made
+    created
 }

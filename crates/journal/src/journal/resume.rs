@@ -37,7 +37,10 @@ impl<D: Disk> Journal<D> {
         let entry = locations.active_segment_entry()?;
         let segment = entry.segment.id;
         let end = entry.contents.end;
-        (end >= SKIPPED_BYTES_MIN).then(|| ResumePoint {
+        if end < SKIPPED_BYTES_MIN {
+            return None;
+        }
+        Some(ResumePoint {
             segment,
             end,
             sidecar: sidecar::encode(segment, entry.segment.salt, &entry.contents),
@@ -54,8 +57,10 @@ impl<D: Disk> Journal<D> {
         }
         if let Ok(mut writer) = self.writer.try_lock() {
             self.check_not_failed()?;
-            let active = writer.active.as_ref();
-            if active.is_some_and(|one| (one.segment.id, one.offset) == (point.segment, point.end))
+            // Recovery uses a resume point only if a batch follows it.
+            if let Some(active) = &writer.active
+                && active.segment.id == point.segment
+                && active.offset == point.end
             {
                 self.write_end_marker(&mut writer)
                     .map_err(|error| self.mark_failed(error))?;

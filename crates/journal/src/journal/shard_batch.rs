@@ -1,8 +1,8 @@
 //! Appends one shard's records without blocking the appends of other shards.
 //!
 //! The records take their indexes at once, and are encoded into a buffer of the calling thread. The
-//! pending buffer is locked only to hand them over, all together. Invariant: a shard has at most one
-//! such batch at a time, and it is not appended to in any other way meanwhile.
+//! pending buffer is locked only to hand them over, all together. Invariant: a shard has at most
+//! one such batch at a time, and it is not appended to in any other way meanwhile.
 //!
 //! ```text
 //! lock order: the shard's `Marks` → pending
@@ -35,7 +35,9 @@ pub struct ShardBatch<'a> {
     first: u64,
     /// The staged bytes that are set aside in `room`.
     promised_bytes: u64,
+    /// The number of records that trigger a commit.
     awaited: u64,
+    /// The number of records that trigger a commit only after `wait_for`.
     deferred: u64,
     /// The highest index passed to `wait_for`, or 0.
     wanted: u64,
@@ -159,14 +161,14 @@ impl ShardBatch<'_> {
         let Some(staged) = &mut self.staged else {
             return 0;
         };
-        let spec = RecordProperties {
+        let properties = RecordProperties {
             shard: self.shard,
             class,
             references,
             payload_max: self.payload_max,
         };
         let index = self.first + staged.index.records();
-        staged.push(index, spec, encode);
+        staged.push(index, properties, encode);
         self.marks.set_appended_index(index);
         let uncounted = staged.bytes - self.promised_bytes;
         if uncounted >= UNCOUNTED_BYTES_MAX {
@@ -176,17 +178,23 @@ impl ShardBatch<'_> {
         index
     }
 
-    /// All that runs under the lock of the pending buffer. Returns whether to wake the writer. It
-    /// is never inlined, so that a profile shows the time under that lock.
+    /// Moves the staged records to the pending buffer, and returns whether to wake the writer. This
+    /// function is never inlined, so that a profile shows the time under the buffer's lock.
     #[inline(never)]
     fn hand_over(&self, staged: &mut StagedAppends) -> bool {
-        let shard = self.shard;
-        let index = self.first;
+        let first = Position {
+            shard: self.shard,
+            index: self.first,
+        };
+        let wanted = Position {
+            shard: self.shard,
+            index: self.wanted,
+        };
+
         let mut pending = lock_mutex(self.pending);
-        pending.accept(self.progress, Position { shard, index }, staged);
+        pending.accept(self.progress, first, staged);
         pending.awaited += self.awaited;
-        let index = self.wanted;
-        let is_awaited = pending.wait_for(Position { shard, index }, self.deferred);
+        let is_awaited = pending.wait_for(wanted, self.deferred);
         self.room.add_unwritten_bytes(staged.bytes);
         pending.end_batch(staged.bytes > 0 || is_awaited)
     }

@@ -31,22 +31,34 @@ const READ_BYTES_MAX: u64 = 256 << 10;
 const PIECE_BYTES: usize = 4 << 10;
 
 /// The alignment of records in bytes, and the unit of the cached offsets and sizes.
-const RECORD_ALIGNMENT: u64 = 8;
+const RECORD_ALIGNMENT: u64 = record::ALIGNMENT;
 
-/// A cache of record offsets, keyed by segment number and the start of the extent (a range of up to
-/// 64 records).
+/// Identifies an extent (a range of up to 64 records) by its file and its offset in that file.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct ExtentKey {
+    segment: u64,
+    start: u64,
+}
+
+/// A cache of the record offsets in recently read extents.
 #[derive(Debug, Default)]
 pub(crate) struct RecordOffsetCache {
-    layouts: Mutex<Map<(u64, u64), CachedRecordOffsets>>,
+    layouts: Mutex<Map<ExtentKey, CachedRecordOffsets>>,
     /// The highest file number for which offsets have been cached.
     newest: AtomicU64,
 }
 
+/// A record's offset within its extent and its size, both in units of `RECORD_ALIGNMENT`.
+#[derive(Debug)]
+struct RecordSpan {
+    offset: u16,
+    size: u16,
+}
+
 #[derive(Debug)]
 struct CachedRecordOffsets {
-    /// The offset within the extent and the size of each of the shard's records, in
-    /// `RECORD_ALIGNMENT`.
-    records: Box<[(u16, u16)]>,
+    /// The location of each of the shard's records in the extent.
+    records: Box<[RecordSpan]>,
     /// The number of reads until these cached offsets are evicted; by then all their records were
     /// probably read.
     reads_left: usize,
@@ -57,7 +69,7 @@ struct RecordExtent<F> {
     segment: Segment<F>,
     bytes: Range<u64>,
     /// The ordinal of the record among the shard's records in the extent.
-    nth: u32,
+    ordinal: u32,
     records: u32,
     /// The total size of the shard's records in the extent.
     record_bytes: u32,
@@ -65,12 +77,14 @@ struct RecordExtent<F> {
 
 /// A request for one record.
 struct RecordReadRequest<F> {
+    /// The record's offset in the caller's list of indexes.
     target: usize,
     position: Position,
     extent: RecordExtent<F>,
 }
 
-/// Whether ascending indexes are so close that reading all between them wastes little.
+/// Whether ascending indexes fill at least three quarters of their range, so that reading the whole
+/// range wastes little.
 pub(crate) fn are_record_indexes_dense(indexes: &[u64]) -> bool {
     let (Some(first), Some(last)) = (indexes.first(), indexes.last()) else {
         return true;
@@ -88,7 +102,7 @@ impl<D: Disk> Journal<D> {
         each: &mut RecordCallback<'_>,
     ) -> Vec<(usize, u64)> {
         let mut wanted = Vec::with_capacity(indexes.len());
-        let mut left = Vec::new();
+        let mut unread = Vec::new();
         for (target, &index) in indexes.iter().enumerate() {
             let position = Position { shard, index };
             match self.file_extent_of_record(position) {
@@ -97,16 +111,19 @@ impl<D: Disk> Journal<D> {
                     position,
                     extent,
                 }),
-                None => left.push((target, index)),
+                None => unread.push((target, index)),
             }
         }
+
         let mut buffer = Vec::new();
         let missed = self.read_at_predicted_offsets(wanted, &mut buffer, each);
-        for some in missed.chunk_by(|one, next| one.extent.cache_key() == next.extent.cache_key()) {
-            self.read_extent(some, &mut buffer, each, &mut left);
+        for requests in
+            missed.chunk_by(|request, next| request.extent.cache_key() == next.extent.cache_key())
+        {
+            self.read_extent(requests, &mut buffer, each, &mut unread);
         }
-        left.sort_unstable();
-        left
+        unread.sort_unstable();
+        unread
     }
 
     fn file_extent_of_record(&self, position: Position) -> Option<RecordExtent<D::File>> {
@@ -122,7 +139,7 @@ impl<D: Disk> Journal<D> {
         Some(RecordExtent {
             segment: location.segment,
             bytes: limit_read_range(&location.extent),
-            nth: run.ordinal_in_file(position.index)? - point.rank,
+            ordinal: run.ordinal_in_file(position.index)? - point.rank,
             records: end - point.rank,
             record_bytes: point.bytes,
         })
@@ -136,54 +153,58 @@ impl<D: Disk> Journal<D> {
         buffer: &mut Vec<u8>,
         each: &mut RecordCallback<'_>,
     ) -> Vec<RecordReadRequest<D::File>> {
-        let mut guessed = Vec::with_capacity(wanted.len());
+        let mut predicted = Vec::with_capacity(wanted.len());
         let mut missed = Vec::new();
-        for one in wanted {
+        for request in wanted {
             match self
                 .offsets
-                .take_cached_byte_range(&one.extent)
-                .or_else(|| one.extent.predict_record_byte_range())
+                .take_cached_byte_range(&request.extent)
+                .or_else(|| request.extent.predict_record_byte_range())
             {
-                Some(bytes) => guessed.push((one, bytes)),
-                None => missed.push(one),
+                Some(bytes) => predicted.push((request, bytes)),
+                None => missed.push(request),
             }
         }
-        let mut guessed = guessed.into_iter().peekable();
+
+        let mut predicted = predicted.into_iter().peekable();
         let mut group = Vec::new();
-        while let Some((first, bytes)) = guessed.next() {
+        while let Some((first, bytes)) = predicted.next() {
             let segment = first.extent.segment.clone();
-            let mut all = bytes.clone();
+            let mut range = bytes.clone();
             group.push((first, bytes));
-            while let Some((next, bytes)) = guessed.next_if(|(next, bytes)| {
-                let is_adjacent = next.extent.segment.id == segment.id && bytes.start == all.end;
-                is_adjacent && bytes.end - all.start <= READ_BYTES_MAX
+            while let Some((next, bytes)) = predicted.next_if(|(next, bytes)| {
+                let is_adjacent = next.extent.segment.id == segment.id && bytes.start == range.end;
+                is_adjacent && bytes.end - range.start <= READ_BYTES_MAX
             }) {
-                all.end = bytes.end;
+                range.end = bytes.end;
                 group.push((next, bytes));
             }
-            buffer.resize(to_usize(all.end - all.start), 0);
-            let is_read = segment.file.read_at(buffer, all.start).is_ok();
+
+            buffer.resize(to_usize(range.end - range.start), 0);
+            let is_read = segment.file.read_at(buffer, range.start).is_ok();
             let mut found = 0;
-            for (one, bytes) in group.drain(..) {
-                if is_read && one.verify_and_emit_record(buffer, all.start, bytes.start, each) {
+            for (request, bytes) in group.drain(..) {
+                if is_read && request.verify_and_emit_record(buffer, range.start, bytes.start, each)
+                {
                     found += 1;
                 } else {
-                    missed.push(one);
+                    missed.push(request);
                 }
             }
-            self.counts.count_read(found, all.end - all.start);
+            self.counts.count_read(found, range.end - range.start);
         }
-        missed.sort_unstable_by_key(|one| one.target);
+        missed.sort_unstable_by_key(|request| request.target);
         missed
     }
 
     /// Evicts the cached record offsets of freed files. This runs once for each new segment that is
     /// read.
     fn evict_offsets_of_deleted_files(&self, segment: u64) {
-        if self.offsets.newest.fetch_max(segment, Ordering::Relaxed) < segment {
-            let mut all = lock_mutex(&self.offsets.layouts);
+        let newest = self.offsets.newest.fetch_max(segment, Ordering::Relaxed);
+        if newest < segment {
+            let mut layouts = lock_mutex(&self.offsets.layouts);
             let locations = read_lock(&self.locations);
-            all.retain(|(segment, _), _| locations.file_entry(*segment).is_some());
+            layouts.retain(|key, _| locations.file_entry(key.segment).is_some());
         }
     }
 
@@ -194,7 +215,7 @@ impl<D: Disk> Journal<D> {
         wanted: &[RecordReadRequest<D::File>],
         buffer: &mut Vec<u8>,
         each: &mut RecordCallback<'_>,
-        left: &mut Vec<(usize, u64)>,
+        unread: &mut Vec<(usize, u64)>,
     ) {
         let Some(RecordReadRequest {
             extent, position, ..
@@ -204,25 +225,25 @@ impl<D: Disk> Journal<D> {
         };
         let start = extent.bytes.start;
         let records = extent.scan_record_offsets(position.shard, buffer);
-        let before = left.len();
-        for one in wanted {
-            let bytes = record_byte_range(&records, &one.extent);
-            if !bytes
-                .is_some_and(|bytes| one.verify_and_emit_record(buffer, start, bytes.start, each))
+        let mut found = 0;
+        for request in wanted {
+            if let Some(bytes) = record_byte_range(&records, &request.extent)
+                && request.verify_and_emit_record(buffer, start, bytes.start, each)
             {
-                left.push((one.target, one.position.index));
+                found += 1;
+            } else {
+                unread.push((request.target, request.position.index));
             }
         }
-        let found = wanted.len() - (left.len() - before);
-        self.counts.count_read(found as u64, buffer.len() as u64);
+
+        self.counts.count_read(found, buffer.len() as u64);
         let reads_left = records.len().saturating_sub(wanted.len());
         if reads_left > 0 {
             self.evict_offsets_of_deleted_files(extent.segment.id);
-            let records = records.into();
             self.offsets.insert(
                 extent.cache_key(),
                 CachedRecordOffsets {
-                    records,
+                    records: records.into(),
                     reads_left,
                 },
             );
@@ -232,7 +253,7 @@ impl<D: Disk> Journal<D> {
 
 impl<F> RecordReadRequest<F> {
     /// Passes the record to `each` if it is valid at `offset`. `bytes` holds the file from `start`
-    /// on.
+    /// on. Returns whether the record was valid.
     fn verify_and_emit_record(
         &self,
         bytes: &[u8],
@@ -241,19 +262,30 @@ impl<F> RecordReadRequest<F> {
         each: &mut RecordCallback<'_>,
     ) -> bool {
         let rest = byte_range(bytes, offset - start, bytes.len() as u64).unwrap_or_default();
-        let header = RecordHeader::decode_verified(rest, offset, self.extent.segment.salt)
-            .filter(|one| one.position == self.position && one.flags & DROPPED == 0);
-        header
-            .and_then(|header| Some((header, record::payload(rest, &header)?)))
-            .filter(|(header, payload)| checksum(payload) == header.payload_crc)
-            .map(|record| each(self.target, Ok(record)))
-            .is_some()
+        let Some(header) = RecordHeader::decode_verified(rest, offset, self.extent.segment.salt)
+        else {
+            return false;
+        };
+        if header.position != self.position || header.flags & DROPPED != 0 {
+            return false;
+        }
+        let Some(payload) = record::payload(rest, &header) else {
+            return false;
+        };
+        if checksum(payload) != header.payload_crc {
+            return false;
+        }
+        each(self.target, Ok((header, payload)));
+        true
     }
 }
 
 impl<F: DiskFile> RecordExtent<F> {
-    fn cache_key(&self) -> (u64, u64) {
-        (self.segment.id, self.bytes.start)
+    fn cache_key(&self) -> ExtentKey {
+        ExtentKey {
+            segment: self.segment.id,
+            start: self.bytes.start,
+        }
     }
 
     /// Calculates the record's byte range, assuming that its neighbours are contiguous and of equal
@@ -261,13 +293,13 @@ impl<F: DiskFile> RecordExtent<F> {
     fn predict_record_byte_range(&self) -> Option<Range<u64>> {
         let size = u64::from(self.record_bytes.checked_div(self.records)?);
         let is_even = self.record_bytes.is_multiple_of(self.records);
-        let start = self.bytes.start + u64::from(self.nth) * size;
+        let start = self.bytes.start + u64::from(self.ordinal) * size;
         (is_even && size.is_multiple_of(RECORD_ALIGNMENT)).then_some(start..start + size)
     }
 
     /// Reads a range of records into `buffer` up to the shard's last one, and returns their offsets
     /// and sizes.
-    fn scan_record_offsets(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<(u16, u16)> {
+    fn scan_record_offsets(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<RecordSpan> {
         let mut records = Vec::with_capacity(self.records as usize);
         let start = self.bytes.start;
         let mut at = 0;
@@ -290,7 +322,10 @@ impl<F: DiskFile> RecordExtent<F> {
             if header.position.shard == shard && header.flags == 0 {
                 let units =
                     |bytes: u64| u16::try_from(bytes / RECORD_ALIGNMENT).unwrap_or(u16::MAX);
-                records.push((units(offset), units(header.size())));
+                records.push(RecordSpan {
+                    offset: units(offset),
+                    size: units(header.size()),
+                });
             }
         }
         records
@@ -299,33 +334,33 @@ impl<F: DiskFile> RecordExtent<F> {
     /// Appends the next part of the byte range to `buffer`. Returns false at its end, or if the
     /// read fails.
     fn read_next_part(&self, buffer: &mut Vec<u8>) -> bool {
-        let have = buffer.len();
-        let length = to_usize(self.bytes.end - self.bytes.start).min(have + PIECE_BYTES);
+        let filled = buffer.len();
+        let length = to_usize(self.bytes.end - self.bytes.start).min(filled + PIECE_BYTES);
         buffer.resize(length, 0);
-        let piece = buffer.get_mut(have..).unwrap_or_default();
-        let offset = self.bytes.start + have as u64;
-        length > have && self.segment.file.read_at(piece, offset).is_ok()
+        let piece = buffer.get_mut(filled..).unwrap_or_default();
+        let offset = self.bytes.start + filled as u64;
+        length > filled && self.segment.file.read_at(piece, offset).is_ok()
     }
 }
 
-fn record_byte_range<F>(records: &[(u16, u16)], extent: &RecordExtent<F>) -> Option<Range<u64>> {
-    let (start, size) = *records.get(extent.nth as usize)?;
-    let start = extent.bytes.start + u64::from(start) * RECORD_ALIGNMENT;
-    Some(start..start + u64::from(size) * RECORD_ALIGNMENT)
+fn record_byte_range<F>(records: &[RecordSpan], extent: &RecordExtent<F>) -> Option<Range<u64>> {
+    let span = records.get(extent.ordinal as usize)?;
+    let start = extent.bytes.start + u64::from(span.offset) * RECORD_ALIGNMENT;
+    Some(start..start + u64::from(span.size) * RECORD_ALIGNMENT)
 }
 
 impl RecordOffsetCache {
     /// Returns a record's cached byte range. Evicts it and its neighbours after the expected number
     /// of reads.
     fn take_cached_byte_range<F: DiskFile>(&self, extent: &RecordExtent<F>) -> Option<Range<u64>> {
-        let mut all = lock_mutex(&self.layouts);
-        let layout = all.get_mut(&extent.cache_key())?;
+        let mut layouts = lock_mutex(&self.layouts);
+        let layout = layouts.get_mut(&extent.cache_key())?;
         let bytes = record_byte_range(&layout.records, extent)?;
         layout.reads_left -= 1;
         if layout.reads_left == 0 {
-            all.remove(&extent.cache_key());
-            if all.is_empty() {
-                *all = Map::default();
+            layouts.remove(&extent.cache_key());
+            if layouts.is_empty() {
+                *layouts = Map::default();
             }
         }
         Some(bytes)
@@ -333,12 +368,16 @@ impl RecordOffsetCache {
 
     /// Caches the record offsets of an extent. If the cache is full, an arbitrary eighth of it is
     /// evicted.
-    fn insert(&self, key: (u64, u64), layout: CachedRecordOffsets) {
-        let mut all = lock_mutex(&self.layouts);
-        if all.len() >= EXTENTS_MAX {
-            let mut keeps = (0..8).cycle().map(|nth| nth > 0);
-            all.retain(|_, _| keeps.next().unwrap_or_default());
+    fn insert(&self, key: ExtentKey, layout: CachedRecordOffsets) {
+        let mut layouts = lock_mutex(&self.layouts);
+        if layouts.len() >= EXTENTS_MAX {
+            let mut visited = 0_usize;
+            layouts.retain(|_, _| {
+                let is_evicted = visited.is_multiple_of(8);
+                visited += 1;
+                !is_evicted
+            });
         }
-        all.insert(key, layout);
+        layouts.insert(key, layout);
     }
 }

@@ -93,15 +93,17 @@ impl<F: DiskFile> ActiveSegment<F> {
             .min(self.segment.length)
     }
 
-    /// Writes the pages of zeros up to `write_end` for a batch that ends at `end`, before that batch
-    /// is written. Returns where the batch's own write ends. One write of both would start inside a
-    /// page, which in new blocks takes about twice as long.
+    /// Writes pages of zeros up to `write_end`, before the batch that ends at `end` is written.
+    /// Returns the offset at which the write of the batch must end.
+    ///
+    /// A single write of the batch and the zeros would start inside a page, which takes about twice
+    /// as long in new blocks.
     fn write_zeros_ahead(&self, end: u64, write_end: u64) -> io::Result<u64> {
         let page_end = end.next_multiple_of(PAGE);
         if write_end < page_end + PAGE {
             return Ok(write_end);
         }
-        // A small batch then overwrites zeros too.
+        // Zero the pages of a small batch too, so that its write touches no new block.
         let start = if end - self.offset < batch::PAGE_PADDED_BYTES_MIN {
             self.offset.next_multiple_of(PAGE)
         } else {
@@ -211,8 +213,8 @@ impl<D: Disk> Journal<D> {
     /// the journal's threads. See [`is_reserve_exhausted`](Self::is_reserve_exhausted).
     pub fn renew_reserve(&self) -> Result<(), StorageError> {
         self.prepare()?;
-        let left = self.leave_emergency_segment(&mut lock_mutex(&self.writer));
-        left.map_err(|error| self.mark_failed(error))
+        let result = self.leave_emergency_segment(&mut lock_mutex(&self.writer));
+        result.map_err(|error| self.mark_failed(error))
     }
 
     /// Switches from the emergency segment, used on a full disk, to a regular one as soon as that
@@ -229,9 +231,12 @@ impl<D: Disk> Journal<D> {
         writer: &mut Writer<D::File>,
     ) -> Result<Option<Commit>, StorageError> {
         let mut commit = Commit::default();
+        // Finish a commit that is already in progress.
         while writer.progress.is_some() {
             self.commit_batch(writer, &mut commit)?;
         }
+
+        // Commit the records that were appended since.
         self.commit_batch(writer, &mut commit)?;
         while writer.progress.is_some() {
             self.commit_batch(writer, &mut commit)?;
@@ -308,7 +313,8 @@ impl<D: Disk> Journal<D> {
             cursor: BufferCursor::default(),
         };
         if pending.buffer.is_empty() {
-            drop((pending, in_flight));
+            drop(pending);
+            drop(in_flight);
             self.apply_reference_changes(&progress.releases);
             return Ok(None);
         }
@@ -333,24 +339,24 @@ impl<D: Disk> Journal<D> {
         else {
             return Err(StorageError::Full);
         };
-        let Segment {
-            id: segment,
-            ref file,
-            ..
-        } = active.segment;
+        let segment = active.segment.id;
+        let file = &active.segment.file;
         let seconds = (self.options.clock)();
         let header = builder.build_header(target, *number, *previous, seconds);
         let end = header.end_offset();
         let next = header.next_batch_offset();
-        let header = header.encode();
+        let header_bytes = header.encode();
+
         let in_flight = read_lock(&self.in_flight);
+        // The newest batch has a weight of one eighth in the moving average.
         *typical_bytes = (*typical_bytes * 7 + round_up_to_sector(builder.length)) / 8;
         let write_end = active.write_end_with_padding(next, *typical_bytes);
         let start = Instant::now();
         active
             .write_zeros_ahead(next, write_end)
             .and_then(|batch_end| {
-                let slices = builder.io_slices(&header, &in_flight, batch_end.saturating_sub(end));
+                let slices =
+                    builder.io_slices(&header_bytes, &in_flight, batch_end.saturating_sub(end));
                 file.write_sectors_at(&slices, target.offset)
             })
             .map_err(|error| StorageError::Write {
@@ -359,16 +365,17 @@ impl<D: Disk> Journal<D> {
                 error: Arc::new(error),
             })?;
         drop(in_flight);
-        let error = |error| StorageError::Sync {
+        file.sync_data().map_err(|error| StorageError::Sync {
             segment,
             error: Arc::new(error),
-        };
-        file.sync_data().map_err(error)?;
+        })?;
+
         if write_end > active.written_end {
             active.written_end = write_end;
             self.counts
                 .count_zeroed_bytes(write_end.saturating_sub(next));
         }
+
         let before = active.bytes_left();
         active.offset = next;
         write_lock(&self.locations).add_committed_batch(

@@ -31,8 +31,10 @@ pub(crate) fn is_unreadable<F>(segment_file: &SegmentFile<F>) -> bool {
 /// Whether the file is shorter than when it was written.
 pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
     let length = segment_file.segment.length;
-    let known = segment_file.contents.as_ref();
-    length < known.map_or_else(|| round_up_to_sector(length), |known| known.end)
+    match &segment_file.contents {
+        Some(contents) => length < contents.end,
+        None => length < round_up_to_sector(length),
+    }
 }
 
 /// Returns all cold (compacted) files with the index of their records. A file is scanned only if
@@ -79,6 +81,7 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
             kind: DamageKind::SegmentHeader,
         });
     }
+
     let mut contents = FileIndex::default();
     let scan = segment_file.scanner(&bytes).scan(false, &mut |event| {
         let found = match event {
@@ -97,9 +100,13 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
             // Which records were lost is determined later, when the recovered queues refer to them.
             ScanEvent::Missing(missing) => {
                 let line = format!("{name} has lost records: {}", missing.damage);
-                return report.segments_damaged.push(line);
+                report.segments_damaged.push(line);
+                return;
             }
-            ScanEvent::Harmless(damage) => return report.harmless.push(*damage),
+            ScanEvent::Harmless(damage) => {
+                report.harmless.push(*damage);
+                return;
+            }
             ScanEvent::Batch(_) => return,
         };
         let offset = to_u32(to_usize(found.offset));

@@ -45,7 +45,7 @@ pub(crate) enum Discontinuity {
     /// Records are lost and cannot be identified.
     Unidentified {
         damage: Damage,
-        classes_topology: bool,
+        may_be_topology: bool,
     },
 }
 
@@ -80,14 +80,19 @@ impl ContinuityChecker {
         let position = found.position();
         let covered = self.checkpoint_index(position.shard);
         let seen = self.last.get(&position.shard).copied();
-        if let Some(last) = seen.filter(|last| position.index <= *last) {
+        if let Some(last) = seen
+            && position.index <= last
+        {
             return Err(Discontinuity::Order { position, last });
         }
+
         let end = position.index.saturating_add(found.span).saturating_sub(1);
         self.last.insert(position.shard, end);
         // Segments before the checkpoint may have been freed, so missing records there count as
         // lost only if damage explains them.
         let base = seen.unwrap_or(0).max(covered.min(position.index - 1));
+
+        // Try to explain the whole gap first, and then only its part after the checkpoint.
         for last in [seen.unwrap_or(base), base] {
             let count = (position.index - 1).saturating_sub(last);
             if count == 0 {
@@ -106,14 +111,17 @@ impl ContinuityChecker {
                 }));
             }
         }
+
         // Damage with an unknown record count may have destroyed records of every shard, not only
         // of the first shard that shows a gap.
-        let since = self
+        let uncounted_damage = self
             .uncounted
             .iter()
             .rev()
             .find(|(_, last)| last.get(&position.shard).copied() == seen);
-        if let Some((damage, _)) = since.filter(|_| base > 0) {
+        if let Some((damage, _)) = uncounted_damage
+            && base > 0
+        {
             return Ok(Some(LostRecords {
                 first: Position {
                     index: base + 1,
@@ -146,15 +154,13 @@ impl ContinuityChecker {
             for (shard, count) in shards {
                 let first = self.last_record_index(shard) + 1;
                 self.last.insert(shard, first + count - 1);
-                let first = Position {
-                    shard,
-                    index: first,
-                };
-                let class = assumed_record_class(&missing);
                 lost.push(LostRecords {
-                    first,
+                    first: Position {
+                        shard,
+                        index: first,
+                    },
                     count,
-                    class,
+                    class: assumed_record_class(&missing),
                     damage: missing.damage,
                 });
             }
@@ -197,21 +203,22 @@ impl ContinuityChecker {
         if known.sum::<u64>() < count {
             return None;
         }
+
         let mut explained: Option<(Class, Damage)> = None;
-        let mut rest = count;
-        for bound in [
+        let mut unexplained = count;
+        for count_candidates in [
             count_identified_lost_records,
             count_possibly_lost_records,
             count_all_missing_records,
         ] {
             for missing in &mut self.missing {
-                let most = bound(missing, first, count);
-                if most == 0 || rest == 0 {
+                let limit = count_candidates(missing, first, count);
+                if limit == 0 || unexplained == 0 {
                     continue;
                 }
                 let taken = missing
                     .count
-                    .map_or(rest, |count| count.min(most).min(rest));
+                    .map_or(unexplained, |count| count.min(limit).min(unexplained));
                 let class = assumed_record_class(missing);
                 let damage = missing.damage;
                 let (known_class, _) = *explained.get_or_insert((class, damage));
@@ -219,7 +226,7 @@ impl ContinuityChecker {
                     explained = Some((class, damage));
                 }
                 missing.count = Some(missing.count.map_or(0, |count| count - taken));
-                rest -= taken;
+                unexplained -= taken;
             }
         }
         self.missing.retain(|missing| missing.count != Some(0));
@@ -255,11 +262,11 @@ impl ContinuityChecker {
 
 /// Returns how many of the `count` records from `first` on are identified by the damaged headers.
 fn count_identified_lost_records(missing: &MissingRecords, first: Position, count: u64) -> u64 {
-    let named = missing
+    let identified = missing
         .hints
         .iter()
         .filter(|hint| hint.is_corrected && is_damaged_header_in_range(hint, first, count));
-    named.count() as u64
+    identified.count() as u64
 }
 
 /// Returns how many records the damage may have destroyed, except those known to be outside the
@@ -292,11 +299,14 @@ fn guess_shard_of_damaged_header(
     if hint.is_corrected || last.is_some_and(|last| last + 1 == index) {
         return (last.unwrap_or(0) + 1 == index).then_some(shard);
     }
-    let by_index = known
+    let mut candidates: Vec<ShardId> = known
         .iter()
         .filter(|(_, last)| **last + 1 == index)
-        .map(|(shard, _)| *shard);
-    let candidates: Vec<ShardId> = by_index.chain(last.map(|_| shard)).collect();
+        .map(|(shard, _)| *shard)
+        .collect();
+    if last.is_some() {
+        candidates.push(shard);
+    }
     match candidates.as_slice() {
         [shard] => Some(*shard),
         _ => None,
@@ -306,6 +316,6 @@ fn guess_shard_of_damaged_header(
 fn unidentified_loss_error(missing: &MissingRecords) -> Discontinuity {
     Discontinuity::Unidentified {
         damage: missing.damage,
-        classes_topology: missing.classes.contains(Class::Topology),
+        may_be_topology: missing.classes.contains(Class::Topology),
     }
 }

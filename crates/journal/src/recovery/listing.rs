@@ -57,21 +57,31 @@ pub(crate) struct DirectoryListing<F> {
 #[derive(Debug)]
 pub(crate) struct SegmentFile<F> {
     pub(crate) segment: Segment<F>,
+    /// Whether the file was newly allocated, and so contains no stale data.
     pub(crate) fresh: bool,
     /// Whether the header is damaged. The salt then comes from a batch header.
     pub(crate) has_damaged_header: bool,
+    /// The header of the first batch, if it is intact.
     pub(crate) first: Option<BatchHeader>,
-    /// Number of the first batch.
+    /// The number of the first batch, or 0 if the file has none.
     pub(crate) number: u64,
     /// The index of the file's records, if it has a valid sidecar (index file).
     pub(crate) contents: Option<FileIndex>,
+}
+
+/// An intact checkpoint: the state of a shard after its record `index`.
+#[derive(Debug)]
+pub(crate) struct StoredCheckpoint {
+    pub(crate) shard: ShardId,
+    pub(crate) index: u64,
+    pub(crate) payload: Vec<u8>,
 }
 
 /// The checkpoints in the data directory.
 #[derive(Debug, Default)]
 pub(crate) struct FoundCheckpoints {
     /// The newest intact checkpoint of each shard, with its payload, ordered by shard.
-    pub(crate) newest: Vec<(ShardId, u64, Vec<u8>)>,
+    pub(crate) newest: Vec<StoredCheckpoint>,
     /// Damaged or absent files of the `newest` checkpoints. The other copy of each is intact.
     pub(crate) bad_copies: Vec<FileName>,
     /// The files of checkpoints that a newer intact one replaces.
@@ -102,9 +112,10 @@ impl<F> DirectoryListing<F> {
             .filter(|segment_file| is_kept(segment_file));
         let segments = self.used.iter().chain(unused);
         let cold = self.cold.iter().map(|file| FileName::Cold(file.segment.id));
-        let checkpoints = self.checkpoints.newest.iter();
-        checkpoints
-            .flat_map(|(shard, index, _)| FileName::checkpoint_files(*shard, *index))
+        self.checkpoints
+            .newest
+            .iter()
+            .flat_map(StoredCheckpoint::file_names)
             .filter(|name| !self.checkpoints.bad_copies.contains(name))
             .chain(segments.map(|file| FileName::Segment(file.segment.id)))
             .chain(cold)
@@ -137,15 +148,22 @@ impl<F> DirectoryListing<F> {
     /// empty.
     pub(crate) fn segment_with_missing_successor(&self) -> Option<u64> {
         let last = self.used.last()?;
-        let is_gone =
+        let is_missing =
             |id| !self.has_file(FileName::Segment(id)) && !self.has_file(FileName::Cold(id));
-        let is_next_gone = self.unused.first().is_none_or(|unused| {
+        let is_next_missing = self.unused.first().is_none_or(|unused| {
             // Without an inventory (the list of required files), a gap in the file numbers is the
             // only sign of a missing segment.
             self.inventory.required_files().is_none()
-                && (last.segment.id + 1..unused.segment.id).any(is_gone)
+                && (last.segment.id + 1..unused.segment.id).any(is_missing)
         });
-        (last.contents.is_some() && is_next_gone).then_some(last.segment.id)
+        (last.contents.is_some() && is_next_missing).then_some(last.segment.id)
+    }
+}
+
+impl StoredCheckpoint {
+    /// Returns the names of the checkpoint's two copies.
+    pub(crate) fn file_names(&self) -> [FileName; 2] {
+        FileName::checkpoint_files(self.shard, self.index)
     }
 }
 
@@ -153,7 +171,7 @@ impl FoundCheckpoints {
     pub(crate) fn newest_index_by_shard(&self) -> Map<ShardId, u64> {
         self.newest
             .iter()
-            .map(|(shard, index, _)| (*shard, *index))
+            .map(|checkpoint| (checkpoint.shard, checkpoint.index))
             .collect()
     }
 }
@@ -171,13 +189,10 @@ impl<F: DiskFile> SegmentFile<F> {
     }
 
     pub(crate) fn scanner<'a>(&self, bytes: &'a [u8]) -> Scanner<'a> {
-        let Segment {
-            id: segment, salt, ..
-        } = self.segment;
         Scanner {
             bytes,
-            segment,
-            salt,
+            segment: self.segment.id,
+            salt: self.segment.salt,
             fresh: self.fresh,
             known_end: self
                 .contents
@@ -240,15 +255,17 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> 
         .map_err(OpenError::io("listing the data directory"))?;
     if !names.iter().any(|name| name == FORMAT) {
         // Only the lock and temporary files are created before the format file.
-        let is_early = |name: &str| name == LOCK || FileName::parse(name) == FileName::Temporary;
-        let ours = names.iter().filter(|name| is_own_name(name));
-        return match ours.filter(|name| !is_early(name)).min() {
+        let precedes_format =
+            |name: &str| name == LOCK || FileName::parse(name) == FileName::Temporary;
+        let journal_files = names.iter().filter(|name| is_own_name(name));
+        return match journal_files.filter(|name| !precedes_format(name)).min() {
             Some(name) => Err(OpenError::Format {
                 what: format!("found {name} but no format file"),
             }),
             None => Ok(None),
         };
     }
+
     let bytes = disk
         .open(FORMAT)
         .and_then(|file| read_all(&file))
@@ -300,13 +317,12 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
             FileName::Segment(id) => {
                 let segment_file =
                     open_segment_file(disk, parsed, id).map_err(OpenError::io(name))?;
-                let batches = segment_file.number > 0;
-                if batches {
-                    &mut listing.used
+                let has_batches = segment_file.number > 0;
+                if has_batches {
+                    listing.used.push(segment_file);
                 } else {
-                    &mut listing.unused
+                    listing.unused.push(segment_file);
                 }
-                .push(segment_file);
             }
             FileName::Cold(id) => {
                 let segment_file =
@@ -333,15 +349,8 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
     for (shard, std::cmp::Reverse(index)) in checkpoints {
         load_checkpoint(disk, &mut listing, shard, index)?;
     }
-    for id in &listing.sidecars {
-        if !listing.has_file(FileName::Segment(*id)) && !listing.has_file(FileName::Cold(*id)) {
-            let file = disk.open(&FileName::Sidecar(*id).to_string());
-            let bytes = file.and_then(|file| read_all(&file)).unwrap_or_default();
-            listing
-                .orphans
-                .extend(sidecar::decode_orphaned_index_file(&bytes, *id));
-        }
-    }
+    load_orphaned_sidecars(disk, &mut listing);
+
     // Do not reuse the number of a required file that is missing.
     for name in listing.inventory.required_files().into_iter().flatten() {
         if let FileName::Segment(id) | FileName::Cold(id) = name {
@@ -349,6 +358,26 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
         }
     }
     Ok(listing)
+}
+
+/// Reads the sidecars (index files) whose segment or cold file is missing.
+fn load_orphaned_sidecars<D: Disk>(disk: &D, listing: &mut DirectoryListing<D::File>) {
+    for &id in &listing.sidecars {
+        if listing.has_file(FileName::Segment(id)) || listing.has_file(FileName::Cold(id)) {
+            continue;
+        }
+        if let Some(bytes) = read_sidecar(disk, id)
+            && let Some((name, contents)) = sidecar::decode_orphaned_index_file(&bytes, id)
+        {
+            listing.orphans.insert(name, contents);
+        }
+    }
+}
+
+/// Returns the bytes of a sidecar (index file), or `None` if it cannot be read.
+fn read_sidecar<D: Disk>(disk: &D, id: u64) -> Option<Vec<u8>> {
+    let file = disk.open(&FileName::Sidecar(id).to_string()).ok()?;
+    read_all(&file).ok()
 }
 
 /// Reads both copies of a checkpoint. Call it for a shard's checkpoints from newest to oldest.
@@ -360,7 +389,7 @@ fn load_checkpoint<D: Disk>(
 ) -> Result<(), OpenError> {
     let files = FileName::checkpoint_files(shard, index);
     let newest = listing.checkpoints.newest.last();
-    if newest.is_some_and(|(newest, ..)| *newest == shard) {
+    if newest.is_some_and(|checkpoint| checkpoint.shard == shard) {
         let present: Vec<FileName> = files
             .into_iter()
             .filter(|name| listing.has_file(*name))
@@ -368,23 +397,29 @@ fn load_checkpoint<D: Disk>(
         listing.checkpoints.older.extend(present);
         return Ok(());
     }
+
     let mut payload = None;
     let mut bad_copies = Vec::new();
-    let mut refused = None;
+    let mut read_error = None;
     for name in files {
         match checkpoint_file::read(disk, name) {
             Ok(Some(intact)) => payload = payload.or(Some(intact)),
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                refused = Some(OpenError::io(name.to_string())(error));
+                read_error = Some(OpenError::io(name.to_string())(error));
                 bad_copies.push(name);
             }
             Ok(None) | Err(_) => bad_copies.push(name),
         }
     }
+
     let checkpoints = &mut listing.checkpoints;
-    match (payload, refused) {
+    match (payload, read_error) {
         (Some(payload), _) => {
-            checkpoints.newest.push((shard, index, payload));
+            checkpoints.newest.push(StoredCheckpoint {
+                shard,
+                index,
+                payload,
+            });
             checkpoints.bad_copies.extend(bad_copies);
         }
         (None, Some(error)) => return Err(error),
@@ -404,6 +439,7 @@ fn open_segment_file<D: Disk>(
     file.read_at(&mut head, 0)?;
     let is_cold = matches!(name, FileName::Cold(_));
     let header = SegmentHeader::decode(&head, id).filter(|header| header.cold == is_cold);
+
     // If the segment header is damaged, the first valid batch header supplies the salt.
     let salt = header.map(|header| header.salt);
     let mut first = decode_first_batch(&head, length, id, salt);
@@ -413,17 +449,16 @@ fn open_segment_file<D: Disk>(
             .find_map(|sector| BatchHeader::decode(&bytes, sector * SECTOR, id, salt));
     }
     let salt = salt.or_else(|| first.map(|first| first.salt)).unwrap_or(0);
-    let contents = disk
-        .open(&FileName::Sidecar(id).to_string())
-        .and_then(|file| read_all(&file))
-        .ok()
-        // Do not validate the index of a cold (compacted) file against the file's length: only that
-        // index reveals a truncation.
-        .and_then(|bytes| {
-            let length = if is_cold { u32::MAX.into() } else { length };
-            sidecar::decode(&bytes, id, salt, length)
-        });
-    let number = contents.as_ref().map(|contents| contents.first_number);
+
+    // Do not validate the index of a cold (compacted) file against the file's length: only that
+    // index reveals a truncation.
+    let length_max = if is_cold { u32::MAX.into() } else { length };
+    let contents =
+        read_sidecar(disk, id).and_then(|bytes| sidecar::decode(&bytes, id, salt, length_max));
+    let number = match &contents {
+        Some(contents) => contents.first_number,
+        None => first.map_or(0, |first| first.number),
+    };
     Ok(SegmentFile {
         segment: Segment {
             id,
@@ -434,9 +469,7 @@ fn open_segment_file<D: Disk>(
         fresh: header.is_some_and(|header| header.fresh),
         has_damaged_header: header.is_none(),
         first: first.filter(|first| first.offset == segment::HEADER_BYTES),
-        number: number
-            .or_else(|| first.map(|first| first.number))
-            .unwrap_or(0),
+        number,
         contents,
     })
 }
@@ -451,11 +484,12 @@ fn decode_first_batch(head: &[u8], length: u64, id: u64, salt: Option<u64>) -> O
 /// has zeros and a reused one a copy of its header.
 fn is_unwritten_segment(head: &[u8], header: Option<SegmentHeader>) -> bool {
     let sector = byte_range(head, segment::HEADER_BYTES, head.len() as u64);
-    header.zip(sector).is_some_and(|(header, sector)| {
-        if header.fresh {
-            sector.iter().all(|byte| *byte == 0)
-        } else {
-            sector == header.encode()
-        }
-    })
+    let (Some(header), Some(sector)) = (header, sector) else {
+        return false;
+    };
+    if header.fresh {
+        sector.iter().all(|byte| *byte == 0)
+    } else {
+        sector == header.encode()
+    }
 }

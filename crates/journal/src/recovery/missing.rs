@@ -29,6 +29,7 @@ pub(crate) fn required_file_problems<F: DiskFile>(
             "{problems}, so it is not known whether other files are missing"
         ));
     }
+
     let absent = missing_required_files(listing);
     lines.extend(
         absent
@@ -37,14 +38,17 @@ pub(crate) fn required_file_problems<F: DiskFile>(
     );
     for segment_file in listing.used.iter().chain(&listing.unused) {
         let name = FileName::Segment(segment_file.segment.id).to_string();
-        let check = || {
-            let what = describe_file_problem(segment_file, segment_file.number > 0)?;
-            let is_harmless = has_minor_header_damage(segment_file)?;
-            Ok(what.filter(|_| !is_harmless))
-        };
-        let what = check().map_err(OpenError::io(name.as_str()))?;
-        lines.extend(what.map(|what| format!("{name} {what}")));
+        let problem = describe_file_problem(segment_file, segment_file.number > 0)
+            .map_err(OpenError::io(name.as_str()))?;
+        let is_harmless =
+            has_minor_header_damage(segment_file).map_err(OpenError::io(name.as_str()))?;
+        if let Some(problem) = problem
+            && !is_harmless
+        {
+            lines.push(format!("{name} {problem}"));
+        }
     }
+
     for segment_file in &listing.cold {
         let name = FileName::Cold(segment_file.segment.id);
         let length = segment_file.segment.length;
@@ -78,10 +82,9 @@ pub(crate) fn recovery_warnings<F>(
     listing: &DirectoryListing<F>,
     walk: &FullLogScan,
 ) -> Vec<String> {
-    let line = |problem| format!("{problem}; the other copy was used");
     let mut lines: Vec<String> = describe_damaged_file_copies(listing)
         .into_iter()
-        .map(line)
+        .map(|problem| format!("{problem}; the other copy was used"))
         .collect();
     let has_catalog = walk.last_record_indexes().contains_key(&ShardId::CATALOG);
     if listing.inventory.required_files().is_none() && !has_catalog && !walk.is_log_complete() {
@@ -163,18 +166,21 @@ pub(crate) fn infer_missing_files<F>(
             shards.entry(shard).or_default();
         }
     }
-    let line = |shard: &ShardId| {
+
+    let describe = |shard: &ShardId| {
         format!(
             "checkpoint-{shard}-* is missing ({})",
             describe_shard_state(*shard)
         )
     };
-    let mut lines: Vec<String> = shards.keys().map(line).collect();
-    if lines.is_empty() {
-        lines.extend(infer_missing_user_catalog(listing, walk).map(|shard| {
-            let line = line(&shard);
-            format!("{line}, or else the checkpoint of a second virtual host")
-        }));
+    let mut lines: Vec<String> = shards.keys().map(describe).collect();
+    if lines.is_empty()
+        && let Some(shard) = infer_missing_user_catalog(listing, walk)
+    {
+        let problem = describe(&shard);
+        lines.push(format!(
+            "{problem}, or else the checkpoint of a second virtual host"
+        ));
     }
     lines.extend(describe_missing_records(listing, walk, cold, replay));
     lines
@@ -208,8 +214,9 @@ pub(crate) fn infer_missing_user_catalog<F>(
     let [.., third] = CHECKPOINT_RESERVES;
     let mut shards = walk.last_record_indexes();
     shards.retain(|_, last| *last > 0);
-    let is_short = shards.len() == 1 && listing.names.contains(third) && !walk.is_log_complete();
-    (is_short && !shards.contains_key(&ShardId::CATALOG)).then_some(ShardId::CATALOG)
+    let lacks_a_shard =
+        shards.len() == 1 && listing.names.contains(third) && !walk.is_log_complete();
+    (lacks_a_shard && !shards.contains_key(&ShardId::CATALOG)).then_some(ShardId::CATALOG)
 }
 
 /// Returns a message for each missing file that held the only copy of records that the state needs.
@@ -220,40 +227,46 @@ fn describe_missing_records<F>(
     cold: &[&FileIndex],
     replay: &dyn Replay,
 ) -> Vec<String> {
+    // For each shard, the first and the last index of its records in each segment.
     let mut log: Map<ShardId, BTreeMap<u64, u64>> = Map::default();
     for (shard, run) in walk.contents.iter().flat_map(|contents| &contents.runs) {
         log.entry(*shard).or_default().insert(run.first, run.last);
     }
-    let mut named = BTreeSet::new();
-    let mut unnamed = BTreeMap::new();
+
+    let mut known_files = BTreeSet::new();
+    let mut unknown_files = BTreeMap::new();
     replay.needed_records(&mut |shard, first, count| {
         for index in first..first.saturating_add(count) {
             let before = log
                 .get(&shard)
                 .and_then(|runs| runs.range(..=index).next_back());
             let end = before.map_or(0, |(_, last)| *last);
-            let has = |contents: &&FileIndex| {
+            let has_record = |contents: &&FileIndex| {
                 let run = contents.runs.get(&shard);
                 run.is_some_and(|run| run.ordinal_in_file(index).is_some())
             };
-            if index <= end || cold.iter().any(has) {
+            if index <= end || cold.iter().any(has_record) {
                 continue;
             }
             if let Some(name) = listing.missing_file_that_held_record(shard, index) {
-                named.insert(name);
+                known_files.insert(name);
             } else {
                 // Report only the first missing record of each gap between segments.
-                unnamed.entry((shard, end)).or_insert(index);
+                unknown_files.entry((shard, end)).or_insert(index);
             }
         }
     });
-    let unnamed = unnamed.into_iter().map(|((shard, _), index)| {
-        format!("a segment-* or cold-* file is missing (queues need record {shard}:{index})")
-    });
-    let named = named
-        .into_iter()
-        .map(|name| describe_missing_file(listing, name));
-    named.chain(unnamed).collect()
+
+    let mut lines = Vec::new();
+    for name in known_files {
+        lines.push(describe_missing_file(listing, name));
+    }
+    for ((shard, _), index) in unknown_files {
+        lines.push(format!(
+            "a segment-* or cold-* file is missing (queues need record {shard}:{index})"
+        ));
+    }
+    lines
 }
 
 fn describe_shard_state(shard: ShardId) -> &'static str {

@@ -14,17 +14,18 @@ use crate::recovery::listing::SegmentFile;
 
 /// The content of the resume file; empty if it cannot be read.
 pub(crate) fn read<D: Disk>(disk: &D) -> Vec<u8> {
-    let file = disk.open(RESUME);
-    file.and_then(|file| read_all(&file)).unwrap_or_default()
+    disk.open(RESUME)
+        .and_then(|file| read_all(&file))
+        .unwrap_or_default()
 }
 
 /// Decodes the resume file: the index of the records that recovery can skip. Returns `None` if it
 /// does not match this segment.
 pub(crate) fn decode<F: DiskFile>(
     bytes: &[u8],
-    of: &SegmentFile<F>,
+    segment_file: &SegmentFile<F>,
 ) -> io::Result<Option<FileIndex>> {
-    let segment = &of.segment;
+    let segment = &segment_file.segment;
     let Some(mut contents) = sidecar::decode(bytes, segment.id, segment.salt, segment.length)
     else {
         return Ok(None);
@@ -32,7 +33,7 @@ pub(crate) fn decode<F: DiskFile>(
     for run in contents.runs.values_mut() {
         run.references.resize(run.records);
     }
-    let next = of.read_batch_header_at(contents.end)?;
+    let next = segment_file.read_batch_header_at(contents.end)?;
     let is_followed = next.is_some_and(|next| next.number == contents.last_number + 1);
     Ok(is_followed.then_some(contents))
 }

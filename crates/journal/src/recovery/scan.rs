@@ -137,16 +137,16 @@ pub(crate) struct Scanner<'a> {
 
 impl Scanner<'_> {
     /// Scans the whole segment, and reports events batch by batch because there are too many
-    /// records to collect. In the `last` segment, the final batch may be torn.
-    pub(crate) fn scan(&self, last: bool, emit: &mut dyn FnMut(&ScanEvent)) -> ScanSummary {
-        self.scan_from(ScanSummary::new(), last, emit)
+    /// records to collect. If the segment `is_last` in the log, its final batch may be torn.
+    pub(crate) fn scan(&self, is_last: bool, emit: &mut dyn FnMut(&ScanEvent)) -> ScanSummary {
+        self.scan_from(ScanSummary::new(), is_last, emit)
     }
 
     /// As [`scan`](Self::scan), but continues after the batches that `scan` already covers.
     pub(crate) fn scan_from(
         &self,
         mut scan: ScanSummary,
-        last: bool,
+        is_last: bool,
         emit: &mut dyn FnMut(&ScanEvent),
     ) -> ScanSummary {
         loop {
@@ -159,7 +159,9 @@ impl Scanner<'_> {
                     header.classes,
                     Some(header.count),
                 );
-                if !is_intact && last && self.find_next_batch(header.next_batch_offset()).is_none()
+                if !is_intact
+                    && is_last
+                    && self.find_next_batch(header.next_batch_offset()).is_none()
                 {
                     scan.torn_bytes = u64::from(header.length);
                     return scan;
@@ -172,8 +174,9 @@ impl Scanner<'_> {
                     .iter()
                     .for_each(&mut *emit);
                 scan.end = next;
-            } else if let Some((end, number)) =
-                self.known_end.filter(|(end, _)| !last && *end > start)
+            } else if let Some((end, number)) = self.known_end
+                && !is_last
+                && end > start
             {
                 self.scan_headerless_batch(start, end)
                     .iter()
@@ -233,6 +236,7 @@ impl Scanner<'_> {
         count: Option<u32>,
     ) -> (Vec<ScanEvent>, bool) {
         let mut events = Vec::new();
+        // Each damaged region, with the position in `events` at which to report it.
         let mut damages: Vec<(usize, Damage)> = Vec::new();
         let mut hints = Vec::new();
         let mut found = 0;
@@ -250,7 +254,7 @@ impl Scanner<'_> {
             if count.is_none() && self.is_padding(start, offset, end) {
                 break;
             }
-            let next = self.find_next_record(offset + 8, end);
+            let next = self.find_next_record(offset + record::ALIGNMENT, end);
             damages.push((
                 events.len(),
                 self.new_damage(offset, next - offset, DamageKind::RecordHeader),
@@ -262,21 +266,23 @@ impl Scanner<'_> {
             is_intact = false;
             offset = next;
         }
+
         let missing = count.map(|count| u64::from(count).saturating_sub(found));
         is_intact &= missing.is_none_or(|missing| missing == 0);
         // Report all missing records of a batch at its first damaged offset. Later records of the
         // same shards show which indexes are missing.
-        if let Some((at, damage)) = damages.first().copied().filter(|_| missing != Some(0)) {
+        if let Some((at, damage)) = damages.first().copied()
+            && missing != Some(0)
+        {
             let length = damages.iter().map(|(_, damage)| damage.length).sum();
             let damage = Damage { length, ..damage };
             let regions = damages
                 .iter()
                 .map(|(_, damage)| (damage.offset, damage.length))
                 .collect();
-            let batch = start - batch::HEADER_BYTES;
             let missing = MissingRecords {
                 damage,
-                batch,
+                batch: start - batch::HEADER_BYTES,
                 classes,
                 count: missing,
                 regions,
@@ -330,7 +336,7 @@ impl Scanner<'_> {
             if RecordHeader::decode(self.bytes, offset, end, self.salt).is_some() {
                 return offset;
             }
-            offset += 8;
+            offset += record::ALIGNMENT;
         }
         end
     }
@@ -359,11 +365,11 @@ impl Scanner<'_> {
     fn estimate_torn_write_bytes(&self, end: u64) -> u64 {
         if self.fresh {
             let rest = byte_range(self.bytes, end, self.bytes.len() as u64).unwrap_or_default();
-            let clean = rest
+            let zero_pages = rest
                 .rchunks(PAGE)
                 .take_while(|page| page.iter().all(|byte| *byte == 0));
-            let dirty = rest.len().div_ceil(PAGE) - clean.count();
-            return rest.len().min(dirty * PAGE) as u64;
+            let written_pages = rest.len().div_ceil(PAGE) - zero_pages.count();
+            return rest.len().min(written_pages * PAGE) as u64;
         }
         if BatchHeader::is_partly_written(self.bytes, end, self.salt) {
             SECTOR

@@ -24,8 +24,9 @@ pub(crate) fn describe_file_problem<F: DiskFile>(
     let head = read_header_bytes(segment_file)?;
     if let Some(header) = SegmentHeader::decode(&head, segment.id) {
         let length = segment.length;
-        let made = header.length;
-        return Ok((length < made).then(|| format!("is truncated to {length} of {made} bytes")));
+        let original_length = header.length;
+        return Ok((length < original_length)
+            .then(|| format!("is truncated to {length} of {original_length} bytes")));
     }
     if used {
         return Ok(None);
@@ -90,46 +91,52 @@ pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, Op
         let name = FileName::Segment(segment_file.segment.id);
         let original =
             segment_id_in_header(segment_file).map_err(OpenError::io(name.to_string()))?;
-        if let Some(original) = original.filter(|original| *original != id) {
+        if let Some(original) = original
+            && original != id
+        {
             renames.insert(original, id);
         }
     }
+
     let files = listing.used.iter().chain(&listing.unused);
     let ids: Vec<u64> = files.map(|segment_file| segment_file.segment.id).collect();
     // Cancel each rename whose target name belongs to a file that is not being renamed. That may
     // block further renames.
     while let Some(original) = renames.keys().copied().find(|original| {
-        let leaves = renames.values().any(|id| id == original);
-        ids.contains(original) && !leaves
+        let is_being_renamed = renames.values().any(|id| id == original);
+        ids.contains(original) && !is_being_renamed
     }) {
         renames.remove(&original);
     }
-    let renamed = || -> io::Result<()> {
-        for (original, id) in &renames {
-            let name = format!("{}{INTERMEDIATE_SUFFIX}", FileName::Segment(*original));
-            disk.rename(&FileName::Segment(*id).to_string(), &name)?;
-        }
-        // List the directory again, to include files that an interrupted repair left under
-        // intermediate names.
-        let names = disk.list()?;
-        for intermediate in &names {
-            if let Some(name) = intermediate.strip_suffix(INTERMEDIATE_SUFFIX)
-                && matches!(FileName::parse(name), FileName::Segment(_))
-                && !names.iter().any(|other| other == name)
-            {
-                disk.rename(intermediate, name)?;
-                disk.sync_folder()?;
-            }
-        }
-        Ok(())
-    };
-    renamed().map_err(OpenError::io("restoring segment names"))?;
-    let line = |(original, id): (&u64, &u64)| {
+    rename_segments(disk, &renames).map_err(OpenError::io("restoring segment names"))?;
+    let describe_rename = |(original, id): (&u64, &u64)| {
         let name = FileName::Segment(*id);
         let original = FileName::Segment(*original);
         format!("{name} was renamed to its original name, {original}")
     };
-    Ok(renames.iter().map(line).collect())
+    Ok(renames.iter().map(describe_rename).collect())
+}
+
+/// Renames segments through intermediate names. `renames` maps original numbers to current ones.
+fn rename_segments<D: Disk>(disk: &D, renames: &BTreeMap<u64, u64>) -> io::Result<()> {
+    for (original, id) in renames {
+        let name = format!("{}{INTERMEDIATE_SUFFIX}", FileName::Segment(*original));
+        disk.rename(&FileName::Segment(*id).to_string(), &name)?;
+    }
+
+    // List the directory again, to include files that an interrupted repair left under
+    // intermediate names.
+    let names = disk.list()?;
+    for intermediate in &names {
+        if let Some(name) = intermediate.strip_suffix(INTERMEDIATE_SUFFIX)
+            && matches!(FileName::parse(name), FileName::Segment(_))
+            && !names.iter().any(|other| other == name)
+        {
+            disk.rename(intermediate, name)?;
+            disk.sync_folder()?;
+        }
+    }
+    Ok(())
 }
 
 /// Quarantines the segment files that are completely unreadable.
@@ -141,13 +148,15 @@ pub(crate) fn quarantine_unreadable_segments<D: Disk>(
     for segment_file in &listing.unused {
         let name = FileName::Segment(segment_file.segment.id).to_string();
         let move_file = || -> io::Result<Option<String>> {
-            let Some(what) = describe_file_problem(segment_file, false)? else {
+            let Some(problem) = describe_file_problem(segment_file, false)? else {
                 return Ok(None);
             };
             let target = quarantine_name(disk, &name)?;
             disk.rename(&name, &target)?;
             disk.sync_folder()?;
-            Ok(Some(format!("{name} quarantined as {target}: it {what}")))
+            Ok(Some(format!(
+                "{name} quarantined as {target}: it {problem}"
+            )))
         };
         actions.extend(move_file().map_err(OpenError::io(name.as_str()))?);
     }
@@ -161,14 +170,16 @@ pub(crate) fn accept_loss_of_last_segments<D: Disk>(disk: &D) -> Result<Option<S
     };
     let name = FileName::Segment(id);
     let sidecar = FileName::Sidecar(id).to_string();
-    let removed = disk.remove(&sidecar).and_then(|()| disk.sync_folder());
-    removed.map_err(OpenError::io(sidecar))?;
+    disk.remove(&sidecar)
+        .and_then(|()| disk.sync_folder())
+        .map_err(OpenError::io(sidecar))?;
     Ok(Some(format!(
         "the journal now ends with {name}: later records are lost"
     )))
 }
 
-/// Segments that were never written to and whose header has a few wrong bytes.
+/// Returns the damage in segments that were never written to and whose header has a few wrong
+/// bytes.
 pub(crate) fn damaged_unused_segments<F: DiskFile>(
     listing: &DirectoryListing<F>,
 ) -> impl Iterator<Item = Damage> {

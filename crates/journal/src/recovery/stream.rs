@@ -38,16 +38,16 @@ impl ReadWindow {
     }
 
     /// Reads at least the bytes from `start` to `end`, or up to the end of the segment.
-    fn read<F: DiskFile>(&mut self, from: &SegmentFile<F>, start: u64, end: u64) -> io::Result<()> {
+    fn read<F: DiskFile>(&mut self, file: &SegmentFile<F>, start: u64, end: u64) -> io::Result<()> {
         self.start = start - start % PAGE;
-        self.end = end.next_multiple_of(PAGE).min(from.segment.length);
+        self.end = end.next_multiple_of(PAGE).min(file.segment.length);
         self.batches.clear();
         let length = to_usize(self.end.saturating_sub(self.start));
         if self.memory.bytes().len() < length {
             self.memory = AlignedBuffer::new(length + to_usize(PAGE));
         }
         let bytes = self.memory.bytes_mut().get_mut(..length);
-        from.segment
+        file.segment
             .file
             .read_sectors_at(bytes.unwrap_or_default(), self.start)
     }
@@ -58,12 +58,12 @@ impl ReadWindow {
         self.memory.bytes().get(range).unwrap_or_default()
     }
 
-    fn batch_header_at<F>(&self, of: &SegmentFile<F>, offset: u64) -> Option<BatchHeader> {
+    fn batch_header_at<F>(&self, file: &SegmentFile<F>, offset: u64) -> Option<BatchHeader> {
         BatchHeader::decode_from_slice(
             self.bytes_from(offset),
             offset,
-            of.segment.id,
-            Some(of.segment.salt),
+            file.segment.id,
+            Some(file.segment.salt),
         )
     }
 
@@ -72,13 +72,12 @@ impl ReadWindow {
         let mut count = 0;
         while offset < batch.end_offset() {
             let bytes = self.bytes_from(offset);
-            let header =
-                RecordHeader::decode_verified(bytes, offset, batch.salt).filter(|header| {
-                    record::payload(bytes, header).map(checksum) == Some(header.payload_crc)
-                });
-            let Some(header) = header else {
+            let Some(header) = RecordHeader::decode_verified(bytes, offset, batch.salt) else {
                 return false;
             };
+            if record::payload(bytes, &header).map(checksum) != Some(header.payload_crc) {
+                return false;
+            }
             offset += header.size();
             count += 1;
         }
@@ -123,6 +122,7 @@ impl<F: DiskFile> SegmentFile<F> {
                 window
             });
         }
+
         // Reading and verifying take about as long as replaying, so they run in parallel with it.
         let (verified, to_replay) = mpsc::sync_channel(1);
         let (replayed, to_reuse) = mpsc::channel();
@@ -138,8 +138,9 @@ impl<F: DiskFile> SegmentFile<F> {
                 window.emit_records(scan, &mut emit);
                 drop(replayed.send(window));
             }
-            let joined = reader.join();
-            joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            reader
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 
@@ -151,7 +152,8 @@ impl<F: DiskFile> SegmentFile<F> {
     }
 
     /// Reads and verifies batches from `offset` on, and passes each filled buffer to `exchange`,
-    /// which returns the next one to fill. The file has only zeros from `written` on.
+    /// which returns the next one to fill. The file has only zeros from `written` on. Returns
+    /// whether nothing was written after the last intact batch.
     fn read_verified_batches(
         &self,
         mut offset: u64,
@@ -159,10 +161,11 @@ impl<F: DiskFile> SegmentFile<F> {
         mut exchange: impl FnMut(ReadWindow) -> ReadWindow,
     ) -> io::Result<bool> {
         let mut window = ReadWindow::new();
-        let mut wanted = 0;
+        // The end of a batch that did not fit in the previous window.
+        let mut required_end = 0;
         loop {
             let ahead = (offset + WINDOW_BYTES).min(written.max(offset + SECTOR));
-            window.read(self, offset, ahead.max(wanted))?;
+            window.read(self, offset, ahead.max(required_end))?;
             let is_done = loop {
                 if offset >= window.end {
                     break window.end >= self.segment.length;
@@ -171,8 +174,8 @@ impl<F: DiskFile> SegmentFile<F> {
                     break true;
                 };
                 if batch.end_offset() > window.end {
-                    wanted = batch.end_offset();
-                    break wanted > self.segment.length;
+                    required_end = batch.end_offset();
+                    break required_end > self.segment.length;
                 }
                 if !window.is_batch_intact(&batch) {
                     break true;

@@ -14,7 +14,7 @@ use crate::format::segment;
 use crate::index::contents::FileIndex;
 use crate::layout::{to_u32, to_usize};
 use crate::recovery::continuity::{ContinuityChecker, Discontinuity, LostRecords};
-use crate::recovery::listing::{DirectoryListing, SegmentFile};
+use crate::recovery::listing::{DirectoryListing, SegmentFile, StoredCheckpoint};
 use crate::recovery::replay::Replay;
 use crate::recovery::resume_file;
 use crate::recovery::scan::{MissingRecords, ScanEvent, ScanSummary, ScannedRecord};
@@ -90,13 +90,24 @@ pub(crate) struct FullLogScan {
 }
 
 impl FullLogScan {
-    pub(crate) fn new<F>(listing: &DirectoryListing<F>, lenient: bool) -> Self {
+    /// Creates a scan for opening the journal, which stops at the first error.
+    pub(crate) fn strict<F>(listing: &DirectoryListing<F>) -> Self {
+        Self::new(listing, false)
+    }
+
+    /// Creates a scan for the offline tools, which reads every segment and adds errors to the
+    /// report.
+    pub(crate) fn lenient<F>(listing: &DirectoryListing<F>) -> Self {
+        Self::new(listing, true)
+    }
+
+    fn new<F>(listing: &DirectoryListing<F>, lenient: bool) -> Self {
         let checkpoints = &listing.checkpoints;
         let mut report = Report {
             checkpoints: checkpoints
                 .newest
                 .iter()
-                .map(|(shard, at, _)| (*shard, *at))
+                .map(|checkpoint| (checkpoint.shard, checkpoint.index))
                 .collect(),
             ..Report::default()
         };
@@ -127,10 +138,11 @@ impl FullLogScan {
         let mut used = listing.used.iter().peekable();
         while let Some(segment_file) = used.next() {
             let next = used.peek().copied();
-            let known = segment_file.contents.as_ref().filter(|contents| {
-                next.is_some() && !self.lenient && self.is_covered_by_checkpoints(contents)
-            });
-            if let Some(contents) = known {
+            if let Some(contents) = &segment_file.contents
+                && next.is_some()
+                && !self.lenient
+                && self.is_covered_by_checkpoints(contents)
+            {
                 self.skip_segment(contents);
                 self.contents.push(contents.clone());
             } else {
@@ -138,6 +150,7 @@ impl FullLogScan {
             }
             self.report.segments += 1;
         }
+
         match self.continuity.finish() {
             Ok(lost) => lost
                 .iter()
@@ -176,11 +189,14 @@ impl FullLogScan {
 
     /// Whether the log still has every batch since the journal was created.
     pub(crate) fn is_log_complete(&self) -> bool {
-        let mut written = self.contents.iter().filter(|file| file.last_number > 0);
-        let last = written.try_fold(0, |last, file| {
-            (file.first_number <= last + 1).then_some(file.last_number)
-        });
-        last.is_some()
+        let mut last_number = 0;
+        for file in self.contents.iter().filter(|file| file.last_number > 0) {
+            if file.first_number > last_number + 1 {
+                return false;
+            }
+            last_number = file.last_number;
+        }
+        true
     }
 
     /// Whether checkpoints of their shards already include all records of the segment.
@@ -198,6 +214,7 @@ impl FullLogScan {
         self.last_number = contents.last_number;
     }
 
+    /// Replays and indexes one segment, except for the part that the `resume` file lets it skip.
     fn read_segment<F: DiskFile>(
         &mut self,
         segment_file: &SegmentFile<F>,
@@ -206,9 +223,9 @@ impl FullLogScan {
         visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
         let id = segment_file.segment.id;
-        let failed = || OpenError::io(FileName::Segment(id).to_string());
+        let read_error = || OpenError::io(FileName::Segment(id).to_string());
         let mut contents = resume_file::decode(resume, segment_file)
-            .map_err(failed())?
+            .map_err(read_error())?
             .filter(|contents| !self.lenient && self.is_covered_by_checkpoints(contents))
             .unwrap_or_default();
         let mut scan = ScanSummary::new();
@@ -219,6 +236,7 @@ impl FullLogScan {
             scan.first = segment_file.first;
             scan.last_number = contents.last_number;
         }
+
         let mut bytes = std::mem::take(&mut self.buffer);
         let is_lenient = self.lenient;
         let mut outcome = Ok(());
@@ -231,30 +249,50 @@ impl FullLogScan {
                 outcome = Err(error);
             }
         };
-        if is_lenient
-            || !segment_file
+
+        // Streaming is faster, but stops at any damage. The scanner then reads the rest.
+        let is_complete = if is_lenient {
+            false
+        } else {
+            segment_file
                 .stream_intact_batches(&mut scan, &mut emit)
-                .map_err(failed())?
-        {
-            segment_file.read_into(&mut bytes).map_err(failed())?;
+                .map_err(read_error())?
+        };
+        if !is_complete {
+            segment_file.read_into(&mut bytes).map_err(read_error())?;
             let mut emit = |event: &ScanEvent| emit(event, event.payload(&bytes));
             scan = segment_file
                 .scanner(&bytes)
                 .scan_from(scan, next.is_none(), &mut emit);
         }
         outcome?;
+
+        self.finish_segment(segment_file, next, &scan, contents, visitor);
+        self.buffer = bytes;
+        Ok(())
+    }
+
+    /// Completes the index of a scanned segment, and reports damage at its start or end.
+    fn finish_segment<F>(
+        &mut self,
+        segment_file: &SegmentFile<F>,
+        next: Option<&SegmentFile<F>>,
+        scan: &ScanSummary,
+        mut contents: FileIndex,
+        visitor: &mut dyn LogVisitor,
+    ) {
+        let id = segment_file.segment.id;
         self.segments_read += 1;
         self.report.batches += scan.batches;
         if segment_file.has_damaged_header {
-            let length = segment::HEADER_BYTES;
-            let kind = DamageKind::SegmentHeader;
             self.report.harmless.push(Damage {
                 segment: id,
                 offset: 0,
-                length,
-                kind,
+                length: segment::HEADER_BYTES,
+                kind: DamageKind::SegmentHeader,
             });
         }
+
         let first = scan.first.or(segment_file.first);
         contents.end = scan.end;
         contents.first_number = first.map_or(0, |first| first.number);
@@ -263,9 +301,10 @@ impl FullLogScan {
         if scan.batches > 0 {
             self.last_number = scan.last_number;
         }
+
         match next {
             Some(next) => {
-                self.check_segment_end(id, &scan, next, segment_file.segment.length, visitor);
+                self.check_segment_end(id, scan, next, segment_file.segment.length, visitor);
             }
             None if scan.torn_bytes > 0 => {
                 let torn = TornTail {
@@ -278,9 +317,7 @@ impl FullLogScan {
             None => {}
         }
         self.contents.push(contents);
-        visitor.on_segment_scanned(id, &scan);
-        self.buffer = bytes;
-        Ok(())
+        visitor.on_segment_scanned(id, scan);
     }
 
     fn handle_scan_event(
@@ -426,14 +463,13 @@ impl FullLogScan {
             return;
         };
         if scan.batches == 0 || first.number != scan.last_number + 1 {
-            let kind = DamageKind::MissingBatches;
             let rest = length.saturating_sub(scan.end);
             let missing = MissingRecords {
                 damage: Damage {
                     segment: id,
                     offset: scan.end,
                     length: rest,
-                    kind,
+                    kind: DamageKind::MissingBatches,
                 },
                 batch: scan.end,
                 classes: RecordClassSet::ALL,
@@ -476,8 +512,11 @@ impl FullLogScan {
                     last,
                     segment,
                 });
-                let damaged = |(of, _): &&(ShardId, u64)| *of == shard;
-                if let Some((_, index)) = self.damaged_checkpoints.iter().find(damaged) {
+                let damaged = self
+                    .damaged_checkpoints
+                    .iter()
+                    .find(|(damaged_shard, _)| *damaged_shard == shard);
+                if let Some((_, index)) = damaged {
                     corrupt_checkpoint_error(shard, *index)
                 } else {
                     OpenError::Incomplete {
@@ -498,7 +537,7 @@ impl FullLogScan {
             }
             Discontinuity::Unidentified {
                 damage,
-                classes_topology: true,
+                may_be_topology: true,
             } => OpenError::CorruptTopology {
                 position: None,
                 segment: damage.segment,
@@ -507,7 +546,7 @@ impl FullLogScan {
             },
             Discontinuity::Unidentified {
                 damage,
-                classes_topology: false,
+                may_be_topology: false,
             } => OpenError::Corrupt {
                 segment: damage.segment,
                 offset: damage.offset,
@@ -523,7 +562,12 @@ impl FullLogScan {
         listing: &DirectoryListing<F>,
         replay: &mut dyn Replay,
     ) -> Result<(), OpenError> {
-        for (shard, index, payload) in &listing.checkpoints.newest {
+        for StoredCheckpoint {
+            shard,
+            index,
+            payload,
+        } in &listing.checkpoints.newest
+        {
             if let Err(message) = replay.checkpoint(*shard, *index, payload) {
                 self.fail_or_add_to_report(OpenError::Replay {
                     position: None,

@@ -5,8 +5,6 @@ use std::io;
 use crate::cold::{create_compacted_file, discard_compacted_file, finish_compacted_file};
 use crate::disk::Disk;
 use crate::format::names::{FileName, quarantine_name};
-use crate::format::record;
-use crate::layout::byte_range;
 use crate::recovery::cold_scan::{is_truncated, is_unreadable};
 use crate::recovery::listing::SegmentFile;
 use crate::recovery::scan::ScanEvent;
@@ -18,20 +16,20 @@ pub(crate) fn repair_compacted_file<D: Disk>(
     segment_file: &SegmentFile<D::File>,
     id: u64,
 ) -> io::Result<Vec<String>> {
-    let old = FileName::Cold(segment_file.segment.id).to_string();
+    let old_name = FileName::Cold(segment_file.segment.id).to_string();
     let bytes = segment_file.read()?;
     let mut cold = create_compacted_file(disk, id, false)?;
     let mut damaged = false;
-    let mut done = Ok(());
-    let mut last = None;
+    let mut copied = Ok(());
+    let mut last_position = None;
     segment_file
         .scanner(&bytes)
         .scan(false, &mut |event| match event {
-            ScanEvent::Record(found) if done.is_ok() && last < Some(found.position()) => {
-                let record = byte_range(&bytes, found.offset, found.offset + found.header.size());
-                let payload = record.and_then(|record| record::payload(record, &found.header));
-                done = cold.push_record(&(found.header, payload.unwrap_or_default().to_vec()));
-                last = Some(found.position());
+            ScanEvent::Record(found)
+                if copied.is_ok() && last_position < Some(found.position()) =>
+            {
+                copied = cold.push_record(&found.header, event.payload(&bytes));
+                last_position = Some(found.position());
             }
             ScanEvent::Batch(_) | ScanEvent::Record(_) => {}
             ScanEvent::Payload(..) | ScanEvent::Missing(_) | ScanEvent::Harmless(_) => {
@@ -46,17 +44,18 @@ pub(crate) fn repair_compacted_file<D: Disk>(
         discard_compacted_file(disk, &cold);
         return Ok(Vec::new());
     }
-    let finished = done.and_then(|()| finish_compacted_file(disk, &mut cold));
+
+    let finished = copied.and_then(|()| finish_compacted_file(disk, &mut cold));
     if finished.is_err() {
         discard_compacted_file(disk, &cold);
     }
     let (_, contents) = finished?;
-    let target = quarantine_name(disk, &old)?;
-    disk.rename(&old, &target)?;
+    let target = quarantine_name(disk, &old_name)?;
+    disk.rename(&old_name, &target)?;
     disk.sync_folder()?;
     let kept = contents.record_count();
     Ok(vec![format!(
-        "{old} quarantined as {target}; {kept} intact records were copied to {}",
+        "{old_name} quarantined as {target}; {kept} intact records were copied to {}",
         FileName::Cold(id)
     )])
 }

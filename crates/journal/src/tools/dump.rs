@@ -6,10 +6,8 @@ use menzil_model::{Class, Position, ShardId};
 use crate::damage::Damage;
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::format::record;
-use crate::layout::byte_range;
 use crate::recovery::listing::{list_files, lock_existing_journal};
-use crate::recovery::scan::{ScanEvent, ScannedRecord};
+use crate::recovery::scan::ScanEvent;
 
 /// One item found in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,13 +89,14 @@ pub fn dump_unlocked<D: Disk>(
     emit: &mut dyn FnMut(&Dumped<'_>),
 ) -> Result<(), OpenError> {
     let listing = list_files(disk)?;
-    for (shard, index, payload) in &listing.checkpoints.newest {
+    for checkpoint in &listing.checkpoints.newest {
         emit(&Dumped::Checkpoint {
-            shard: *shard,
-            index: *index,
-            payload,
+            shard: checkpoint.shard,
+            index: checkpoint.index,
+            payload: &checkpoint.payload,
         });
     }
+
     let mut used = listing.used.iter().peekable();
     while let Some(segment_file) = used.next() {
         let segment = segment_file.segment.id;
@@ -119,6 +118,7 @@ pub fn dump_unlocked<D: Disk>(
             });
         }
     }
+
     for segment_file in &listing.cold {
         let file = segment_file.segment.id;
         emit(&Dumped::Cold {
@@ -153,7 +153,7 @@ fn emit_event(event: &ScanEvent, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)
             } else {
                 0
             },
-            payload: record_payload(found, bytes),
+            payload: event.payload(bytes),
         }),
         ScanEvent::Payload(found, damage) => {
             emit(&Dumped::Damaged {
@@ -172,11 +172,4 @@ fn emit_event(event: &ScanEvent, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)
             damage: *damage,
         }),
     }
-}
-
-fn record_payload<'a>(found: &ScannedRecord, bytes: &'a [u8]) -> &'a [u8] {
-    let record = byte_range(bytes, found.offset, found.offset + found.header.size());
-    record
-        .and_then(|record| record::payload(record, &found.header))
-        .unwrap_or_default()
 }

@@ -13,7 +13,9 @@ use crate::error::OpenError;
 use crate::format::names::FileName;
 use crate::index::{FileKind, LocationIndex, SegmentUse};
 use crate::recovery::cold_scan;
-use crate::recovery::listing::{DirectoryListing, list_files, lock_existing_journal};
+use crate::recovery::listing::{
+    DirectoryListing, StoredCheckpoint, list_files, lock_existing_journal,
+};
 use crate::recovery::replay::Replay;
 use crate::recovery::scan::ScanEvent;
 use crate::recovery::walk::{FullLogScan, LogVisitor};
@@ -41,22 +43,29 @@ impl<D: Disk> Inspection<D> {
         let lock = lock_existing_journal(disk)?;
         let listing = list_files(disk)?;
         let mut checkpoints = BTreeMap::new();
-        for (shard, index, payload) in &listing.checkpoints.newest {
+        for StoredCheckpoint {
+            shard,
+            index,
+            payload,
+        } in &listing.checkpoints.newest
+        {
             checkpoints.insert(*shard, (*index, payload.len() as u64));
-            let replayed = replay.checkpoint(*shard, *index, payload);
-            replayed.map_err(|message| OpenError::Replay {
-                position: None,
-                message,
-            })?;
+            replay
+                .checkpoint(*shard, *index, payload)
+                .map_err(|message| OpenError::Replay {
+                    position: None,
+                    message,
+                })?;
         }
-        let mut walk = FullLogScan::new(&listing, true);
-        let mut counting = RecordClassCounter {
+
+        let mut walk = FullLogScan::lenient(&listing);
+        let mut counter = RecordClassCounter {
             replay,
             classes: BTreeMap::new(),
         };
-        walk.run(&listing, &mut counting)?;
-        let cold = cold_scan::load_compacted_files(&listing, &mut counting, &mut walk.report)?;
-        let classes = counting.classes;
+        walk.run(&listing, &mut counter)?;
+        let cold = cold_scan::load_compacted_files(&listing, &mut counter, &mut walk.report)?;
+        let classes = counter.classes;
         let folder_bytes = total_file_bytes(disk)?;
         let prepared = listing.unused.len() as u64;
         let spares = listing.spares.len() as u64;
@@ -136,8 +145,12 @@ fn total_file_bytes<D: Disk>(disk: &D) -> Result<u64, OpenError> {
     let names = disk
         .list()
         .map_err(OpenError::io("listing the data directory"))?;
-    // An entry that cannot be opened is not a journal file.
-    let length = |name: &String| disk.open(name).and_then(|file| file.len()).unwrap_or(0);
-    let ours = |name: &&String| !matches!(FileName::parse(name), FileName::Temporary);
-    Ok(names.iter().filter(ours).map(length).sum())
+    let mut bytes = 0;
+    for name in &names {
+        if FileName::parse(name) != FileName::Temporary {
+            // An entry that cannot be opened is not a journal file.
+            bytes += disk.open(name).and_then(|file| file.len()).unwrap_or(0);
+        }
+    }
+    Ok(bytes)
 }

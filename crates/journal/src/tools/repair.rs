@@ -54,7 +54,7 @@ fn repair_directory<D: Disk>(
     resume_file::remove(disk).map_err(OpenError::io(crate::format::names::RESUME))?;
     let renamed = restore_segment_names(disk)?;
     let listing = list_files(disk)?;
-    let mut walk = FullLogScan::new(&listing, true);
+    let mut walk = FullLogScan::lenient(&listing);
     let mut plan = RepairPlan::default();
     walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
     walk.run(&listing, &mut plan)?;
@@ -62,20 +62,19 @@ fn repair_directory<D: Disk>(
     let last = walk.last_number;
     let mut report = walk.into_report();
     report.actions = renamed;
-    let numbers: Vec<u64> = listing
-        .used
-        .iter()
-        .skip(1)
-        .map(|next| next.number)
-        .collect();
+
     for (at, segment_file) in listing.used.iter().enumerate() {
-        let last_batch_number = numbers.get(at).map_or(last, |next| next.saturating_sub(1));
+        let last_batch_number = listing
+            .used
+            .get(at + 1)
+            .map_or(last, |next| next.number.saturating_sub(1));
         let id = segment_file.segment.id;
-        let done = repair_segment(disk, segment_file, &plan, last_batch_number)
+        let outcome = repair_segment(disk, segment_file, &plan, last_batch_number)
             .map_err(OpenError::io(FileName::Segment(id).to_string()))?;
-        report.actions.extend(done.actions);
-        report.unmended.extend(done.unrepaired);
+        report.actions.extend(outcome.actions);
+        report.unmended.extend(outcome.unrepaired);
     }
+
     for (segment_file, id) in listing.cold.iter().zip(listing.next_id..) {
         let name = FileName::Cold(segment_file.segment.id).to_string();
         let actions = repair_compacted_file(disk, segment_file, id).map_err(OpenError::io(name))?;
@@ -105,10 +104,11 @@ struct SegmentDamage {
     payloads: Vec<(ScannedRecord, Damage)>,
     missing: Vec<MissingRecords>,
     /// Damaged headers that caused no loss of records.
-    batches: Vec<Damage>,
-    /// The valid record headers, by offset. `starts` has the batch headers.
+    harmless: Vec<Damage>,
+    /// The valid record headers, by offset.
     records: BTreeMap<u64, RecordHeader>,
-    starts: BTreeMap<u64, BatchHeader>,
+    /// The valid batch headers, by offset.
+    batches: BTreeMap<u64, BatchHeader>,
     end: u64,
 }
 
@@ -135,7 +135,7 @@ impl LogVisitor for RepairPlan {
         let findings = self.segments.entry(segment).or_default();
         match event {
             ScanEvent::Batch(header) => {
-                findings.starts.insert(header.offset, *header);
+                findings.batches.insert(header.offset, *header);
             }
             ScanEvent::Record(found) => {
                 findings.records.insert(found.offset, found.header);
@@ -145,7 +145,7 @@ impl LogVisitor for RepairPlan {
                 findings.payloads.push((*found, *damage));
             }
             ScanEvent::Missing(missing) => findings.missing.push(missing.clone()),
-            ScanEvent::Harmless(damage) => findings.batches.push(*damage),
+            ScanEvent::Harmless(damage) => findings.harmless.push(*damage),
         }
     }
 
@@ -177,10 +177,6 @@ fn repair_segment<D: Disk>(
     plan: &RepairPlan,
     last_batch_number: u64,
 ) -> io::Result<RepairOutcome> {
-    let RepairOutcome {
-        mut actions,
-        mut unrepaired,
-    } = RepairOutcome::default();
     let Some(findings) = plan.segments.get(&segment_file.segment.id) else {
         return Ok(RepairOutcome::default());
     };
@@ -195,67 +191,26 @@ fn repair_segment<D: Disk>(
         // Treat the truncated part as damage. Restoring the length gives room for placeholders.
         bytes.resize(to_usize(full_length), 0);
     }
+
     let mut patch = SegmentPatch {
         segment_file,
         bytes: bytes.clone(),
         findings,
     };
-    for (found, damage) in &findings.payloads {
-        patch.replace_record_with_placeholder(found);
-        actions.push(format!(
-            "dropped {:?} record {}: {damage}",
-            found.header.class,
-            found.position()
-        ));
-    }
-    for missing in &findings.missing {
-        let same = |lost: &&LostRecords| is_same_location(&lost.damage, &missing.damage);
-        let lost: Vec<&LostRecords> = plan.lost.iter().filter(same).collect();
-        if patch
-            .replace_missing_records(missing, &lost, last_batch_number)
-            .is_none()
-        {
-            unrepaired.push(format!(
-                "no space in the segment to record the loss: {}",
-                missing.damage
-            ));
-        }
-    }
-    for damage in &findings.batches {
-        match damage.kind {
-            DamageKind::BatchHeader => {
-                patch.restore_batch_header(damage.offset, last_batch_number);
-                Some(())
-            }
-            DamageKind::RecordHeader => {
-                patch.fill_with_placeholders(damage.offset, damage.length, &[])
-            }
-            DamageKind::Payload { .. } | DamageKind::SegmentHeader | DamageKind::MissingBatches => {
-                None
-            }
-        };
-    }
-    if segment_file.has_damaged_header {
-        let length = segment_file.segment.length;
-        let id = segment_file.segment.id;
-        let salt = segment_file.segment.salt;
-        let header = SegmentHeader {
-            id,
-            salt,
-            length,
-            fresh: false,
-            cold: false,
-        };
-        patch.write(0, &header.encode());
-    }
+    let RepairOutcome {
+        mut actions,
+        unrepaired,
+    } = patch.replace_damaged_records(&plan.lost, last_batch_number);
+    patch.restore_headers(last_batch_number);
     let new = patch.bytes;
+
     if is_truncated && let Some(last) = full_length.checked_sub(1) {
         segment_file.segment.file.write_at(&[0], last)?;
         segment_file.segment.file.sync_data()?;
         let id = segment_file.segment.id;
-        let left = segment_file.segment.length;
+        let truncated_length = segment_file.segment.length;
         actions.push(format!(
-            "bytes {left} to {full_length} of segment {id} were filled with zeros"
+            "bytes {truncated_length} to {full_length} of segment {id} were filled with zeros"
         ));
     }
     if new != bytes {
@@ -273,8 +228,8 @@ fn repair_segment<D: Disk>(
     })
 }
 
-fn is_same_location(one: &Damage, other: &Damage) -> bool {
-    (one.segment, one.offset) == (other.segment, other.offset)
+fn is_same_location(damage: &Damage, other: &Damage) -> bool {
+    damage.segment == other.segment && damage.offset == other.offset
 }
 
 /// Copies every changed sector to a quarantine file, then overwrites it.
@@ -296,6 +251,7 @@ fn quarantine_and_overwrite<D: Disk>(
             _ => changed.push((start, start + new.len() as u64)),
         }
     }
+
     for (start, end) in &changed {
         let name = quarantine_name(disk, &format!("{id:010}-{start}"))?;
         write_atomic(
@@ -307,6 +263,7 @@ fn quarantine_and_overwrite<D: Disk>(
             "bytes {start} to {end} of segment {id} copied to {name}"
         ));
     }
+
     for (start, end) in &changed {
         segment_file
             .segment
@@ -315,6 +272,24 @@ fn quarantine_and_overwrite<D: Disk>(
     }
     segment_file.segment.file.sync_data()?;
     Ok(actions)
+}
+
+/// Damaged bytes of a segment, and the lost records whose placeholders will overwrite them.
+struct DamagedRegion {
+    offset: u64,
+    length: u64,
+    runs: Vec<LostRecordRange>,
+}
+
+impl DamagedRegion {
+    fn has_room_for(&self, run: &LostRecordRange) -> bool {
+        let used: u64 = self
+            .runs
+            .iter()
+            .map(LostRecordRange::placeholder_bytes)
+            .sum();
+        used + run.placeholder_bytes() <= self.length
+    }
 }
 
 /// An in-memory copy of a segment that is being repaired.
@@ -327,6 +302,67 @@ struct SegmentPatch<'a, F> {
 impl<F> SegmentPatch<'_, F> {
     fn write(&mut self, offset: u64, bytes: &[u8]) {
         crate::layout::write_field(&mut self.bytes, to_usize(offset), bytes);
+    }
+
+    /// Writes placeholders over the records that are damaged or lost.
+    fn replace_damaged_records(
+        &mut self,
+        lost_records: &[LostRecords],
+        last_batch_number: u64,
+    ) -> RepairOutcome {
+        let mut outcome = RepairOutcome::default();
+        for (found, damage) in &self.findings.payloads {
+            self.replace_record_with_placeholder(found);
+            outcome.actions.push(format!(
+                "dropped {:?} record {}: {damage}",
+                found.header.class,
+                found.position()
+            ));
+        }
+
+        for missing in &self.findings.missing {
+            let lost: Vec<&LostRecords> = lost_records
+                .iter()
+                .filter(|lost| is_same_location(&lost.damage, &missing.damage))
+                .collect();
+            let replaced = self.replace_missing_records(missing, &lost, last_batch_number);
+            if replaced.is_none() {
+                outcome.unrepaired.push(format!(
+                    "no space in the segment to record the loss: {}",
+                    missing.damage
+                ));
+            }
+        }
+        outcome
+    }
+
+    /// Overwrites the damaged headers that caused no loss of records.
+    fn restore_headers(&mut self, last_batch_number: u64) {
+        for damage in &self.findings.harmless {
+            match damage.kind {
+                DamageKind::BatchHeader => {
+                    self.restore_batch_header(damage.offset, last_batch_number);
+                }
+                DamageKind::RecordHeader => {
+                    self.fill_with_placeholders(damage.offset, damage.length, &[]);
+                }
+                DamageKind::Payload { .. }
+                | DamageKind::SegmentHeader
+                | DamageKind::MissingBatches => {}
+            }
+        }
+
+        if self.segment_file.has_damaged_header {
+            let segment = &self.segment_file.segment;
+            let header = SegmentHeader {
+                id: segment.id,
+                salt: segment.salt,
+                length: segment.length,
+                fresh: false,
+                cold: false,
+            };
+            self.write(0, &header.encode());
+        }
     }
 
     /// Replaces a record with a placeholder of the same position and length.
@@ -357,7 +393,9 @@ impl<F> SegmentPatch<'_, F> {
                 let (start, length) = *missing.regions.first()?;
                 let length = length.max((self.bytes.len() as u64).saturating_sub(start));
                 let needed = batch::HEADER_BYTES + PLACEHOLDER_BYTES * runs.len() as u64;
-                (round_up_to_sector(needed) <= length).then_some(())?;
+                if round_up_to_sector(needed) > length {
+                    return None;
+                }
                 let room = round_up_to_sector(needed) - batch::HEADER_BYTES;
                 self.fill_with_placeholders(start + batch::HEADER_BYTES, room, &runs)?;
                 self.write_batch_header(
@@ -371,16 +409,20 @@ impl<F> SegmentPatch<'_, F> {
             | DamageKind::RecordHeader
             | DamageKind::Payload { .. }
             | DamageKind::SegmentHeader => {
-                let mut regions: Vec<(u64, u64, Vec<LostRecordRange>)> = missing
+                let mut regions: Vec<DamagedRegion> = missing
                     .regions
                     .iter()
-                    .map(|(offset, length)| (*offset, *length, Vec::new()))
+                    .map(|&(offset, length)| DamagedRegion {
+                        offset,
+                        length,
+                        runs: Vec::new(),
+                    })
                     .collect();
                 for run in runs {
                     self.place_in_damaged_region(run, &mut regions)?;
                 }
-                for (offset, length, runs) in regions {
-                    self.fill_with_placeholders(offset, length, &runs)?;
+                for region in regions {
+                    self.fill_with_placeholders(region.offset, region.length, &region.runs)?;
                 }
                 if missing.count.is_none() {
                     self.restore_batch_header(missing.batch, last_batch_number);
@@ -391,17 +433,17 @@ impl<F> SegmentPatch<'_, F> {
     }
 
     /// Chooses the damaged region for the placeholder of lost records, keeping them in index order.
+    /// Returns `None` if no suitable region has room.
     fn place_in_damaged_region(
         &self,
         run: LostRecordRange,
-        regions: &mut [(u64, u64, Vec<LostRecordRange>)],
+        regions: &mut [DamagedRegion],
     ) -> Option<()> {
-        let of_shard = |header: &RecordHeader| header.position.shard == run.first.shard;
         let records = self
             .findings
             .records
             .iter()
-            .filter(|(_, header)| of_shard(header));
+            .filter(|(_, header)| header.position.shard == run.first.shard);
         let mut after = 0;
         let mut before = u64::MAX;
         for (offset, header) in records {
@@ -411,19 +453,16 @@ impl<F> SegmentPatch<'_, F> {
                 before = before.min(*offset);
             }
         }
-        let (.., runs) = regions.iter_mut().rev().find(|(offset, length, runs)| {
-            let needed = runs
-                .iter()
-                .map(LostRecordRange::placeholder_bytes)
-                .sum::<u64>()
-                + run.placeholder_bytes();
-            *offset >= after && *offset < before && needed <= *length
-        })?;
-        runs.push(run);
+        let region = regions
+            .iter_mut()
+            .rev()
+            .find(|region| (after..before).contains(&region.offset) && region.has_room_for(&run))?;
+        region.runs.push(run);
         Some(())
     }
 
     /// Fills a region with placeholders for the lost ranges, and the rest with a filler record.
+    /// Returns `None` if they do not fit.
     fn fill_with_placeholders(
         &mut self,
         offset: u64,
@@ -439,12 +478,16 @@ impl<F> SegmentPatch<'_, F> {
             } else {
                 run.placeholder_bytes()
             };
-            (size >= run.placeholder_bytes()).then_some(())?;
+            if size < run.placeholder_bytes() {
+                return None;
+            }
             self.write_placeholder(offset, size, Some(*run));
             offset += size;
         }
         if offset < end {
-            (end - offset >= record::HEADER_BYTES).then_some(())?;
+            if end - offset < record::HEADER_BYTES {
+                return None;
+            }
             self.write_placeholder(offset, end - offset, None);
         }
         Some(())
@@ -459,7 +502,7 @@ impl<F> SegmentPatch<'_, F> {
 
     /// Rewrites the damaged header of a batch whose records are already valid.
     fn restore_batch_header(&mut self, start: u64, last_batch_number: u64) {
-        match self.findings.starts.range(start + 1..).next() {
+        match self.findings.batches.range(start + 1..).next() {
             Some((next, header)) => {
                 self.write_batch_header(start, *next, header.number.saturating_sub(1));
             }
@@ -478,6 +521,7 @@ impl<F> SegmentPatch<'_, F> {
             classes.insert(header.class);
             offset += header.size();
         }
+
         // The previous batch is in this segment, except for the first batch, where it is unknown.
         let previous = if start == segment::HEADER_BYTES {
             0

@@ -58,7 +58,7 @@ pub(crate) fn accept_loss_of_missing_files<D: Disk>(
     report: &mut Report,
 ) -> Result<(), OpenError> {
     let found = list_files(disk)?;
-    let mut walk = FullLogScan::new(&found, true);
+    let mut walk = FullLogScan::lenient(&found);
     let mut visitor: &mut dyn Replay = &mut NoReplay;
     walk.run(&found, &mut visitor)?;
     let cold = cold_scan::load_compacted_files(&found, &mut visitor, &mut Report::default())?;
@@ -112,8 +112,10 @@ pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenE
     if !is_damaged && found.inventory.required_files() == Some(&names) {
         return Ok(None);
     }
-    let written = found.inventory.write_initial_list(disk, names);
-    written.map_err(OpenError::io("writing the inventory"))?;
+    found
+        .inventory
+        .write_initial_list(disk, names)
+        .map_err(OpenError::io("writing the inventory"))?;
     Ok(is_damaged.then(|| "the inventory was rebuilt from the existing files".to_owned()))
 }
 
@@ -125,39 +127,45 @@ fn find_unrecoverable_shards<F>(
 ) -> BTreeMap<ShardId, u64> {
     let known = walk.last_record_indexes();
     let last = |shard: ShardId| known.get(&shard).copied().unwrap_or(0);
-    let has_checkpoint = |shard| {
-        listing
-            .checkpoints
-            .newest_index_by_shard()
-            .contains_key(&shard)
-    };
-    let has_start = |shard| {
-        let mut runs = walk
-            .contents
-            .iter()
-            .filter_map(|file| file.runs.get(&shard));
-        has_checkpoint(shard) || runs.any(|run| run.ordinal_in_file(1).is_some())
-    };
-    let has_gap = |shard| walk.gaps.iter().any(|gap| gap.shard == shard);
+    let checkpoints = listing.checkpoints.newest_index_by_shard();
     let absent = missing::missing_required_files(listing);
-    let mut found: Vec<(ShardId, u64)> = absent
+    let lost_checkpoints = absent
         .iter()
         .filter_map(|name| name.checkpoint_position())
-        .chain(listing.checkpoints.damaged.iter().copied())
-        .filter(|(shard, index)| last(*shard) < *index || has_gap(*shard) || !has_start(*shard))
-        .collect();
+        .chain(listing.checkpoints.damaged.iter().copied());
+
+    // The log replaces a lost checkpoint only if it has every record up to that checkpoint,
+    // starting from the shard's first record or from another checkpoint.
+    let mut found = Vec::new();
+    for (shard, index) in lost_checkpoints {
+        let has_start = checkpoints.contains_key(&shard) || has_first_record(walk, shard);
+        let has_gap = walk.gaps.iter().any(|gap| gap.shard == shard);
+        if last(shard) < index || has_gap || !has_start {
+            found.push((shard, index));
+        }
+    }
+
     let without_start = walk.gaps.iter().filter(|gap| gap.first == 1);
     found.extend(without_start.map(|gap| (gap.shard, gap.last)));
     found.extend(missing::shards_without_checkpoint(walk, cold));
     if found.is_empty() && listing.inventory.required_files().is_none() {
         found.extend(missing::infer_missing_user_catalog(listing, walk).map(|shard| (shard, 1)));
     }
+
     let mut lost = BTreeMap::new();
     for (shard, index) in found {
         let highest = lost.entry(shard).or_insert_with(|| last(shard));
         *highest = index.max(*highest);
     }
     lost
+}
+
+/// Whether the log still has the shard's first record.
+fn has_first_record(walk: &FullLogScan, shard: ShardId) -> bool {
+    walk.contents
+        .iter()
+        .filter_map(|file| file.runs.get(&shard))
+        .any(|run| run.ordinal_in_file(1).is_some())
 }
 
 /// Passes the readable records of a lost shard to `salvage`, and writes the new checkpoint.
@@ -176,25 +184,29 @@ fn replace_lost_shard_state<D: Disk>(
                 && found.position().shard == shard
                 && !found.is_lost_record_placeholder()
             {
-                let location = (
-                    &segment_file.segment.file,
-                    found.offset,
-                    found.header.length,
+                let start = found.offset + record::HEADER_BYTES;
+                let payload_range = start..start + u64::from(found.header.length);
+                locations.insert(
+                    found.position().index,
+                    (&segment_file.segment.file, payload_range),
                 );
-                locations.insert(found.position().index, location);
             }
         });
     }
+
     let read = |index: u64| {
-        let (file, offset, length) = locations.get(&index).ok_or(io::ErrorKind::NotFound)?;
-        let mut payload = vec![0; *length as usize];
-        file.read_at(&mut payload, offset + record::HEADER_BYTES)?;
+        let (file, range) = locations.get(&index).ok_or(io::ErrorKind::NotFound)?;
+        let mut payload = vec![0; to_usize(range.end - range.start)];
+        file.read_at(&mut payload, range.start)?;
         Ok(payload)
     };
     let mut actions = Vec::new();
     let mut damaged = Vec::new();
     for name in listing.damaged_checkpoint_files() {
-        if name.checkpoint_position().is_none_or(|(of, _)| of != shard) {
+        if name
+            .checkpoint_position()
+            .is_none_or(|(file_shard, _)| file_shard != shard)
+        {
             continue;
         }
         let name = name.to_string();
@@ -211,6 +223,7 @@ fn replace_lost_shard_state<D: Disk>(
             damaged = bytes;
         }
     }
+
     let payload = salvage(&LostShard {
         shard,
         index,
@@ -221,6 +234,7 @@ fn replace_lost_shard_state<D: Disk>(
     for name in FileName::checkpoint_files(shard, index) {
         checkpoint_file::write(disk, name, &[&payload])?;
     }
+
     let name = FileName::Checkpoint(shard, index);
     actions.push(format!("{name} replaces the lost state of shard {shard}"));
     Ok(actions)
@@ -236,15 +250,18 @@ fn write_lost_record_placeholders<'a, D: Disk>(
 ) -> io::Result<Vec<String>> {
     // For each segment, the last unused batch number before it, for a placeholder segment.
     let mut unused = BTreeMap::new();
-    let mut free = None;
-    let mut before = 0;
+    let mut unused_number = None;
+    let mut previous_number = 0;
     for (segment_file, contents) in listing.used.iter().zip(&walk.contents) {
-        if before + 1 < segment_file.number {
-            free = Some(segment_file.number - 1);
+        if previous_number + 1 < segment_file.number {
+            unused_number = Some(segment_file.number - 1);
         }
-        before = contents.last_number;
-        unused.extend(free.map(|number| (segment_file.segment.id, number)));
+        previous_number = contents.last_number;
+        if let Some(number) = unused_number {
+            unused.insert(segment_file.segment.id, number);
+        }
     }
+
     let mut gap_segments: BTreeMap<u64, Vec<&RecordGap>> = BTreeMap::new();
     for gap in gaps {
         // The placeholder for lost records must come after the earlier records of its shard.
@@ -259,6 +276,7 @@ fn write_lost_record_placeholders<'a, D: Disk>(
             gap_segments.entry(*number).or_default().push(gap);
         }
     }
+
     let mut actions = Vec::new();
     let first_id = listing.next_id;
     for ((number, gaps), id) in gap_segments.into_iter().zip(first_id..) {
@@ -295,6 +313,7 @@ fn encode_placeholder_segment(id: u64, salt: u64, number: u64, gaps: &[&RecordGa
             salt,
         ));
     }
+
     let batch = BatchHeader {
         classes: RecordClassSet::ALL,
         salt,
@@ -327,18 +346,20 @@ fn restore_checkpoints<D: Disk>(
 ) -> io::Result<Vec<String>> {
     let mut actions = Vec::new();
     let bad_copies: BTreeSet<&FileName> = listing.checkpoints.bad_copies.iter().collect();
-    for (shard, index, payload) in &listing.checkpoints.newest {
-        for name in FileName::checkpoint_files(*shard, *index) {
+    for checkpoint in &listing.checkpoints.newest {
+        for name in checkpoint.file_names() {
             if bad_copies.contains(&name)
                 && (listing.has_file(name) || listing.is_in_inventory(name))
             {
-                checkpoint_file::write(disk, name, &[payload])?;
+                checkpoint_file::write(disk, name, &[&checkpoint.payload])?;
                 actions.push(format!("{name} was restored from its second copy"));
             }
         }
     }
+
     for name in listing.damaged_checkpoint_files() {
-        let (name, target) = (name.to_string(), quarantine_name(disk, &name.to_string())?);
+        let name = name.to_string();
+        let target = quarantine_name(disk, &name)?;
         disk.rename(&name, &target)?;
         disk.sync_folder()?;
         actions.push(format!(

@@ -23,7 +23,7 @@ pub fn verify<D: Disk>(disk: &D) -> Result<Report, OpenError> {
 pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report, OpenError> {
     let _lock = lock_existing_journal(disk)?;
     let listing = list_files(disk)?;
-    let mut walk = FullLogScan::new(&listing, true);
+    let mut walk = FullLogScan::lenient(&listing);
     walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
     walk.replay_checkpoints(&listing, replay)?;
     let mut visitor = replay;
@@ -41,21 +41,24 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
             &mut walk.report,
         )?);
     }
+
     // As in `Journal::open`, a record counts as present if its file's index lists it, even if it is
     // damaged.
     let mut no_replay: &mut dyn Replay = &mut NoReplay;
-    let known = cold_scan::load_compacted_files(&listing, &mut no_replay, &mut Report::default())?;
-    let known: Vec<_> = known.iter().map(|file| &file.contents).collect();
+    let loaded = cold_scan::load_compacted_files(&listing, &mut no_replay, &mut Report::default())?;
+    let indexes: Vec<_> = loaded.iter().map(|file| &file.contents).collect();
     walk.fail_on_file_problems(missing::infer_missing_files(
-        &listing, &walk, &known, visitor,
+        &listing, &walk, &indexes, visitor,
     ))?;
     let mut report = walk.into_report();
     for contents in &cold {
         report.add_compacted_file(contents);
     }
     report.harmless.extend(damaged_unused_segments(&listing));
-    let replaceable = missing::describe_damaged_file_copies(&listing).into_iter();
-    let line = |problem| format!("{problem}; its second copy is intact");
-    report.segments_damaged.extend(replaceable.map(line));
+    for problem in missing::describe_damaged_file_copies(&listing) {
+        report
+            .segments_damaged
+            .push(format!("{problem}; its second copy is intact"));
+    }
     Ok(report)
 }

@@ -1,3 +1,5 @@
+//! Tests of staged appends to one shard.
+
 use std::thread;
 use std::time::Duration;
 
@@ -30,7 +32,7 @@ fn read(journal: &Journal<MemoryDisk>, shard: ShardId, index: u64) -> Vec<u8> {
     journal.payload(shard, RecordIndex(index)).unwrap()
 }
 
-fn check(journal: &Journal<MemoryDisk>, written: &[(ShardId, u64, Vec<u8>)], seed: u64) {
+fn assert_payloads(journal: &Journal<MemoryDisk>, written: &[(ShardId, u64, Vec<u8>)], seed: u64) {
     for (shard, index, payload) in written {
         assert!(read(journal, *shard, *index) == *payload, "seed {seed}");
     }
@@ -40,7 +42,7 @@ fn check(journal: &Journal<MemoryDisk>, written: &[(ShardId, u64, Vec<u8>)], see
 fn shard_batches_give_the_same_records_references_and_commits_as_locked_batches() {
     for seed in 0..3_u64 {
         let mut state = seed;
-        let mut below = |bound: usize| {
+        let mut random_below = |bound: usize| {
             state = state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1);
@@ -50,42 +52,49 @@ fn shard_batches_give_the_same_records_references_and_commits_as_locked_batches(
         let locked = open();
         let mut written = Vec::new();
         for _ in 0..25 {
-            let shard = ShardId(u32::try_from(1 + below(3)).unwrap());
+            let shard = ShardId(u32::try_from(1 + random_below(3)).unwrap());
             let marks = staged.marks(shard);
-            let (mut ours, mut theirs) = (staged.shard_batch(shard, &marks), locked.batch());
-            let (count, length_max) = [(1, 50), (100, 200), (30, 4000), (5, 300_000)][below(4)];
-            for _ in 0..below(count + 1) {
-                let byte = u8::try_from(below(256)).unwrap();
-                let length = below(length_max);
+            let mut staged_batch = staged.shard_batch(shard, &marks);
+            let mut locked_batch = locked.batch();
+            let (count, length_max) =
+                [(1, 50), (100, 200), (30, 4000), (5, 300_000)][random_below(4)];
+            for _ in 0..random_below(count + 1) {
+                let byte = u8::try_from(random_below(256)).unwrap();
+                let length = random_below(length_max);
                 let class = Class::Message;
                 let encode = filled(byte, length);
-                let index = ours.append_deferred(class, 2, encode);
-                assert_eq!(theirs.append_deferred(shard, class, 2, encode).index, index);
+                let index = staged_batch.append_deferred(class, 2, encode);
+                assert_eq!(
+                    locked_batch.append_deferred(shard, class, 2, encode).index,
+                    index
+                );
                 written.push((shard, index, vec![byte; length]));
-                if below(3) == 0 {
-                    ours.release(index, 1);
-                    theirs.release(shard, index, 1);
+                if random_below(3) == 0 {
+                    staged_batch.release(index, 1);
+                    locked_batch.release(shard, index, 1);
                 }
             }
-            if below(3) == 0 {
+            if random_below(3) == 0 {
                 let index = marks.appended();
-                ours.wait_for(index);
-                theirs.wait_for(Position { shard, index });
+                staged_batch.wait_for(index);
+                locked_batch.wait_for(Position { shard, index });
             }
-            drop((ours, theirs));
+            drop(staged_batch);
+            drop(locked_batch);
             assert_eq!(staged.pending_bytes(), locked.pending_bytes(), "{seed}");
-            let [is_due, expected] = [&staged, &locked].map(|one| one.wait_pending(Duration::ZERO));
+            let is_due = staged.wait_pending(Duration::ZERO);
+            let expected = locked.wait_pending(Duration::ZERO);
             assert_eq!(is_due, expected, "seed {seed}");
-            if below(5) == 0 {
+            if random_below(5) == 0 {
                 // Pending records are read from memory, and committed ones are verified.
-                check(&staged, &written, seed);
+                assert_payloads(&staged, &written, seed);
                 assert_eq!(staged.step().unwrap(), locked.step().unwrap(), "{seed}");
-                check(&staged, &written, seed);
+                assert_payloads(&staged, &written, seed);
                 written.clear();
             }
         }
         assert_eq!(staged.step().unwrap(), locked.step().unwrap(), "{seed}");
-        check(&staged, &written, seed);
+        assert_payloads(&staged, &written, seed);
         for shard in (1..=3).map(ShardId) {
             assert_eq!(staged.references(shard), locked.references(shard), "{seed}");
         }
