@@ -3,7 +3,8 @@
 //! ```text
 //! payload := (length:u32be item)*      the first item is a replication record, the rest are facts
 //! ```
-//! Invariant: it stands at the end of a batch of commands that is committed and on this node's disk.
+//! Invariant: a checkpoint is taken at the end of a batch of commands that is committed and on this
+//! node's disk.
 
 use menzil_core::Frozen;
 use menzil_journal::{CheckpointError, Disk, Freeze, Journal};
@@ -13,17 +14,17 @@ use menzil_model::{Fact, ShardId};
 use crate::entry::push_fact;
 use crate::record::{Record, Start};
 
-/// The place of a checkpoint in a replica's log.
+/// The position of a checkpoint in a replica's log.
 #[derive(Debug)]
 pub struct Cut {
     pub(crate) shard: ShardId,
     pub(crate) freeze: Freeze,
     pub(crate) start: Start,
-    /// The last entry whose records it does not keep.
+    /// The last entry whose records the checkpoint does not keep.
     pub(crate) unneeded: u64,
 }
 
-/// A frozen state with its place.
+/// A frozen state and its position in the log.
 #[derive(Debug)]
 pub struct Checkpoint {
     pub(crate) cut: Cut,
@@ -45,7 +46,7 @@ impl Checkpoint {
         }
     }
 
-    /// Writes it. If that succeeds, pass it to [`crate::Engine::checkpointed`].
+    /// Writes the checkpoint. If that succeeds, pass it to [`crate::Engine::checkpointed`].
     pub fn install<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), CheckpointError> {
         let mut payload = header(&Record::Start(self.cut.start.clone()));
         let mut write = |fact: &Fact| write_checkpoint_fact(fact, &mut payload);
@@ -70,13 +71,13 @@ pub(crate) fn header(record: &Record) -> Vec<u8> {
     payload
 }
 
-/// The replication record of a payload, which a single node's lacks, and the facts.
+/// Splits a payload into its replication record and its facts. The checkpoint of a single node has
+/// no replication record.
 pub(crate) fn split(payload: &[u8]) -> Result<(Option<Record>, &[u8]), String> {
     let mut reader = Reader::new(payload);
-    Ok(
-        match Record::decode(reader.long_string().unwrap_or_default())? {
-            Some(record) => (Some(record), reader.rest()),
-            None => (None, payload),
-        },
-    )
+    let first_item = reader.long_string().unwrap_or_default();
+    match Record::decode(first_item)? {
+        Some(record) => Ok((Some(record), reader.rest())),
+        None => Ok((None, payload)),
+    }
 }

@@ -1,4 +1,4 @@
-//! Changes to the references of records, by fact index, until the journal is told of them.
+//! Pending changes to the reference counts of journal records, by fact index.
 
 use menzil_core::Log;
 use menzil_journal::{Disk, Journal};
@@ -12,6 +12,7 @@ pub(crate) struct Counts {
     removed: Vec<Run>,
 }
 
+/// Consecutive records whose reference counts change by the same amount.
 #[derive(Clone, Copy, Debug)]
 struct Run {
     first: u64,
@@ -32,12 +33,13 @@ impl Counts {
         push(&mut self.removed, first, records, references);
     }
 
-    /// Tells the journal, additions first. Only facts above `new_after` may get their first
-    /// reference. Returns how many of those records are missing.
-    pub(crate) fn tell<D: Disk>(
+    /// Applies the changes to the journal, additions first. Only facts above `new_after` may get
+    /// their first reference. Returns how many of those records are missing.
+    pub(crate) fn flush<D: Disk>(
         &mut self,
         journal: &Journal<D>,
-        (shard, offsets): (ShardId, &Offsets),
+        shard: ShardId,
+        offsets: &Offsets,
         new_after: u64,
     ) -> u64 {
         let mut missing = 0;
@@ -57,9 +59,12 @@ impl Counts {
     }
 }
 
+/// Adds a run, and merges it into the last one if possible.
 fn push(runs: &mut Vec<Run>, first: u64, records: u64, references: u32) {
+    if references == 0 || records == 0 {
+        return;
+    }
     match runs.last_mut() {
-        _ if references == 0 || records == 0 => {}
         Some(last) if last.references == references && last.first + last.records == first => {
             last.records += records;
         }
@@ -74,7 +79,7 @@ fn push(runs: &mut Vec<Run>, first: u64, records: u64, references: u32) {
     }
 }
 
-/// The log of a follower, which only counts.
+/// A follower appends no facts, so its log only counts references.
 impl Log for Counts {
     fn append(&mut self, fact: &Fact, _: u32) -> u64 {
         self.append_lazy(fact)

@@ -1,4 +1,5 @@
-//! All replicas of a node.
+//! The replication engine, which holds all replicas of a node and passes messages and ticks to
+//! them.
 
 mod forced;
 mod groups;
@@ -37,9 +38,10 @@ const CLAIMS_EVERY_TICKS: u64 = 20;
 
 pub struct Options {
     pub node: NodeId,
-    /// For the timeouts of elections.
+    /// The seed of the random election timeouts.
     pub seed: u64,
-    /// The journal's newest bytes, in which entries are kept for a member that is away.
+    /// Entries are kept for an absent member while they are within this many bytes of the journal's
+    /// end.
     pub log_bytes: u64,
     /// The size at which an entry is ended.
     pub entry_bytes: usize,
@@ -49,14 +51,14 @@ pub struct Options {
 }
 
 impl Options {
-    /// From the node timeout to one and a half times that.
+    /// The range of election timeouts: from the node timeout to one and a half times that.
     pub(crate) fn election_ticks(&self) -> std::ops::Range<usize> {
         let ticks = usize::try_from(self.node_timeout_ms / TICK_MS).unwrap_or_default();
         ticks..ticks + ticks / 2
     }
 }
 
-/// What the host is to do.
+/// A request or a notification from the engine to its host.
 pub enum Event {
     Send {
         to: NodeId,
@@ -80,7 +82,7 @@ pub enum Event {
     Demoted(Arc<Leadership>),
     /// Run [`Engine::begin_reload`].
     Reload(GroupId),
-    /// Run it on another thread, and pass the result to [`Engine::finish_read`].
+    /// Run the read on another thread, and pass the result to [`Engine::finish_read`].
     Read(LogRead),
     /// Make a checkpoint, and send it with [`crate::Outgoing`].
     SnapshotWanted {
@@ -110,9 +112,10 @@ pub enum Event {
 }
 
 pub enum Warning {
-    /// It has committed entries that this node lacks, so its acknowledgements do not count.
+    /// The follower has committed entries that this node lacks, so its acknowledgements do not
+    /// count.
     Diverged,
-    /// The entries that it needs cannot be read, for that reason. It gets a snapshot.
+    /// The entries that the follower needs cannot be read, so it gets a snapshot.
     Unreadable(String),
 }
 
@@ -125,15 +128,18 @@ pub struct Engine<D: Disk> {
     /// Shards without a replica, until the journal has removed them.
     vacant: BTreeMap<ShardId, Vacant>,
     next_shard: u32,
-    /// Replicas that have something to do, that tick, and that wait for the disk.
+    /// The groups that have work for the next turn.
     dirty: BTreeSet<GroupId>,
+    /// The groups that get ticks, because they are not idle.
     awake: BTreeSet<GroupId>,
+    /// The groups that wait for a sync of the journal.
     syncing: BTreeSet<GroupId>,
     own_claims: Vec<crate::Claim>,
     has_view_changed: bool,
     start: Start,
 }
 
+/// A shard of the journal that belongs to no replica.
 #[derive(Clone, Copy)]
 struct Vacant {
     tombstone: Option<Tombstone>,
@@ -144,17 +150,18 @@ struct Vacant {
 impl<D: Disk> Engine<D> {
     /// Takes a message from another node. An error means that this node must stop.
     pub fn receive(&mut self, from: NodeId, message: Message, now_ms: u64) -> Result<(), String> {
-        if self.shared.nodes.heard(from) {
+        if self.shared.nodes.note_message(from) {
             self.shared.now_ms = now_ms;
             self.ping(from);
             self.wake_leaders();
             self.shared.has_new_claims = true;
             self.has_view_changed = true;
         }
+
         match message.0 {
             Body::Raft(envelope) => return self.receive_raft(from, *envelope),
             Body::Ping(ping) => {
-                if self.shared.nodes.pinged(from, ping, now_ms) {
+                if self.shared.nodes.note_ping(from, ping, now_ms) {
                     self.wake_leaders();
                     self.has_view_changed = true;
                 }
@@ -187,7 +194,7 @@ impl<D: Disk> Engine<D> {
             self.dirty.insert(group);
             return replica
                 .receive(envelope, &mut self.shared)
-                .map_err(|why| of_group(group, &why));
+                .map_err(|error| group_error(group, &error));
         }
         if envelope.raft.msg_type == MessageType::MsgHeartbeat {
             self.send(from, Body::Missing(group));
@@ -209,14 +216,16 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// Call it every [`TICK_MS`], and once only after a pause.
+    /// Advances the timers. Call it every [`TICK_MS`], and do not make up for missed ticks.
     pub fn tick(&mut self, now_ms: u64) {
         let shared = &mut self.shared;
-        (shared.now_ms, shared.ticks) = (now_ms, shared.ticks + 1);
+        shared.now_ms = now_ms;
+        shared.ticks += 1;
         shared.written = shared.journal.counters().bytes;
         for node in shared.nodes.tick(shared.options.election_ticks().start) {
             self.lose(node);
         }
+
         self.take_signals();
         let catalog = self.catalog_with_leavers();
         if catalog.is_some() {
@@ -224,25 +233,31 @@ impl<D: Disk> Engine<D> {
         }
         for group in &self.awake {
             if let Some(replica) = self.replicas.get_mut(group) {
-                let intended = catalog
-                    .as_ref()
-                    .filter(|_| *group == GroupId::CATALOG)
-                    .or_else(|| self.placements.get(group).map(|one| &one.members));
+                let intended = match &catalog {
+                    Some(members) if *group == GroupId::CATALOG => Some(members),
+                    _ => self
+                        .placements
+                        .get(group)
+                        .map(|placement| &placement.members),
+                };
                 replica.tick(intended, &mut self.shared);
                 self.dirty.insert(*group);
             }
         }
+
         if self.shared.ticks.is_multiple_of(PING_EVERY_TICKS) {
             self.ping_all();
         }
         if self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS) {
             self.behind_since_start();
+            self.shared.has_new_claims = true;
+        } else if self
+            .own_claims
+            .iter()
+            .any(|claim| self.has_recovered(claim))
+        {
+            self.shared.has_new_claims = true;
         }
-        self.shared.has_new_claims |= self.shared.ticks.is_multiple_of(CLAIMS_EVERY_TICKS)
-            || self
-                .own_claims
-                .iter()
-                .any(|claim| self.has_recovered(claim));
     }
 
     /// Whether a member that the claim lists as behind has caught up since.
@@ -254,12 +269,13 @@ impl<D: Disk> Engine<D> {
             .any(|id| {
                 self.replicas
                     .get(&claim.group)
-                    .is_some_and(|one| one.has_caught_up(*id, &self.shared))
+                    .is_some_and(|replica| replica.has_caught_up(*id, &self.shared))
             })
     }
 
-    /// Does what can be done now. Call it after messages, ticks, commits of the journal, and
-    /// whenever the engine asks for it. Returns whether work is left; an error stops the node.
+    /// Does the pending work of all replicas. Call it after messages, ticks and commits of the
+    /// journal, and whenever the engine asks for it. Returns whether work is left. After an error
+    /// the node must stop.
     pub fn turn(&mut self, now_ms: u64) -> Result<bool, String> {
         self.shared.now_ms = now_ms;
         self.take_signals();
@@ -271,10 +287,10 @@ impl<D: Disk> Engine<D> {
             };
             let has_more = replica
                 .turn(&mut self.shared)
-                .map_err(|why| of_group(group, &why))?;
-            set(&mut self.dirty, group, has_more);
-            set(&mut self.awake, group, !replica.timers.is_quiet);
-            set(&mut self.syncing, group, replica.is_syncing());
+                .map_err(|error| group_error(group, &error))?;
+            set_membership(&mut self.dirty, group, has_more);
+            set_membership(&mut self.awake, group, !replica.timers.is_quiet);
+            set_membership(&mut self.syncing, group, replica.is_syncing());
         }
         if std::mem::take(&mut self.shared.has_new_claims) {
             self.send_claims();
@@ -305,9 +321,11 @@ impl<D: Disk> Engine<D> {
 
     /// A draining node hands its groups to others, and is given none.
     pub fn set_draining(&mut self, is_draining: bool) {
-        if std::mem::replace(&mut self.shared.nodes.is_draining, is_draining) != is_draining {
+        if self.shared.nodes.is_draining != is_draining {
+            self.shared.nodes.is_draining = is_draining;
             self.wake_leaders();
-            // At once, because another node may be drained right after this one is revived.
+            // The ping is sent at once, because another node may be drained right after this one is
+            // revived.
             self.ping_all();
             (self.shared.signal.wake)();
         }
@@ -320,6 +338,7 @@ impl<D: Disk> Engine<D> {
         }
     }
 
+    /// Wakes the groups whose shards have appended facts.
     fn take_signals(&mut self) {
         let groups = std::mem::take(&mut *self.shared.signal.groups.lock());
         for group in groups {
@@ -335,8 +354,8 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// As [`Engine::wake`], for a call that no turn follows by itself.
-    fn touch(&mut self, group: GroupId) {
+    /// Wakes the group, and asks the host to call [`Engine::turn`].
+    fn schedule_turn(&mut self, group: GroupId) {
         self.wake(group);
         (self.shared.signal.wake)();
     }
@@ -370,11 +389,12 @@ impl<D: Disk> Engine<D> {
         let claims: Vec<_> = self
             .replicas
             .values()
-            .filter(|one| one.lead.is_some())
-            .filter_map(|one| one.claim(&self.shared))
+            .filter(|replica| replica.lead.is_some())
+            .filter_map(|replica| replica.claim(&self.shared))
             .collect();
-        if !self.own_claims.iter().eq(claims.iter().map(|one| &one.0)) {
-            self.own_claims = claims.iter().map(|one| one.0.clone()).collect();
+        let current = claims.iter().map(|(claim, _)| claim);
+        if !self.own_claims.iter().eq(current.clone()) {
+            self.own_claims = current.cloned().collect();
             self.has_view_changed = true;
         }
         let nodes = &self.shared.nodes;
@@ -390,11 +410,11 @@ impl<D: Disk> Engine<D> {
     }
 }
 
-fn of_group(group: GroupId, why: &str) -> String {
-    format!("replica of group {}: {why}", group.0)
+fn group_error(group: GroupId, error: &str) -> String {
+    format!("replica of group {}: {error}", group.0)
 }
 
-fn set(groups: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {
+fn set_membership(groups: &mut BTreeSet<GroupId>, group: GroupId, is_member: bool) {
     if is_member {
         groups.insert(group);
     } else {

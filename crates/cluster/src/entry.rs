@@ -10,20 +10,25 @@ use menzil_model::wire::{Reader, Truncated, Writer};
 
 use crate::group::Members;
 
-/// What an entry says besides its facts.
+const FLAG_ENDS_BATCH: u8 = 1;
+const FLAG_HAS_MEMBERS: u8 = 2;
+/// The size of the length that precedes each fact.
+const LENGTH_BYTES: usize = 4;
+
+/// The metadata of an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) first_fact: u64,
     pub(crate) count: u64,
-    /// The group's time when it was proposed.
+    /// The group's time when the entry was proposed.
     pub(crate) time_ms: u64,
-    /// It ends a batch of commands, so no later fact names a chunk before it.
+    /// Whether the entry ends a batch of commands. If so, no later fact refers to an earlier chunk.
     pub(crate) ends_batch: bool,
     /// The new membership, if it changes.
     pub(crate) members: Option<Box<Members>>,
 }
 
-/// How far a log goes.
+/// A position in a log, with the group's time and membership at that position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Point {
     /// The Raft index and term of the last entry.
@@ -45,7 +50,14 @@ impl Summary {
         out.put_varint(self.first_fact);
         out.put_varint(self.count);
         out.put_varint(self.time_ms);
-        out.put_u8(u8::from(self.ends_batch) | u8::from(self.members.is_some()) << 1);
+        let mut flags = 0;
+        if self.ends_batch {
+            flags |= FLAG_ENDS_BATCH;
+        }
+        if self.members.is_some() {
+            flags |= FLAG_HAS_MEMBERS;
+        }
+        out.put_u8(flags);
         if let Some(members) = &self.members {
             members.encode(out);
         }
@@ -56,19 +68,23 @@ impl Summary {
         let count = reader.varint()?;
         let time_ms = reader.varint()?;
         let flags = reader.u8()?;
-        let members = (flags & 2 != 0).then(|| Members::decode(reader));
+        let members = if flags & FLAG_HAS_MEMBERS == 0 {
+            None
+        } else {
+            Some(Box::new(Members::decode(reader)?))
+        };
         Ok(Self {
             first_fact,
             count,
             time_ms,
-            ends_batch: flags & 1 != 0,
-            members: members.transpose()?.map(Box::new),
+            ends_batch: flags & FLAG_ENDS_BATCH != 0,
+            members,
         })
     }
 }
 
 impl Point {
-    /// The start of a group whose state has the facts up to that one.
+    /// Returns the first position of a new group whose state includes the facts up to `fact`.
     pub(crate) fn first(fact: u64, time_ms: u64, members: Members) -> Self {
         Self {
             index: 1,
@@ -79,8 +95,8 @@ impl Point {
         }
     }
 
-    /// Moves on by one entry.
-    pub(crate) fn pass(&mut self, term: u64, summary: &Summary) {
+    /// Advances the position by one entry.
+    pub(crate) fn advance(&mut self, term: u64, summary: &Summary) {
         self.index += 1;
         self.term = term;
         self.fact = summary.last_fact();
@@ -111,11 +127,11 @@ impl Point {
 /// Appends one fact, which `encode` writes, to the data of an entry or a checkpoint.
 pub(crate) fn push_fact(data: &mut Vec<u8>, encode: impl FnOnce(&mut Vec<u8>)) {
     let start = data.len();
-    data.extend_from_slice(&[0; 4]);
+    data.extend_from_slice(&[0; LENGTH_BYTES]);
     encode(data);
-    let length = u32::try_from(data.len() - start - 4).unwrap_or(u32::MAX);
-    if let Some(place) = data.get_mut(start..start + 4) {
-        place.copy_from_slice(&length.to_be_bytes());
+    let length = u32::try_from(data.len() - start - LENGTH_BYTES).unwrap_or(u32::MAX);
+    if let Some(prefix) = data.get_mut(start..start + LENGTH_BYTES) {
+        prefix.copy_from_slice(&length.to_be_bytes());
     }
 }
 

@@ -5,7 +5,8 @@ use menzil_model::wire::{Reader, Truncated, Writer};
 /// A node's number in its cluster. It is not 0, and is never reused.
 pub type NodeId = u64;
 
-/// The replicas of one shard. It is the same on every node, and is never reused.
+/// The identifier of a Raft group, which replicates one shard. It is the same on every node, and is
+/// never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u64);
 
@@ -20,7 +21,8 @@ pub struct Members {
     pub learners: Vec<NodeId>,
 }
 
-/// Where the catalog wants a group. Its leader changes the membership to match, a node at a time.
+/// The membership that the catalog specifies for a group. The group's leader changes the actual
+/// membership to match, one node at a time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     /// The first voters, which start with an empty log. The first of them stands for election.
@@ -69,8 +71,8 @@ impl Members {
 
     /// Whether both have the same voters and the same learners, in any order.
     pub fn is_same(&self, other: &Self) -> bool {
-        let is_same = |one: &[NodeId], other: &[NodeId]| {
-            one.len() == other.len() && one.iter().all(|node| other.contains(node))
+        let is_same = |left: &[NodeId], right: &[NodeId]| {
+            left.len() == right.len() && left.iter().all(|node| right.contains(node))
         };
         is_same(&self.voters, &other.voters) && is_same(&self.learners, &other.learners)
     }

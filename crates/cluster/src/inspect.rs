@@ -10,7 +10,8 @@ use crate::group::Members;
 use crate::offsets::Offsets;
 use crate::record::{Record, Start, Vote};
 
-/// Which journal records are facts of a log. In a single node's directory, all of them are.
+/// Maps the journal records of each shard to the facts of its log. In a single node's directory,
+/// every record is a fact.
 #[derive(Debug, Default)]
 pub struct Logs(BTreeMap<ShardId, Extent>);
 
@@ -53,10 +54,12 @@ impl Logs {
 
     /// The fact index of a record. `None` if its entry is incomplete or was superseded.
     pub fn fact_of(&self, Position { shard, index }: Position) -> Option<u64> {
-        self.0.get(&shard).map_or(Some(index), |log| {
-            let fact = log.offsets.fact_of(index);
-            fact.filter(|fact| *fact <= log.last_fact)
-        })
+        let Some(log) = self.0.get(&shard) else {
+            return Some(index);
+        };
+        log.offsets
+            .fact_of(index)
+            .filter(|fact| *fact <= log.last_fact)
     }
 
     /// The journal index of a fact.
@@ -132,7 +135,7 @@ pub fn describe_record(payload: &[u8]) -> Option<String> {
         Ok(Record::Staged(group)) => format!("Staged group={}", group.0),
         Ok(Record::Retired(Some(tombstone))) => format!("Retired group={}", tombstone.group.0),
         Ok(Record::Retired(None)) => "Retired".to_owned(),
-        Err(why) => format!("cannot be decoded: {why}"),
+        Err(error) => format!("cannot be decoded: {error}"),
     })
 }
 

@@ -20,7 +20,7 @@ pub struct Leadership {
     pub term: u64,
     /// Where the previous leader's log ended.
     pub follows: LogPosition,
-    /// Where this node's journal has the group.
+    /// The shard of this node's journal that stores the group.
     pub shard: ShardId,
     pub offsets: Offsets,
     /// The group's time minus the node's.
@@ -52,7 +52,8 @@ pub struct LogPosition {
 }
 
 impl LogPosition {
-    /// After the entry with that Raft index, whose trailer has that fact index.
+    /// Returns the position after the entry with the Raft index `entry`, whose trailer has the fact
+    /// index `fact`.
     pub(crate) fn new(term: u64, entry: u64, fact: u64) -> Self {
         let facts = fact.wrapping_sub(entry);
         Self { term, facts }
@@ -67,7 +68,7 @@ pub struct ClosedLog {
     pub position: LogPosition,
 }
 
-/// How leaders reach the engine without locking it.
+/// The shared state through which shards notify the engine without locking it.
 pub(crate) struct Signal {
     /// The groups that have something to propose.
     pub(crate) groups: Mutex<Vec<GroupId>>,
@@ -146,7 +147,7 @@ impl Leadership {
         node_ms.saturating_add_signed(self.clock_offset_ms)
     }
 
-    /// For the requests that have arrived by now.
+    /// Returns a barrier for the requests that have arrived so far.
     pub fn barrier(&self) -> Barrier {
         Barrier {
             index: self.appended() + 1,
@@ -188,7 +189,7 @@ pub struct Barrier {
 }
 
 impl Barrier {
-    /// Changes nothing; for a node that is not in a cluster.
+    /// A barrier that delays nothing, for a node that is not in a cluster.
     pub const NONE: Self = Self {
         index: 0,
         is_used: false,

@@ -19,12 +19,12 @@ use crate::log_read::Reads;
 use crate::offsets::Offsets;
 use crate::record::Record;
 
-/// Entries in one message.
+/// The maximum number of entries in one message.
 const ENTRIES_MAX: usize = 1024;
-/// Bytes of entries in memory, beside the newest.
+/// The maximum size of the cached entries. The newest entry stays cached regardless.
 const CACHE_BYTES_MAX: u64 = 32 << 20;
 
-/// One entry.
+/// The metadata of one entry, and its data while that is cached.
 #[derive(Clone, Debug)]
 pub(crate) struct Slot {
     pub(crate) term: u64,
@@ -41,7 +41,7 @@ pub(crate) struct Slot {
 #[derive(Debug)]
 pub(crate) struct Slots {
     /// The entry before the first.
-    before: Before,
+    before: EntryId,
     slots: VecDeque<Slot>,
     pub(crate) offsets: Offsets,
     /// No entry below this index has its data.
@@ -49,8 +49,9 @@ pub(crate) struct Slots {
     cached_bytes: u64,
 }
 
+/// The fields that identify an entry. They are also kept for the last entry that was trimmed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Before {
+pub(crate) struct EntryId {
     pub(crate) index: u64,
     pub(crate) term: u64,
     pub(crate) fact: u64,
@@ -77,7 +78,7 @@ impl Slot {
 impl Slots {
     pub(crate) fn after(point: &crate::entry::Point, offsets: Offsets) -> Self {
         Self {
-            before: Before {
+            before: EntryId {
                 index: point.index,
                 term: point.term,
                 fact: point.fact,
@@ -99,24 +100,24 @@ impl Slots {
     }
 
     pub(crate) fn get(&self, index: u64) -> Option<&Slot> {
-        self.slots.get(self.place(index)?)
+        self.slots.get(self.offset(index)?)
     }
 
     /// The entries from that index on.
     pub(crate) fn from(&self, index: u64) -> impl Iterator<Item = &Slot> {
-        let place = self.place(index).unwrap_or(0).min(self.slots.len());
-        self.slots.range(place..)
+        let offset = self.offset(index).unwrap_or(0).min(self.slots.len());
+        self.slots.range(offset..)
     }
 
-    fn place(&self, index: u64) -> Option<usize> {
+    fn offset(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.first_index())?).ok()
     }
 
-    pub(crate) fn at(&self, index: u64) -> Option<Before> {
+    pub(crate) fn at(&self, index: u64) -> Option<EntryId> {
         if index == self.before.index {
             return Some(self.before);
         }
-        self.get(index).map(|slot| Before {
+        self.get(index).map(|slot| EntryId {
             index,
             term: slot.term,
             fact: slot.summary.last_fact(),
@@ -134,13 +135,18 @@ impl Slots {
             ));
         }
         while self.last_index() >= index {
-            let superseded = self.slots.pop_back().filter(|slot| slot.data.is_some());
-            self.cached_bytes -= superseded.map_or(0, |slot| slot.bytes);
+            if let Some(superseded) = self.slots.pop_back()
+                && superseded.data.is_some()
+            {
+                self.cached_bytes -= superseded.bytes;
+            }
         }
         self.offsets
             .note(slot.summary.first_fact, slot.first_record());
         self.cached_from = self.cached_from.min(index);
-        self.cached_bytes += slot.data.as_ref().map_or(0, |_| slot.bytes);
+        if slot.data.is_some() {
+            self.cached_bytes += slot.bytes;
+        }
         self.slots.push_back(slot);
         debug_assert_eq!(self.last_index(), index, "the log has a gap");
         Ok(())
@@ -156,9 +162,12 @@ impl Slots {
 
     pub(crate) fn drop_data(&mut self, through: u64) {
         while self.cached_from <= through.min(self.last_index()) {
-            let place = self.place(self.cached_from);
-            if let Some(slot) = place.and_then(|place| self.slots.get_mut(place)) {
-                self.cached_bytes -= slot.data.take().map_or(0, |_| slot.bytes);
+            let offset = self.offset(self.cached_from);
+            if let Some(slot) = offset.and_then(|offset| self.slots.get_mut(offset))
+                && slot.data.is_some()
+            {
+                slot.data = None;
+                self.cached_bytes -= slot.bytes;
             }
             self.cached_from += 1;
         }
@@ -170,9 +179,11 @@ impl Slots {
 
     /// Forgets the entries up to that index.
     pub(crate) fn trim(&mut self, through: u64) {
-        if let Some((place, before)) = self.place(through).zip(self.at(through)) {
+        if let Some(offset) = self.offset(through)
+            && let Some(before) = self.at(through)
+        {
             self.drop_data(through);
-            self.slots.drain(..=place);
+            self.slots.drain(..=offset);
             self.slots.shrink_to(2 * self.slots.len());
             self.before = before;
         }
@@ -197,11 +208,12 @@ impl<D: Disk> Log<D> {
         }
         if self.journal.is_longer_than_segment(entry.data.len() as u64) {
             for fact in facts(&entry.data) {
-                // Without room the writer waits for it.
+                // If no room can be made now, the journal's writer waits for it.
                 self.journal
                     .make_room_for_record(self.shard, fact.len() as u64);
             }
         }
+
         let trailer = Record::Trailer {
             index,
             term,
@@ -216,6 +228,7 @@ impl<D: Disk> Log<D> {
         }
         let trailer = batch.append(self.shard, Class::Topology, 0, |out| trailer.encode(out));
         drop(batch);
+
         let slot = Slot {
             term,
             summary,
@@ -229,7 +242,7 @@ impl<D: Disk> Log<D> {
 
     fn summary_of(&self, entry: &Entry) -> Result<Summary, String> {
         let summary = if entry.context.is_empty() {
-            // Raft made it for a new leader.
+            // This is the empty entry that Raft appends for a new leader.
             self.slots.at(entry.index - 1).map(|previous| Summary {
                 first_fact: previous.fact + 1,
                 count: 0,
@@ -243,8 +256,8 @@ impl<D: Disk> Log<D> {
         summary.ok_or_else(|| format!("entry {} is malformed", entry.index))
     }
 
-    /// The data of the entries from the index `first` on, as far as it is in memory. If that is
-    /// none, it asks for a [`crate::LogRead`].
+    /// Returns the data of `slots`, which begin at the index `first`, up to the first entry that is
+    /// not in memory. If the result is empty, a [`crate::LogRead`] is requested.
     pub(crate) fn data_of(&self, first: u64, slots: &[&Slot]) -> Vec<Bytes> {
         let mut reads = self.reads.borrow_mut();
         let present = |slot: &&Slot| {
@@ -261,8 +274,9 @@ impl<D: Disk> Log<D> {
         data
     }
 
-    /// The entries from that index on that fit into so many bytes, but at least one.
-    pub(crate) fn some(&self, first: u64, last: u64, bytes_max: u64) -> Vec<&Slot> {
+    /// Returns as many entries from `first` to `last` as fit in `bytes_max`. The first entry is
+    /// included whatever its size.
+    pub(crate) fn limited_range(&self, first: u64, last: u64, bytes_max: u64) -> Vec<&Slot> {
         let mut bytes = 0;
         let slots = (first..=last).zip(self.slots.from(first)).take(ENTRIES_MAX);
         slots
@@ -284,18 +298,19 @@ pub(crate) fn read<D: Disk>(
     let records = slots
         .iter()
         .flat_map(|slot| slot.first_record()..slot.record);
-    let mut read = journal
+    let mut payloads = journal
         .payloads(shard, records.map(RecordIndex))
         .into_iter();
-    let data_of = |slot: &&Slot| {
+    let mut entries = Vec::with_capacity(slots.len());
+    for slot in slots {
         let mut data = Vec::with_capacity(usize::try_from(slot.bytes).unwrap_or_default());
-        for (_, fact) in (0..slot.summary.count).zip(&mut read) {
+        for (_, fact) in (0..slot.summary.count).zip(&mut payloads) {
             let fact = fact.map_err(|error| error.to_string())?;
             push_fact(&mut data, |out| out.extend_from_slice(&fact));
         }
-        Ok(Bytes::from(data))
-    };
-    slots.iter().map(data_of).collect()
+        entries.push(Bytes::from(data));
+    }
+    Ok(entries)
 }
 
 /// An entry for Raft. Its protobuf fields stay empty, so that Raft parses nothing from the network.
@@ -333,7 +348,7 @@ impl<D: Disk> raft::Storage for Log<D> {
             return Err(StorageError::Compacted.into());
         }
         if !context.can_async() {
-            // They are not for a follower, and Raft looks only at their types.
+            // Raft wants these entries for itself, and looks only at their types.
             let mut entries = (low..high)
                 .zip(self.slots.from(low))
                 .map(|(index, slot)| Entry {
@@ -346,7 +361,8 @@ impl<D: Disk> raft::Storage for Log<D> {
             raft::util::limit_size(&mut entries, max_size.into());
             return Ok(entries);
         }
-        let slots = self.some(low, high - 1, max_size.into().unwrap_or(u64::MAX));
+
+        let slots = self.limited_range(low, high - 1, max_size.into().unwrap_or(u64::MAX));
         let data = self.data_of(low, &slots);
         if data.is_empty() {
             return Err(StorageError::LogTemporarilyUnavailable.into());

@@ -22,21 +22,22 @@ pub struct LogRead {
     pub(crate) runs: Runs,
 }
 
-/// For [`crate::Engine::finish_read`].
+/// The result of a [`LogRead`], for [`crate::Engine::finish_read`].
 pub struct LogData {
     pub(crate) group: GroupId,
     pub(crate) shard: ShardId,
-    /// By the journal index of the entry's trailer, which a later entry never reuses.
+    /// The data of each entry, by the journal index of its trailer, which no later entry reuses.
     pub(crate) entries: BTreeMap<u64, Bytes>,
     pub(crate) failures: Vec<Failure>,
 }
 
 /// A run that cannot be read.
 pub(crate) struct Failure {
-    /// Of its first entry.
+    /// The Raft index of the run's first entry.
     pub(crate) index: u64,
+    /// The journal index of that entry's trailer.
     pub(crate) record: u64,
-    pub(crate) why: String,
+    pub(crate) error: String,
 }
 
 /// A replica's reads.
@@ -49,7 +50,7 @@ pub(crate) struct Reads {
 }
 
 impl LogRead {
-    /// Blocks the thread.
+    /// Reads the entries from the journal. This blocks the thread.
     pub fn run<D: Disk>(self, journal: &Journal<D>) -> LogData {
         let mut entries = BTreeMap::new();
         let mut failures = Vec::new();
@@ -57,8 +58,14 @@ impl LogRead {
             let mut records = slots.iter().map(|slot| slot.record);
             match read(journal, self.shard, &Vec::from_iter(&slots)) {
                 Ok(data) => entries.extend(records.zip(data)),
-                Err(why) => {
-                    failures.extend(records.next().map(|record| Failure { index, record, why }));
+                Err(error) => {
+                    if let Some(record) = records.next() {
+                        failures.push(Failure {
+                            index,
+                            record,
+                            error,
+                        });
+                    }
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! What the engines of two nodes send each other. Messages may be lost, repeated or reordered.
+//! The messages between the engines of two nodes. They may be lost, repeated or reordered.
 //!
 //! ```text
 //! message := tag fields          a frame is any number of messages; numbers are varints
@@ -65,7 +65,8 @@ const MISSING: u8 = 34;
 const MEMORY_ALARM: u8 = 4;
 
 impl Message {
-    /// Whether it belongs on the connection for large entries, where it delays no other message.
+    /// Whether the message belongs on the connection for large entries, where it delays no other
+    /// message.
     pub fn is_bulk(&self) -> bool {
         matches!(&self.0, Body::Raft(envelope) if envelope.is_bulk)
     }
@@ -74,7 +75,11 @@ impl Message {
         match &self.0 {
             Body::Raft(envelope) => envelope.encode(out),
             Body::Ping(ping) => {
-                let alarm = u8::from(ping.has_memory_alarm) * MEMORY_ALARM;
+                let alarm = if ping.has_memory_alarm {
+                    MEMORY_ALARM
+                } else {
+                    0
+                };
                 out.put(&[PING, flags(ping.has_room, ping.is_draining) | alarm]);
                 out.put_varint(ping.time_ms);
             }
@@ -156,8 +161,10 @@ impl Envelope {
 
     fn encode(&self, out: &mut Vec<u8>) {
         let raft = &self.raft;
-        let code = (0..).zip(RAFT_TYPES).find(|code| code.1 == raft.msg_type);
-        out.put_u8(code.map_or(u8::MAX, |code| code.0));
+        let known = (0..)
+            .zip(RAFT_TYPES)
+            .find(|(_, msg_type)| *msg_type == raft.msg_type);
+        out.put_u8(known.map_or(u8::MAX, |(code, _)| code));
         out.put_u8(flags(self.is_quiet, raft.reject));
         for number in [
             self.group.0,
@@ -219,6 +226,7 @@ impl Envelope {
     }
 }
 
+/// Packs two flags into the two lowest bits of a byte.
 fn flags(first: bool, second: bool) -> u8 {
     u8::from(first) | u8::from(second) << 1
 }

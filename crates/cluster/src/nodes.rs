@@ -1,4 +1,5 @@
-//! What a node knows of the others: whether they are alive, their clocks, and what they lead.
+//! The state of the cluster's nodes as this node sees it: liveness, alarms, clocks and claims of
+//! leadership.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +13,16 @@ pub(crate) struct Nodes {
     pub(crate) is_draining: bool,
     /// See [`crate::Engine::set_outdated`].
     pub(crate) outdated: Vec<NodeId>,
-    others: BTreeMap<NodeId, Other>,
+    others: BTreeMap<NodeId, Peer>,
 }
 
 #[derive(Default)]
-struct Other {
+struct Peer {
     /// Ticks since its last message; `None` while it is lost.
     silence: Option<usize>,
     /// Its last ping, and the time here when that arrived.
     ping: Option<(Ping, u64)>,
+    /// The groups that the peer leads, each with the Raft index that it has applied.
     claims: BTreeMap<GroupId, (Claim, u64)>,
 }
 
@@ -42,7 +44,7 @@ impl Nodes {
     /// Sets the cluster's nodes. One that is not listed stays known while it is alive.
     pub(crate) fn set(&mut self, nodes: &[NodeId]) {
         self.others
-            .retain(|id, other| nodes.contains(id) || other.silence.is_some());
+            .retain(|id, peer| nodes.contains(id) || peer.silence.is_some());
         for id in nodes.iter().filter(|id| **id != self.me) {
             self.others.entry(*id).or_default();
         }
@@ -57,7 +59,7 @@ impl Nodes {
             || self
                 .others
                 .get(&node)
-                .is_some_and(|other| other.silence.is_some())
+                .is_some_and(|peer| peer.silence.is_some())
     }
 
     pub(crate) fn has_room(&self, node: NodeId) -> bool {
@@ -89,41 +91,48 @@ impl Nodes {
     }
 
     /// Notes a message. Returns whether the node was lost until now.
-    pub(crate) fn heard(&mut self, node: NodeId) -> bool {
-        let other = self.others.entry(node).or_default();
-        other.silence.replace(0).is_none()
+    pub(crate) fn note_message(&mut self, node: NodeId) -> bool {
+        let peer = self.others.entry(node).or_default();
+        peer.silence.replace(0).is_none()
     }
 
-    /// Returns whether the ping changes more than the time.
-    pub(crate) fn pinged(&mut self, node: NodeId, ping: Ping, now_ms: u64) -> bool {
+    /// Records a ping. Returns whether it differs from the previous one in more than its time.
+    pub(crate) fn note_ping(&mut self, node: NodeId, ping: Ping, now_ms: u64) -> bool {
         let before = self
             .others
             .entry(node)
             .or_default()
             .ping
             .replace((ping, now_ms));
-        let time_ms = ping.time_ms;
-        before.is_none_or(|(before, _)| Ping { time_ms, ..before } != ping)
-    }
-
-    /// Returns whether the node was alive until now.
-    pub(crate) fn lose(&mut self, node: NodeId) -> bool {
-        self.others.get_mut(&node).is_some_and(|other| {
-            other.claims.clear();
-            other.silence.take().is_some()
+        before.is_none_or(|(before, _)| {
+            Ping {
+                time_ms: ping.time_ms,
+                ..before
+            } != ping
         })
     }
 
-    /// Counts a tick, and returns the nodes that have been silent for more than so many.
+    /// Marks a node as lost. Returns whether it was alive until now.
+    pub(crate) fn lose(&mut self, node: NodeId) -> bool {
+        self.others.get_mut(&node).is_some_and(|peer| {
+            peer.claims.clear();
+            peer.silence.take().is_some()
+        })
+    }
+
+    /// Counts a tick, and returns the nodes that have been silent for more than `silence_max`
+    /// ticks.
     pub(crate) fn tick(&mut self, silence_max: usize) -> Vec<NodeId> {
-        self.others
-            .iter_mut()
-            .filter_map(|(id, other)| {
-                let silence = other.silence.as_mut()?;
+        let mut silent = Vec::new();
+        for (id, peer) in &mut self.others {
+            if let Some(silence) = &mut peer.silence {
                 *silence += 1;
-                (*silence > silence_max).then_some(*id)
-            })
-            .collect()
+                if *silence > silence_max {
+                    silent.push(*id);
+                }
+            }
+        }
+        silent
     }
 
     /// A node's clock minus this one's.
@@ -152,16 +161,19 @@ impl Nodes {
         let known = &mut self.others.entry(node).or_default().claims;
         let is_same = known
             .values()
-            .map(|one| &one.0)
-            .eq(claims.iter().map(|one| &one.0));
-        *known = claims.into_iter().map(|one| (one.0.group, one)).collect();
+            .map(|(claim, _)| claim)
+            .eq(claims.iter().map(|(claim, _)| claim));
+        *known = claims
+            .into_iter()
+            .map(|(claim, index)| (claim.group, (claim, index)))
+            .collect();
         !is_same
     }
 
     pub(crate) fn claims(&self) -> impl Iterator<Item = &Claim> {
         self.others
             .values()
-            .flat_map(|other| other.claims.values())
+            .flat_map(|peer| peer.claims.values())
             .map(|(claim, _)| claim)
     }
 
@@ -169,7 +181,7 @@ impl Nodes {
     pub(crate) fn claimed_index(&self, group: GroupId) -> Option<u64> {
         self.others
             .values()
-            .filter_map(|one| one.claims.get(&group))
+            .filter_map(|peer| peer.claims.get(&group))
             .map(|(_, index)| *index)
             .max()
     }

@@ -27,18 +27,32 @@ pub struct Offline {
 
 impl Offline {
     pub fn new(recovered: Recovered) -> Result<Self, String> {
-        let mut all: Vec<Stored> = recovered.replicas.into_iter().map(|one| one.0).collect();
-        let last_shard = all
+        let mut found: Vec<Stored> = recovered
+            .replicas
+            .into_iter()
+            .map(|(stored, _)| stored)
+            .collect();
+        let last_shard = found
             .iter()
-            .map(|one| one.shard)
+            .map(|replica| replica.shard)
             .chain(recovered.singles.iter().map(|(shard, _)| *shard))
             .chain(recovered.vacant.into_keys())
             .max();
-        all.sort_by_key(|one| (one.group, std::cmp::Reverse(one.applied.point.index)));
+
+        // Of several replicas of one group, the one that has applied the most is kept.
+        found.sort_by_key(|replica| {
+            (
+                replica.group,
+                std::cmp::Reverse(replica.applied.point.index),
+            )
+        });
         let mut replicas = Vec::<Stored>::new();
         let mut replaced = Vec::new();
-        for mut stored in all {
-            if replicas.last().is_some_and(|one| one.group == stored.group) {
+        for mut stored in found {
+            if replicas
+                .last()
+                .is_some_and(|replica| replica.group == stored.group)
+            {
                 replaced.push(stored.shard);
             } else {
                 stored.apply_through(stored.slots.last_index())?;
@@ -60,9 +74,10 @@ impl Offline {
         (other, other_journal): (&Self, &Journal<D>),
         group: GroupId,
     ) -> Result<Option<Name>, String> {
-        let Some(stored) = other.replicas.iter().find(|one| one.group == group) else {
+        let Some(stored) = other.replicas.iter().find(|replica| replica.group == group) else {
             return Ok(None);
         };
+
         let mut start = Start {
             group,
             vote: Vote::default().at_least(stored.vote.term.max(stored.applied.point.term)),
@@ -81,6 +96,8 @@ impl Offline {
                 None
             }
         };
+
+        // The replica is copied as a snapshot, without a network in between.
         let settings = ShardSettings::default();
         let mut outgoing = Outgoing::of_checkpoint(&payload, stored.shard, 0, &settings)?;
         self.last_shard += 1;
@@ -90,21 +107,27 @@ impl Offline {
         }
         start.offsets = Offsets::default();
         write(journal, incoming.shard, &Record::Start(start));
-        let own = self.replicas.extract_if(.., |one| one.group == group);
-        for shard in own.map(|one| one.shard).chain(self.replaced.drain(..)) {
+
+        let previous = self
+            .replicas
+            .extract_if(.., |replica| replica.group == group);
+        for shard in previous
+            .map(|replica| replica.shard)
+            .chain(self.replaced.drain(..))
+        {
             write(journal, shard, &Record::Retired(None));
         }
         Ok(name)
     }
 
-    /// In ascending order.
+    /// Returns the groups in ascending order.
     pub fn groups(&self) -> Vec<GroupId> {
-        self.replicas.iter().map(|one| one.group).collect()
+        self.replicas.iter().map(|replica| replica.group).collect()
     }
 
     /// The catalog's entries.
     pub fn catalog(&self) -> Vec<Fact> {
-        match self.replicas.first().map(|one| &one.state) {
+        match self.replicas.first().map(|replica| &replica.state) {
             Some(State::Catalog(table)) => table.facts(),
             Some(State::Shard(_)) | None => Vec::new(),
         }
@@ -114,8 +137,8 @@ impl Offline {
     pub fn into_shards(self) -> Vec<(ShardId, Shard, Offsets)> {
         self.replicas
             .into_iter()
-            .filter_map(|one| match one.state {
-                State::Shard(shard) => Some((one.shard, *shard, one.slots.offsets)),
+            .filter_map(|replica| match replica.state {
+                State::Shard(shard) => Some((replica.shard, *shard, replica.slots.offsets)),
                 State::Catalog(_) => None,
             })
             .collect()
@@ -161,7 +184,7 @@ fn append_entry<D: Disk>(journal: &Journal<D>, shard: ShardId, start: &mut Start
     };
     let commit = start.point.index;
     start.offsets.note(summary.first_fact, record.index);
-    start.point.pass(start.vote.term, &summary);
+    start.point.advance(start.vote.term, &summary);
     let trailer = Record::Trailer {
         index: start.point.index,
         term: start.point.term,

@@ -6,9 +6,16 @@
 use menzil_model::wire::{Reader, Truncated, Writer};
 use menzil_model::{FactIndex, RecordIndex};
 
-/// For each change of the difference, the first fact index and the new difference.
+/// The difference between journal indexes and fact indexes, as runs in ascending order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Offsets(Vec<(u64, u64)>);
+pub struct Offsets(Vec<Run>);
+
+/// From `first_fact` on, the journal index of a fact is its fact index plus `offset`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Run {
+    first_fact: u64,
+    offset: u64,
+}
 
 impl Offsets {
     /// Where this node's journal has a fact.
@@ -23,36 +30,51 @@ impl Offsets {
 
     /// The fact at a journal index, if the log goes that far. `None` for a vote or a superseded record.
     pub(crate) fn fact_of(&self, record: u64) -> Option<u64> {
-        let run = self.0.partition_point(|run| run.0 + run.1 <= record);
-        let run = run.checked_sub(1).and_then(|run| self.0.get(run));
-        let fact = record - run.map_or(0, |run| run.1);
+        let fact = record - self.last_offset(|run| run.first_fact + run.offset <= record);
         (self.record_of(fact) == record).then_some(fact)
     }
 
     /// Notes where an entry begins. It supersedes the facts from there on.
     pub(crate) fn note(&mut self, fact: u64, record: u64) {
-        self.0.truncate(self.0.partition_point(|run| run.0 < fact));
+        self.0
+            .truncate(self.0.partition_point(|run| run.first_fact < fact));
         if self.record_of(fact) != record {
-            self.0.push((fact, record.saturating_sub(fact)));
+            self.0.push(Run {
+                first_fact: fact,
+                offset: record.saturating_sub(fact),
+            });
         }
     }
 
     fn offset_of(&self, fact: u64) -> u64 {
-        let run = self.0.partition_point(|run| run.0 <= fact).checked_sub(1);
-        run.and_then(|run| self.0.get(run)).map_or(0, |run| run.1)
+        self.last_offset(|run| run.first_fact <= fact)
+    }
+
+    /// Returns the offset of the last run that satisfies `has_begun`, or 0 if none does.
+    fn last_offset(&self, has_begun: impl Fn(&Run) -> bool) -> u64 {
+        let Some(last) = self.0.partition_point(has_begun).checked_sub(1) else {
+            return 0;
+        };
+        self.0.get(last).map_or(0, |run| run.offset)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_varint(self.0.len() as u64);
-        for (fact, offset) in &self.0 {
-            out.put_varint(*fact);
-            out.put_varint(*offset);
+        for run in &self.0 {
+            out.put_varint(run.first_fact);
+            out.put_varint(run.offset);
         }
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, Truncated> {
-        let runs = (0..reader.varint()?).map(|_| Ok((reader.varint()?, reader.varint()?)));
-        runs.collect::<Result<_, _>>().map(Self)
+        let mut runs = Vec::new();
+        for _ in 0..reader.varint()? {
+            runs.push(Run {
+                first_fact: reader.varint()?,
+                offset: reader.varint()?,
+            });
+        }
+        Ok(Self(runs))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A leader's facts on their way into entries.
+//! The buffer in which a leader collects facts into Raft entries.
 //!
 //! Invariant: every fact index is given out here, including those of trailers, and the engine takes
 //! entries only between two batches of commands.
@@ -49,7 +49,7 @@ pub(crate) struct Buffer {
 /// When the open entry is to be proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
-    /// It has no content.
+    /// The entry is empty.
     Never,
     NextTick,
     Now,
@@ -78,6 +78,7 @@ impl Buffer {
 
     /// Ends the open entry, even if it is empty.
     pub(crate) fn seal(&mut self, ends_batch: bool) {
+        // The trailer of the sealed entry takes one fact index.
         let next = Draft {
             first_fact: self.appended() + 2,
             ..Draft::default()
@@ -153,6 +154,7 @@ impl<'a> Proposal<'a> {
         self.must_signal = true;
     }
 
+    /// Appends a fact, after sealing the open entry if that is full. Returns the fact's index.
     fn push(
         &mut self,
         is_chunk: bool,
@@ -206,7 +208,8 @@ impl<'a> Proposal<'a> {
     }
 }
 
-/// It always has room: the host asks its journal and [`Leadership::has_room`].
+/// A proposal always reports room, because the host checks its journal and
+/// [`Leadership::has_room`].
 impl Log for Proposal<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
         self.buffer.keeps_batches_whole |= is_resume_fact(fact);
@@ -261,6 +264,7 @@ impl Drop for Proposal<'_> {
             *buffer = Buffer::after(buffer.appended());
             return;
         }
+
         if !buffer.open.counts.is_empty() {
             buffer.urgency = buffer.urgency.max(Urgency::NextTick);
         }

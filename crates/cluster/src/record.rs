@@ -61,7 +61,7 @@ pub fn is_replica_record(payload: &[u8]) -> bool {
 }
 
 impl Vote {
-    /// The same, or no vote yet in that term if it is later.
+    /// Returns this vote, or an empty vote in `term` if that term is later.
     pub(crate) fn at_least(self, term: u64) -> Self {
         self.max(Self { term, node: 0 })
     }
@@ -120,7 +120,7 @@ impl Record {
         }
     }
 
-    /// `None` for a fact.
+    /// Decodes a replication record. Returns `None` if the payload is a fact.
     pub(crate) fn decode(payload: &[u8]) -> Result<Option<Self>, String> {
         let [MARKER, tag, fields @ ..] = payload else {
             return Ok(None);

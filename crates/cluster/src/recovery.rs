@@ -11,7 +11,7 @@ use menzil_journal::{Damage, Replay};
 use menzil_model::{Class, Fact, Position, ShardId};
 
 use crate::checkpoint::split;
-use crate::entry::{Summary, facts, push_fact};
+use crate::entry::{Summary, push_fact};
 use crate::group::GroupId;
 use crate::log::{Slot, Slots};
 use crate::record::{Record, Start, Tombstone};
@@ -20,18 +20,20 @@ use crate::state::State;
 
 const REJOIN: &str = "remove this node from the cluster, and join again with an empty directory";
 
-/// What [`menzil_journal::Journal::open`] replays into.
+/// The receiver of the records that [`menzil_journal::Journal::open`] replays.
 pub struct Recovery {
     settings: ShardSettings,
-    shards: BTreeMap<ShardId, Found>,
+    shards: BTreeMap<ShardId, ShardRole>,
     quarantined: Vec<(Position, Damage)>,
     /// When the current record was written.
     written_ms: u64,
 }
 
-enum Found {
+/// The role of a shard, according to the records that were replayed so far.
+enum ShardRole {
     /// A shard of a single node, which a first member adopts.
     Single(State),
+    /// A snapshot that has not become a replica yet.
     Staged(State),
     Replica(Box<Replaying>),
     Vacant(Option<Tombstone>),
@@ -40,13 +42,14 @@ enum Found {
 struct Replaying {
     stored: Stored,
     /// Facts without a trailer so far, by journal index.
-    loose: VecDeque<(u64, Vec<u8>)>,
-    /// Its state cannot be rebuilt from its checkpoint and its entries.
+    pending_facts: VecDeque<(u64, Vec<u8>)>,
+    /// Whether the state cannot be rebuilt from the replica's checkpoint and entries.
     needs_checkpoint: bool,
 }
 
 /// The shards of a data directory, for [`crate::Engine::new`].
 pub struct Recovered {
+    /// Each replica, and whether it needs a new checkpoint.
     pub(crate) replicas: Vec<(Stored, bool)>,
     pub(crate) singles: Vec<(ShardId, State)>,
     pub(crate) vacant: BTreeMap<ShardId, Option<Tombstone>>,
@@ -71,41 +74,48 @@ impl Recovery {
             vacant: BTreeMap::new(),
             quarantined: self.quarantined,
         };
-        for (shard, found) in self.shards {
-            match found {
-                Found::Replica(one) => recovered.replicas.push((one.stored, one.needs_checkpoint)),
-                Found::Single(State::Shard(state)) if state.name().is_empty() => {
+        for (shard, role) in self.shards {
+            match role {
+                ShardRole::Replica(replica) => recovered
+                    .replicas
+                    .push((replica.stored, replica.needs_checkpoint)),
+                ShardRole::Single(State::Shard(state)) if state.name().is_empty() => {
                     recovered.vacant.insert(shard, None);
                 }
-                Found::Single(state) => recovered.singles.push((shard, state)),
-                Found::Staged(_) => drop(recovered.vacant.insert(shard, None)),
-                Found::Vacant(tombstone) => drop(recovered.vacant.insert(shard, tombstone)),
+                ShardRole::Single(state) => recovered.singles.push((shard, state)),
+                ShardRole::Staged(_) => {
+                    recovered.vacant.insert(shard, None);
+                }
+                ShardRole::Vacant(tombstone) => {
+                    recovered.vacant.insert(shard, tombstone);
+                }
             }
         }
         recovered
     }
 
-    fn single(&self, shard: ShardId) -> Found {
-        Found::Single(State::new(GroupId(shard.0.into()), &self.settings))
+    fn single(&self, shard: ShardId) -> ShardRole {
+        ShardRole::Single(State::new(GroupId(shard.0.into()), &self.settings))
     }
 
-    /// The shard becomes a replica, with the state that it has.
+    /// Turns a shard into a replica, which keeps the shard's state.
     fn start(&mut self, Position { shard, index }: Position, start: Start) -> Result<(), String> {
         let (state, needs_checkpoint) = match self.shards.remove(&shard) {
-            None | Some(Found::Vacant(_)) => (State::new(start.group, &self.settings), false),
-            Some(Found::Staged(state)) => (state, false),
-            Some(Found::Single(state)) => (state, true),
-            Some(Found::Replica(mut replica)) => {
+            None | Some(ShardRole::Vacant(_)) => (State::new(start.group, &self.settings), false),
+            Some(ShardRole::Staged(state)) => (state, false),
+            Some(ShardRole::Single(state)) => (state, true),
+            Some(ShardRole::Replica(mut replica)) => {
                 replica.stored.apply_through(start.point.index)?;
                 (replica.stored.state, true)
             }
         };
         let replica = Replaying {
             stored: Stored::new(shard, index, start, state),
-            loose: VecDeque::new(),
+            pending_facts: VecDeque::new(),
             needs_checkpoint,
         };
-        self.shards.insert(shard, Found::Replica(Box::new(replica)));
+        self.shards
+            .insert(shard, ShardRole::Replica(Box::new(replica)));
         Ok(())
     }
 }
@@ -117,20 +127,20 @@ impl Replay for Recovery {
             let mut state = State::new(group, &self.settings);
             state.load(fact, facts).map(|()| state)
         };
-        let found = match record {
-            None => Found::Single(load(GroupId(shard.0.into()), index)?),
-            Some(Record::Staged(group)) => Found::Staged(load(group, index)?),
-            Some(Record::Retired(tombstone)) => Found::Vacant(tombstone),
+        let role = match record {
+            None => ShardRole::Single(load(GroupId(shard.0.into()), index)?),
+            Some(Record::Staged(group)) => ShardRole::Staged(load(group, index)?),
+            Some(Record::Retired(tombstone)) => ShardRole::Vacant(tombstone),
             Some(Record::Start(start)) => {
                 let state = load(start.group, start.point.fact)?;
-                self.shards.insert(shard, Found::Staged(state));
+                self.shards.insert(shard, ShardRole::Staged(state));
                 return self.start(Position { shard, index }, start);
             }
             Some(Record::Trailer { .. } | Record::Vote(_)) => {
                 return Err("the checkpoint begins with a record of the log".to_owned());
             }
         };
-        self.shards.insert(shard, found);
+        self.shards.insert(shard, role);
         Ok(())
     }
 
@@ -141,10 +151,10 @@ impl Replay for Recovery {
     fn record(&mut self, position: Position, _: Class, payload: &[u8]) -> Result<(), String> {
         let Position { shard, index } = position;
         match (Record::decode(payload)?, self.shards.get_mut(&shard)) {
-            (None, Some(Found::Replica(replica))) => {
-                replica.loose.push_back((index, payload.to_vec()));
+            (None, Some(ShardRole::Replica(replica))) => {
+                replica.pending_facts.push_back((index, payload.to_vec()));
             }
-            (None, Some(Found::Single(state))) => {
+            (None, Some(ShardRole::Single(state))) => {
                 state.set_time(self.written_ms);
                 state.apply(index, payload)?;
             }
@@ -154,9 +164,9 @@ impl Replay for Recovery {
             }
             (Some(Record::Start(start)), _) => self.start(position, start)?,
             (Some(Record::Retired(tombstone)), _) => {
-                self.shards.insert(shard, Found::Vacant(tombstone));
+                self.shards.insert(shard, ShardRole::Vacant(tombstone));
             }
-            (Some(Record::Vote(vote)), Some(Found::Replica(replica))) => {
+            (Some(Record::Vote(vote)), Some(ShardRole::Replica(replica))) => {
                 replica.stored.vote = replica.stored.vote.max(vote);
             }
             (
@@ -166,14 +176,14 @@ impl Replay for Recovery {
                     commit,
                     summary,
                 }),
-                Some(Found::Replica(replica)),
+                Some(ShardRole::Replica(replica)),
             ) => {
                 let slot = replica.take_entry(index, term, summary)?;
                 replica
                     .stored
                     .slots
                     .push(entry, slot)
-                    .map_err(|why| format!("{why}: {REJOIN}"))?;
+                    .map_err(|error| format!("{error}: {REJOIN}"))?;
                 replica.stored.apply_through(commit)?;
             }
             _ => return Err(format!("the record belongs to no replica: {REJOIN}")),
@@ -181,23 +191,24 @@ impl Replay for Recovery {
         Ok(())
     }
 
-    fn quarantined(&mut self, position: Position, _: Class, what: &Damage) {
-        self.quarantined.push((position, *what));
+    fn quarantined(&mut self, position: Position, _: Class, damage: &Damage) {
+        self.quarantined.push((position, *damage));
     }
 }
 
 impl Replaying {
-    /// The entry whose trailer is at that journal index. A crash may have left facts before its own.
+    /// Builds the entry whose trailer has the journal index `record`. Earlier facts, which a crash
+    /// has left without a trailer, are discarded.
     fn take_entry(&mut self, record: u64, term: u64, summary: Summary) -> Result<Slot, String> {
         let first = record.saturating_sub(summary.count);
-        self.loose.retain(|(index, _)| *index >= first);
-        if self.loose.len() as u64 != summary.count {
+        self.pending_facts.retain(|(index, _)| *index >= first);
+        if self.pending_facts.len() as u64 != summary.count {
             return Err(format!(
                 "a record of the replicated log is damaged: {REJOIN}"
             ));
         }
         let mut data = Vec::new();
-        for (_, fact) in self.loose.drain(..) {
+        for (_, fact) in self.pending_facts.drain(..) {
             push_fact(&mut data, |out| out.extend_from_slice(&fact));
         }
         Ok(Slot {
@@ -230,10 +241,8 @@ impl Stored {
             let (slot, data) = slot
                 .and_then(|slot| Some((slot, slot.data.as_ref()?)))
                 .ok_or_else(|| format!("the replicated log is incomplete: {REJOIN}"))?;
-            self.state.set_time(slot.summary.time_ms);
-            let mut facts = (slot.summary.first_fact..).zip(facts(data));
-            facts.try_for_each(|(index, fact)| self.state.apply(index, fact))?;
-            self.applied.pass(slot);
+            self.state.apply_entry(&slot.summary, data)?;
+            self.applied.advance(slot);
         }
         self.slots.drop_data(self.applied.point.index);
         Ok(())

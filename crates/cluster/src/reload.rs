@@ -6,7 +6,6 @@ use menzil_core::ShardSettings;
 use menzil_journal::{Disk, Journal};
 use menzil_model::ShardId;
 
-use crate::entry::facts;
 use crate::group::GroupId;
 use crate::log::{Slot, read};
 use crate::offsets::Offsets;
@@ -19,13 +18,14 @@ pub struct Reload {
     pub(crate) group: GroupId,
     pub(crate) shard: ShardId,
     pub(crate) settings: ShardSettings,
-    /// The fact index at which the checkpoint stands, and the applied entries after it.
+    /// The fact index of the checkpoint.
     pub(crate) checkpoint_fact: u64,
+    /// The applied entries after the checkpoint.
     pub(crate) slots: Vec<Slot>,
     pub(crate) offsets: Offsets,
 }
 
-/// For [`crate::Engine::finish_reload`].
+/// The result of a [`Reload`], for [`crate::Engine::finish_reload`].
 pub struct Reloaded {
     pub(crate) group: GroupId,
     pub(crate) shard: ShardId,
@@ -42,26 +42,31 @@ impl Reload {
             .read_checkpoint(shard)
             .map_err(|error| error.to_string())?;
         let (covered, payload) = stored.unwrap_or_default();
-        state.load(self.checkpoint_fact, crate::checkpoint::split(&payload)?.1)?;
+        let (_, facts) = crate::checkpoint::split(&payload)?;
+        state.load(self.checkpoint_fact, facts)?;
         drop(payload);
-        let slots = self.slots.iter().filter(|slot| slot.record > covered);
-        let mut slots = slots.peekable();
+
+        let mut slots = self
+            .slots
+            .iter()
+            .filter(|slot| slot.record > covered)
+            .peekable();
         while slots.peek().is_some() {
             let mut bytes = 0;
-            let some: Vec<&Slot> = std::iter::from_fn(|| {
-                let slot = slots.next_if(|_| bytes < READ_BYTES)?;
+            let mut batch = Vec::new();
+            while bytes < READ_BYTES
+                && let Some(slot) = slots.next()
+            {
                 bytes += slot.bytes;
-                Some(slot)
-            })
-            .collect();
-            for (slot, data) in some.iter().zip(read(journal, shard, &some)?) {
-                state.set_time(slot.summary.time_ms);
-                let mut facts = (slot.summary.first_fact..).zip(facts(&data));
-                facts.try_for_each(|(index, fact)| state.apply(index, fact))?;
+                batch.push(slot);
+            }
+            for (slot, data) in batch.iter().zip(read(journal, shard, &batch)?) {
+                state.apply_entry(&slot.summary, &data)?;
             }
         }
+
         journal.recount(shard, || {
-            state.start_following(journal, (shard, &self.offsets))
+            state.start_following(journal, shard, &self.offsets)
         });
         Ok(Reloaded {
             group,

@@ -1,11 +1,36 @@
-//! One group on this node: its Raft instance, its log and its state.
+//! A replica, which is one group on this node: its Raft instance, its log and its state.
+//!
+//! # States
 //!
 //! ```text
 //! Following ──its whole log is committed in its own term──► Leading
 //!     ▲                                                        │ loses or gives up the leadership
 //!     └──────── checkpoint and committed log are read ◄── Reloading
 //! ```
+//!
+//! | State | `state` | `lead` | Handling of committed entries |
+//! |---|---|---|---|
+//! | Following | `Some` | `None` | The replica applies their facts. |
+//! | Leading | `None` | `Some` | The host has the shard, and releases the output that waited. |
+//! | Reloading | `None` | `None` | They stay in the log until the state is loaded again. |
+//!
+//! Raft runs in all three states, and the winner of an election is Following until its promotion.
 //! The catalog's leader keeps its state and follows its own entries, so it never reloads.
+//!
+//! # Why this is safe
+//!
+//! - A vote or an acknowledgement is sent only after the journal has synced what it promises
+//!   (`ready`). A committed entry is therefore on the disks of a majority.
+//! - A replica is promoted only after it has applied its whole log, including an entry of its own
+//!   term (`lead`). Its shard therefore has everything that an earlier leader has confirmed.
+//! - A leader applies facts before their commit, but its output waits for the commit index of its
+//!   [`crate::Leadership`]. At the demotion that index stops, and the shard is dropped and
+//!   reloaded. An uncommitted fact is therefore never confirmed, and never has to be undone.
+//! - The journal counts only the references of committed entries (`apply`), so an entry that is
+//!   superseded has freed no record.
+//! - The membership changes by one node at a time (`membership`), so the majorities before and
+//!   after a change overlap.
+//! - Raft assumes that no node loses synced data. `history` detects violations of that assumption.
 
 mod apply;
 mod bulk;
@@ -39,10 +64,12 @@ use crate::record::Vote;
 use crate::state::State;
 
 const HEARTBEAT_TICKS: usize = 2;
-/// Messages with entries that a follower has not answered.
+/// The maximum number of appends that a follower has not answered.
 const INFLIGHT_MAX: usize = 16;
 /// Ticks that an alarm may last before the node gives up its leaderships.
 const ALARM_TICKS: u64 = 60;
+/// The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio.
+const HASH_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
 pub(crate) struct Replica<D: Disk> {
     pub(crate) group: GroupId,
@@ -63,13 +90,14 @@ pub(crate) struct Replica<D: Disk> {
     pub(crate) rebuilds: rebuild::Rebuilds,
     /// The last entry that is committed and on this node's disk.
     pub(crate) committed: u64,
-    /// `None` while it leads a virtual host or reloads.
+    /// The applied state. It is `None` while the replica leads a virtual host or reloads.
     pub(crate) state: Option<State>,
     pub(crate) applied: Applied,
     /// The state has work left from facts that it has applied.
     has_housekeeping: bool,
     pub(crate) lead: Option<lead::Lead>,
-    /// Whether it, or a replica that has voted for it, has had a leader since its process started.
+    /// Whether this replica, or one that has voted for it, has had a leader since its process
+    /// started.
     has_had_leader: bool,
     /// The last term in which this node was promoted, or 0.
     promoted_term: u64,
@@ -79,8 +107,8 @@ pub(crate) struct Replica<D: Disk> {
     floor: u64,
     unsynced: VecDeque<ready::Unsynced>,
     pub(crate) timers: election::Timers,
-    /// Followers that get a snapshot now (`None`), or may get the next after so many ticks.
-    pub(crate) snapshots: BTreeMap<NodeId, Option<u32>>,
+    /// The progress of snapshots for the followers that have needed one.
+    snapshots: BTreeMap<NodeId, retention::SnapshotState>,
     /// Followers with another history than this leader's, with the term in which that was seen.
     diverged: BTreeMap<NodeId, u64>,
 }
@@ -138,7 +166,7 @@ impl<D: Disk> Shared<D> {
 }
 
 impl Applied {
-    /// At the end of a batch.
+    /// Starts at `point`, which must be the end of a batch.
     pub(crate) fn at(point: Point, record: u64) -> Self {
         Self {
             batch_end: point.fact,
@@ -148,19 +176,19 @@ impl Applied {
         }
     }
 
-    pub(crate) fn pass(&mut self, slot: &crate::log::Slot) {
+    pub(crate) fn advance(&mut self, slot: &crate::log::Slot) {
         if slot.term != self.point.term {
             self.previous_term = self.point.term;
         }
-        self.point.pass(slot.term, &slot.summary);
+        self.point.advance(slot.term, &slot.summary);
         self.record = slot.record;
         if slot.summary.ends_batch {
             self.batch_end = self.point.fact;
         }
     }
 
-    /// Whether a checkpoint may stand here. Within a batch it would free chunks whose message has
-    /// not been applied yet.
+    /// Whether the last applied entry ends a batch. A checkpoint within a batch would free chunks
+    /// whose message has not been applied yet.
     pub(crate) fn ends_batch(&self) -> bool {
         self.batch_end == self.point.fact
     }
@@ -191,6 +219,7 @@ impl<D: Disk> Replica<D> {
             skip_bcast_commit: group != GroupId::CATALOG,
             ..raft::Config::default()
         };
+
         let hard_state = HardState {
             term: vote.term,
             vote: vote.node,
@@ -209,6 +238,7 @@ impl<D: Disk> Replica<D> {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
+
         Ok(Self {
             group,
             node,
@@ -261,20 +291,57 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Does what can be done now. Returns whether work is left for the next turn.
+    /// Does the replica's pending work. Returns whether work is left for the next turn.
     pub(crate) fn turn(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
+        // Syncs and messages since the last turn may have committed entries, or deposed this
+        // leader.
         self.finish_synced(shared);
         self.check_leadership(shared);
         self.handle_ready(shared)?;
         let has_more = self.apply(shared)?;
+
+        // A promotion needs the whole log to be applied, so it comes next.
         self.leave_used_term(shared);
         self.promote(shared);
+
+        // New entries are written and sent in the turn that proposes them.
         let is_postponed = !self.propose(crate::proposal::Urgency::Now, shared);
         self.handle_ready(shared)?;
         self.check_leadership(shared);
+
+        // While Raft prepared its appends, it may have asked for entries that are not in memory.
         self.request_snapshots(shared);
         self.request_reads(shared);
         self.evict(shared);
+
+        if cfg!(debug_assertions) {
+            self.assert_invariants();
+        }
         Ok(has_more || is_postponed || self.can_apply())
+    }
+
+    /// Checks the invariants that hold at the end of every turn.
+    fn assert_invariants(&self) {
+        debug_assert!(
+            self.applied.point.index <= self.committed,
+            "an uncommitted entry was applied"
+        );
+        debug_assert!(
+            self.group != GroupId::CATALOG || self.state.is_some(),
+            "the catalog has lost its state"
+        );
+        if let Some(lead) = &self.lead {
+            let leadership = &lead.leadership;
+            debug_assert!(
+                self.is_raft_leader() && self.node.raft.term == leadership.term,
+                "a leadership has outlasted its term"
+            );
+            debug_assert!(!leadership.has_ended(), "an ended leadership is in use");
+            debug_assert_eq!(
+                leadership.committed(),
+                self.applied.point.fact,
+                "the host sees a different commit index"
+            );
+        }
     }
 }

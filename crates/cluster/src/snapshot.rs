@@ -37,9 +37,9 @@ const END: u8 = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecordCopy {
     Found(Vec<u8>),
-    /// It cannot read the record either.
+    /// The replica cannot read the record either.
     Damaged,
-    /// It is unreachable or behind.
+    /// The replica is unreachable or behind.
     Unknown,
 }
 
@@ -64,9 +64,10 @@ pub struct Outgoing {
     offsets: Offsets,
     begin: Option<Vec<u8>>,
     state: VecDeque<Vec<u8>>,
-    /// The fact indexes that are left, ascending and apart.
+    /// The fact indexes of the records that remain to be sent, as ascending, disjoint ranges.
     runs: VecDeque<std::ops::Range<u64>>,
     records_at_once: usize,
+    /// The number of records that no replica can read.
     lost: u64,
     has_ended: bool,
 }
@@ -81,7 +82,8 @@ impl Outgoing {
         let stored = journal
             .read_checkpoint(shard)
             .map_err(|error| error.to_string())?;
-        Self::of_checkpoint(&stored.unwrap_or_default().1, shard, term, settings)
+        let (_, payload) = stored.unwrap_or_default();
+        Self::of_checkpoint(&payload, shard, term, settings)
     }
 
     pub(crate) fn of_checkpoint(
@@ -95,6 +97,7 @@ impl Outgoing {
         };
         let mut state = State::new(start.group, settings);
         state.load(start.point.fact, facts)?;
+
         let mut begin = vec![BEGIN];
         begin.put_varint(start.group.0);
         begin.put_varint(term);
@@ -113,49 +116,55 @@ impl Outgoing {
         })
     }
 
-    /// The next piece; `None` after the last. `ask` gets a damaged record from other replicas.
+    /// The next piece; `None` after the last. `fetch_copy` gets a damaged record from other replicas.
     pub fn next_piece<D: Disk>(
         &mut self,
         journal: &Journal<D>,
-        ask: &mut dyn FnMut(u64) -> RecordCopy,
+        fetch_copy: &mut dyn FnMut(u64) -> RecordCopy,
     ) -> Result<Option<Vec<u8>>, String> {
         if let Some(piece) = self.begin.take().or_else(|| self.state.pop_front()) {
             return Ok(Some(piece));
         }
         if !self.runs.is_empty() {
-            return self.read_records(journal, ask).map(Some);
+            return self.read_records(journal, fetch_copy).map(Some);
         }
+        if self.has_ended {
+            return Ok(None);
+        }
+        self.has_ended = true;
         let mut end = vec![END];
         end.put_varint(self.lost);
-        Ok((!std::mem::replace(&mut self.has_ended, true)).then_some(end))
+        Ok(Some(end))
     }
 
     fn read_records<D: Disk>(
         &mut self,
         journal: &Journal<D>,
-        ask: &mut dyn FnMut(u64) -> RecordCopy,
+        fetch_copy: &mut dyn FnMut(u64) -> RecordCopy,
     ) -> Result<Vec<u8>, String> {
         let facts = self.runs.iter().cloned().flatten();
         let facts: Vec<u64> = facts.take(self.records_at_once).collect();
         let records = facts
             .iter()
             .map(|fact| self.offsets.locate(FactIndex(*fact)));
+
         // Sizes are unknown before the read. What exceeds the piece is read again for the next.
         let mut read = vec![None; facts.len()];
         let mut bytes = 0;
-        journal.visit_payloads(self.shard, records, &mut |at, record| {
-            if let Some(place) = read
-                .get_mut(at)
-                .filter(|_| at == 0 || bytes < 4 * PIECE_BYTES)
+        journal.visit_payloads(self.shard, records, &mut |position, record| {
+            if (position == 0 || bytes < 4 * PIECE_BYTES)
+                && let Some(result) = read.get_mut(position)
             {
                 bytes += record.as_ref().map_or(0, |record| record.len());
-                *place = Some(record.map(<[u8]>::to_vec).ok());
+                *result = Some(record.map(<[u8]>::to_vec).ok());
             }
         });
+
         let mut piece = vec![RECORDS];
         let mut count = 0;
-        for (fact, record) in facts.into_iter().zip(read.into_iter().map_while(|one| one)) {
-            match record.map_or_else(|| ask(fact), RecordCopy::Found) {
+        for (fact, record) in facts.into_iter().zip(read) {
+            let Some(record) = record else { break };
+            match record.map_or_else(|| fetch_copy(fact), RecordCopy::Found) {
                 RecordCopy::Found(record) => {
                     piece.put_varint(fact);
                     piece.put_long_string(&record);
@@ -173,12 +182,16 @@ impl Outgoing {
             }
             self.runs.pop_front_if(|run| run.is_empty());
         }
+
+        // The next read takes as many records as would fill a piece, but at most twice as many as
+        // this one.
         let fitting = count * PIECE_BYTES / piece.len();
         self.records_at_once = fitting.clamp(1, (2 * count).clamp(1, RECORDS_AT_ONCE));
         Ok(piece)
     }
 }
 
+/// Returns the fact indexes of the records that the state refers to, as ascending, disjoint ranges.
 fn needed_runs(state: &State) -> VecDeque<std::ops::Range<u64>> {
     let mut runs = Vec::new();
     state.needs(&mut |first, records, _| runs.push(first..first + records));
@@ -216,7 +229,7 @@ struct Begin {
 pub struct Staged {
     pub(crate) group: GroupId,
     pub(crate) shard: ShardId,
-    /// The sender's.
+    /// The sender's term.
     pub(crate) term: u64,
     pub(crate) point: Point,
     pub(crate) state: State,
@@ -236,7 +249,7 @@ impl Incoming {
         }
     }
 
-    /// Takes the next piece. The last one gives the snapshot.
+    /// Stores the next piece. Returns the snapshot after the last piece.
     pub fn take<D: Disk>(
         &mut self,
         journal: &Journal<D>,
@@ -269,13 +282,16 @@ impl Incoming {
         Ok(())
     }
 
-    /// The checkpoint comes first, so that a crash leaves no records without their shard.
+    /// Writes the checkpoint once all of its facts have arrived. It is written before the records,
+    /// so that a crash leaves no records without their shard.
     fn store_state<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), String> {
-        let is_due =
-            |begin: &&Begin| self.state.is_none() && begin.length <= self.facts.len() as u64;
-        let Some(begin) = self.begin.as_ref().filter(is_due) else {
+        let Some(begin) = &self.begin else {
             return Ok(());
         };
+        if self.state.is_some() || (self.facts.len() as u64) < begin.length {
+            return Ok(());
+        }
+
         let facts = &self.facts;
         let mut state = State::new(begin.group, &self.settings);
         state.load(begin.point.fact, facts)?;
@@ -292,12 +308,13 @@ impl Incoming {
 
     fn store_records<D: Disk>(&mut self, journal: &Journal<D>) -> Result<(), String> {
         self.records_bytes = 0;
-        match std::mem::take(&mut self.records) {
-            records if records.is_empty() => Ok(()),
-            records => journal
-                .import(self.shard, records)
-                .map_err(|error| error.to_string()),
+        let records = std::mem::take(&mut self.records);
+        if records.is_empty() {
+            return Ok(());
         }
+        journal
+            .import(self.shard, records)
+            .map_err(|error| error.to_string())
     }
 
     fn finish<D: Disk>(
@@ -306,15 +323,16 @@ impl Incoming {
         lost: u64,
     ) -> Result<Option<Staged>, String> {
         self.store_records(journal)?;
-        let Some((begin, mut state)) = self.begin.take().zip(self.state.take()) else {
+        let (Some(begin), Some(mut state)) = (self.begin.take(), self.state.take()) else {
             return Ok(None);
         };
         let needed: u64 = needed_runs(&state)
             .iter()
             .map(|run| run.end - run.start)
             .sum();
-        let place = (self.shard, &Offsets::default());
-        let missing = journal.recount(self.shard, || state.start_following(journal, place));
+        let missing = journal.recount(self.shard, || {
+            state.start_following(journal, self.shard, &Offsets::default())
+        });
         if self.received + lost != needed || missing > 0 && lost == 0 {
             return Err("the snapshot lacks records that its queues need".to_owned());
         }

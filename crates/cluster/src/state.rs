@@ -9,7 +9,7 @@ use menzil_model::fact::Content;
 use menzil_model::{Fact, Name, ShardId};
 
 use crate::counts::Counts;
-use crate::entry::facts;
+use crate::entry::{Summary, facts};
 use crate::group::GroupId;
 use crate::offsets::Offsets;
 
@@ -49,31 +49,41 @@ impl State {
         Ok(())
     }
 
-    /// Applies the facts of a checkpoint that stands after that fact.
+    /// Applies the facts of an entry without counting references.
+    pub(crate) fn apply_entry(&mut self, summary: &Summary, data: &[u8]) -> Result<(), String> {
+        self.set_time(summary.time_ms);
+        for (index, fact) in (summary.first_fact..).zip(facts(data)) {
+            self.apply(index, fact)?;
+        }
+        Ok(())
+    }
+
+    /// Applies the facts of a checkpoint that was taken at the fact index `index`.
     pub(crate) fn load(&mut self, index: u64, data: &[u8]) -> Result<(), String> {
         facts(data).try_for_each(|fact| self.apply(index, fact))
     }
 
-    /// The records that it needs, as [`Shard::needs`] gives them.
+    /// Visits the records that the state refers to; see [`Shard::needs`].
     pub(crate) fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
         if let Self::Shard(shard) = self {
             shard.needs(each);
         }
     }
 
-    /// Gives the journal its references, and makes it a follower. Returns how many of the records
-    /// that it needs are missing.
+    /// Registers the state's references with the journal, and prepares the state to follow a
+    /// leader. Returns how many of the referenced records are missing.
     pub(crate) fn start_following<D: Disk>(
         &mut self,
         journal: &Journal<D>,
-        place: (ShardId, &Offsets),
+        shard: ShardId,
+        offsets: &Offsets,
     ) -> u64 {
         let mut counts = Counts::default();
         self.needs(&mut |first, records, references| counts.add(first, records, references));
         if let Self::Shard(shard) = self {
             shard.start_following();
         }
-        counts.tell(journal, place, 0)
+        counts.flush(journal, shard, offsets, 0)
     }
 }
 
@@ -96,15 +106,14 @@ impl Table {
     }
 
     pub(crate) fn facts(&self) -> Vec<Fact> {
-        let facts = self
-            .0
+        self.0
             .iter()
             .map(|((section, key), value)| Fact::Catalogued {
                 section: section.clone(),
                 key: key.clone(),
                 value: Some(value.clone()),
-            });
-        facts.collect()
+            })
+            .collect()
     }
 }
 

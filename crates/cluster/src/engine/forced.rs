@@ -27,7 +27,7 @@ pub struct LogEnd {
 }
 
 impl<D: Disk> Engine<D> {
-    /// `None` if this node has no replica of the group.
+    /// Returns the end of the group's log, or `None` if this node has no replica of the group.
     pub fn log_end(&self, group: GroupId) -> Option<LogEnd> {
         let end = end_of(self.replicas.get(&group)?);
         Some(LogEnd {
@@ -40,13 +40,16 @@ impl<D: Disk> Engine<D> {
     /// Makes this node the only voter of the group. Returns false, and changes nothing, if the group
     /// has a leader or the log no longer has that end.
     pub fn force_single_voter(&mut self, group: GroupId, expected: LogEnd) -> bool {
-        let is_due = self.log_end(group) == Some(expected) && !self.claims().contains_key(&group);
-        let replica = self.replicas.get_mut(&group);
-        let Some(replica) = replica
-            .filter(|one| is_due && !one.is_raft_leader() && one.last_index() == expected.index)
-        else {
+        if self.log_end(group) != Some(expected) || self.claims().contains_key(&group) {
+            return false;
+        }
+        let Some(replica) = self.replicas.get_mut(&group) else {
             return false;
         };
+        if replica.is_raft_leader() || replica.last_index() != expected.index {
+            return false;
+        }
+
         let mut end = end_of(replica);
         let term = replica.node.raft.term + 1;
         let mut entries = Vec::new();
@@ -58,13 +61,15 @@ impl<D: Disk> Engine<D> {
                 ends_batch: true,
                 members: Some(Box::new(members)),
             };
-            end.pass(term, &summary);
+            end.advance(term, &summary);
             entries.push(Entry {
                 index: end.index,
                 term,
                 ..raft_entry(&summary, Bytes::new())
             });
         }
+
+        // Raft receives the entries as an append from a leader that does not exist.
         let queued = replica.node.raft.msgs.len();
         let stepped = replica.node.step(Message {
             msg_type: MessageType::MsgAppend,
@@ -79,21 +84,22 @@ impl<D: Disk> Engine<D> {
         // There is no leader to answer or to follow.
         replica.node.raft.msgs.truncate(queued);
         replica.node.raft.leader_id = raft::INVALID_ID;
-        self.touch(group);
+        self.schedule_turn(group);
         stepped.is_ok()
     }
 }
 
-/// With the membership that the whole log results in.
+/// Returns the end of the replica's log, with the membership that the whole log results in.
 fn end_of<D: Disk>(replica: &Replica<D>) -> Point {
     let mut point = replica.applied.point.clone();
     for slot in replica.slots().from(point.index + 1) {
-        point.pass(slot.term, &slot.summary);
+        point.advance(slot.term, &slot.summary);
     }
     point
 }
 
-/// One change of membership towards `me` as the only voter. `None` once it is that.
+/// Returns the next membership on the way to `me` as the only voter, or `None` if no change is
+/// left.
 fn step_towards(me: NodeId, members: &Members) -> Option<Members> {
     if !members.voters.contains(&me) {
         let mut next = members.without(me);

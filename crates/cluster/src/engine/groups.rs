@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use menzil_journal::Disk;
 use menzil_model::{Class, ShardId};
 
-use super::{Engine, Event, Vacant, of_group};
+use super::{Engine, Event, Vacant, group_error};
 use crate::entry::Point;
 use crate::group::{Claim, GroupId, Members, NodeId, Placement};
 use crate::message::Body;
@@ -24,21 +24,20 @@ impl<D: Disk> Engine<D> {
         placements: BTreeMap<GroupId, Placement>,
         next_group: GroupId,
     ) -> Result<(), String> {
-        let is_deleted = |group: &GroupId| is_deleted(*group, &placements, next_group);
-        for group in self
+        let deleted: Vec<GroupId> = self
             .replicas
             .keys()
             .copied()
-            .filter(is_deleted)
-            .collect::<Vec<_>>()
-        {
+            .filter(|group| is_deleted(*group, &placements, next_group))
+            .collect();
+        for group in deleted {
             let vote = self.last_vote(group).unwrap_or_default();
             self.retire(group, Some(Tombstone { group, vote }));
         }
         for (group, placement) in &placements {
             if self.placements.get(group) != Some(placement) {
-                self.found(*group, placement)?;
-                self.touch(*group);
+                self.create_if_founder(*group, placement)?;
+                self.schedule_turn(*group);
             }
         }
         self.placements = placements;
@@ -46,11 +45,13 @@ impl<D: Disk> Engine<D> {
         Ok(())
     }
 
-    /// A deleted group needs no tombstone once a checkpoint of the catalog has the deletion. Until
-    /// then a restart can bring back an older catalog, by which this node would found it again.
+    /// Whether the group's tombstone must be kept. A deleted group needs one until a checkpoint of
+    /// the catalog has the deletion, because a restart could otherwise bring back an older catalog
+    /// and create the group again.
     pub(super) fn needs_tombstone(&self, group: GroupId) -> bool {
         let catalog = self.replicas.get(&GroupId::CATALOG);
-        let is_saved = catalog.is_some_and(|one| one.checkpointed == one.applied.point.index);
+        let is_saved =
+            catalog.is_some_and(|catalog| catalog.checkpointed == catalog.applied.point.index);
         !is_saved || !is_deleted(group, &self.placements, self.next_group)
     }
 
@@ -60,7 +61,8 @@ impl<D: Disk> Engine<D> {
         self.shared.needs_approval = true;
     }
 
-    fn found(&mut self, group: GroupId, placement: &Placement) -> Result<(), String> {
+    /// Creates an empty replica, if this node is a founder of the group and never had one.
+    fn create_if_founder(&mut self, group: GroupId, placement: &Placement) -> Result<(), String> {
         let me = self.shared.nodes.me;
         if !placement.founders.contains(&me) || self.last_vote(group).is_some() {
             return Ok(());
@@ -76,7 +78,7 @@ impl<D: Disk> Engine<D> {
         let mut stored = self.write_start(shard, start, state);
         stored
             .state
-            .start_following(&self.shared.journal, (shard, &Offsets::default()));
+            .start_following(&self.shared.journal, shard, &Offsets::default());
         self.add(stored, placement.founders.first() == Some(&me))
     }
 
@@ -93,16 +95,18 @@ impl<D: Disk> Engine<D> {
             .index
     }
 
+    /// Starts a replica. A candidate without an alarm, or a sole voter, stands for election at
+    /// once.
     pub(super) fn add(&mut self, stored: Stored, is_candidate: bool) -> Result<(), String> {
         let mut replica = Replica::new(stored, &self.shared)?;
         let nodes = &self.shared.nodes;
         // The node that placed the group may not have known of the alarm yet.
         if (is_candidate && !nodes.has_alarm(nodes.me)) || replica.members.voters == [nodes.me] {
-            replica.hurry(0);
+            replica.schedule_election(0);
         }
         let group = replica.group;
         self.replicas.insert(group, replica);
-        self.touch(group);
+        self.schedule_turn(group);
         Ok(())
     }
 
@@ -111,22 +115,25 @@ impl<D: Disk> Engine<D> {
         ShardId(self.next_shard - 1)
     }
 
-    /// `None` if this node never had a replica of the group.
+    /// Returns this node's last vote in the group, or `None` if it never had a replica of the
+    /// group.
     fn last_vote(&self, group: GroupId) -> Option<Vote> {
         let votes = self
             .vacant
             .values()
             .filter_map(|vacant| vacant.tombstone)
-            .filter(|one| one.group == group)
-            .map(|one| one.vote);
+            .filter(|tombstone| tombstone.group == group)
+            .map(|tombstone| tombstone.vote);
         votes
             .chain(self.replicas.get(&group).map(Replica::current_vote))
             .max()
     }
 
-    /// While the catalog that this node leads has a member that is to leave: its members for now.
-    /// Such a node stays a learner until all other groups have removed it. Without the catalog it
-    /// could lead one of them by an old placement for ever.
+    /// Returns the catalog's interim membership, if this node leads the catalog and a member is
+    /// leaving.
+    ///
+    /// The leaving node stays a learner until all other groups have removed it. Without the
+    /// catalog, it could lead one of them by an outdated placement indefinitely.
     pub(super) fn catalog_with_leavers(&self) -> Option<Members> {
         let catalog = self.replicas.get(&GroupId::CATALOG)?;
         let intended = &self.placements.get(&GroupId::CATALOG)?.members;
@@ -142,7 +149,7 @@ impl<D: Disk> Engine<D> {
                 .any(|group| {
                     claims
                         .get(group)
-                        .is_none_or(|one| one.members.contains(*node))
+                        .is_none_or(|claim| claim.members.contains(*node))
                 })
         };
         let mut members = intended.clone();
@@ -160,26 +167,28 @@ impl<D: Disk> Engine<D> {
     /// the leader is rebuilding its replica, and waits to hear that the old one is gone.
     pub(super) fn retire_removed(&mut self, claims: &[(Claim, u64)]) {
         let me = self.shared.nodes.me;
-        for (claim, index) in claims.iter().filter(|(one, _)| !one.members.contains(me)) {
+        for (claim, index) in claims
+            .iter()
+            .filter(|(claim, _)| !claim.members.contains(me))
+        {
             let group = claim.group;
-            let is_meant = match self
-                .placements
-                .get(&group)
-                .map(|one| one.members.contains(me))
-            {
-                Some(true) if group == GroupId::CATALOG => continue,
-                Some(is_meant) => is_meant,
-                None => continue,
+            let Some(placement) = self.placements.get(&group) else {
+                continue;
             };
-            // With a longer log it may have acknowledged entries as a member again.
+            let is_intended = placement.members.contains(me);
+            if is_intended && group == GroupId::CATALOG {
+                continue;
+            }
+
+            // A replica with a longer log may have acknowledged entries as a member again.
             let replica = self
                 .replicas
                 .get(&group)
-                .filter(|one| one.last_index() <= *index);
+                .filter(|replica| replica.last_index() <= *index);
             if let Some(vote) = replica.map(Replica::current_vote) {
                 self.retire(group, Some(Tombstone { group, vote }));
             }
-            if is_meant && !self.replicas.contains_key(&group) {
+            if is_intended && !self.replicas.contains_key(&group) {
                 self.send(claim.leader, Body::Missing(group));
             }
         }
@@ -198,17 +207,17 @@ impl<D: Disk> Engine<D> {
         }
     }
 
+    /// Marks a shard as unused, so that its files can be freed.
     pub(super) fn vacate(&mut self, shard: ShardId, tombstone: Option<Tombstone>) {
         self.write(shard, &Record::Retired(tombstone));
-        let is_released = false;
         let vacant = Vacant {
             tombstone,
-            is_released,
+            is_released: false,
         };
         self.vacant.insert(shard, vacant);
     }
 
-    /// Another node begins to send a snapshot.
+    /// Allocates a shard for a snapshot that another node begins to send.
     pub fn begin_snapshot(&mut self) -> Incoming {
         Incoming::new(self.new_shard(), self.shared.options.shard.clone())
     }
@@ -234,8 +243,9 @@ impl<D: Disk> Engine<D> {
         if let Some(replica) = self.replicas.get(&group) {
             replica
                 .check_committed(point.index, point.term)
-                .map_err(|why| of_group(group, &why))?;
+                .map_err(|error| group_error(group, &error))?;
         }
+
         // The leader learns how far the log reaches from its commit index, so that must advance.
         let is_reached = self.replicas.get_mut(&group).is_some_and(|replica| {
             let log = &mut replica.node.raft.raft_log;
@@ -243,9 +253,10 @@ impl<D: Disk> Engine<D> {
         });
         if is_reached || is_deleted(group, &self.placements, self.next_group) {
             self.vacate(shard, None);
-            self.touch(group);
+            self.schedule_turn(group);
             return Ok(());
         }
+
         let vote = self.last_vote(group).unwrap_or_default();
         let vote = vote.at_least(staged.term.max(point.term));
         let start = Start {
@@ -257,8 +268,11 @@ impl<D: Disk> Engine<D> {
         let stored = self.write_start(shard, start, staged.state);
         self.retire(group, None);
         for vacant in self.vacant.values_mut() {
-            vacant.tombstone.take_if(|one| one.group == group);
+            vacant
+                .tombstone
+                .take_if(|tombstone| tombstone.group == group);
         }
+
         // Responses wait for this record, so the old replica has none after them.
         self.write(shard, &Record::Vote(vote));
         if let State::Catalog(table) = &stored.state {

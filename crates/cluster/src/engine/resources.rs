@@ -1,4 +1,4 @@
-//! What the engine does about disk space and memory.
+//! The engine's handling of disk and memory alarms.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,16 @@ use crate::group::{GroupId, NodeId};
 /// The state of this node's disk and memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Resources {
-    /// Its disk can take more messages.
+    /// Whether the disk can take more messages.
     pub has_room: bool,
     pub has_memory_alarm: bool,
-    /// The most log that its disk can spare for members that are away or full.
+    /// How many bytes of log the disk can keep for members that are absent or out of space.
     pub spare_bytes: u64,
 }
 
 impl<D: Disk> Engine<D> {
-    /// Call it before each tick.
+    /// Updates this node's resources, and counts how long an alarm has lasted. Call it before each
+    /// tick.
     pub fn set_resources(&mut self, resources: Resources) {
         self.set_alarms(resources.has_room, resources.has_memory_alarm);
         let shared = &mut self.shared;
@@ -35,10 +36,10 @@ impl<D: Disk> Engine<D> {
     /// Applies a change of the alarms between ticks. The other nodes learn of it before any later
     /// message of this node, so that they do not choose it as a leader.
     pub fn set_alarms(&mut self, has_room: bool, has_memory_alarm: bool) {
-        let own = &mut self.shared.nodes.resources;
-        if (own.has_room, own.has_memory_alarm) != (has_room, has_memory_alarm) {
-            own.has_room = has_room;
-            own.has_memory_alarm = has_memory_alarm;
+        let resources = &mut self.shared.nodes.resources;
+        if resources.has_room != has_room || resources.has_memory_alarm != has_memory_alarm {
+            resources.has_room = has_room;
+            resources.has_memory_alarm = has_memory_alarm;
             self.wake_leaders();
             self.has_view_changed = true;
             self.ping_all();
@@ -48,29 +49,36 @@ impl<D: Disk> Engine<D> {
     /// Makes a follower of a virtual host drop its replica and get a new one. False unless this node
     /// leads, no other change of members is under way, and a majority without it has caught up.
     pub fn rebuild(&mut self, group: GroupId, node: NodeId) -> bool {
-        self.touch(group);
+        self.schedule_turn(group);
         let replica = self.replicas.get_mut(&group);
         replica.is_some_and(|replica| replica.rebuild(node, &mut self.shared))
     }
 
-    /// Notes how many bytes a follower lacks, until it has caught up. Returns whether it lacked none.
+    /// Records how many bytes of disk space a follower needs, until it has caught up. Returns true
+    /// if no need was recorded before.
     pub fn set_space_needed(&mut self, group: GroupId, node: NodeId, bytes: Option<u64>) -> bool {
-        self.replicas.get_mut(&group).is_some_and(|replica| {
-            let needed = &mut replica.rebuilds.space_needed;
-            let before = needed.remove(&node);
-            needed.extend(bytes.map(|bytes| (node, bytes)));
-            before.is_none()
-        })
+        let Some(replica) = self.replicas.get_mut(&group) else {
+            return false;
+        };
+        let needed = &mut replica.rebuilds.space_needed;
+        let previous = match bytes {
+            Some(bytes) => needed.insert(node, bytes),
+            None => needed.remove(&node),
+        };
+        previous.is_none()
     }
 
     /// For each node, the most bytes that it lacks for a group that this node leads.
     pub fn space_needed(&self) -> BTreeMap<NodeId, u64> {
-        let mut most = BTreeMap::new();
-        let leading = self.replicas.values().filter(|one| one.is_raft_leader());
-        for (node, bytes) in leading.flat_map(|one| &one.rebuilds.space_needed) {
-            let known = most.entry(*node).or_default();
+        let mut needed = BTreeMap::new();
+        let leading = self
+            .replicas
+            .values()
+            .filter(|replica| replica.is_raft_leader());
+        for (node, bytes) in leading.flat_map(|replica| &replica.rebuilds.space_needed) {
+            let known = needed.entry(*node).or_default();
             *known = u64::max(*known, *bytes);
         }
-        most
+        needed
     }
 }

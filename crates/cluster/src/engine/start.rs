@@ -20,8 +20,11 @@ use crate::replica::{Shared, Stored};
 use crate::state::State;
 
 impl<D: Disk> Engine<D> {
-    /// The shards of a single node become groups with this node as their only voter; each group has
-    /// the number of its shard. `wake` asks for a call of [`Engine::turn`], from any thread.
+    /// Starts an engine with the recovered replicas. The engine calls `wake`, from any thread, to
+    /// ask for a call of [`Engine::turn`].
+    ///
+    /// The shards of a single node become groups with this node as their only voter. Each group has
+    /// the number of its shard.
     pub fn new(
         journal: Arc<Journal<D>>,
         recovered: Recovered,
@@ -43,17 +46,18 @@ impl<D: Disk> Engine<D> {
             .max();
         let mut engine = Self::empty(journal, options, now_ms, Box::new(wake));
         engine.next_shard = last_shard.map_or(1, |last| last.0 + 1);
+
         for (shard, tombstone) in vacant {
-            let is_released = true;
             let vacant = Vacant {
                 tombstone,
-                is_released,
+                is_released: true,
             };
             engine.vacant.insert(shard, vacant);
         }
         for (shard, state) in singles {
             replicas.push((engine.adopt(shard, state), true));
         }
+
         // A crash during the switch to a snapshot leaves two replicas, and either is valid.
         replicas.sort_by_key(|(stored, _)| std::cmp::Reverse(stored.applied.point.index));
         let mut unsaved = Vec::new();
@@ -62,9 +66,12 @@ impl<D: Disk> Engine<D> {
                 engine.vacate(stored.shard, None);
                 continue;
             }
-            unsaved.extend(needs_checkpoint.then_some(stored.group));
+            if needs_checkpoint {
+                unsaved.push(stored.group);
+            }
             engine.resume(stored)?;
         }
+
         engine.shared.journal.needs_known();
         engine.save(unsaved)?;
         Ok(engine)
@@ -114,6 +121,7 @@ impl<D: Disk> Engine<D> {
         }
     }
 
+    /// Turns the shard of a single node into a replica.
     fn adopt(&self, shard: ShardId, state: State) -> Stored {
         let shared = &self.shared;
         let members = Members::voting(vec![shared.nodes.me]);
@@ -126,12 +134,17 @@ impl<D: Disk> Engine<D> {
         self.write_start(shard, start, state)
     }
 
+    /// Starts a recovered replica as a follower.
     fn resume(&mut self, mut stored: Stored) -> Result<(), String> {
-        let place = (stored.shard, &stored.slots.offsets);
-        let missing = stored.state.start_following(&self.shared.journal, place);
+        let missing =
+            stored
+                .state
+                .start_following(&self.shared.journal, stored.shard, &stored.slots.offsets);
         self.shared.counters.records_missing += missing;
         for vacant in self.vacant.values_mut() {
-            vacant.tombstone.take_if(|one| one.group == stored.group);
+            vacant
+                .tombstone
+                .take_if(|tombstone| tombstone.group == stored.group);
         }
         if let State::Catalog(table) = &stored.state {
             self.shared.events.push(Event::Catalog {

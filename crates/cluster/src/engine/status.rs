@@ -1,4 +1,4 @@
-//! What an engine reports.
+//! The status and the counters that an engine reports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ const CLAIMS_TIMEOUT_TICKS: u64 = 100;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
     WithoutCatalog,
-    /// It has had the current catalog since that tick.
+    /// The node has had the current catalog since this tick.
     CatchingUp(u64),
     CaughtUp,
 }
 
-/// Since the start of the process.
+/// Totals since the start of the process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counters {
     /// Terms in which this node stood for election.
     pub elections: u64,
-    /// Times that it began to lead a group.
+    /// How often this node began to lead a group.
     pub promotions: u64,
     pub snapshots_sent: u64,
     pub snapshots_installed: u64,
@@ -54,7 +54,7 @@ pub struct ReplicaStatus {
 #[derive(Clone, Debug)]
 pub struct FollowerStatus {
     pub node: NodeId,
-    /// Committed entries that it does not have.
+    /// The number of committed entries that the follower lacks.
     pub lag_entries: u64,
     pub has_caught_up: bool,
     pub is_receiving_snapshot: bool,
@@ -65,7 +65,8 @@ impl<D: Disk> Engine<D> {
         self.shared.counters
     }
 
-    /// Whether that node has been heard within the node timeout. This node is alive.
+    /// Whether a message from the node has arrived within the node timeout. This node always counts
+    /// as alive.
     pub fn is_alive(&self, node: NodeId) -> bool {
         self.shared.nodes.is_alive(node)
     }
@@ -97,6 +98,7 @@ impl<D: Disk> Engine<D> {
             Start::WithoutCatalog => now,
             Start::CatchingUp(since) => since,
         };
+
         let claims = self.claims();
         let is_behind = |group: &GroupId| match claims.get(group) {
             Some(claim) => !claim.members.contains(me) || claim.behind.contains(&me),
@@ -105,7 +107,7 @@ impl<D: Disk> Engine<D> {
         let behind: Vec<_> = self
             .placements
             .iter()
-            .filter(|(_, one)| one.members.contains(me))
+            .filter(|(_, placement)| placement.members.contains(me))
             .map(|(group, _)| *group)
             .filter(is_behind)
             .collect();
@@ -139,23 +141,28 @@ impl<D: Disk> Engine<D> {
             |id: &NodeId| *id != nodes.me && nodes.is_alive(*id) && !nodes.is_draining(*id);
         self.replicas
             .values()
-            .filter(|one| one.is_raft_leader())
-            .any(|one| one.members.voters.iter().any(is_fit))
+            .filter(|replica| replica.is_raft_leader())
+            .any(|replica| replica.members.voters.iter().any(is_fit))
     }
 
     /// Whether a group that this node leads lacks a majority with disk space.
     pub fn lacks_room(&self) -> bool {
-        let mut leads = self.replicas.values().filter_map(|one| one.lead.as_ref());
+        let mut leads = self
+            .replicas
+            .values()
+            .filter_map(|replica| replica.lead.as_ref());
         let nodes = &self.shared.nodes;
-        nodes.others().any(|id| !nodes.has_room(id)) && leads.any(|one| !one.leadership.has_room())
+        nodes.others().any(|id| !nodes.has_room(id))
+            && leads.any(|lead| !lead.leadership.has_room())
     }
 
     /// The newest claim for each group that this node or a live one leads.
     pub fn claims(&self) -> BTreeMap<GroupId, Claim> {
-        let mut all: Vec<&Claim> = self.shared.nodes.claims().chain(&self.own_claims).collect();
-        all.sort_by_key(|claim| claim.term);
-        all.into_iter()
-            .map(|one| (one.group, one.clone()))
+        let mut claims: Vec<&Claim> = self.shared.nodes.claims().chain(&self.own_claims).collect();
+        claims.sort_by_key(|claim| claim.term);
+        claims
+            .into_iter()
+            .map(|claim| (claim.group, claim.clone()))
             .collect()
     }
 
@@ -163,7 +170,8 @@ impl<D: Disk> Engine<D> {
     pub fn is_current(&self, group: GroupId) -> bool {
         self.replicas.get(&group).is_some_and(|replica| {
             let claimed = self.shared.nodes.claimed_index(group);
-            replica.lead.is_some() || claimed.is_some_and(|at| at <= replica.applied.point.index)
+            replica.lead.is_some()
+                || claimed.is_some_and(|index| index <= replica.applied.point.index)
         })
     }
 
@@ -179,13 +187,17 @@ impl<D: Disk> Engine<D> {
     pub fn status(&self, group: GroupId) -> Option<ReplicaStatus> {
         let replica = self.replicas.get(&group)?;
         let raft = &replica.node.raft;
-        let followers = replica.followers().filter(|_| replica.is_raft_leader());
-        let followers = followers.map(|(node, progress)| FollowerStatus {
-            node,
-            lag_entries: replica.committed.saturating_sub(progress.matched),
-            has_caught_up: replica.has_caught_up(node, &self.shared),
-            is_receiving_snapshot: replica.snapshots.get(&node) == Some(&None),
-        });
+        let mut followers = Vec::new();
+        if replica.is_raft_leader() {
+            for (node, progress) in replica.followers() {
+                followers.push(FollowerStatus {
+                    node,
+                    lag_entries: replica.committed.saturating_sub(progress.matched),
+                    has_caught_up: replica.has_caught_up(node, &self.shared),
+                    is_receiving_snapshot: replica.is_sending_snapshot(node),
+                });
+            }
+        }
         Some(ReplicaStatus {
             term: raft.term,
             leader: Some(raft.leader_id).filter(|id| *id != raft::INVALID_ID),
@@ -194,7 +206,7 @@ impl<D: Disk> Engine<D> {
             committed_index: replica.committed,
             applied_index: replica.applied.point.index,
             is_reloading: replica.state.is_none() && replica.lead.is_none(),
-            followers: followers.collect(),
+            followers,
         })
     }
 }

@@ -4,7 +4,7 @@ use menzil_core::{Frozen, Shard};
 use menzil_journal::{CheckpointError, Disk, Journal};
 use menzil_model::{Position, ShardId};
 
-use super::{Engine, of_group};
+use super::{Engine, group_error};
 use crate::checkpoint::{Checkpoint, Content, header};
 use crate::group::{GroupId, NodeId};
 use crate::log_read::LogData;
@@ -36,8 +36,8 @@ impl<D: Disk> Engine<D> {
         })
     }
 
-    /// Freezes the state of a follower, or of the catalog. `None` if the host has the state, or if
-    /// no checkpoint may stand here.
+    /// Freezes the state of a follower, or of the catalog. Returns `None` if the host has the
+    /// state, or if the last applied entry is not synced or does not end a batch.
     pub fn freeze(&mut self, group: GroupId) -> Option<Checkpoint> {
         self.freeze_with(group, |shard| shard.freeze())
     }
@@ -59,8 +59,10 @@ impl<D: Disk> Engine<D> {
     ) -> Option<Checkpoint> {
         let replica = self.replicas.get_mut(&group)?;
         let is_synced = self.shared.journal.committed(replica.shard()) >= replica.applied.record;
-        let may_freeze = is_synced && replica.applied.ends_batch();
-        let content = match replica.state.as_mut().filter(|_| may_freeze)? {
+        if !is_synced || !replica.applied.ends_batch() {
+            return None;
+        }
+        let content = match replica.state.as_mut()? {
             State::Shard(shard) => Content::Shard(Box::new(freeze(shard))),
             State::Catalog(table) => Content::Catalog(table.facts()),
         };
@@ -70,11 +72,11 @@ impl<D: Disk> Engine<D> {
         })
     }
 
-    /// The checkpoint is installed.
+    /// Records that a checkpoint was installed, and forgets the entries that are no longer needed.
     pub fn checkpointed(&mut self, checkpoint: &Checkpoint) {
         let cut = &checkpoint.cut;
         let replica = self.replicas.get_mut(&cut.start.group);
-        if let Some(replica) = replica.filter(|one| one.shard() == cut.shard) {
+        if let Some(replica) = replica.filter(|replica| replica.shard() == cut.shard) {
             replica.checkpointed = cut.start.point.index;
             replica.node.mut_store().slots.trim(cut.unneeded);
         }
@@ -82,7 +84,11 @@ impl<D: Disk> Engine<D> {
 
     /// About how many bytes the checkpoint of a follower takes.
     pub fn checkpoint_bytes(&self, group: GroupId) -> u64 {
-        match self.replicas.get(&group).and_then(|one| one.state.as_ref()) {
+        match self
+            .replicas
+            .get(&group)
+            .and_then(|replica| replica.state.as_ref())
+        {
             Some(State::Shard(shard)) => shard.checkpoint_bytes(),
             Some(State::Catalog(_)) | None => 0,
         }
@@ -94,17 +100,19 @@ impl<D: Disk> Engine<D> {
     }
 
     pub fn vacant_shards(&self) -> Vec<VacantShard> {
-        let all = self.vacant.iter().map(|(shard, vacant)| VacantShard {
-            shard: *shard,
-            tombstone: vacant
-                .tombstone
-                .filter(|one| self.needs_tombstone(one.group)),
-            is_released: vacant.is_released,
-        });
-        all.collect()
+        self.vacant
+            .iter()
+            .map(|(shard, vacant)| VacantShard {
+                shard: *shard,
+                tombstone: vacant
+                    .tombstone
+                    .filter(|tombstone| self.needs_tombstone(tombstone.group)),
+                is_released: vacant.is_released,
+            })
+            .collect()
     }
 
-    /// `is_removed` is the result of [`VacantShard::release`].
+    /// Records the result of [`VacantShard::release`].
     pub fn released(&mut self, vacant: &VacantShard, is_removed: bool) {
         if is_removed {
             self.vacant.remove(&vacant.shard);
@@ -113,7 +121,7 @@ impl<D: Disk> Engine<D> {
         }
     }
 
-    /// `None` if the replica needs no reload any more.
+    /// Prepares the reload of a former leader's state. Returns `None` if no reload is needed.
     pub fn begin_reload(&self, group: GroupId) -> Option<Reload> {
         let replica = self.replicas.get(&group)?;
         if replica.state.is_some() || replica.lead.is_some() {
@@ -137,9 +145,9 @@ impl<D: Disk> Engine<D> {
 
     pub fn finish_reload(&mut self, reloaded: Reloaded) {
         let replica = self.replicas.get_mut(&reloaded.group);
-        if let Some(replica) = replica.filter(|one| one.shard() == reloaded.shard) {
+        if let Some(replica) = replica.filter(|replica| replica.shard() == reloaded.shard) {
             replica.state = Some(reloaded.state);
-            self.touch(reloaded.group);
+            self.schedule_turn(reloaded.group);
         }
     }
 
@@ -147,11 +155,11 @@ impl<D: Disk> Engine<D> {
     pub fn finish_read(&mut self, data: LogData) -> Result<(), String> {
         let group = data.group;
         let replica = self.replicas.get_mut(&data.group);
-        if let Some(replica) = replica.filter(|one| one.shard() == data.shard) {
+        if let Some(replica) = replica.filter(|replica| replica.shard() == data.shard) {
             replica
                 .finish_read(data, &mut self.shared)
-                .map_err(|why| of_group(group, &why))?;
-            self.touch(group);
+                .map_err(|error| group_error(group, &error))?;
+            self.schedule_turn(group);
         }
         Ok(())
     }
@@ -166,26 +174,28 @@ impl<D: Disk> Engine<D> {
             .then(|| (replica.shard(), replica.node.raft.term))
     }
 
-    /// Call it before each piece. It fails once the replica is removed or replaced, because that
-    /// sets its records free.
+    /// Checks that the snapshot's replica has not been removed or replaced, which frees its
+    /// records. Call it before each piece.
     pub fn check_snapshot_source(&self, group: GroupId, outgoing: &Outgoing) -> Result<(), String> {
-        let replica = self.replicas.get(&group);
-        replica
-            .filter(|one| one.shard() == outgoing.shard)
-            .map(drop)
-            .ok_or_else(|| "this node no longer has the replica".to_owned())
+        match self.replicas.get(&group) {
+            Some(replica) if replica.shard() == outgoing.shard => Ok(()),
+            _ => Err("this node no longer has the replica".to_owned()),
+        }
     }
 
     /// Answers [`crate::Event::SnapshotWanted`], whether or not the snapshot was sent.
     pub fn end_snapshot(&mut self, group: GroupId, to: NodeId, is_sent: bool) {
-        self.shared.counters.snapshots_sent += u64::from(is_sent);
+        if is_sent {
+            self.shared.counters.snapshots_sent += 1;
+        }
         if let Some(replica) = self.replicas.get_mut(&group) {
             replica.end_snapshot(to);
-            self.touch(group);
+            self.schedule_turn(group);
         }
     }
 
-    /// Where this node has a committed fact; `None` if it is not that far.
+    /// Returns the position of a committed fact in this node's journal, or `None` if the fact is
+    /// not applied yet.
     pub fn locate(&self, group: GroupId, fact: u64) -> Option<Position> {
         let replica = self.replicas.get(&group)?;
         (fact <= replica.applied.point.fact).then(|| Position {
@@ -196,7 +206,8 @@ impl<D: Disk> Engine<D> {
 }
 
 impl VacantShard {
-    /// Sets its files free, as far as it can now. Returns whether the journal has removed it.
+    /// Frees as many of the shard's files as possible. Returns whether the journal has removed the
+    /// shard.
     pub fn release<D: Disk>(&self, journal: &Journal<D>) -> Result<bool, CheckpointError> {
         let shard = self.shard;
         if !self.is_released {
@@ -209,9 +220,11 @@ impl VacantShard {
         if is_stale && journal.committed(shard) >= index {
             journal.install_checkpoint(freeze, &[&header(&Record::Retired(self.tombstone))])?;
         }
-        Ok(self.tombstone.is_none()
-            && journal
-                .remove_shard(shard)
-                .map_err(CheckpointError::Storage)?)
+        if self.tombstone.is_some() {
+            return Ok(false);
+        }
+        journal
+            .remove_shard(shard)
+            .map_err(CheckpointError::Storage)
     }
 }

@@ -30,10 +30,12 @@ impl<D: Disk> Engine<D> {
     /// Hands a group to a voter that has caught up and has no alarm, or plans that. False if this
     /// node cannot do that now.
     pub fn transfer(&mut self, group: GroupId, to: NodeId) -> bool {
-        self.touch(group);
+        self.schedule_turn(group);
+        if self.shared.nodes.has_alarm(to) {
+            return false;
+        }
         self.replicas
             .get_mut(&group)
-            .filter(|_| !self.shared.nodes.has_alarm(to))
             .is_some_and(|replica| replica.plan_transfer(to, true, &mut self.shared))
     }
 
@@ -64,6 +66,8 @@ impl<D: Disk> Engine<D> {
         self.with_plan(leadership, Replica::cancel_transfer);
     }
 
+    /// Runs `work` on the replica. Returns `None` if no transfer is planned or the leadership has
+    /// ended.
     fn with_plan<T>(
         &mut self,
         leadership: &Leadership,
@@ -72,10 +76,10 @@ impl<D: Disk> Engine<D> {
         let replica = self
             .replicas
             .get_mut(&leadership.group)
-            .filter(|one| one.is_planned() && !leadership.has_ended())?;
-        let done = work(replica, &mut self.shared);
-        self.touch(leadership.group);
-        Some(done)
+            .filter(|replica| replica.is_planned() && !leadership.has_ended())?;
+        let result = work(replica, &mut self.shared);
+        self.schedule_turn(leadership.group);
+        Some(result)
     }
 }
 

@@ -4,7 +4,11 @@ const FROM: NodeId = 7;
 
 fn raft(msg_type: MessageType, entries: u64) -> Message {
     let entries = (1..=entries).map(|number| Entry {
-        entry_type: [EntryType::EntryNormal, EntryType::EntryConfChange][usize::from(number == 2)],
+        entry_type: if number == 2 {
+            EntryType::EntryConfChange
+        } else {
+            EntryType::EntryNormal
+        },
         index: 40 + number,
         term: 300,
         context: Bytes::from_static(b"summary"),
@@ -56,16 +60,16 @@ fn samples() -> Vec<Message> {
         Body::Claims(vec![(claim.clone(), 12), (claim, 0)]),
         Body::Missing(GroupId(128)),
     ];
-    let mut all = Vec::from(RAFT_TYPES.map(|msg_type| raft(msg_type, 0)));
-    all.push(raft(MessageType::MsgAppend, 3));
-    all.extend(others.map(Message));
-    all
+    let mut messages = Vec::from(RAFT_TYPES.map(|msg_type| raft(msg_type, 0)));
+    messages.push(raft(MessageType::MsgAppend, 3));
+    messages.extend(others.map(Message));
+    messages
 }
 
 fn frame_of(messages: &[Message]) -> Bytes {
     let mut frame = Vec::new();
-    for one in messages {
-        one.encode(&mut frame);
+    for message in messages {
+        message.encode(&mut frame);
     }
     frame.into()
 }

@@ -1,4 +1,4 @@
-//! Where entries end.
+//! Tests of where a proposal ends its entries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};

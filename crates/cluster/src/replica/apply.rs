@@ -1,5 +1,5 @@
-//! What committed entries do: a follower applies their facts, and a leader, which has applied them
-//! already, advances its commit index. Both then tell the journal of their references.
+//! Applies committed entries. A follower applies their facts. A leader has applied the facts
+//! already, and only advances its commit index. Both then update the journal's reference counts.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ impl<D: Disk> Replica<D> {
         is_able && self.applied.point.index < self.committed
     }
 
-    /// Returns whether the state has housekeeping left.
+    /// Applies newly committed entries. Returns whether the state has housekeeping left.
     pub(super) fn apply(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
         let before = self.applied.point.index;
         let has_more = if self.state.is_some() {
@@ -37,13 +37,12 @@ impl<D: Disk> Replica<D> {
             (before..=self.committed.max(before)).contains(&self.applied.point.index),
             "only committed entries are applied, in order"
         );
-        if let Some(lead) = self
-            .lead
-            .as_mut()
-            .filter(|_| self.applied.point.index > before)
+
+        if self.applied.point.index > before
+            && let Some(lead) = &mut self.lead
         {
             for _ in before..self.applied.point.index {
-                let bytes = lead.proposed.pop_front().map_or(0, |(_, bytes)| bytes);
+                let bytes = lead.proposed.pop_front().map_or(0, |entry| entry.bytes);
                 shared
                     .signal
                     .uncommitted_bytes
@@ -58,29 +57,37 @@ impl<D: Disk> Replica<D> {
         Ok(has_more)
     }
 
+    /// Passes the reference counts of a leader's committed entries to the journal.
     fn advance_leader(&mut self, shared: &mut Shared<D>) {
-        for (place, index) in (self.applied.point.index + 1..=self.committed).enumerate() {
+        for (offset, index) in (self.applied.point.index + 1..=self.committed).enumerate() {
             let log = self.node.store();
-            let counts = self
+            let proposed = self
                 .lead
                 .as_mut()
-                .and_then(|lead| lead.proposed.get_mut(place));
-            let (Some((counts, _)), Some(slot)) = (counts, log.slots.get(index)) else {
+                .and_then(|lead| lead.proposed.get_mut(offset));
+            let (Some(proposed), Some(slot)) = (proposed, log.slots.get(index)) else {
                 return;
             };
-            let place = (log.shard, &log.slots.offsets);
-            counts.tell(&shared.journal, place, self.applied.batch_end);
-            self.applied.pass(slot);
+            proposed.counts.flush(
+                &shared.journal,
+                log.shard,
+                &log.slots.offsets,
+                self.applied.batch_end,
+            );
+            self.applied.advance(slot);
             self.cut_if_due(shared);
         }
     }
 
+    /// Applies about [`TURN_BYTES`] of committed entries to the state. Returns whether housekeeping
+    /// is left.
     fn follow(&mut self, shared: &mut Shared<D>) -> Result<bool, String> {
         let log = self.node.store();
         let first = self.applied.point.index + 1;
-        let slots = log.some(first, self.committed, TURN_BYTES);
+        let slots = log.limited_range(first, self.committed, TURN_BYTES);
         let data = log.data_of(first, &slots);
         let new_after = self.applied.batch_end;
+
         let mut counts = Counts::default();
         let mut changes = Vec::new();
         for (slot, data) in slots.iter().zip(&data) {
@@ -98,13 +105,15 @@ impl<D: Disk> Replica<D> {
                     None => {}
                 }
             }
-            self.applied.pass(slot);
+            self.applied.advance(slot);
         }
+
         if let Some(State::Shard(shard)) = &mut self.state {
-            // Only after facts, or while housekeeping is left: heartbeats must stay cheap.
+            // A turn without facts or housekeeping skips this work, because heartbeats must stay
+            // cheap.
             let is_due = !data.is_empty() || self.has_housekeeping;
             self.has_housekeeping = is_due && shard.finish_following(&mut counts);
-            counts.tell(&shared.journal, (log.shard, &log.slots.offsets), new_after);
+            counts.flush(&shared.journal, log.shard, &log.slots.offsets, new_after);
         } else if !data.is_empty() {
             shared.events.push(Event::Catalog {
                 facts: changes,

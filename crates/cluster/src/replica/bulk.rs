@@ -21,7 +21,8 @@ const STAY_TICKS: u64 = 20;
 pub(super) struct BulkFollowers(BTreeMap<NodeId, u64>);
 
 impl BulkFollowers {
-    /// `matched` is the last index that the follower has acknowledged.
+    /// Returns whether the append is bulk traffic. `matched` is the last index that the follower
+    /// has acknowledged.
     pub(super) fn classify(&mut self, append: &Message, matched: u64, tick: u64) -> bool {
         let sizes = append
             .entries

@@ -1,4 +1,4 @@
-//! A replica's timers: elections, and the silence of an idle group.
+//! A replica's timers, which start elections and detect that a group is idle.
 //!
 //! An idle group stops ticking. Its followers rely on the pings of the leader's node, and start an
 //! election when those stop.
@@ -6,16 +6,18 @@
 use menzil_journal::Disk;
 use raft::StateRole;
 
-use super::{Replica, Shared};
+use super::{HASH_MULTIPLIER, Replica, Shared};
 use crate::group::{Members, NodeId};
 use crate::proposal::Urgency;
 
 /// Ticks without work after which a group goes quiet.
 const IDLE_TICKS: u32 = 6;
-/// Early elections: how many are tried, the ticks between two, and between two candidates.
-const HURRY_TRIES: u32 = 8;
-const HURRY_EVERY_TICKS: u32 = 3;
-const HURRY_STAGGER_TICKS: u32 = 2;
+/// How often an early election is tried.
+const EARLY_ELECTION_TRIES: u32 = 8;
+/// The interval between two attempts of one node.
+const ELECTION_RETRY_TICKS: u32 = 3;
+/// The interval between the first attempts of two nodes.
+const ELECTION_STAGGER_TICKS: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
@@ -23,12 +25,12 @@ pub(crate) struct Timers {
     idle_ticks: u32,
     /// The election timeout; it comes from the seed, so that a simulation repeats.
     timeout_ticks: usize,
-    hurry: Option<Hurry>,
+    early_election: Option<EarlyElection>,
 }
 
-/// Elections before the timeout, while the term has no leader.
+/// An election that starts before the timeout, because the term is known to have no leader.
 #[derive(Clone, Copy, Debug)]
-struct Hurry {
+struct EarlyElection {
     term: u64,
     in_ticks: u32,
     tries: u32,
@@ -50,24 +52,28 @@ impl<D: Disk> Replica<D> {
         let timeout = self.timers.timeout_ticks;
         let raft = &mut self.node.raft;
         raft.set_randomized_election_timeout(timeout);
+
+        // A replica that may not campaign yet stays at its timeout, and campaigns as soon as it
+        // may.
         if raft.election_elapsed + 1 >= timeout && !self.may_campaign() {
             self.node.raft.election_elapsed = timeout;
         } else {
             self.node.tick();
         }
-        if let Some(hurry) = &mut self.timers.hurry {
-            hurry.in_ticks = hurry.in_ticks.saturating_sub(1);
+        if let Some(election) = &mut self.timers.early_election {
+            election.in_ticks = election.in_ticks.saturating_sub(1);
             self.campaign_if_due();
         }
     }
 
     fn tick_leader(&mut self, intended: Option<&Members>, shared: &mut Shared<D>) {
         if !self.node.raft.promotable() {
-            // It has committed its own removal, which an earlier leader proposed. Raft would keep
-            // it in office, although it cannot propose.
+            // This node has committed its own removal, which an earlier leader proposed. Raft would
+            // keep it as the leader, although it cannot propose.
             self.node.ping();
             return self.step_down();
         }
+
         self.node.tick();
         self.propose(Urgency::NextTick, shared);
         self.count_snapshot_pauses();
@@ -76,6 +82,7 @@ impl<D: Disk> Replica<D> {
             || self.save_members()
             || intended.is_some_and(|intended| self.change_membership(intended, shared));
         self.update_room(shared);
+
         if is_busy || !self.is_idle(shared) {
             return self.wake();
         }
@@ -103,54 +110,61 @@ impl<D: Disk> Replica<D> {
             })
     }
 
-    /// Raft requires the whole log of a new leader to be on disk.
+    /// Whether this node may stand for election. Raft requires the whole log of a new leader to be
+    /// on disk.
     fn may_campaign(&self) -> bool {
         let raft = &self.node.raft;
         raft.promotable() && raft.raft_log.persisted == self.last_index() && !self.is_syncing()
     }
 
-    /// A node with an alarm waits longest, so that another one wins if it can.
+    /// Chooses an election timeout. A node with an alarm gets one of the two longest, so that
+    /// another node wins if it can.
     fn draw_timeout(&self, shared: &Shared<D>) -> usize {
         let parts = [shared.nodes.me, self.group.0, shared.ticks];
         let mixed = parts.into_iter().fold(shared.options.seed, |hash, part| {
-            (hash ^ part)
-                .wrapping_mul(0x9E37_79B9_7F4A_7C15)
-                .rotate_left(29)
+            (hash ^ part).wrapping_mul(HASH_MULTIPLIER).rotate_left(29)
         });
         let ticks = shared.options.election_ticks();
         if shared.nodes.has_alarm(shared.nodes.me) {
-            return ticks.end - 1 - usize::from(mixed.is_multiple_of(2));
+            let longest = ticks.end - 1;
+            return if mixed.is_multiple_of(2) {
+                longest - 1
+            } else {
+                longest
+            };
         }
         ticks.start + usize::try_from(mixed % ticks.len() as u64).unwrap_or_default()
     }
 
-    /// Stands for election after so many ticks, unless a leader appears.
-    pub(crate) fn hurry(&mut self, in_ticks: u32) {
-        self.timers.hurry = Some(Hurry {
+    /// Stands for election after `in_ticks` ticks, unless a leader appears.
+    pub(crate) fn schedule_election(&mut self, in_ticks: u32) {
+        self.timers.early_election = Some(EarlyElection {
             term: self.node.raft.term,
             in_ticks,
-            tries: HURRY_TRIES,
+            tries: EARLY_ELECTION_TRIES,
         });
         self.campaign_if_due();
     }
 
     fn campaign_if_due(&mut self) {
-        let Some(mut hurry) = self.timers.hurry.take() else {
+        let Some(mut election) = self.timers.early_election.take() else {
             return;
         };
         let raft = &self.node.raft;
-        if raft.term != hurry.term || raft.leader_id != raft::INVALID_ID || hurry.tries == 0 {
+        if raft.term != election.term || raft.leader_id != raft::INVALID_ID || election.tries == 0 {
             return;
         }
-        if hurry.in_ticks == 0 && raft.state != StateRole::Candidate && self.may_campaign() {
-            (hurry.in_ticks, hurry.tries) = (HURRY_EVERY_TICKS, hurry.tries - 1);
+        if election.in_ticks == 0 && raft.state != StateRole::Candidate && self.may_campaign() {
+            election.in_ticks = ELECTION_RETRY_TICKS;
+            election.tries -= 1;
             // A campaign has no errors.
             let _ = self.node.campaign();
         }
-        self.timers.hurry = Some(hurry);
+        self.timers.early_election = Some(election);
     }
 
-    /// Another member has become unreachable.
+    /// Handles the loss of another member. A leader without a live majority steps down, and a
+    /// follower that has lost its leader schedules an election.
     pub(crate) fn lose(&mut self, node: NodeId, shared: &mut Shared<D>) {
         if self.is_raft_leader() {
             self.node.report_unreachable(node);
@@ -162,7 +176,7 @@ impl<D: Disk> Replica<D> {
         } else if self.node.raft.leader_id == node {
             self.node.raft.leader_id = raft::INVALID_ID;
             self.wake();
-            self.hurry(self.rank(shared) * HURRY_STAGGER_TICKS);
+            self.schedule_election(self.rank(shared) * ELECTION_STAGGER_TICKS);
         }
     }
 

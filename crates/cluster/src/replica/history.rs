@@ -12,7 +12,7 @@ use menzil_journal::Disk;
 use menzil_model::wire::Reader;
 use raft::eraftpb::{self, Entry, MessageType};
 
-use super::{Replica, Shared};
+use super::{HASH_MULTIPLIER, Replica, Shared};
 use crate::engine::{Event, Warning};
 use crate::entry::Summary;
 
@@ -25,7 +25,8 @@ const ROLLED_BACK: &str = "the cluster's history was rolled back: the leader lac
     leader's history, join again with an empty directory";
 
 impl<D: Disk> Replica<D> {
-    /// Whether Raft may have that message. An error stops the node.
+    /// Compares a message with this node's log, and returns whether to pass it to Raft. After an
+    /// error the node must stop.
     pub(super) fn check_history(
         &mut self,
         message: &eraftpb::Message,
@@ -65,16 +66,19 @@ impl<D: Disk> Replica<D> {
 
     /// Steps Raft, and adds the entry's term to the acknowledgements that result.
     ///
-    /// A vote says whether the voter has had a leader since its start. If so, the group was not
-    /// restarted as a whole, and even a candidate that was keeps the transient state.
+    /// A vote carries, in `reject_hint`, whether the voter has had a leader since its start. If so,
+    /// the group was not restarted as a whole, and the winner keeps the transient state even if it
+    /// was restarted itself.
     pub(super) fn step(&mut self, message: eraftpb::Message) {
         let is_vote = |message: &eraftpb::Message| {
             message.msg_type == MessageType::MsgRequestVoteResponse && !message.reject
         };
         self.has_had_leader |= is_vote(&message) && message.reject_hint != 0;
+
         let queued = self.node.raft.msgs.len();
         // The only errors are for a response from a node that is no member.
         let _ = self.node.step(message);
+
         let mut messages = std::mem::take(&mut self.node.raft.msgs);
         for response in messages.iter_mut().skip(queued) {
             if is_acknowledgement(response) {
@@ -95,22 +99,27 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// Of the entry at the message's index, if it has the term that the message names.
+    /// Returns the fingerprint of the entry at the message's index, if the entry has the term that
+    /// the message names. A fingerprint is never 0, which stands for none.
     fn fingerprint(&self, message: &eraftpb::Message) -> Option<u64> {
         let entry = self
             .slots()
             .at(message.index)
             .filter(|entry| entry.term == message.log_term)?;
-        let mixed =
-            (entry.fact.rotate_left(32) ^ entry.time_ms).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        let mixed = (entry.fact.rotate_left(32) ^ entry.time_ms).wrapping_mul(HASH_MULTIPLIER);
         Some(mixed >> 32 | 1)
     }
 
     fn has_other_fingerprint(&self, message: &eraftpb::Message) -> bool {
-        let theirs = message.reject_hint;
-        theirs != 0 && self.fingerprint(message).is_some_and(|own| own != theirs)
+        let remote = message.reject_hint;
+        remote != 0
+            && self
+                .fingerprint(message)
+                .is_some_and(|local| local != remote)
     }
 
+    /// Returns whether an append agrees with this node's committed entries. Fails if it proves a
+    /// rollback.
     fn check_append(&self, append: &eraftpb::Message) -> Result<bool, String> {
         let committed = self.node.raft.raft_log.committed;
         // A leader of release 0.2 continues after an acknowledged entry that it does not have.
@@ -124,53 +133,61 @@ impl<D: Disk> Replica<D> {
         {
             return Err(ROLLED_BACK.to_owned());
         }
-        let before = self.contradicts(append.index, append.log_term);
-        let mut known = append
-            .entries
-            .iter()
-            .take_while(|entry| entry.index <= committed);
-        let conflict = before.then_some(append.index).or_else(|| {
-            Some(
-                known
-                    .find(|entry| self.contradicts(entry.index, entry.term))?
-                    .index,
-            )
-        });
+
+        let conflict = if self.contradicts(append.index, append.log_term) {
+            Some(append.index)
+        } else {
+            append
+                .entries
+                .iter()
+                .take_while(|entry| entry.index <= committed)
+                .find(|entry| self.contradicts(entry.index, entry.term))
+                .map(|entry| entry.index)
+        };
         match conflict {
             Some(index) if index <= append.commit => Err(ROLLED_BACK.to_owned()),
             // An uncommitted entry proves nothing, because its leader may have been deposed.
-            conflict => Ok(conflict.is_none()),
+            Some(_) => Ok(false),
+            None => Ok(true),
         }
     }
 
+    /// Returns whether a follower's response counts. The first sign of divergence in a term raises
+    /// a warning.
     fn check_response(&mut self, response: &eraftpb::Message, shared: &mut Shared<D>) -> bool {
         let node = response.from;
-        let index = response.index;
-        let term = self.node.raft.term;
-        let is_other = |own: u64| response.log_term != 0 && response.log_term != own;
         if is_acknowledgement(response)
-            && (index > self.last_index()
-                || self.term_at(index).is_some_and(is_other)
-                || self.has_other_fingerprint(response))
-            && self.diverged.insert(node, term) != Some(term)
+            && self.acknowledges_unknown_entry(response)
+            && !self.has_diverged(node)
         {
-            let group = self.group;
-            let what = Warning::Diverged;
-            shared.events.push(Event::Warning { group, node, what });
+            self.diverged.insert(node, self.node.raft.term);
+            shared.events.push(Event::Warning {
+                group: self.group,
+                node,
+                what: Warning::Diverged,
+            });
         }
+
         if !self.has_diverged(node) {
             return true;
         }
         if response.msg_type == MessageType::MsgHeartbeatResponse {
-            self.show_committed(node, response.commit);
+            self.send_common_commit(node, response.commit);
         }
         false
     }
 
+    fn acknowledges_unknown_entry(&self, response: &eraftpb::Message) -> bool {
+        let is_other_term = |term: u64| response.log_term != 0 && response.log_term != term;
+        response.index > self.last_index()
+            || self.term_at(response.index).is_some_and(is_other_term)
+            || self.has_other_fingerprint(response)
+    }
+
     /// Names the last entry that both nodes have committed, so that the follower can compare it.
-    fn show_committed(&mut self, to: u64, its_commit: u64) {
+    fn send_common_commit(&mut self, to: u64, follower_commit: u64) {
         let commit = self.node.raft.raft_log.committed;
-        let index = commit.min(its_commit);
+        let index = commit.min(follower_commit);
         if let Some(log_term) = self.term_at(index) {
             let term = self.node.raft.term;
             self.node.raft.msgs.push(eraftpb::Message {
@@ -191,19 +208,22 @@ impl<D: Disk> Replica<D> {
         slot.filter(|slot| slot.term == entry.term)
             .is_some_and(|slot| {
                 Summary::decode(&mut Reader::new(&entry.context))
-                    .is_ok_and(|one| one != slot.summary)
+                    .is_ok_and(|summary| summary != slot.summary)
             })
     }
 
     /// Whether this node has committed an entry of another term at that index.
     fn contradicts(&self, index: u64, term: u64) -> bool {
-        // Terms never fall, which also tells something about entries that are no longer kept.
-        let oldest = || self.term_at(self.slots().first_index() - 1);
-        index <= self.node.raft.raft_log.committed
-            && match self.term_at(index) {
-                Some(own) => own != term,
-                None => oldest().is_some_and(|oldest| term > oldest),
-            }
+        if index > self.node.raft.raft_log.committed {
+            return false;
+        }
+        if let Some(local) = self.term_at(index) {
+            return local != term;
+        }
+        // The entry is no longer kept. Terms never decrease, so its term was at most the oldest
+        // one that is known.
+        self.term_at(self.slots().first_index() - 1)
+            .is_some_and(|oldest| term > oldest)
     }
 
     fn term_at(&self, index: u64) -> Option<u64> {

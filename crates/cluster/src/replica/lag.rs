@@ -15,18 +15,25 @@ const NEAR_TICKS: u64 = 100;
 
 /// For each recent tick with a commit, the commit index before it.
 #[derive(Default)]
-pub(super) struct Commits(VecDeque<(u64, u64)>);
+pub(super) struct Commits(VecDeque<Commit>);
+
+struct Commit {
+    tick: u64,
+    index_before: u64,
+}
 
 impl Commits {
+    /// Records the first commit of a tick, and forgets those that are [`NEAR_TICKS`] old.
     pub(super) fn note(&mut self, tick: u64, index_before: u64) {
-        if self.0.back().is_none_or(|(last, _)| *last < tick) {
-            while self
-                .0
-                .pop_front_if(|(first, _)| *first + NEAR_TICKS <= tick)
-                .is_some()
-            {}
-            self.0.push_back((tick, index_before));
+        if self.0.back().is_some_and(|last| last.tick >= tick) {
+            return;
         }
+        while let Some(first) = self.0.front()
+            && first.tick + NEAR_TICKS <= tick
+        {
+            self.0.pop_front();
+        }
+        self.0.push_back(Commit { tick, index_before });
     }
 }
 
@@ -40,20 +47,25 @@ impl<D: Disk> Replica<D> {
         self.is_within(NEAR_TICKS, node, shared)
     }
 
+    /// Whether a live follower has every entry that was committed `ticks` ago.
     fn is_within(&self, ticks: u64, node: NodeId, shared: &Shared<D>) -> bool {
         let Some(progress) = self.node.raft.prs().get(node) else {
             return false;
         };
+        if !self.is_raft_leader() || !shared.nodes.is_alive(node) {
+            return false;
+        }
+        if progress.matched >= self.committed {
+            return true;
+        }
+        if progress.state != ProgressState::Replicate {
+            return false;
+        }
+
         let commits = &self.commits.0;
-        let has_older = || {
-            let recent = commits.partition_point(|(tick, _)| tick + ticks <= shared.ticks);
-            commits
-                .get(recent)
-                .is_some_and(|(_, before)| progress.matched >= *before)
-        };
-        self.is_raft_leader()
-            && shared.nodes.is_alive(node)
-            && (progress.matched >= self.committed
-                || progress.state == ProgressState::Replicate && has_older())
+        let first_recent = commits.partition_point(|commit| commit.tick + ticks <= shared.ticks);
+        commits
+            .get(first_recent)
+            .is_some_and(|commit| progress.matched >= commit.index_before)
     }
 }

@@ -22,16 +22,65 @@ use crate::log::raft_entry;
 use crate::proposal::{Buffer, Draft, Urgency};
 use crate::state::State;
 
-/// Uncommitted entries above which the next one collects more facts.
+/// While this many entries are uncommitted, the open entry collects more facts instead of being
+/// proposed.
 const UNCOMMITTED_ENTRIES: usize = 3;
 
+/// The state that a replica has only between its promotion and its demotion.
 pub(crate) struct Lead {
     pub(crate) leadership: Arc<Leadership>,
-    /// For each uncommitted entry, its references and its size.
-    pub(super) proposed: VecDeque<(Counts, u64)>,
+    /// The uncommitted entries, oldest first.
+    pub(super) proposed: VecDeque<ProposedEntry>,
+    /// The fact index after which the host wants a checkpoint.
     pub(super) cut_after: Option<u64>,
     /// The node to which the host is preparing a transfer.
     pub(super) successor: Option<NodeId>,
+}
+
+pub(super) struct ProposedEntry {
+    /// The changes of reference counts, which take effect when the entry is committed.
+    pub(super) counts: Counts,
+    pub(super) bytes: u64,
+}
+
+impl Lead {
+    /// Turns drafts into Raft entries, and records them as proposed. The last entry carries the
+    /// change of membership.
+    fn make_entries(
+        &mut self,
+        drafts: Vec<Draft>,
+        mut members: Option<Members>,
+        now_ms: u64,
+    ) -> Vec<eraftpb::Entry> {
+        let time_ms = self.leadership.time_ms(now_ms);
+        let count = drafts.len();
+        let mut entries = Vec::with_capacity(count);
+        for draft in drafts {
+            let is_last = entries.len() + 1 == count;
+            let summary = Summary {
+                first_fact: draft.first_fact,
+                count: draft.count,
+                time_ms,
+                ends_batch: draft.ends_batch,
+                members: if is_last {
+                    members.take().map(Box::new)
+                } else {
+                    None
+                },
+            };
+            let bytes = draft.data.len() as u64;
+            self.leadership
+                .signal
+                .buffered_bytes
+                .fetch_sub(bytes, Ordering::Relaxed);
+            self.proposed.push_back(ProposedEntry {
+                counts: draft.counts,
+                bytes,
+            });
+            entries.push(raft_entry(&summary, draft.data.into()));
+        }
+        entries
+    }
 }
 
 impl<D: Disk> Replica<D> {
@@ -47,7 +96,12 @@ impl<D: Disk> Replica<D> {
         if !is_due {
             return;
         }
-        // One fast clock must not expire a backlog.
+        debug_assert!(
+            !self.prepares_transfers(shared) || raft.term != self.promoted_term,
+            "a virtual host has two leaderships in one term"
+        );
+
+        // The group's time comes from a majority, so that one fast clock cannot expire a backlog.
         let Some(majority_ms) = shared.nodes.majority_time_ms(&self.members, shared.now_ms) else {
             return;
         };
@@ -79,15 +133,18 @@ impl<D: Disk> Replica<D> {
         });
         self.promoted_term = leadership.term;
         self.update_room(shared);
+
+        // The host takes the shard of a virtual host. The catalog stays in the replica.
         let mut shard = match self.state.take_if(|state| matches!(state, State::Shard(_))) {
             Some(State::Shard(shard)) => Some(shard),
             Some(State::Catalog(_)) | None => None,
         };
-        if std::mem::replace(&mut self.has_had_leader, true)
+        if self.has_had_leader
             && let Some(shard) = &mut shard
         {
             shard.keep_transient_state();
         }
+        self.has_had_leader = true;
         shared.events.push(Event::Promoted { leadership, shard });
         shared.counters.promotions += 1;
         shared.has_new_claims = true;
@@ -101,6 +158,7 @@ impl<D: Disk> Replica<D> {
             && raft.promotable()
     }
 
+    /// Ends the leadership if Raft would no longer accept its proposals.
     pub(super) fn check_leadership(&mut self, shared: &mut Shared<D>) {
         if self
             .lead
@@ -111,18 +169,22 @@ impl<D: Disk> Replica<D> {
         }
     }
 
+    /// Ends the leadership, and discards the facts that were not proposed.
     pub(crate) fn demote(&mut self, shared: &mut Shared<D>) {
         let Some(lead) = self.lead.take() else {
             return;
         };
         let leadership = lead.leadership;
+
+        // The flags change under the buffer's lock, so every later batch discards its own facts.
         let mut buffer = leadership.buffer.lock();
         leadership.is_over.store(true, Ordering::Release);
         leadership.has_ended.store(true, Ordering::Release);
         buffer.seal(true);
         let buffered: usize = buffer.sealed.drain(..).map(|draft| draft.data.len()).sum();
         drop(buffer);
-        let proposed: u64 = lead.proposed.iter().map(|(_, bytes)| bytes).sum();
+
+        let proposed: u64 = lead.proposed.iter().map(|entry| entry.bytes).sum();
         let signal = &shared.signal;
         signal
             .buffered_bytes
@@ -130,6 +192,7 @@ impl<D: Disk> Replica<D> {
         signal
             .uncommitted_bytes
             .fetch_sub(buffered as u64 + proposed, Ordering::Relaxed);
+
         shared.events.push(Event::Demoted(leadership));
         if self.state.is_none() {
             shared.events.push(Event::Reload(self.group));
@@ -138,35 +201,40 @@ impl<D: Disk> Replica<D> {
         self.wake();
     }
 
-    /// Proposes the buffered facts, if they are at least that urgent. Returns false if that is
-    /// postponed.
-    pub(super) fn propose(&mut self, least: Urgency, shared: &mut Shared<D>) -> bool {
+    /// Proposes the buffered facts, if their urgency is at least `urgency_min`. Returns false if
+    /// the proposal is postponed.
+    pub(super) fn propose(&mut self, urgency_min: Urgency, shared: &mut Shared<D>) -> bool {
         let Some(lead) = &self.lead else { return true };
-        let has_window = least < Urgency::Now || lead.proposed.len() < UNCOMMITTED_ENTRIES;
-        self.propose_with(None, shared, |buffer| has_window && buffer.urgency >= least)
+        let has_window = urgency_min < Urgency::Now || lead.proposed.len() < UNCOMMITTED_ENTRIES;
+        self.propose_with(None, shared, |buffer| {
+            has_window && buffer.urgency >= urgency_min
+        })
     }
 
-    /// Proposes the sealed entries, the open one if `seals` says so, and a change of membership.
+    /// Proposes the sealed entries, the open one if `should_seal` says so, and a change of membership.
     /// Returns false, and does nothing, if the turn may not wait and a batch holds the buffer.
     pub(super) fn propose_with(
         &mut self,
-        mut members: Option<Members>,
+        members: Option<Members>,
         shared: &mut Shared<D>,
-        seals: impl FnOnce(&Buffer) -> bool,
+        should_seal: impl FnOnce(&Buffer) -> bool,
     ) -> bool {
         self.check_leadership(shared);
         let Some(lead) = self.lead.as_mut().filter(|lead| !lead.leadership.is_over()) else {
             return true;
         };
         let buffer = &lead.leadership.buffer;
-        let waited = || shared.may_wait.then(|| buffer.lock());
-        let Some(mut buffer) = buffer.try_lock().or_else(waited) else {
-            return false;
+        let mut buffer = match buffer.try_lock() {
+            Some(guard) => guard,
+            None if shared.may_wait => buffer.lock(),
+            None => return false,
         };
-        if buffer.urgency != Urgency::Never && seals(&buffer) {
+
+        if buffer.urgency != Urgency::Never && should_seal(&buffer) {
             buffer.seal(true);
         }
         if members.is_some() {
+            // A change of membership gets an empty entry of its own.
             buffer.seal(true);
         }
         lead.leadership
@@ -175,32 +243,17 @@ impl<D: Disk> Replica<D> {
         lead.cut_after = buffer.cut_after.take().or(lead.cut_after);
         let drafts = std::mem::take(&mut buffer.sealed);
         drop(buffer);
-        let time_ms = lead.leadership.time_ms(shared.now_ms);
-        let count = drafts.len();
-        let entries = (1..).zip(drafts).map(|(number, draft): (usize, Draft)| {
-            let summary = Summary {
-                first_fact: draft.first_fact,
-                count: draft.count,
-                time_ms,
-                ends_batch: draft.ends_batch,
-                members: members.take_if(|_| number == count).map(Box::new),
-            };
-            let bytes = draft.data.len() as u64;
-            shared
-                .signal
-                .buffered_bytes
-                .fetch_sub(bytes, Ordering::Relaxed);
-            lead.proposed.push_back((draft.counts, bytes));
-            raft_entry(&summary, draft.data.into())
-        });
+
+        let entries = lead.make_entries(drafts, members, shared.now_ms);
+        let has_entries = !entries.is_empty();
         let proposal = eraftpb::Message {
             msg_type: MessageType::MsgPropose,
             from: shared.nodes.me,
-            entries: entries.collect(),
+            entries: entries.into(),
             ..eraftpb::Message::default()
         };
         self.cut_if_due(shared);
-        if count > 0 {
+        if has_entries {
             self.wake();
             if self.node.raft.step(proposal).is_err() {
                 self.demote(shared);
@@ -209,6 +262,7 @@ impl<D: Disk> Replica<D> {
         true
     }
 
+    /// Updates [`Leadership::has_room`].
     pub(super) fn update_room(&self, shared: &Shared<D>) {
         if let Some(lead) = &self.lead {
             let has_room = self
@@ -232,6 +286,7 @@ impl<D: Disk> Replica<D> {
             .filter_map(|id| Some((id, raft.prs().get(id)?)))
     }
 
+    /// Returns this leader's claim, with the Raft index that it has applied.
     pub(crate) fn claim(&self, shared: &Shared<D>) -> Option<(Claim, u64)> {
         let followers = self.followers().map(|(id, _)| id);
         let claim = Claim {

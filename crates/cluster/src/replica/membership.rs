@@ -24,6 +24,9 @@ impl<D: Disk> Replica<D> {
             }
             return true;
         }
+
+        // A leader does not remove itself. It transfers the leadership, and its successor removes
+        // it.
         !intended.voters.contains(&shared.nodes.me)
             && self.transfer_to_best(|id| intended.voters.contains(&id), shared)
     }
@@ -33,18 +36,20 @@ impl<D: Disk> Replica<D> {
     pub(super) fn save_members(&self) -> bool {
         let is_unsaved = self.members != self.saved_members
             || self.before_removal.is_some() && self.last_index() <= self.changed_at;
-        if let Some(lead) = self
-            .lead
-            .as_ref()
-            .filter(|_| is_unsaved && !self.is_syncing())
+        if is_unsaved
+            && !self.is_syncing()
+            && let Some(lead) = &self.lead
         {
             lead.leadership.sync();
         }
         is_unsaved
     }
 
-    /// A node drops its replica when a claim omits it. That must wait until a majority without it
-    /// has the whole log, and this node would not need its vote after a restart.
+    /// Returns the membership to announce in a claim.
+    ///
+    /// A node drops its replica when a claim omits it. A removed node therefore stays listed until
+    /// a majority without it has the whole log, and this node would not need its vote after a
+    /// restart.
     pub(super) fn claimed_members(&self) -> &Members {
         let applied = &self.applied.point.members;
         if let Some(before) = &self.before_removal {
@@ -66,6 +71,7 @@ impl<D: Disk> Replica<D> {
             || approved.as_ref() == Some(&intended.voters)
     }
 
+    /// Returns the membership after the next change, or `None` if no change is possible now.
     fn next_members(&self, intended: &Members, shared: &Shared<D>) -> Option<Members> {
         let current = &self.members;
         let as_learner = |node: NodeId| {
@@ -73,24 +79,28 @@ impl<D: Disk> Replica<D> {
             next.learners.push(node);
             next
         };
+
+        // First add the missing nodes as learners, and remove the unwanted learners.
         if let Some(node) = intended.all().find(|node| !current.contains(*node)) {
             return Some(as_learner(node));
         }
         if let Some(node) = current.learners.iter().find(|id| !intended.contains(**id)) {
             return Some(current.without(*node));
         }
+
+        // Then promote the learners that are to vote, each once it has caught up.
         let voters = intended.voters.iter().copied();
         let mut waiting = voters
             .filter(|node| !current.voters.contains(node))
             .peekable();
         if waiting.peek().is_some() {
-            // With the entry that added it, no older claim can make it drop its replica.
+            // Once a node has the entry that added it, no older claim can make it drop its replica.
             let has_change = |id| {
                 self.node
                     .raft
                     .prs()
                     .get(id)
-                    .is_some_and(|one| one.matched >= self.changed_at)
+                    .is_some_and(|progress| progress.matched >= self.changed_at)
             };
             let node =
                 waiting.find(|node| self.has_caught_up(*node, shared) && has_change(*node))?;
@@ -98,8 +108,10 @@ impl<D: Disk> Replica<D> {
             next.voters.push(node);
             return Some(next);
         }
+
+        // Finally remove or demote the unwanted voters, as long as a live majority remains.
         let voters = current.voters.iter().copied();
-        let mut without = voters
+        let mut candidates = voters
             .filter(|id| *id != shared.nodes.me && !intended.voters.contains(id))
             .map(|node| {
                 if intended.contains(node) {
@@ -108,17 +120,22 @@ impl<D: Disk> Replica<D> {
                     current.without(node)
                 }
             });
-        without.find(|next| next.has_quorum(|id| shared.nodes.is_alive(id)))
+        candidates.find(|next| next.has_quorum(|id| shared.nodes.is_alive(id)))
     }
 
-    /// Raft has committed the entries up to that one. Their changes of membership take effect now,
-    /// even if the state applies them later.
+    /// Records that Raft has committed the entries up to `last`. Their changes of membership take
+    /// effect now, even if the state applies them later.
     pub(super) fn commit(&mut self, last: u64, shared: &mut Shared<D>) -> Result<(), String> {
         let changes: Vec<_> = (self.committed..last)
             .zip(self.slots().from(self.committed + 1))
             .filter_map(|(_, slot)| slot.summary.members.as_deref().cloned())
             .collect();
-        shared.has_new_claims |= self.before_removal.take().is_some() && self.lead.is_some();
+
+        // This commit did not need a node that was removed earlier, so claims may now omit it.
+        if self.before_removal.is_some() {
+            self.before_removal = None;
+            shared.has_new_claims |= self.lead.is_some();
+        }
         for next in changes {
             if self.members.all().any(|node| !next.contains(node)) {
                 self.before_removal
@@ -132,6 +149,7 @@ impl<D: Disk> Replica<D> {
             self.members = next;
             shared.has_new_claims |= self.lead.is_some();
         }
+
         self.commits.note(shared.ticks, self.committed);
         self.committed = last;
         self.node.advance_apply_to(last);
@@ -139,12 +157,13 @@ impl<D: Disk> Replica<D> {
     }
 }
 
-/// The one change that makes `next` of `current`.
+/// Returns the single change that turns `current` into `next`.
 fn difference(current: &Members, next: &Members) -> ConfChange {
-    let new = |of: &[NodeId], before: &[NodeId]| of.iter().copied().find(|id| !before.contains(id));
-    let (change_type, node_id) = if let Some(node) = new(&next.voters, &current.voters) {
+    let added =
+        |after: &[NodeId], before: &[NodeId]| after.iter().copied().find(|id| !before.contains(id));
+    let (change_type, node_id) = if let Some(node) = added(&next.voters, &current.voters) {
         (ConfChangeType::AddNode, node)
-    } else if let Some(node) = new(&next.learners, &current.learners) {
+    } else if let Some(node) = added(&next.learners, &current.learners) {
         (ConfChangeType::AddLearnerNode, node)
     } else {
         let gone = current.all().find(|node| !next.contains(*node));

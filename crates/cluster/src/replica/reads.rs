@@ -26,8 +26,8 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    /// A follower gets a snapshot in place of entries that cannot be read. An error means that
-    /// this node needs them itself.
+    /// Sends the entries that were read to the followers that wait for them. A follower gets a
+    /// snapshot instead of unreadable entries. Fails if this node needs such entries itself.
     pub(crate) fn finish_read(
         &mut self,
         mut data: LogData,
@@ -36,22 +36,27 @@ impl<D: Disk> Replica<D> {
         let reads = self.node.mut_store().reads.get_mut();
         reads.is_running = false;
         reads.loaded = data.entries;
+
+        // A failure does not matter if its entry was trimmed or superseded during the read.
         let slots = self.slots();
-        data.failures.retain(|one| {
+        data.failures.retain(|failure| {
             slots
-                .get(one.index)
-                .is_some_and(|at| at.record == one.record)
+                .get(failure.index)
+                .is_some_and(|slot| slot.record == failure.record)
         });
-        let failure_at = |index: u64| data.failures.iter().find(|one| one.index == index);
+        let failure_at = |index: u64| data.failures.iter().find(|failure| failure.index == index);
         if let Some(failure) = failure_at(self.applied.point.index + 1)
             && self.state.is_some()
         {
-            return Err(format!("cannot read the log: {}", failure.why));
+            return Err(format!("cannot read the log: {}", failure.error));
         }
+        if !self.is_raft_leader() {
+            return Ok(());
+        }
+
         let followers: Vec<_> = self
             .followers()
-            .filter(|_| self.is_raft_leader())
-            .map(|(id, one)| (id, one.next_idx))
+            .map(|(id, progress)| (id, progress.next_idx))
             .collect();
         for (node, next) in followers {
             let Some(failure) = failure_at(next) else {
@@ -59,9 +64,11 @@ impl<D: Disk> Replica<D> {
                 continue;
             };
             if self.is_snapshot_due(node) {
-                let group = self.group;
-                let what = Warning::Unreadable(failure.why.clone());
-                shared.events.push(Event::Warning { group, node, what });
+                shared.events.push(Event::Warning {
+                    group: self.group,
+                    node,
+                    what: Warning::Unreadable(failure.error.clone()),
+                });
             }
             self.node.store().snapshots_wanted.borrow_mut().push(node);
         }
@@ -71,10 +78,16 @@ impl<D: Disk> Replica<D> {
     /// Sends until the follower's window is full, or the next entry has to be read.
     fn send_entries(&mut self, to: NodeId) {
         let mut tried = None;
-        while let Some(next) = self.node.raft.prs().get(to).map(|one| one.next_idx)
+        while let Some(next) = self
+            .node
+            .raft
+            .prs()
+            .get(to)
+            .map(|progress| progress.next_idx)
             && next <= self.last_index()
-            && tried.replace(next) != Some(next)
+            && tried != Some(next)
         {
+            tried = Some(next);
             self.node.raft.send_append(to);
         }
     }

@@ -15,8 +15,9 @@ use crate::record::Record;
 
 /// Bytes that wait for this node's disk, above which a follower drops entries.
 const PENDING_BYTES_MAX: u64 = 256 << 20;
-/// The most that the journal adds to an entry's facts, for each and in all.
+/// The maximum number of bytes that the journal adds to each fact.
 const FACT_OVERHEAD_BYTES: u64 = 40;
+/// The maximum number of bytes that the journal adds to each entry.
 const ENTRY_OVERHEAD_BYTES: u64 = 512;
 
 /// One of Raft's `Ready`s that waits for the disk.
@@ -57,15 +58,18 @@ impl<D: Disk> Replica<D> {
         if !self.check_history(&message, shared)? || !self.has_room_for(&message, shared) {
             return Ok(());
         }
+
+        // A node that asks for votes no longer leads.
         if kind == MessageType::MsgRequestPreVote && from == self.node.raft.leader_id {
             self.node.raft.leader_id = raft::INVALID_ID;
         }
         let is_leader_behind = is_heartbeat && message.commit < self.node.raft.raft_log.committed;
         self.step(message);
         if is_leader_behind {
-            // This tells the leader of a snapshot.
+            // The leader learns from this report that a snapshot was installed.
             self.report_commit(from, term);
         }
+
         let is_from_leader = from == self.node.raft.leader_id && term == self.node.raft.term;
         if is_from_leader {
             self.floor = envelope.floor;
@@ -93,7 +97,7 @@ impl<D: Disk> Replica<D> {
         is_due
     }
 
-    /// Raft answers an append at index 0 with its commit index.
+    /// Reports this node's commit index to the leader, by making Raft answer an append at index 0.
     fn report_commit(&mut self, leader: NodeId, term: u64) {
         self.step(eraftpb::Message {
             msg_type: MessageType::MsgAppend,
@@ -103,8 +107,9 @@ impl<D: Disk> Replica<D> {
         });
     }
 
-    /// A follower drops entries rather than block its writer. It may use the reserve, because the
-    /// leader refuses publishes unless a majority has room.
+    /// Whether the journal can take the message's entries. A follower drops entries rather than
+    /// block its writer. It may use the reserve, because the leader refuses publishes unless a
+    /// majority has room.
     fn has_room_for(&self, message: &eraftpb::Message, shared: &Shared<D>) -> bool {
         let journal = &shared.journal;
         let sizes = message.entries.iter().map(|entry| {
@@ -124,9 +129,12 @@ impl<D: Disk> Replica<D> {
                 || journal.space() == Space::Ample && journal.make_room(bytes))
     }
 
+    /// Stores and sends what Raft has produced, and records its commits.
     pub(super) fn handle_ready(&mut self, shared: &mut Shared<D>) -> Result<(), String> {
         while self.node.has_ready() {
             let mut ready = self.node.ready();
+
+            // While a vote is not on disk, all messages are held back, even a leader's appends.
             let has_vote = self.vote != self.current_vote();
             let mut held = ready.take_persisted_messages();
             if has_vote || self.unsynced.iter().any(|earlier| earlier.has_vote) {
@@ -134,13 +142,9 @@ impl<D: Disk> Replica<D> {
             }
             self.send(ready.take_messages(), shared);
             if has_vote {
-                self.vote = self.current_vote();
-                shared.counters.elections += u64::from(self.vote.node == shared.nodes.me);
-                let encode = |out: &mut Vec<u8>| Record::Vote(self.vote).encode(out);
-                shared
-                    .journal
-                    .append(self.shard(), Class::Topology, 0, encode);
+                self.append_vote(shared);
             }
+
             let commit = self.node.raft.raft_log.committed;
             let saves_members = !ready.entries().is_empty() && self.members != self.saved_members;
             for entry in ready.take_entries() {
@@ -148,6 +152,8 @@ impl<D: Disk> Replica<D> {
                     .mut_store()
                     .append(entry, commit, shared.written)?;
             }
+
+            // `finish_synced` sends the held messages once the journal has synced these records.
             if ready.must_sync() || !held.is_empty() {
                 self.unsynced.push_back(Unsynced {
                     number: ready.number(),
@@ -160,6 +166,7 @@ impl<D: Disk> Replica<D> {
             } else if let Some(last) = self.unsynced.back_mut() {
                 last.number = ready.number();
             }
+
             let number = ready.number();
             let committed = ready.committed_entries().last().map(|entry| entry.index);
             self.node.advance_append_async(ready);
@@ -174,6 +181,18 @@ impl<D: Disk> Replica<D> {
         Ok(())
     }
 
+    fn append_vote(&mut self, shared: &mut Shared<D>) {
+        self.vote = self.current_vote();
+        if self.vote.node == shared.nodes.me {
+            shared.counters.elections += 1;
+        }
+        let record = Record::Vote(self.vote);
+        shared
+            .journal
+            .append(self.shard(), Class::Topology, 0, |out| record.encode(out));
+    }
+
+    /// Tells Raft what the journal has synced, and sends the messages that waited for it.
     pub(super) fn finish_synced(&mut self, shared: &mut Shared<D>) {
         let synced = self.marks.committed();
         while let Some(done) = self.unsynced.pop_front_if(|first| first.record <= synced) {
@@ -193,9 +212,16 @@ impl<D: Disk> Replica<D> {
             }
             self.add_fingerprint(&mut raft);
             let to = raft.to;
-            let is_bulk = raft.msg_type == MessageType::MsgAppend && {
-                let matched = self.node.raft.prs().get(to).map_or(0, |one| one.matched);
+            let is_bulk = if raft.msg_type == MessageType::MsgAppend {
+                let matched = self
+                    .node
+                    .raft
+                    .prs()
+                    .get(to)
+                    .map_or(0, |progress| progress.matched);
                 self.bulk.classify(&raft, matched, shared.ticks)
+            } else {
+                false
             };
             let envelope = Envelope {
                 group: self.group,

@@ -17,7 +17,7 @@ use super::{Replica, Shared};
 use crate::engine::Event;
 use crate::group::{GroupId, NodeId};
 
-/// Ticks that a follower is behind for lack of space before the host is told, and told again.
+/// The interval at which the host is told that a follower stays behind for lack of space.
 const FULL_TICKS: u64 = 100;
 /// Ticks that a removed follower has for dropping its replica, before it is added again anyway.
 const DROP_TICKS: u64 = 200;
@@ -33,15 +33,16 @@ pub(crate) struct Rebuilds {
 }
 
 impl<D: Disk> Replica<D> {
-    /// See [`crate::Engine::rebuild`].
+    /// Starts a rebuild if that is safe, and returns whether it did. See
+    /// [`crate::Engine::rebuild`].
     pub(crate) fn rebuild(&mut self, node: NodeId, shared: &mut Shared<D>) -> bool {
         let me = shared.nodes.me;
-        let holds_all = |id| id == me || id != node && self.has_caught_up(id, shared);
+        let keeps_log = |id| id == me || id != node && self.has_caught_up(id, shared);
         let is_safe = self.group != GroupId::CATALOG
             && self.lead.is_some()
             && !self.is_planned()
             && self.followers().any(|(id, _)| id == node)
-            && self.members.has_quorum(holds_all)
+            && self.members.has_quorum(keeps_log)
             && self.members == self.saved_members
             && self.rebuilds.dropping.is_none()
             && !self.node.raft.has_pending_conf();
@@ -59,12 +60,14 @@ impl<D: Disk> Replica<D> {
             .map(|(id, _)| id)
             .filter(|id| shared.nodes.is_alive(*id) && !self.has_caught_up(*id, shared))
             .collect();
+
         let group = self.group;
         let rebuilds = &mut self.rebuilds;
         rebuilds
             .dropping
             .take_if(|(_, until)| *until <= shared.ticks);
         rebuilds.space_needed.retain(|id, _| behind.contains(id));
+
         behind.retain(|id| !shared.nodes.has_room(*id) && group != GroupId::CATALOG);
         rebuilds.full_ticks.retain(|id, _| behind.contains(id));
         for node in behind {

@@ -9,11 +9,31 @@ use crate::engine::Event;
 use crate::group::NodeId;
 use crate::record::Start;
 
-/// The least that is kept for a follower that is alive, so that it can catch up after a snapshot.
+/// The minimum size of the log that is kept for a live follower, so that it can catch up after a
+/// snapshot.
 const LIVE_LOG_BYTES_MIN: u64 = 1 << 30;
-/// Ticks between two snapshots for one follower, and before the first for a voter without a
-/// replica, which usually is about to found it.
+/// The pause between two snapshots for one follower. It also precedes the first snapshot for a
+/// voter without a replica, which usually is about to create the replica itself.
 const SNAPSHOT_PAUSE_TICKS: u32 = 40;
+
+/// The progress of the snapshots for one follower.
+pub(super) enum SnapshotState {
+    Sending,
+    /// The next snapshot may be sent when no ticks are left.
+    Paused {
+        ticks_left: u32,
+    },
+}
+
+impl SnapshotState {
+    const FULL_PAUSE: Self = Self::Paused {
+        ticks_left: SNAPSHOT_PAUSE_TICKS,
+    };
+
+    fn is_sending(&self) -> bool {
+        matches!(self, Self::Sending)
+    }
+}
 
 impl<D: Disk> Replica<D> {
     /// The index up to which every member has the log.
@@ -27,31 +47,37 @@ impl<D: Disk> Replica<D> {
 
     /// Drops the data of entries that neither the state nor a live follower needs.
     pub(super) fn evict(&mut self, shared: &Shared<D>) {
-        let sent = self
-            .followers()
-            .filter(|(id, _)| shared.nodes.is_alive(*id))
-            .map(|(_, progress)| progress.matched)
-            .min()
-            .filter(|_| self.is_raft_leader())
-            .unwrap_or(u64::MAX);
-        let through = sent.min(self.applied.point.index);
+        let mut through = self.applied.point.index;
+        if self.is_raft_leader() {
+            for (id, progress) in self.followers() {
+                if shared.nodes.is_alive(id) {
+                    through = through.min(progress.matched);
+                }
+            }
+        }
         self.node.mut_store().slots.evict(through);
     }
 
-    /// The last entry that no follower is to get from the log.
+    /// Returns the last entry that is more than `bytes` from the end of the journal.
+    fn last_older_than(&self, bytes: u64, shared: &Shared<D>) -> u64 {
+        self.slots()
+            .last_before(shared.written.saturating_sub(bytes))
+    }
+
+    /// Returns the last entry that need not be kept for any follower.
     fn last_unneeded(&self, shared: &Shared<D>) -> u64 {
         let limit = shared.options.log_bytes;
-        let beyond = |bytes: u64| {
-            self.slots()
-                .last_before(shared.written.saturating_sub(bytes))
-        };
         if shared.journal.space() == Space::Full || !shared.nodes.resources.has_room {
             // Followers that are only a moment behind must not need a snapshot.
-            return self.floor().max(beyond(0).min(self.checkpointed));
+            return self
+                .floor()
+                .max(self.last_older_than(0, shared).min(self.checkpointed));
         }
-        // The log for a member that cannot take it gives way before it causes an alarm.
+
+        // The log for a member that is absent or out of space is given up before it causes a disk
+        // alarm here.
         let nodes = &shared.nodes;
-        let spare = beyond(shared.nodes.resources.spare_bytes);
+        let spare = self.last_older_than(nodes.resources.spare_bytes, shared);
         let given_up = |id: NodeId| match (nodes.is_alive(id), nodes.has_room(id)) {
             (true, true) => 0,
             (true, false) => spare.min(self.checkpointed),
@@ -59,29 +85,37 @@ impl<D: Disk> Replica<D> {
         };
         if !self.is_raft_leader() {
             let leader = self.node.raft.leader_id;
-            let given_up = self
+            let given_up_for_all = self
                 .members
                 .all()
                 .filter(|id| *id != nodes.me && *id != leader)
                 .map(given_up)
                 .min()
                 .unwrap_or(0);
-            return self.floor.max(beyond(limit)).max(given_up);
+            return self
+                .floor
+                .max(self.last_older_than(limit, shared))
+                .max(given_up_for_all);
         }
-        let each = self.followers().map(|(id, progress)| {
-            let least = u64::from(nodes.is_alive(id)) * LIVE_LOG_BYTES_MIN;
+
+        let unneeded_by_follower = self.followers().map(|(id, progress)| {
+            let kept_bytes = if nodes.is_alive(id) {
+                limit.max(LIVE_LOG_BYTES_MIN)
+            } else {
+                limit
+            };
             progress
                 .matched
-                .max(beyond(limit.max(least)))
+                .max(self.last_older_than(kept_bytes, shared))
                 .max(given_up(id))
         });
-        each.min().unwrap_or(u64::MAX)
+        unneeded_by_follower.min().unwrap_or(u64::MAX)
     }
 
     /// Forgets the entries that are not needed, and tells the journal what the next checkpoint must
     /// keep. Returns the last entry that it need not keep.
     pub(crate) fn trim(&mut self, shared: &Shared<D>) -> u64 {
-        let is_sending = self.snapshots.values().any(Option::is_none);
+        let is_sending = self.snapshots.values().any(SnapshotState::is_sending);
         if is_sending && shared.journal.space() == Space::Ample {
             shared.journal.keep_log(self.shard(), 0);
             return 0;
@@ -95,7 +129,7 @@ impl<D: Disk> Replica<D> {
         unneeded
     }
 
-    /// The place of a checkpoint of the applied state.
+    /// Trims the log, and returns the position for a checkpoint of the applied state.
     pub(crate) fn cut(&mut self, shared: &Shared<D>) -> Cut {
         Cut {
             unneeded: self.trim(shared),
@@ -114,18 +148,17 @@ impl<D: Disk> Replica<D> {
 
     /// Answers [`crate::Proposal::request_cut`], if the log is committed exactly up to there.
     pub(super) fn cut_if_due(&mut self, shared: &mut Shared<D>) {
-        let fact = self.applied.point.fact;
-        let due = self.lead.as_mut().and_then(|lead| {
-            lead.cut_after.take_if(|after| *after == fact)?;
-            Some(std::sync::Arc::clone(&lead.leadership))
-        });
-        if let Some(leadership) = due {
+        if let Some(lead) = &mut self.lead
+            && lead.cut_after == Some(self.applied.point.fact)
+        {
+            lead.cut_after = None;
+            let leadership = std::sync::Arc::clone(&lead.leadership);
             *leadership.cut.lock() = Some(self.cut(shared));
             shared.events.push(Event::Committed(leadership));
         }
     }
 
-    /// That member has no replica.
+    /// Handles a node's report that it has no replica. A member gets a snapshot.
     pub(crate) fn note_missing(&mut self, node: NodeId) {
         if !self.is_raft_leader() || !self.members.contains(node) {
             self.rebuilds.dropping.take_if(|(id, _)| *id == node);
@@ -135,13 +168,21 @@ impl<D: Disk> Replica<D> {
         if self.members.voters.contains(&node) {
             self.snapshots
                 .entry(node)
-                .or_insert(Some(SNAPSHOT_PAUSE_TICKS));
+                .or_insert(SnapshotState::FULL_PAUSE);
         }
         self.node.store().snapshots_wanted.borrow_mut().push(node);
     }
 
+    pub(crate) fn is_sending_snapshot(&self, to: NodeId) -> bool {
+        self.snapshots
+            .get(&to)
+            .is_some_and(SnapshotState::is_sending)
+    }
+
     pub(super) fn is_snapshot_due(&self, to: NodeId) -> bool {
-        matches!(self.snapshots.get(&to), None | Some(Some(0))) && !self.has_diverged(to)
+        let state = self.snapshots.get(&to);
+        matches!(state, None | Some(SnapshotState::Paused { ticks_left: 0 }))
+            && !self.has_diverged(to)
     }
 
     pub(super) fn request_snapshots(&mut self, shared: &mut Shared<D>) {
@@ -150,9 +191,10 @@ impl<D: Disk> Replica<D> {
             if self.is_commit_blocked_by(to, shared) {
                 self.demote(shared);
             }
-            // Also before the promotion, which may need that follower for its majority.
+            // A snapshot is also sent before the promotion, which may need that follower for its
+            // majority.
             if is_due && self.is_raft_leader() && shared.nodes.is_alive(to) {
-                self.snapshots.insert(to, None);
+                self.snapshots.insert(to, SnapshotState::Sending);
                 let group = self.group;
                 shared.events.push(Event::SnapshotWanted { group, to });
             }
@@ -166,7 +208,8 @@ impl<D: Disk> Replica<D> {
             let progress = self.node.raft.prs().get(id);
             id != follower
                 && shared.nodes.is_alive(id)
-                && progress.is_some_and(|one| one.matched + 1 >= self.slots().first_index())
+                && progress
+                    .is_some_and(|progress| progress.matched + 1 >= self.slots().first_index())
         };
         self.lead
             .as_ref()
@@ -176,16 +219,18 @@ impl<D: Disk> Replica<D> {
     }
 
     pub(crate) fn end_snapshot(&mut self, to: NodeId) {
-        self.snapshots.insert(to, Some(SNAPSHOT_PAUSE_TICKS));
+        self.snapshots.insert(to, SnapshotState::FULL_PAUSE);
         self.wake();
     }
 
     pub(super) fn count_snapshot_pauses(&mut self) {
         // A snapshot that is being sent keeps its records, even if the receiver is no member now.
         self.snapshots
-            .retain(|id, pause| pause.is_none() || self.members.contains(*id));
-        for ticks in self.snapshots.values_mut().flatten() {
-            *ticks = ticks.saturating_sub(1);
+            .retain(|id, state| state.is_sending() || self.members.contains(*id));
+        for state in self.snapshots.values_mut() {
+            if let SnapshotState::Paused { ticks_left } = state {
+                *ticks_left = ticks_left.saturating_sub(1);
+            }
         }
     }
 }

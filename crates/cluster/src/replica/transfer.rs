@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use menzil_journal::Disk;
 use raft::Progress;
 
-use super::{Replica, Shared};
+use super::{HASH_MULTIPLIER, Replica, Shared};
 use crate::engine::Event;
 use crate::group::{GroupId, NodeId};
 use crate::leadership::{ClosedLog, LogPosition};
@@ -15,15 +15,17 @@ use crate::leadership::{ClosedLog, LogPosition};
 const STALL_TICKS: u64 = 60;
 
 impl<D: Disk> Replica<D> {
-    /// Gives way if this node is draining, its disk has stalled, or it has an alarm that blocks
-    /// publishers whom another leader could serve. Returns whether it did, or plans to.
+    /// Transfers the leadership if this node is draining, its disk has stalled, or it has an alarm
+    /// that blocks publishers whom another leader could serve. Returns whether a transfer has begun
+    /// or is planned.
     pub(super) fn hand_over_if_unfit(&mut self, shared: &mut Shared<D>) -> bool {
         let oldest = self.unsynced.front();
-        let is_stalled = oldest.is_some_and(|one| one.since_tick + STALL_TICKS < shared.ticks);
+        let is_stalled = oldest.is_some_and(|write| write.since_tick + STALL_TICKS < shared.ticks);
         let persisted = self.node.raft.raft_log.persisted;
         let is_draining = shared.nodes.is_draining;
         if is_stalled {
-            let best = self.best(|_, other| is_draining || other.matched > persisted, shared);
+            let best =
+                self.best_successor(|_, other| is_draining || other.matched > persisted, shared);
             return best.is_some_and(|to| self.transfer(to, shared)) || self.is_planned();
         }
         if self.is_planned() {
@@ -32,13 +34,17 @@ impl<D: Disk> Replica<D> {
         if is_draining {
             return self.transfer_to_best(|_| true, shared);
         }
+
         let nodes = &shared.nodes;
         let has_room = |id| nodes.is_alive(id) && nodes.has_room(id);
         if !shared.has_lasting_alarm() || !self.members.has_quorum(has_room) {
             return false;
         }
-        let members = self.members.all();
-        let fit: Vec<_> = members.filter(|id| !nodes.has_alarm(*id)).collect();
+        let fit: Vec<_> = self
+            .members
+            .all()
+            .filter(|id| !nodes.has_alarm(*id))
+            .collect();
         self.transfer_to_best(|id| fit.contains(&id), shared)
     }
 
@@ -47,13 +53,13 @@ impl<D: Disk> Replica<D> {
         is_candidate: impl Fn(NodeId) -> bool,
         shared: &mut Shared<D>,
     ) -> bool {
-        let best = self.best(|id, _| is_candidate(id), shared);
+        let best = self.best_successor(|id, _| is_candidate(id), shared);
         best.is_some_and(|to| self.plan_transfer(to, false, shared))
     }
 
-    /// The candidate that has the most of the log, among the upgraded ones if any has caught up. One
-    /// with an alarm is chosen only if no other is near.
-    fn best(
+    /// Chooses the voter that has the most of the log, among those that have caught up. Upgraded
+    /// nodes are preferred. A node with an alarm is chosen only if all others are far behind.
+    fn best_successor(
         &self,
         is_candidate: impl Fn(NodeId, &Progress) -> bool,
         shared: &Shared<D>,
@@ -71,7 +77,9 @@ impl<D: Disk> Replica<D> {
         let candidates = candidates
             .into_iter()
             .filter(|(id, _)| self.has_caught_up(*id, shared));
-        let spread = |id: NodeId| (id ^ self.group.0).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+
+        // Ties are broken differently in each group, which spreads the leaders over the nodes.
+        let spread = |id: NodeId| (id ^ self.group.0).wrapping_mul(HASH_MULTIPLIER);
         let best = candidates.max_by_key(|(id, progress)| {
             let is_upgraded = !shared.nodes.outdated.contains(id);
             (is_upgraded, progress.matched, spread(*id))
@@ -86,12 +94,14 @@ impl<D: Disk> Replica<D> {
         is_optional: bool,
         shared: &mut Shared<D>,
     ) -> bool {
-        if !self.is_prepared(shared) {
+        if !self.prepares_transfers(shared) {
             return self.transfer(to, shared);
         }
-        let is_fit = self.is_fit(to, shared);
+        if !self.can_take_over(to, shared) {
+            return false;
+        }
         // A leader that is not promoted yet waits for that, because its host may have a handoff.
-        let Some(lead) = self.lead.as_mut().filter(|_| is_fit) else {
+        let Some(lead) = &mut self.lead else {
             return false;
         };
         if lead.successor.is_none() {
@@ -105,7 +115,7 @@ impl<D: Disk> Replica<D> {
         lead.successor == Some(to)
     }
 
-    fn is_prepared(&self, shared: &Shared<D>) -> bool {
+    pub(super) fn prepares_transfers(&self, shared: &Shared<D>) -> bool {
         shared.prepares_transfers && self.group != GroupId::CATALOG
     }
 
@@ -164,23 +174,23 @@ impl<D: Disk> Replica<D> {
             && self.is_raft_leader()
             && raft.term == self.promoted_term
             && raft.lead_transferee.is_none()
-            && self.is_prepared(shared)
+            && self.prepares_transfers(shared)
         {
             self.step_down();
-            self.hurry(0);
+            self.schedule_election(0);
         }
     }
 
     /// Ends the leadership and asks another voter to take over. False if it cannot.
     fn transfer(&mut self, to: NodeId, shared: &mut Shared<D>) -> bool {
-        let is_fit = self.is_fit(to, shared);
-        if is_fit {
+        let can_take_over = self.can_take_over(to, shared);
+        if can_take_over {
             self.give_to(to, shared);
         }
-        is_fit
+        can_take_over
     }
 
-    fn is_fit(&self, to: NodeId, shared: &Shared<D>) -> bool {
+    fn can_take_over(&self, to: NodeId, shared: &Shared<D>) -> bool {
         to != shared.nodes.me
             && self.members.voters.contains(&to)
             && self.has_caught_up(to, shared)
