@@ -1,4 +1,5 @@
-//! Drives the pure crates: shards behind mutexes, links to clients, and the journal's threads.
+//! The [`Node`], which runs the crates that do no I/O. It holds the shards behind their mutexes,
+//! the handles of client connections, and the journal.
 //!
 //! A connection's task reads its socket, runs the commands under the shard's mutex, and writes to
 //! every socket for which the batch produced output (ADR 0001). Invariant: tasks are woken only by
@@ -140,81 +141,94 @@ pub struct Node {
 
 impl Node {
     /// Lists a connection until [`Node::remove_connection`].
-    pub fn add_connection(&self, link: &Arc<ConnectionHandle>) {
-        let mut links = self.connections.lock();
-        links.insert(link.id, Arc::clone(link));
-        if let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_own_tunnel(link)) {
+    pub fn add_connection(&self, connection: &Arc<ConnectionHandle>) {
+        let mut connections = self.connections.lock();
+        connections.insert(connection.id, Arc::clone(connection));
+        if let Some(cluster) = &self.cluster
+            && self.is_own_tunnel(connection)
+        {
             cluster.own_tunnels.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Whether this is the leader's end of a tunnel from this same node. Its client already counts
     /// against the limits of the node and the listener, with its socket.
-    pub fn is_own_tunnel(&self, link: &ConnectionHandle) -> bool {
-        link.tunnel_origin
-            .as_ref()
-            .zip(self.cluster.as_ref())
-            .is_some_and(|(entry, cluster)| entry.node == cluster.me())
+    pub fn is_own_tunnel(&self, connection: &ConnectionHandle) -> bool {
+        match (&connection.tunnel_origin, &self.cluster) {
+            (Some(origin), Some(cluster)) => origin.node == cluster.me(),
+            _ => false,
+        }
     }
 
     /// The number of connections that count against `connections_max`.
     pub fn connection_count(&self) -> usize {
-        let (links, cluster) = (self.connections.lock(), self.cluster.as_ref());
-        let own_tunnels = cluster.map_or(0, |one| one.own_tunnels.load(Ordering::Relaxed));
-        links.len().saturating_sub(own_tunnels)
+        let connections = self.connections.lock();
+        let own_tunnels = self
+            .cluster
+            .as_ref()
+            .map_or(0, |cluster| cluster.own_tunnels.load(Ordering::Relaxed));
+        connections.len().saturating_sub(own_tunnels)
     }
 
     /// Forgets a closed connection, and keeps its byte counts in the node's totals.
-    pub fn remove_connection(&self, link: &ConnectionHandle) {
-        let mut links = self.connections.lock();
-        links.remove(&link.id);
-        if let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_own_tunnel(link)) {
+    pub fn remove_connection(&self, connection: &ConnectionHandle) {
+        let mut connections = self.connections.lock();
+        connections.remove(&connection.id);
+        if let Some(cluster) = &self.cluster
+            && self.is_own_tunnel(connection)
+        {
             let tunnels = cluster.own_tunnels.fetch_sub(1, Ordering::Relaxed);
             debug_assert!(tunnels > 0, "a tunnel has closed that was not counted");
         }
-        self.bytes_in
-            .fetch_add(link.bytes_in.load(Ordering::Relaxed), Ordering::Relaxed);
-        self.bytes_out
-            .fetch_add(link.bytes_out.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.bytes_in.fetch_add(
+            connection.bytes_in.load(Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
+        self.bytes_out.fetch_add(
+            connection.bytes_out.load(Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
     }
 
     /// Bytes read from and written to all connections, including closed ones.
     pub fn socket_bytes(&self) -> (u64, u64) {
-        let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let links = self.connections.lock();
-        let closed = (load(&self.bytes_in), load(&self.bytes_out));
-        links.values().fold(closed, |(read, written), link| {
-            (read + load(&link.bytes_in), written + load(&link.bytes_out))
-        })
+        let connections = self.connections.lock();
+        let mut read = self.bytes_in.load(Ordering::Relaxed);
+        let mut written = self.bytes_out.load(Ordering::Relaxed);
+        for connection in connections.values() {
+            read += connection.bytes_in.load(Ordering::Relaxed);
+            written += connection.bytes_out.load(Ordering::Relaxed);
+        }
+        (read, written)
     }
 
     /// Flushes every connection in the list and returns delivery credit to the shards, until no
     /// connection has output left.
     pub fn flush(&self, touched: &mut FlushList) {
         let mut rounds = 0;
-        while let Some(link) = touched.pop() {
-            link.flush(self);
-            if link.take_has_requests() {
-                self.execute_outbound_requests(&link, touched);
+        while let Some(connection) = touched.pop() {
+            connection.flush(self);
+            if connection.take_has_requests() {
+                self.execute_outbound_requests(&connection, touched);
             }
-            if !link.has_drained(self.credit_return_threshold(&link)) {
+            if !connection.has_drained(self.credit_return_threshold(&connection)) {
                 continue;
             }
             if rounds < CREDIT_ROUNDS_MAX {
                 rounds += 1;
-                self.return_credit(&link, touched);
+                self.return_credit(&connection, touched);
             } else {
                 // A fast consumer with a long backlog would occupy this thread indefinitely. Its
                 // own task continues from here, and yields between rounds.
-                link.wake.notify_one();
+                connection.wake.notify_one();
             }
         }
     }
 
-    /// Sends the output of links that waited for a commit.
+    /// Sends the output of the connections that waited for a commit.
     pub(crate) fn flush_committed(&self, released: &mut FlushList) {
-        for link in &*released {
-            link.clear_awaits_commit();
+        for connection in &*released {
+            connection.clear_awaits_commit();
         }
         self.flush(released);
         self.resume_publishers();
@@ -227,10 +241,10 @@ impl Node {
 
     /// Whether the virtual host exists, whichever node leads it.
     pub fn has_vhost(&self, name: &[u8]) -> bool {
-        self.cluster.as_ref().map_or_else(
-            || self.shards.get(name).is_some(),
-            |cluster| cluster.group_of(name).is_some(),
-        )
+        match &self.cluster {
+            Some(cluster) => cluster.group_of(name).is_some(),
+            None => self.shards.get(name).is_some(),
+        }
     }
 
     /// The names of all virtual hosts in order, including those that other nodes lead.
@@ -246,44 +260,49 @@ impl Node {
             .collect()
     }
 
-    fn credit_return_threshold(&self, link: &ConnectionHandle) -> u64 {
+    fn credit_return_threshold(&self, connection: &ConnectionHandle) -> u64 {
         let usual = self.settings.delivery_credit_bytes.0 / 2;
-        self.subscriber_memory
-            .credit_step()
-            .filter(|_| link.protocol.is_mqtt())
-            .map_or(usual, |step| step.min(usual))
+        match self.subscriber_memory.credit_step() {
+            Some(step) if connection.protocol.is_mqtt() => step.min(usual),
+            _ => usual,
+        }
     }
 
     /// Returns a connection's delivery credit to its shard once half of it is used.
-    fn return_credit(&self, link: &ConnectionHandle, touched: &mut FlushList) {
-        let bytes = link.take_drained(self.credit_return_threshold(link));
+    fn return_credit(&self, connection: &ConnectionHandle, touched: &mut FlushList) {
+        let bytes = connection.take_drained(self.credit_return_threshold(connection));
         if bytes == 0 {
             return;
         }
-        if let Some(shard) = link.shard() {
-            let connection = link.id;
-            let drained = Command::Drained { connection, bytes };
+        if let Some(shard) = connection.shard() {
+            let drained = Command::Drained {
+                connection: connection.id,
+                bytes,
+            };
             shard.batch(self).execute(drained, touched);
         }
     }
 
     /// Executes the requests that a connection's outbound has queued for its shard.
-    fn execute_outbound_requests(&self, link: &Arc<ConnectionHandle>, touched: &mut FlushList) {
-        let Some(shard) = link.shard() else {
+    fn execute_outbound_requests(
+        &self,
+        connection: &Arc<ConnectionHandle>,
+        touched: &mut FlushList,
+    ) {
+        let Some(shard) = connection.shard() else {
             return;
         };
-        let connection = link.id;
         let mut batch = shard.batch(self);
         if shard.is_deleted() {
             // After an export, the requests move to the next leader with their connection.
             return;
         }
         let requests = batch
-            .outbound(link, touched)
+            .outbound(connection, touched)
             .map(|outbound| outbound.take_requests());
         for request in requests.unwrap_or_default() {
             let command = Command::Session {
-                connection,
+                connection: connection.id,
                 request,
             };
             batch.execute(command, touched);
@@ -291,12 +310,12 @@ impl Node {
     }
 
     /// Returns true if the publisher must pause until the journal catches up. It is woken then.
-    pub fn pause_if_journal_behind(&self, link: &Arc<ConnectionHandle>) -> bool {
+    pub fn pause_if_journal_behind(&self, connection: &Arc<ConnectionHandle>) -> bool {
         if !self.is_journal_behind() {
             return false;
         }
-        if !link.flow.is_paused.swap(true, Ordering::AcqRel) {
-            self.paused_publishers.lock().push(Arc::clone(link));
+        if !connection.flow.is_paused.swap(true, Ordering::AcqRel) {
+            self.paused_publishers.lock().push(Arc::clone(connection));
             self.publisher_paused.notify_one();
             self.journal.request_commit();
         }
@@ -311,8 +330,12 @@ impl Node {
     }
 
     /// Whether `pending_bytes` and the connection's unsent bytes together exceed the outbox limit.
-    pub fn exceeds_outbox_limit(&self, pending_bytes: usize, link: &ConnectionHandle) -> bool {
-        let sending = link.pending_bytes.load(Ordering::Acquire);
+    pub fn exceeds_outbox_limit(
+        &self,
+        pending_bytes: usize,
+        connection: &ConnectionHandle,
+    ) -> bool {
+        let sending = connection.pending_bytes.load(Ordering::Acquire);
         pending_bytes as u64 + sending > self.outbox_bytes_max()
     }
 
@@ -323,7 +346,7 @@ impl Node {
         let uncommitted = self
             .cluster
             .as_ref()
-            .map_or(0, |one| one.uncommitted.bytes());
+            .map_or(0, |cluster| cluster.uncommitted.bytes());
         self.journal.pending_bytes().max(uncommitted) >= settings.journal_pending_bytes_max.0
             || !self
                 .journal
@@ -345,9 +368,9 @@ impl Node {
         if waiting.is_empty() || self.is_journal_behind() {
             return;
         }
-        for link in waiting.drain(..) {
-            link.flow.is_paused.store(false, Ordering::Release);
-            link.wake.notify_one();
+        for connection in waiting.drain(..) {
+            connection.flow.is_paused.store(false, Ordering::Release);
+            connection.wake.notify_one();
         }
     }
 
@@ -359,32 +382,32 @@ impl Node {
 
     /// Makes every connection's task check its state again.
     pub fn wake_connections(&self) {
-        for link in self.connections.lock().values() {
-            link.wake.notify_one();
+        for connection in self.connections.lock().values() {
+            connection.wake.notify_one();
         }
     }
 
     /// The number of connections that have opened a virtual host. Port probes do not count, nor,
     /// during a drain, connections that ignore it.
     pub fn client_count(&self) -> usize {
-        let links = self.connections.lock();
-        let is_client = |link: &&Arc<ConnectionHandle>| {
-            (link.shard().is_some() || link.is_forwarded.load(Ordering::Relaxed))
-                && !(self.maintenance.is_draining() && self.survives_drain(link))
+        let connections = self.connections.lock();
+        let is_client = |connection: &&Arc<ConnectionHandle>| {
+            (connection.shard().is_some() || connection.is_forwarded.load(Ordering::Relaxed))
+                && !(self.maintenance.is_draining() && self.survives_drain(connection))
         };
-        links.values().filter(is_client).count()
+        connections.values().filter(is_client).count()
     }
 
     /// Whether an AMQP 1.0 client has asked for `ignore-maintenance`. In a cluster that has no
     /// effect, because a drain moves its virtual host to another node.
-    pub fn survives_drain(&self, link: &ConnectionHandle) -> bool {
-        let opened = link.opened.lock();
+    pub fn survives_drain(&self, connection: &ConnectionHandle) -> bool {
+        let opened = connection.opened.lock();
         let client = opened.as_ref().map(|opened| &opened.handshake.client);
         let Some(connection_view::ClientInfo::Container(_, properties)) = client else {
             return false;
         };
-        let asked = properties.find(b"ignore-maintenance");
-        self.cluster.is_none() && matches!(asked, Some(menzil_model::Value::Bool(true)))
+        let property = properties.find(b"ignore-maintenance");
+        self.cluster.is_none() && matches!(property, Some(menzil_model::Value::Bool(true)))
     }
 
     /// Enters a maintenance stage, and wakes each connection's task to act on it. If connections
@@ -409,7 +432,8 @@ impl Node {
         self.wake_connections();
     }
 
-    /// Call it before the node closes its clients. See [`menzil_core::Shard::interrupt`].
+    /// Interrupts the clients of all shards. Call it before the node closes them. See
+    /// [`menzil_core::Shard::interrupt`].
     pub fn interrupt_clients(&self) {
         for shard in self.shards.all() {
             shard.with_batch(self, |batch, _| batch.interrupt_all());
@@ -418,8 +442,8 @@ impl Node {
 
     /// Whether maintenance mode refuses the client. Until it closes connections, the node still
     /// serves the clients of other nodes, which can use no other leader.
-    pub fn refuses(&self, link: &ConnectionHandle) -> bool {
-        self.maintenance.refuses(link.tunnel_origin.is_some())
+    pub fn refuses(&self, connection: &ConnectionHandle) -> bool {
+        self.maintenance.refuses(connection.tunnel_origin.is_some())
     }
 
     /// As [`Node::refuses`] for in-process clients. In a cluster their requests come from any node.

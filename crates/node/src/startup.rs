@@ -53,7 +53,8 @@ pub struct Startup {
     first_catalog: Option<Catalog>,
     /// Set for a member of a cluster.
     pub member: Option<(Arc<menzil_peers::Peers>, tokio::runtime::Handle)>,
-    /// A member may lead a virtual host, and review its sessions, before it has listeners.
+    /// The MQTT topic rules. They are needed at the start, because a member may lead a virtual host
+    /// and review its sessions before it has listeners.
     pub topic_rules: Option<Arc<TopicRules>>,
     pub clock: Clock,
     backends: Backends,
@@ -101,14 +102,21 @@ impl Startup {
         *users.topics.rules.lock() = topic_rules;
         let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
         let shard_settings = shards::shard_settings(&settings, &pager)?;
-        let (journal, shards, cluster) = if let Some(member) = member {
+
+        let (journal, shards, cluster) = if let Some((peers, runtime)) = member {
             let shards = Shards::new(
                 Vec::new(),
                 std::collections::BTreeSet::new(),
                 shard_settings.clone(),
             );
-            let (journal, cluster) =
-                member::open(&settings, &clock, member, shard_settings, &users.catalog)?;
+            let (journal, cluster) = member::open(
+                &settings,
+                &clock,
+                peers,
+                runtime,
+                shard_settings,
+                &users.catalog,
+            )?;
             (journal, shards, Some(cluster))
         } else {
             let mut recovery = Recovery::new(shard_settings);
@@ -129,9 +137,10 @@ impl Startup {
                 shards::start_shards(&rule_checker, &clock, &journal, &log, recovery, check)?;
             (journal, shards, None)
         };
+
         let log = CommitLog::new(&journal);
         let (stopping, _) = watch::channel(false);
-        let (call, calls) = mpsc::channel();
+        let (checkpoint_sender, checkpoint_requests) = mpsc::channel();
         let node = Arc::new_cyclic(|this| Node {
             this: this.clone(),
             cluster,
@@ -145,7 +154,7 @@ impl Startup {
             connection_counts: ConnectionCounts::default(),
             users,
             journal,
-            pause: ReservePause::new(call.clone()),
+            pause: ReservePause::new(checkpoint_sender.clone()),
             shards,
             moves: Moves::new(settings.cluster_move_bytes_max.0),
             fetches: fetcher::FetchQueue::default(),
@@ -176,14 +185,15 @@ impl Startup {
             stopping,
             settings,
         });
+
         monitor::watermarks::check_now(&node);
-        let watched = Arc::downgrade(&node);
+        let weak_node = Arc::downgrade(&node);
         node.journal.on_room(move || {
-            if let Some(node) = watched.upgrade() {
+            if let Some(node) = weak_node.upgrade() {
                 node.publisher_paused.notify_one();
             }
         });
-        let threads = Threads::start(&node, call, calls)
+        let threads = Threads::start(&node, checkpoint_sender, checkpoint_requests)
             .map_err(|error| format!("cannot start threads: {error}"))?;
         if node.cluster.is_none() {
             commit_start(&node);

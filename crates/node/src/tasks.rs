@@ -23,23 +23,22 @@ use crate::storage::stored_clock;
 
 /// Starts all background tasks.
 pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
-    let own = || Arc::clone(node);
     vec![
-        tokio::spawn(supervise_vhost_tasks(own())),
-        tokio::spawn(rehash::rehash_loop(own())),
-        tokio::spawn(monitor::journal::watch(own())),
-        tokio::spawn(monitor::watermarks::watch(own())),
-        tokio::spawn(stored_clock::renew_loop(own())),
-        tokio::spawn(events::announce_loop(own())),
-        tokio::spawn(events::log::publish_loop(own())),
-        tokio::spawn(crate::audit::collector::collect_loop(own())),
-        tokio::spawn(object_counts::watch(own())),
-        tokio::spawn(idle::compact_loop(own())),
-        tokio::spawn(log_discards(own())),
-        tokio::spawn(watch_tls(own())),
-        tokio::spawn(tunnels::watch(own())),
-        tokio::spawn(drain::run(own())),
-        tokio::spawn(crate::monitoring::traces::maintain(own())),
+        tokio::spawn(supervise_vhost_tasks(Arc::clone(node))),
+        tokio::spawn(rehash::rehash_loop(Arc::clone(node))),
+        tokio::spawn(monitor::journal::watch(Arc::clone(node))),
+        tokio::spawn(monitor::watermarks::watch(Arc::clone(node))),
+        tokio::spawn(stored_clock::renew_loop(Arc::clone(node))),
+        tokio::spawn(events::announce_loop(Arc::clone(node))),
+        tokio::spawn(events::log::publish_loop(Arc::clone(node))),
+        tokio::spawn(crate::audit::collector::collect_loop(Arc::clone(node))),
+        tokio::spawn(object_counts::watch(Arc::clone(node))),
+        tokio::spawn(idle::compact_loop(Arc::clone(node))),
+        tokio::spawn(log_discards(Arc::clone(node))),
+        tokio::spawn(watch_tls(Arc::clone(node))),
+        tokio::spawn(tunnels::watch(Arc::clone(node))),
+        tokio::spawn(drain::run(Arc::clone(node))),
+        tokio::spawn(crate::monitoring::traces::maintain(Arc::clone(node))),
     ]
 }
 
@@ -55,11 +54,11 @@ async fn supervise_vhost_tasks(node: Arc<Node>) {
     loop {
         let mut before = std::mem::take(&mut running);
         for shard in node.shards.all() {
-            let tenancy = shard.instance_id();
+            let instance = shard.instance_id();
             let tasks = before
-                .remove(&tenancy)
+                .remove(&instance)
                 .unwrap_or_else(|| spawn_vhost_tasks(&node, shard));
-            running.insert(tenancy, tasks);
+            running.insert(instance, tasks);
         }
         drop(before);
         tokio::select! {
@@ -83,19 +82,21 @@ fn spawn_vhost_tasks(node: &Arc<Node>, shard: Arc<ShardDriver>) -> JoinSet<()> {
 /// Checks the TLS files every `tls_watch_seconds`, because certificate renewal tools seldom send a
 /// signal.
 async fn watch_tls(node: Arc<Node>) {
-    let every = Duration::from_secs(node.settings.tls_watch_seconds);
-    if every.is_zero() || !node.settings.has_tls() {
+    let interval = Duration::from_secs(node.settings.tls_watch_seconds);
+    if interval.is_zero() || !node.settings.has_tls() {
         return;
     }
     let mut last_failure = None;
-    while let Some(_round) = node.next_round(every).await {
+    while let Some(_round) = node.next_round(interval).await {
         let node = Arc::clone(&node);
         let refreshed = tokio::task::spawn_blocking(move || node.tls.refresh()).await;
         let failure = refreshed.ok().and_then(Result::err);
-        if let Some(why) = failure.as_ref().filter(|_| failure != last_failure) {
+        if failure != last_failure
+            && let Some(error) = &failure
+        {
             log::error(
                 "TLS reload failed; keeping the previous certificates",
-                &[("why", why)],
+                &[("why", error)],
             );
         }
         last_failure = failure;

@@ -5,8 +5,32 @@
 //! successor:   reserve memory                                     check      promotion, import
 //! clients:              ├────────────────────── pause ──────────────────────────────────────┤
 //! ```
-//! Invariant: a move can be cancelled only before the pause. After that the leadership ends, and
-//! the next leader either imports the handoff or resumes the clients from their records.
+//!
+//! A *handoff* is the state that the log lacks: the shard's transient messages and the protocol
+//! state of its connections.
+//!
+//! # States
+//!
+//! | State | The old leader | After a failure |
+//! |---|---|---|
+//! | Offering | asks the successor to reserve memory. | It stays, or transfers without a handoff. |
+//! | Closing | admits no clients, and closes those that cannot move. | It goes on after a timeout. |
+//! | Quiescing | waits for the connections to stop executing input. | A late one is left out. |
+//! | Exported | has closed its log, and waits for the commit. | The leadership ends. |
+//! | Sending | suspends the connections, and sends the handoff. | It transfers, or stands again. |
+//! | Settled | keeps a copy of the handoff until the next promotion. | The copy expires. |
+//!
+//! `outgoing` takes these steps, `transport` carries the handoff, and `promotion` imports it.
+//!
+//! # Why this is safe
+//!
+//! - The shard is exported and its log is closed under the shard's lock, so the handoff belongs to
+//!   exactly one position of the log. It is sent only after the log is committed up to there.
+//! - A new leader imports a handoff only if its leadership directly follows that position. No other
+//!   leader can then have delivered the same transient messages.
+//! - Durable state travels only in the log, so a lost handoff is no worse than a leader's crash.
+//! - A move can be cancelled only before the pause. After that the leadership ends, and the next
+//!   leader either imports the handoff or resumes the clients from their records.
 
 mod connections;
 mod hand_over;
@@ -49,9 +73,13 @@ pub(crate) fn apply_feature_level(node: &Node) {
     }
 }
 
-/// How long a move waits for so many connections in each of their two steps. A tunnel's answer takes
-/// longer than the node timeout only if its node counts as lost.
-fn step_patience(node: &Node, connections: usize) -> Duration {
-    let for_connections_ms = (connections as u64).min(5000);
-    Duration::from_millis(node.settings.cluster_node_timeout_ms.max(1000) + for_connections_ms)
+/// Returns how long a move waits for the connections in each of their two steps. A tunnel's answer
+/// takes longer than the node timeout only if its node counts as lost.
+fn step_timeout(node: &Node, connections: usize) -> Duration {
+    const BASE_MS_MIN: u64 = 1000;
+    const EXTRA_MS_MAX: u64 = 5000;
+
+    // Each connection adds a millisecond.
+    let extra_ms = (connections as u64).min(EXTRA_MS_MAX);
+    Duration::from_millis(node.settings.cluster_node_timeout_ms.max(BASE_MS_MIN) + extra_ms)
 }

@@ -82,14 +82,21 @@ pub(crate) fn name_groups(
         .groups
         .iter()
         .filter(|(_, group)| is_selected(GroupId(group.id)));
-    let own = is_selected(GroupId::CATALOG).then(|| "the catalog".to_owned());
-    let mut names = own
-        .into_iter()
-        .chain(vhosts.map(|([name], _)| format!("vhost '{name}'")));
-    let first: Vec<String> = names.by_ref().take(NAMED_MAX).collect();
-    match (first.join(", "), names.count()) {
-        (text, _) if text.is_empty() => None,
-        (text, 0) => Some(text),
-        (text, more) => Some(format!("{text} and {more} more")),
+    let mut names = Vec::new();
+    if is_selected(GroupId::CATALOG) {
+        names.push("the catalog".to_owned());
+    }
+    names.extend(vhosts.map(|([name], _)| format!("vhost '{name}'")));
+    if names.is_empty() {
+        return None;
+    }
+
+    let omitted = names.len().saturating_sub(NAMED_MAX);
+    names.truncate(NAMED_MAX);
+    let text = names.join(", ");
+    if omitted == 0 {
+        Some(text)
+    } else {
+        Some(format!("{text} and {omitted} more"))
     }
 }

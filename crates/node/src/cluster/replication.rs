@@ -1,4 +1,4 @@
-//! Runs a member of a cluster: the steps of the engine, and what carries out its events.
+//! The threads of a cluster member, which step the replication engine and handle its events.
 //!
 //! ```text
 //! peers, clients, journal ─► step ─► peers
@@ -7,7 +7,7 @@
 //!                             ├─► reload       rebuilds the state of a former leader
 //!                             └─► tasks        send snapshots, and prepare transfers
 //! ```
-//! A step runs on the thread that has the work, or on the replication thread (`cluster/inbox.rs`).
+//! A step runs on the thread that has the work, or on the replication thread (`state/inbox.rs`).
 //!
 //! Invariant: a step never waits for a shard's mutex, a socket or a commit. Outside the replication
 //! thread it does not wait for disk space either, and for a batch only when a leadership ends.
@@ -53,12 +53,14 @@ pub(crate) fn start(
     joining::serve(node, cluster);
     crate::cluster::moves::start(node, cluster);
     crate::cluster::operations::start(node, cluster);
+
     let runtime = &cluster.runtime;
     runtime.spawn(availability::watch(Arc::clone(node)));
     runtime.spawn(stale_catalog::watch(Arc::clone(node)));
     runtime.spawn(crate::connections::slot::cluster::watch(Arc::clone(node)));
     // Collections are copied outside the log, so `menzil-ingest` approves new voters.
     cluster.engine().require_approval();
+
     let (commits, committed) = mpsc::channel();
     let (changes, changed) = mpsc::channel();
     let (reloads, demoted) = mpsc::channel();
@@ -73,7 +75,8 @@ pub(crate) fn start(
         inbox.push(inputs);
         inbox.step_or_wake(0);
     });
-    let member = |name: &str, work: MemberWork| {
+
+    let spawn_thread = |name: &str, work: MemberWork| {
         let work = move |node: Arc<Node>| {
             if let Some(cluster) = &node.cluster {
                 work(&node, cluster);
@@ -82,16 +85,16 @@ pub(crate) fn start(
         spawn(name, Box::new(work))
     };
     Ok(vec![
-        member(
+        spawn_thread(
             "replication",
             Box::new(|node, cluster| engine_loop::run(node, cluster, workers)),
         )?,
-        member("release", Box::new(|node, _| release::run(node, committed)))?,
-        member(
+        spawn_thread("release", Box::new(|node, _| release::run(node, committed)))?,
+        spawn_thread(
             "leadership",
             Box::new(|node, cluster| leadership::run(node, cluster, changed)),
         )?,
-        member(
+        spawn_thread(
             "reload",
             Box::new(|node, cluster| reload_loop(node, cluster, demoted)),
         )?,
@@ -104,13 +107,16 @@ pub(crate) fn stop(cluster: &Cluster) {
 }
 
 fn reload_loop(node: &Node, cluster: &Cluster, demoted: Receiver<GroupId>) {
-    for group in demoted.into_iter().filter(|_| !*node.stopping.borrow()) {
+    for group in demoted {
+        if *node.stopping.borrow() {
+            continue;
+        }
         let _storage = cluster.storage.lock();
         let reload = cluster.engine().begin_reload(group);
         match reload.map(|reload| reload.run(&node.journal)) {
             Some(Ok(reloaded)) => cluster.engine().finish_reload(reloaded),
-            Some(Err(why)) => stop_node(&format!(
-                "a replica cannot be read back ({why}): remove this node from the cluster, and \
+            Some(Err(reason)) => stop_node(&format!(
+                "a replica cannot be read back ({reason}): remove this node from the cluster, and \
                  join again with an empty directory"
             )),
             None => {}

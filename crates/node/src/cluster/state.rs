@@ -1,4 +1,5 @@
-//! The state of a node that is a member of a cluster (ADR 0030). [`crate::cluster::replication`] acts on it.
+//! The state of a node that is a member of a cluster (ADR 0030). [`crate::cluster::replication`]
+//! acts on it.
 //!
 //! Lock order: `storage`, a shard, the engine, a group's proposal. The engine is never held across
 //! a wait.
@@ -141,7 +142,9 @@ impl Cluster {
     /// Whether `leader` has become unreachable, or another node leads the virtual host.
     pub fn has_replaced(&self, vhost: &[u8], leader: NodeId) -> bool {
         let view = self.view();
-        let claim = self.group_of(vhost).and_then(|one| view.claims.get(&one));
+        let claim = self
+            .group_of(vhost)
+            .and_then(|group| view.claims.get(&group));
         !view.alive.contains(&leader) || claim.is_some_and(|claim| claim.leader != leader)
     }
 
@@ -158,7 +161,7 @@ impl Cluster {
         let leader = view.claims.get(&group).map(|claim| claim.leader);
         let is_serving = || {
             self.leadership(group)
-                .is_some_and(|one| one.admits_clients())
+                .is_some_and(|leadership| leadership.admits_clients())
         };
         match leader {
             Some(leader) if leader != self.me() || is_serving() => Ok(leader),
@@ -170,24 +173,23 @@ impl Cluster {
         }
     }
 
-    /// Asks again whenever the view changes, until `find` succeeds or the time is up. A virtual host
+    /// Calls `find` whenever the view changes, until it succeeds or the time is up. A virtual host
     /// that does not exist is not waited for.
     pub async fn wait_for<T>(
         &self,
-        patience: Duration,
+        time_limit: Duration,
         find: impl Fn() -> Result<T, Unavailable>,
     ) -> Result<T, Unavailable> {
         let mut view = self.view.subscribe();
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + time_limit;
         loop {
             let found = find();
-            let waits = found
-                .as_ref()
-                .is_err_and(|why| *why != Unavailable::NoVirtualHost);
-            if !waits
-                || tokio::time::timeout_at(deadline, view.changed())
-                    .await
-                    .is_err()
+            if matches!(found, Ok(_) | Err(Unavailable::NoVirtualHost)) {
+                return found;
+            }
+            if tokio::time::timeout_at(deadline, view.changed())
+                .await
+                .is_err()
             {
                 return found;
             }
@@ -220,7 +222,7 @@ impl Cluster {
         nodes: &[NodeId],
         service: &'static str,
         question: &(impl Serialize + Sync),
-        patience: Duration,
+        time_limit: Duration,
     ) -> BTreeMap<NodeId, A> {
         let question = Arc::new(serde_json::to_value(question).unwrap_or_default());
         let mut calls = JoinSet::new();
@@ -232,14 +234,16 @@ impl Cluster {
                 let lost = async { view.wait_for(|view| !view.alive.contains(&id)).await.is_ok() };
                 tokio::select! {
                     biased;
-                    _ = tokio::time::timeout(patience, lost) => None,
+                    _ = tokio::time::timeout(time_limit, lost) => None,
                     answer = peers.call::<_, A>(id, service, &*question) => Some((id, answer.ok()?)),
                 }
             });
         }
         let mut answers = BTreeMap::new();
         while let Some(answer) = calls.join_next().await {
-            answers.extend(answer.ok().flatten());
+            if let Ok(Some((id, answer))) = answer {
+                answers.insert(id, answer);
+            }
         }
         answers
     }
@@ -250,7 +254,8 @@ impl Cluster {
         if current_ms != u64::MAX && uptime_ms <= current_ms + CATALOG_TIMEOUT_MS {
             return Ok(());
         }
-        self.catalog_leader().and(Err(Unavailable::CatchingUp))
+        self.catalog_leader()?;
+        Err(Unavailable::CatchingUp)
     }
 
     /// Runs a future on the runtime, from a thread outside of it. `None` once the server has stopped.

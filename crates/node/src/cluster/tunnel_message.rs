@@ -14,6 +14,24 @@
 use menzil_core::resume::{ClientId, Progress, read_numbers};
 use menzil_model::wire::{Reader, Writer as _};
 
+/// The first byte of each message.
+mod tag {
+    pub(super) const OPEN: u8 = 1;
+    pub(super) const ACCEPTED: u8 = 2;
+    pub(super) const REFUSED: u8 = 3;
+    pub(super) const TICKET: u8 = 4;
+    pub(super) const PROGRESS: u8 = 5;
+    pub(super) const PAUSE: u8 = 6;
+    pub(super) const PAUSED: u8 = 7;
+    pub(super) const MOVED: u8 = 8;
+    pub(super) const OFFER: u8 = 9;
+    pub(super) const RESUME: u8 = 10;
+    pub(super) const INTERRUPT: u8 = 11;
+    pub(super) const CLOSING: u8 = 12;
+    pub(super) const FLUSH: u8 = 13;
+    pub(super) const FLUSHED: u8 = 14;
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TunnelMessage {
     /// A new client. It has a number if its entry node can resume it.
@@ -58,7 +76,7 @@ pub enum TunnelMessage {
     /// The leader has begun to close the client, and asks for the input that has reached the entry
     /// node. It needs feature level 3.
     Flush,
-    /// That input precedes this message.
+    /// The answer to `Flush`. The requested input precedes this message.
     Flushed,
 }
 
@@ -67,38 +85,38 @@ impl TunnelMessage {
         let mut out = Vec::new();
         match self {
             Self::Open { number, handover } => {
-                out.put_u8(1);
+                out.put_u8(tag::OPEN);
                 out.put_u8(number.is_some().into());
                 out.put_varint(number.unwrap_or(0));
                 out.put_long_string(handover);
             }
-            Self::Accepted => out.put_u8(2),
-            Self::Refused(why) => {
-                out.put_u8(3);
-                out.put_long_string(why.as_bytes());
+            Self::Accepted => out.put_u8(tag::ACCEPTED),
+            Self::Refused(reason) => {
+                out.put_u8(tag::REFUSED);
+                out.put_long_string(reason.as_bytes());
             }
             Self::Ticket { term, ticket } => {
-                out.put_u8(4);
+                out.put_u8(tag::TICKET);
                 out.put_varint(*term);
                 out.put_long_string(ticket);
             }
             Self::Progress(progress) => {
-                out.put_u8(5);
+                out.put_u8(tag::PROGRESS);
                 progress.encode(&mut out);
             }
-            Self::Pause => out.put_u8(6),
-            Self::Paused => out.put_u8(7),
-            Self::Moved => out.put_u8(8),
-            Self::Interrupt => out.put_u8(11),
-            Self::Closing => out.put_u8(12),
-            Self::Flush => out.put_u8(13),
-            Self::Flushed => out.put_u8(14),
+            Self::Pause => out.put_u8(tag::PAUSE),
+            Self::Paused => out.put_u8(tag::PAUSED),
+            Self::Moved => out.put_u8(tag::MOVED),
+            Self::Interrupt => out.put_u8(tag::INTERRUPT),
+            Self::Closing => out.put_u8(tag::CLOSING),
+            Self::Flush => out.put_u8(tag::FLUSH),
+            Self::Flushed => out.put_u8(tag::FLUSHED),
             Self::Offer {
                 client,
                 term,
                 progress,
             } => {
-                out.put_u8(9);
+                out.put_u8(tag::OFFER);
                 for number in [client.node, client.number, *term, progress.is_some().into()] {
                     out.put_varint(number);
                 }
@@ -107,7 +125,7 @@ impl TunnelMessage {
                 }
             }
             Self::Resume { ticket, state } => {
-                out.put_u8(10);
+                out.put_u8(tag::RESUME);
                 out.put_long_string(ticket);
                 out.put_long_string(state);
             }
@@ -115,29 +133,30 @@ impl TunnelMessage {
         out
     }
 
-    /// Bytes after the known fields are ignored, for later versions.
+    /// Decodes a message, or returns `None` if it is malformed. Bytes after the known fields are
+    /// ignored, so that later versions can add fields.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(bytes);
         let string = |reader: &mut Reader<'_>| Some(reader.long_string().ok()?.to_vec());
         Some(match reader.u8().ok()? {
-            1 => {
+            tag::OPEN => {
                 let [has_number, number] = read_numbers(reader)?;
                 Self::Open {
                     number: (has_number != 0).then_some(number),
                     handover: string(reader)?,
                 }
             }
-            2 => Self::Accepted,
-            3 => Self::Refused(String::from_utf8(string(reader)?).ok()?),
-            4 => Self::Ticket {
+            tag::ACCEPTED => Self::Accepted,
+            tag::REFUSED => Self::Refused(String::from_utf8(string(reader)?).ok()?),
+            tag::TICKET => Self::Ticket {
                 term: reader.varint().ok()?,
                 ticket: string(reader)?,
             },
-            5 => Self::Progress(Progress::decode(reader)?),
-            6 => Self::Pause,
-            7 => Self::Paused,
-            8 => Self::Moved,
-            9 => {
+            tag::PROGRESS => Self::Progress(Progress::decode(reader)?),
+            tag::PAUSE => Self::Pause,
+            tag::PAUSED => Self::Paused,
+            tag::MOVED => Self::Moved,
+            tag::OFFER => {
                 let [node, number, term, has_progress] = read_numbers(reader)?;
                 Self::Offer {
                     client: ClientId { node, number },
@@ -148,14 +167,14 @@ impl TunnelMessage {
                     },
                 }
             }
-            10 => Self::Resume {
+            tag::RESUME => Self::Resume {
                 ticket: string(reader)?,
                 state: string(reader)?,
             },
-            11 => Self::Interrupt,
-            12 => Self::Closing,
-            13 => Self::Flush,
-            14 => Self::Flushed,
+            tag::INTERRUPT => Self::Interrupt,
+            tag::CLOSING => Self::Closing,
+            tag::FLUSH => Self::Flush,
+            tag::FLUSHED => Self::Flushed,
             _ => return None,
         })
     }

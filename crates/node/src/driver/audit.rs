@@ -22,7 +22,8 @@ impl Node {
 }
 
 impl EffectDispatcher<'_> {
-    /// `None` if the action is not recorded, as for the broker's own clients.
+    /// Encodes the audit record of a connection's action. Returns `None` if the action is not
+    /// recorded, as for the broker's own clients.
     #[cold]
     pub(super) fn encode_audit_record(
         &self,
@@ -48,15 +49,15 @@ impl EffectDispatcher<'_> {
     }
 
     fn actor(&self, connection: ConnectionId) -> Option<Actor> {
-        let Some(link) = self.links.get(&connection) else {
+        let Some(handle) = self.connections.get(&connection) else {
             return self.node.audit.actors.lock().get(&connection).cloned();
         };
         // A client may send requests together with the end of its handshake.
-        let opened = link.opened.lock().as_ref().map(|one| one.user.clone());
+        let opened = handle.opened.lock().as_ref().map(|info| info.user.clone());
         Some(Actor {
-            user: opened.or_else(|| link.identity().map(|who| who.name.clone()))?,
-            protocol: Some(link.client_protocol().names().label),
-            address: Some(link.peer),
+            user: opened.or_else(|| handle.identity().map(|identity| identity.name.clone()))?,
+            protocol: Some(handle.client_protocol().names().label),
+            address: Some(handle.peer),
             system_user: None,
         })
     }

@@ -24,8 +24,9 @@ use crate::resources::alarms::Alarm;
 pub(crate) enum CheckpointRequest {
     /// Renew the journal's disk reserve. Clients are paused until that is done.
     RenewReserve,
-    /// The journal has grown by a fraction of [`early_checkpoint_bytes`]. No further request of this kind is
-    /// sent while the token lives, so requests do not pile up during a slow checkpoint.
+    /// The journal has grown by a fraction of [`early_checkpoint_bytes`]. No further request of
+    /// this kind is sent while the token lives, so requests do not pile up during a slow
+    /// checkpoint.
     JournalGrew {
         _token: Arc<()>,
     },
@@ -45,7 +46,7 @@ struct LastCheckpoint {
 }
 
 /// Writes checkpoints whenever they are due, until the server stops.
-pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<CheckpointRequest>) {
+pub(crate) fn checkpoint_loop(node: &Arc<Node>, requests: &Receiver<CheckpointRequest>) {
     let mut last = LastCheckpoint {
         bytes: node.journal.counters().bytes,
         size: 0,
@@ -54,32 +55,35 @@ pub(crate) fn checkpoint_loop(node: &Arc<Node>, calls: &Receiver<CheckpointReque
         trimmed_ms: node.clock.now_ms(),
     };
     loop {
-        let of_followers = node.cluster.as_ref().map_or(0, replicas::checkpoint_bytes);
+        let follower_bytes = node.cluster.as_ref().map_or(0, replicas::checkpoint_bytes);
         let expected: u64 = node
             .shards
             .all()
             .map(|shard| shard.checkpoint_bytes())
             .sum();
         node.journal
-            .expect_checkpoint_bytes(expected + of_followers + node.catalog.checkpoint_bytes());
+            .expect_checkpoint_bytes(expected + follower_bytes + node.catalog.checkpoint_bytes());
+
         let until = Instant::now() + CHECK_INTERVAL;
-        let call = loop {
-            match calls.recv_timeout(until.saturating_duration_since(Instant::now())) {
+        let request = loop {
+            match requests.recv_timeout(until.saturating_duration_since(Instant::now())) {
                 Ok(CheckpointRequest::JournalGrew { .. }) if !last.is_due(node, expected) => {}
-                call => break call,
+                request => break request,
             }
         };
-        match call {
+        match request {
             Ok(CheckpointRequest::RenewReserve) => node.pause.end(renew_reserve(node)),
             Ok(CheckpointRequest::JournalGrew { .. }) | Err(RecvTimeoutError::Timeout) => {}
             Ok(CheckpointRequest::Stop) | Err(RecvTimeoutError::Disconnected) => return,
         }
+
         if !node.journal.is_reserve_exhausted() {
             node.pause.rearm();
         } else if node.cluster.is_some() {
             // A follower has no client that would request the renewal.
             renew_reserve(node);
         }
+
         if last.is_due(node, expected) {
             let before = node.journal.counters();
             let began_ms = node.clock.now_ms();
@@ -118,13 +122,17 @@ impl LastCheckpoint {
         let has_dropped_replica = node
             .cluster
             .as_ref()
-            .is_some_and(|one| one.engine().wants_release());
-        let is_early = |early: u64| state_bytes <= early && bytes >= early.saturating_add(costs);
-        bytes >= node.settings.checkpoint_bytes.0.saturating_add(costs)
-            || early_checkpoint_bytes(node).is_some_and(is_early)
+            .is_some_and(|cluster| cluster.engine().wants_release());
+
+        let has_grown = bytes >= node.settings.checkpoint_bytes.0.saturating_add(costs);
+        let is_due_early = early_checkpoint_bytes(node).is_some_and(|threshold| {
+            state_bytes <= threshold
+                && bytes >= threshold.saturating_add(costs)
                 && age_ms >= self.took_ms * EARLY_PAUSE_FACTOR
-            || bytes > 0 && age_ms >= age_ms_max
-            || (unneeded > costs || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS
+        });
+        let is_old = bytes > 0 && age_ms >= age_ms_max;
+        let frees_space = (unneeded > costs || has_dropped_replica) && age_ms >= RECLAIM_AGE_MS;
+        has_grown || is_due_early || is_old || frees_space
     }
 
     /// Releases the disk space of spare segments that recent traffic did not need.
@@ -139,13 +147,15 @@ impl LastCheckpoint {
     }
 }
 
-/// Renews the journal's reserve. Returns false if [`menzil_journal::Journal::is_overdrawn`] still
-/// holds.
+/// Renews the journal's reserve. Returns false if the reserve is still exhausted.
 fn renew_reserve(node: &Node) -> bool {
-    (0..RENEWAL_ROUNDS).any(|_| {
+    for _ in 0..RENEWAL_ROUNDS {
         checkpoint_all(node);
-        node.journal.renew_reserve().is_ok() && !node.journal.is_reserve_exhausted()
-    })
+        if node.journal.renew_reserve().is_ok() && !node.journal.is_reserve_exhausted() {
+            return true;
+        }
+    }
+    false
 }
 
 /// Checkpoints every shard that has changed. A checkpoint that fails for lack of space is retried
@@ -198,6 +208,7 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
     };
     let index = freeze.index();
     let held_ms = node.clock.uptime_ms().saturating_sub(before_ms);
+
     let mut payload = Vec::new();
     let mut counts = Vec::new();
     frozen.write(&mut |fact| {
@@ -216,9 +227,10 @@ fn checkpoint(node: &Node, shard: &ShardDriver) -> Result<(), String> {
             ("held_ms", &held_ms),
         ],
     );
+
     node.log
         .committed_blocking(&shard.marks, index)
-        .map_err(|why| why.to_string())?;
+        .map_err(|error| error.to_string())?;
     // Delivery counts are dropped if space is short: only they grow without reserving space, and no
     // message depends on them.
     if counts.is_empty() || node.journal.holds_checkpoint(payload.len() as u64) {

@@ -8,11 +8,13 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use memmap2::MmapMut;
-use menzil_model::{Map, ShardId};
+use menzil_model::Map;
 use parking_lot::Mutex;
 
-/// The identity of a virtual host (shard and serial number), and the index of the chunk's record.
-pub(super) type ChunkKey = ((ShardId, u64), u64);
+use super::shard_driver::InstanceId;
+
+/// The virtual host of a chunk, and the index of the chunk's record.
+pub(super) type ChunkKey = (InstanceId, u64);
 
 /// The body chunks in memory, shared by all queues.
 #[derive(Default)]
@@ -122,7 +124,11 @@ mod tests {
     #[test]
     fn a_chunk_is_read_once_and_forgotten_with_its_last_slice() {
         let chunks = SharedChunks::default();
-        let key = ((ShardId(1), 0), 7);
+        let instance = InstanceId {
+            shard: menzil_model::ShardId(1),
+            serial: 0,
+        };
+        let key = (instance, 7);
         let read = || Ok::<_, ()>(Bytes::from(vec![1; 100]));
         let slice = chunks.get_or_read(key, read).unwrap().slice(90..);
         let again = chunks.get_or_read(key, || Err(())).unwrap();

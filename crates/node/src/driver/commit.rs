@@ -18,8 +18,10 @@ use super::shard_driver::FlushList;
 pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequest>) {
     let mut released = FlushList::new();
     let mut grown_bytes = 0;
+
+    // Each request holds a clone of the token, so its count shows whether one is pending.
     let token = Arc::new(());
-    let done = node.log.run(|commit| {
+    let result = node.log.run(|commit| {
         grown_bytes += commit.bytes;
         if early_checkpoint_bytes(node).is_some_and(|early| grown_bytes >= early / 4)
             && Arc::strong_count(&token) == 1
@@ -40,7 +42,7 @@ pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequ
         }
         node.flush_committed(&mut released);
     });
-    match done {
+    match result {
         Ok(()) | Err(StorageError::Closed) => {}
         Err(error) => stop_node(&error.to_string()),
     }

@@ -58,10 +58,11 @@ pub struct ConnectionView {
 
 /// All open connections, in no particular order.
 pub fn connections(node: &Node) -> impl Iterator<Item = ConnectionView> + use<> {
-    let links: Vec<_> = node.connections.lock().values().cloned().collect();
-    let is_open =
-        |link: &Arc<ConnectionHandle>| !link.is_closed.load(std::sync::atomic::Ordering::Relaxed);
-    links
+    let handles: Vec<_> = node.connections.lock().values().cloned().collect();
+    let is_open = |handle: &Arc<ConnectionHandle>| {
+        !handle.is_closed.load(std::sync::atomic::Ordering::Relaxed)
+    };
+    handles
         .into_iter()
         .filter(is_open)
         .filter_map(ConnectionView::of)
@@ -95,7 +96,10 @@ impl ConnectionView {
                 name_in(properties).unwrap_or(container.as_bytes())
             }
         };
-        (!name.is_empty()).then(|| text_of(name.get(..Name::BYTES_MAX).unwrap_or(name)))
+        if name.is_empty() {
+            return None;
+        }
+        Some(text_of(name.get(..Name::BYTES_MAX).unwrap_or(name)))
     }
 
     /// The name of one of its channels.
@@ -132,16 +136,18 @@ fn name_in(properties: &Table) -> Option<&[u8]> {
 
 impl Node {
     /// Raises an event about a connection, if it has been opened.
-    pub fn raise_connection_event(&self, routing_key: &str, link: &Arc<ConnectionHandle>) {
-        let wanted = self.events.are_wanted().then(|| Arc::clone(link));
-        let Some(connection) = wanted.and_then(ConnectionView::of) else {
+    pub fn raise_connection_event(&self, routing_key: &str, handle: &Arc<ConnectionHandle>) {
+        if !self.events.are_wanted() {
+            return;
+        }
+        let Some(connection) = ConnectionView::of(Arc::clone(handle)) else {
             return;
         };
         let notice = with_node_and_user(Notice::event(routing_key), &connection)
             .text("name", connection.name().as_bytes())
             .text("protocol", connection.protocol().as_bytes())
-            .text("peer_host", link.peer.ip().to_string().as_bytes())
-            .with("peer_port", Value::I32(link.peer.port().into()))
+            .text("peer_host", handle.peer.ip().to_string().as_bytes())
+            .with("peer_port", Value::I32(handle.peer.port().into()))
             .with(
                 "connected_at",
                 Value::I64(connection.opened.at_ms.cast_signed()),

@@ -24,9 +24,9 @@ pub(crate) struct EffectDispatcher<'a> {
     pub(crate) now_ms: u64,
     pub(crate) node: &'a Node,
     pub(crate) driver: &'a ShardDriver,
-    pub(crate) links: &'a Map<ConnectionId, Arc<ConnectionHandle>>,
+    pub(crate) connections: &'a Map<ConnectionId, Arc<ConnectionHandle>>,
     pub(crate) barrier: &'a mut menzil_cluster::Barrier,
-    pub(crate) open: &'a mut LockedOutbounds,
+    pub(crate) outbounds: &'a mut LockedOutbounds,
     pub(crate) touched: &'a mut FlushList,
 }
 
@@ -34,8 +34,8 @@ impl EffectDispatcher<'_> {
     /// The locked outbound of a connection, or `None` if the connection is gone.
     #[inline]
     fn outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
-        match self.open.find(to) {
-            Some(at) => self.open.get(at),
+        match self.outbounds.find(to) {
+            Some(index) => self.outbounds.get(index),
             None => self.lock_outbound(to),
         }
     }
@@ -51,11 +51,12 @@ impl EffectDispatcher<'_> {
         let Some(outbound) = self.outbound(delivery.to.connection) else {
             return self.send_to_client(delivery.to.connection, delivery.after, delivery.output());
         };
-        let own = match delivery.content {
+        let original = match delivery.content {
             DeliveryContent::Stored(message) => message.properties(),
             DeliveryContent::Passing { publish, .. } => publish.properties,
         };
-        let stamped = ShardRules::with_sent_time(delivery.properties.unwrap_or(own), system_ms());
+        let stamped =
+            ShardRules::with_sent_time(delivery.properties.unwrap_or(original), system_ms());
         outbound.deliver(&Delivering {
             properties: Some(&stamped),
             ..*delivery
@@ -78,8 +79,8 @@ impl EffectDispatcher<'_> {
     }
 
     fn lock_outbound(&mut self, to: ConnectionId) -> Option<&mut OutboundGuard> {
-        let link = self.links.get(&to)?;
-        self.open.outbound(link, self.touched)
+        let connection = self.connections.get(&to)?;
+        self.outbounds.outbound(connection, self.touched)
     }
 }
 
@@ -127,14 +128,14 @@ impl Effects for EffectDispatcher<'_> {
         | Effect::Stream { after, .. }
         | Effect::Session { after, .. } = effect
         {
-            self.open.wait_for(after);
+            self.outbounds.wait_for(after);
         }
         let to = match &effect {
             Effect::Channel { to, output, .. } => {
                 if let Some(ended) = closure_in(to.channel, output)
-                    && let Some(link) = self.links.get(&to.connection)
+                    && let Some(connection) = self.connections.get(&to.connection)
                 {
-                    link.push_refusal(ended);
+                    connection.push_refusal(ended);
                 }
                 to.connection
             }
@@ -151,8 +152,8 @@ impl Effects for EffectDispatcher<'_> {
                 } else {
                     self.send_to_bridge(to, 0, SessionOutput::Ended(reason));
                 }
-                if let Some(link) = self.links.get(&to) {
-                    link.push_refusal(Refused::Session(reason));
+                if let Some(connection) = self.connections.get(&to) {
+                    connection.push_refusal(Refused::Session(reason));
                 }
                 return;
             }
@@ -178,7 +179,7 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn deliver(&mut self, delivery: &Delivering<'_>) {
-        self.open.wait_for(delivery.after);
+        self.outbounds.wait_for(delivery.after);
         if self.stamps_deliveries() {
             self.deliver_stamped(delivery);
         } else if let Some(outbound) = self.outbound(delivery.to.connection) {
@@ -189,7 +190,10 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn link_message_bytes_max(&mut self, link: ChannelKey) -> Option<u64> {
-        match self.outbound(link.connection).and_then(|any| any.amqp1()) {
+        match self
+            .outbound(link.connection)
+            .and_then(|outbound| outbound.amqp1())
+        {
             Some(endpoint) => endpoint.message_bytes_max(link.channel),
             None => Some(u64::MAX),
         }
@@ -197,11 +201,13 @@ impl Effects for EffectDispatcher<'_> {
 
     fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
         if !self.stamps_deliveries()
-            && let Some(outbound) = self.outbound(run.to.connection).and_then(|any| any.amqp())
+            && let Some(outbound) = self
+                .outbound(run.to.connection)
+                .and_then(|outbound| outbound.amqp())
         {
             outbound.deliver_run(run);
             for (after, _) in run.messages {
-                self.open.wait_for(*after);
+                self.outbounds.wait_for(*after);
             }
         } else {
             for delivery in run.deliveries() {
@@ -211,7 +217,7 @@ impl Effects for EffectDispatcher<'_> {
     }
 
     fn deliver_copy(&mut self, copy: &Copy<'_>) {
-        self.open.wait_for(copy.after);
+        self.outbounds.wait_for(copy.after);
         if let Some(outbound) = self.outbound(copy.to) {
             outbound.deliver_copy(copy);
         } else {
@@ -221,7 +227,7 @@ impl Effects for EffectDispatcher<'_> {
 
     fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
         let after = self.barrier.after(after);
-        self.open.wait_for(after);
+        self.outbounds.wait_for(after);
         if let Some(outbound) = self.outbound(to.connection) {
             outbound.confirm(to, after, sequence, accepted);
         } else {
@@ -267,45 +273,48 @@ impl LockedOutbounds {
     /// recent one, the next one (as in a fan-out), and the first few.
     #[inline]
     fn find(&mut self, id: ConnectionId) -> Option<usize> {
-        let is_it = |at: usize| self.held.get(at).is_some_and(|(held, _)| *held == id);
-        let at = if is_it(self.recent) {
+        let is_match = |index: usize| self.held.get(index).is_some_and(|(held, _)| *held == id);
+        let index = if is_match(self.recent) {
             self.recent
-        } else if is_it(self.recent + 1) {
+        } else if is_match(self.recent + 1) {
             self.recent + 1
         } else {
-            (0..LINEAR_SEARCH_MAX).find(|at| is_it(*at))?
+            (0..LINEAR_SEARCH_MAX).find(|index| is_match(*index))?
         };
-        self.recent = at;
-        Some(at)
+        self.recent = index;
+        Some(index)
     }
 
     #[inline]
-    fn get(&mut self, at: usize) -> Option<&mut OutboundGuard> {
-        self.held.get_mut(at).map(|(_, outbound)| outbound)
+    fn get(&mut self, index: usize) -> Option<&mut OutboundGuard> {
+        self.held.get_mut(index).map(|(_, outbound)| outbound)
     }
 
     /// Locks the connection's outbound for the rest of the batch, and marks it for flushing.
     pub(crate) fn outbound(
         &mut self,
-        link: &Arc<ConnectionHandle>,
+        connection: &Arc<ConnectionHandle>,
         touched: &mut FlushList,
     ) -> Option<&mut OutboundGuard> {
-        self.recent = link.locked_index.load(Ordering::Relaxed);
+        self.recent = connection.locked_index.load(Ordering::Relaxed);
         if self
             .held
             .get(self.recent)
-            .is_none_or(|(held, _)| *held != link.id)
+            .is_none_or(|(held, _)| *held != connection.id)
         {
             if self.held.len() >= HELD_MAX {
                 self.held.clear();
             }
             self.recent = self.held.len();
-            link.locked_index.store(self.recent, Ordering::Relaxed);
-            self.held.push((link.id, link.lock_outbound_owned()));
+            connection
+                .locked_index
+                .store(self.recent, Ordering::Relaxed);
+            self.held
+                .push((connection.id, connection.lock_outbound_owned()));
             // Mark it only after locking: a thread that already has to flush it then waits for the
             // lock, and sends this output too.
-            if link.mark_for_flush() {
-                touched.push(Arc::clone(link));
+            if connection.mark_for_flush() {
+                touched.push(Arc::clone(connection));
             }
         }
         self.get(self.recent)

@@ -21,7 +21,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Node;
 use super::chunks::{SharedChunks, move_out_of_heap};
-use super::shard_driver::{FlushList, ShardDriver};
+use super::shard_driver::{FlushList, InstanceId, ShardDriver};
 use crate::storage::commit_log::FactReader;
 use crate::storage::pager::{ReadRecord, shared_bytes};
 
@@ -48,9 +48,7 @@ struct Backlog {
 }
 
 struct Fetch {
-    shard: ShardId,
-    /// Together with `shard`, identifies the virtual host; see [`ShardDriver::instance_id`].
-    serial: u64,
+    instance: InstanceId,
     queue: QueueId,
     wanted: Vec<FetchRequest>,
     spare: Vec<Arc<Message>>,
@@ -62,7 +60,7 @@ struct Fetch {
 
 impl FetchQueue {
     /// Queues the read that an [`Effect::Fetch`] requests. Other effects are ignored.
-    pub(crate) fn push(&self, (shard, since): (ShardId, u64), effect: Effect) {
+    pub(crate) fn push(&self, instance: InstanceId, effect: Effect) {
         let Effect::Fetch {
             queue,
             wanted,
@@ -72,8 +70,7 @@ impl FetchQueue {
             return;
         };
         let fetch = Fetch {
-            shard,
-            serial: since,
+            instance,
             queue,
             wanted,
             spare,
@@ -107,22 +104,29 @@ impl FetchQueue {
                 Some(fetch) if self.is_large(node, &fetch) => backlog.waiting.push_back(fetch),
                 Some(fetch) => return Some(fetch),
                 None if backlog.waiting.is_empty() => self.arrived.wait(&mut backlog),
-                None => _ = self.arrived.wait_for(&mut backlog, POLL_INTERVAL),
+                None => {
+                    self.arrived.wait_for(&mut backlog, POLL_INTERVAL);
+                }
             }
         }
     }
 
     /// Takes the first waiting read that fits the budget, or the oldest one after a timeout.
     fn admit(&self, node: &Node, backlog: &mut Backlog) -> Option<Fetch> {
-        backlog.waiting.front()?;
+        if backlog.waiting.is_empty() {
+            return None;
+        }
         let used = self.chunks.bytes() + backlog.reserved_bytes;
         let room = budget_bytes(node).saturating_sub(used);
         let fits = |fetch: &Fetch| used == 0 || self.missing_bytes(node, fetch) <= room;
         let since = *backlog.stalled_since.get_or_insert_with(Instant::now);
-        let overdue = (since.elapsed() >= ADMISSION_TIMEOUT).then_some(0);
-        let at = overdue.or_else(|| backlog.waiting.iter().position(fits))?;
-        let mut fetch = backlog.waiting.remove(at)?;
-        if at == 0 {
+        let position = if since.elapsed() >= ADMISSION_TIMEOUT {
+            0
+        } else {
+            backlog.waiting.iter().position(fits)?
+        };
+        let mut fetch = backlog.waiting.remove(position)?;
+        if position == 0 {
             backlog.stalled_since = None;
         }
         fetch.reserved_bytes = self.missing_bytes(node, &fetch);
@@ -137,34 +141,32 @@ impl FetchQueue {
 
     /// An upper bound on the bytes of chunks that the read adds to memory.
     fn missing_bytes(&self, node: &Node, fetch: &Fetch) -> u64 {
-        let count: u64 = fetch
-            .wanted
-            .iter()
-            .filter(|wanted| {
-                let key = ((fetch.shard, fetch.serial), wanted.chunks.first);
-                wanted.chunks.count > 0 && !self.chunks.contains(key)
-            })
-            .map(|wanted| u64::from(wanted.chunks.count))
-            .sum();
-        let paged = fetch
-            .wanted
-            .iter()
-            .filter(|wanted| wanted.is_paged())
-            .filter_map(|FetchRequest { origin, .. }| {
-                let key = ((fetch.shard, fetch.serial), origin.index);
-                shared_bytes(*origin).filter(|_| !self.chunks.contains(key))
-            });
-        count * node.shards.settings.chunk_bytes as u64 + paged.sum::<u64>()
+        let is_missing = |index| !self.chunks.contains((fetch.instance, index));
+        let mut chunk_count = 0;
+        let mut paged_bytes = 0;
+        for wanted in &fetch.wanted {
+            if wanted.chunks.count > 0 && is_missing(wanted.chunks.first) {
+                chunk_count += u64::from(wanted.chunks.count);
+            }
+            if wanted.is_paged()
+                && let Some(bytes) = shared_bytes(wanted.origin)
+                && is_missing(wanted.origin.index)
+            {
+                paged_bytes += bytes;
+            }
+        }
+        chunk_count * node.shards.settings.chunk_bytes as u64 + paged_bytes
     }
 
     /// Calls `read` unless another thread is reading ahead for the queue. Both would wait for the
     /// same block, and so would the queue's next read.
-    fn read_ahead_once(&self, queue: (ShardId, QueueId), read: impl FnOnce()) {
+    fn read_ahead_once(&self, shard: ShardId, queue: QueueId, read: impl FnOnce()) {
+        let key = (shard, queue);
         let mut backlog = self.backlog.lock();
-        if !backlog.reading_ahead.contains(&queue) {
-            backlog.reading_ahead.push(queue);
+        if !backlog.reading_ahead.contains(&key) {
+            backlog.reading_ahead.push(key);
             MutexGuard::unlocked(&mut backlog, read);
-            backlog.reading_ahead.retain(|other| *other != queue);
+            backlog.reading_ahead.retain(|other| *other != key);
         }
     }
 
@@ -193,29 +195,29 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         let Some(shard) = node
             .shards
             .all()
-            .find(|shard| shard.instance_id() == (fetch.shard, fetch.serial))
+            .find(|shard| shard.instance_id() == fetch.instance)
         else {
             node.fetches.release(&fetch);
             continue;
         };
+
         let spare = std::mem::take(&mut fetch.spare);
         let last = read_ahead_from(&fetch.wanted);
-        let ((messages, unread), wanted) = read_batch(node, &shard, &fetch, spare);
+        let (ReadResult { messages, unread }, postponed) = read_batch(node, &shard, &fetch, spare);
         node.fetches.release(&fetch);
         let queue = fetch.queue;
-        if !wanted.is_empty() {
-            let spare = Vec::new();
-            let reserved_bytes = 0;
+        if !postponed.is_empty() {
             replicas::postpone(
                 node,
                 Fetch {
-                    wanted,
-                    spare,
-                    reserved_bytes,
+                    wanted: postponed,
+                    spare: Vec::new(),
+                    reserved_bytes: 0,
                     ..fetch
                 },
             );
         }
+
         let fetched = Command::Fetched { queue, messages };
         let mut batch = shard.batch(node);
         let damaged_before = batch.damaged();
@@ -228,11 +230,12 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
             log_unreadable(&shard, &unread);
         }
         node.flush(&mut touched);
+
         // Read ahead last, so that no delivery waits for it.
         if let Some(last) = last
             && let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, None)
         {
-            node.fetches.read_ahead_once((shard.id, queue), || {
+            node.fetches.read_ahead_once(shard.id, queue, || {
                 if is_stream {
                     facts.prefetch_for_replay(last);
                 } else {
@@ -252,22 +255,21 @@ pub(crate) fn read_now(
     wanted: Vec<FetchRequest>,
 ) -> (Messages, bool) {
     let fetch = Fetch {
-        shard: shard.id,
-        serial: shard.instance_id().1,
+        instance: shard.instance_id(),
         queue: QueueId(0),
         wanted,
         spare: Vec::new(),
         reserved_bytes: 0,
         is_for_delivery: false,
     };
-    let ((mut messages, _), postponed) = read_batch(node, shard, &fetch, Vec::new());
+    let (ReadResult { mut messages, .. }, postponed) = read_batch(node, shard, &fetch, Vec::new());
     if !postponed.is_empty() {
         let mut read = messages.into_iter().peekable();
-        let all = fetch.wanted.iter().map(|one| {
-            read.next_if(|(sequence, _)| *sequence == one.sequence)
-                .unwrap_or((one.sequence, None))
+        let with_gaps = fetch.wanted.iter().map(|request| {
+            read.next_if(|(sequence, _)| *sequence == request.sequence)
+                .unwrap_or((request.sequence, None))
         });
-        messages = all.collect();
+        messages = with_gaps.collect();
     }
     (messages, postponed.is_empty())
 }
@@ -279,31 +281,30 @@ fn read_batch(
     shard: &ShardDriver,
     fetch: &Fetch,
     spare: Vec<Arc<Message>>,
-) -> (Read, Vec<FetchRequest>) {
+) -> (ReadResult, Vec<FetchRequest>) {
     let marks = &shard.marks;
     let last = fetch
         .wanted
         .iter()
-        .filter(|one| !one.is_paged())
-        .map(|one| one.origin.fact())
+        .filter(|request| !request.is_paged())
+        .map(|request| request.origin.fact())
         .max();
     let Ok(facts) = node.log.facts_through(shard.id, marks, last) else {
-        return (Read::default(), fetch.wanted.clone());
+        return (ReadResult::default(), fetch.wanted.clone());
     };
-    let mut all = if fetch.wanted.iter().any(FetchRequest::is_paged) {
-        read_with_paged((node, facts), fetch, spare)
+    let mut result = if fetch.wanted.iter().any(FetchRequest::is_paged) {
+        read_with_paged(node, facts, fetch, spare)
     } else {
-        read((node, facts), fetch, spare)
+        read(node, facts, fetch, spare)
     };
-    let postponed = marks
-        .leadership()
-        .filter(|_| !all.1.is_empty())
-        .map(|one| replicas::repair((node, facts), one.group, fetch, &mut all));
-    (all, postponed.unwrap_or_default())
+    let postponed = match marks.leadership() {
+        Some(leadership) if !result.unread.is_empty() => {
+            replicas::repair(node, facts, leadership.group, fetch, &mut result)
+        }
+        _ => Vec::new(),
+    };
+    (result, postponed)
 }
-
-/// A node, and the reader of a shard's facts.
-type Source<'a> = (&'a Node, FactReader<'a>);
 
 /// The record after which to read ahead, if the wanted records are close together in the journal.
 /// Data after scattered records mostly belongs to other queues, and is not read ahead.
@@ -313,43 +314,50 @@ fn read_ahead_from(wanted: &[FetchRequest]) -> Option<FactIndex> {
     let span = last.origin.index.checked_sub(first.origin.index)?;
     let records: u64 = wanted
         .iter()
-        .map(|one| 1 + u64::from(one.chunks.count))
+        .map(|request| 1 + u64::from(request.chunks.count))
         .sum();
     (!last.is_paged() && span < 2 * records).then_some(last.origin.fact())
 }
 
 fn log_unreadable(shard: &ShardDriver, unread: &[(u64, String)]) {
-    for (index, why) in unread {
-        let index = *index;
-        let shard_id = shard.id;
+    for (index, error) in unread {
         let record = Position {
-            shard: shard_id,
-            index,
+            shard: shard.id,
+            index: *index,
         };
         log::error(
             "message cannot be read and is dropped",
             &[
                 ("virtual_host", &shard.name),
                 ("record", &record),
-                ("why", why),
+                ("why", error),
             ],
         );
     }
 }
 
-/// The message read for each entry, and the index and error of each unreadable record. A paged
-/// message has index 0.
-type Read = (Messages, Vec<(u64, String)>);
+#[derive(Default)]
+struct ReadResult {
+    /// The message of each entry, or `None` if it cannot be read.
+    messages: Messages,
+    /// The index and the error of each unreadable record. A paged message has index 0.
+    unread: Vec<(u64, String)>,
+}
 
 type Messages = Vec<(Sequence, Option<Arc<Message>>)>;
 
 /// Reads a batch of messages of which some or all are in the pager.
-fn read_with_paged((node, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
-    let all = &fetch.wanted;
-    let (paged, wanted): (Vec<FetchRequest>, _) = all.iter().partition(|wanted| wanted.is_paged());
+fn read_with_paged(
+    node: &Node,
+    facts: FactReader<'_>,
+    fetch: &Fetch,
+    mut spare: Vec<Arc<Message>>,
+) -> ReadResult {
+    let (paged, wanted): (Vec<FetchRequest>, _) =
+        fetch.wanted.iter().partition(|wanted| wanted.is_paged());
     let origins: Vec<_> = paged.iter().map(|wanted| wanted.origin).collect();
     let share = |index, read: &ReadRecord<'_>| {
-        let key = ((fetch.shard, fetch.serial), index);
+        let key = (fetch.instance, index);
         node.fetches.chunks.get_or_read(key, read)
     };
     let mut paged = node.pager.read(&origins, &mut spare, share).into_iter();
@@ -358,40 +366,53 @@ fn read_with_paged((node, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<
         spare: Vec::new(),
         ..*fetch
     };
-    let (journaled, mut unread) = read((node, facts), &of_journal, spare);
+    let ReadResult {
+        messages: journaled,
+        mut unread,
+    } = read(node, facts, &of_journal, spare);
+
+    // Merge both results in the order of the requests.
     let mut journaled = journaled.into_iter();
-    let messages = all.iter().filter_map(|wanted| {
+    let mut messages = Vec::new();
+    for wanted in &fetch.wanted {
         if !wanted.is_paged() {
-            return journaled.next();
+            messages.extend(journaled.next());
+            continue;
         }
-        let message = paged.next()?.map_err(|why| unread.push((0, why)));
-        Some((wanted.sequence, message.ok()))
-    });
-    (messages.collect(), unread)
+        match paged.next() {
+            Some(Ok(message)) => messages.push((wanted.sequence, Some(message))),
+            Some(Err(error)) => {
+                unread.push((0, error));
+                messages.push((wanted.sequence, None));
+            }
+            None => {}
+        }
+    }
+    ReadResult { messages, unread }
 }
 
 /// Reads messages from the journal in one pass, because most of their records are adjacent.
-fn read(source: Source<'_>, fetch: &Fetch, spare: Vec<Arc<Message>>) -> Read {
-    let mut wanted = fetch.wanted.iter();
+fn read(node: &Node, facts: FactReader<'_>, fetch: &Fetch, spare: Vec<Arc<Message>>) -> ReadResult {
     let is_ascending = fetch
         .wanted
-        .is_sorted_by(|one, next| one.origin.index < next.origin.index);
-    if is_ascending && wanted.all(|wanted| wanted.chunks.count == 0) {
-        read_in_order(source, fetch, spare)
+        .is_sorted_by(|request, next| request.origin.index < next.origin.index);
+    if is_ascending && fetch.wanted.iter().all(|wanted| wanted.chunks.count == 0) {
+        read_in_order(facts, fetch, spare)
     } else {
-        read_any(source, fetch)
+        read_any(node, facts, fetch)
     }
 }
 
 /// The fast path: decodes each message directly from the read buffer, with a single copy.
-fn read_in_order((_, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> Read {
+fn read_in_order(facts: FactReader<'_>, fetch: &Fetch, mut spare: Vec<Arc<Message>>) -> ReadResult {
     let wanted = &fetch.wanted;
-    let origins = wanted.iter().map(|one| one.origin.fact());
+    let origins = wanted.iter().map(|request| request.origin.fact());
     let absent = |wanted: &FetchRequest| (wanted.sequence, None);
     let mut messages: Vec<_> = wanted.iter().map(absent).collect();
     let mut unread = Vec::new();
-    facts.read_each(origins, &mut |at, record| {
-        let (Some(wanted), Some(place)) = (wanted.get(at), messages.get_mut(at)) else {
+    facts.read_each(origins, &mut |position, record| {
+        let (Some(wanted), Some((_, slot))) = (wanted.get(position), messages.get_mut(position))
+        else {
             return;
         };
         let message = record
@@ -401,30 +422,35 @@ fn read_in_order((_, facts): Source<'_>, fetch: &Fetch, mut spare: Vec<Arc<Messa
                     .map_err(|error| error.to_string())
             });
         match message {
-            Ok(message) => place.1 = Some(message),
-            Err(why) => unread.push((wanted.origin.index, why)),
+            Ok(message) => *slot = Some(message),
+            Err(error) => unread.push((wanted.origin.index, error)),
         }
     });
-    (messages, unread)
+    ReadResult { messages, unread }
 }
 
 /// The general path: handles chunked bodies, and records that hold several messages.
-fn read_any((node, facts): Source<'_>, fetch: &Fetch) -> Read {
-    let mut indexes: Vec<_> = fetch.wanted.iter().map(|one| one.origin.fact()).collect();
+fn read_any(node: &Node, facts: FactReader<'_>, fetch: &Fetch) -> ReadResult {
+    let mut indexes: Vec<_> = fetch
+        .wanted
+        .iter()
+        .map(|request| request.origin.fact())
+        .collect();
     indexes.sort_unstable();
     indexes.dedup();
     let mut records = Map::default();
-    facts.read_each(indexes.iter().copied(), &mut |at, record| {
-        records.insert(at, record.map(<[u8]>::to_vec));
+    facts.read_each(indexes.iter().copied(), &mut |position, record| {
+        records.insert(position, record.map(<[u8]>::to_vec));
     });
     let record = |index: u64| {
-        let at = indexes.binary_search(&FactIndex(index)).ok();
-        match at.and_then(|at| records.get(&at)) {
+        let position = indexes.binary_search(&FactIndex(index)).ok();
+        match position.and_then(|position| records.get(&position)) {
             Some(Ok(record)) => Ok(record),
-            Some(Err(why)) => Err(why.to_string()),
+            Some(Err(error)) => Err(error.to_string()),
             None => Err("the read returned no result".to_owned()),
         }
     };
+
     let mut messages = Vec::with_capacity(fetch.wanted.len());
     let mut unread = Vec::new();
     // The record that was decoded last, and its messages.
@@ -434,33 +460,35 @@ fn read_any((node, facts): Source<'_>, fetch: &Fetch) -> Read {
         let Origin { index, part } = wanted.origin;
         let is_inline = wanted.chunks.count == 0;
         if is_inline && index != decoded {
-            let all = record(index)
+            parts = record(index)
                 .ok()
-                .and_then(|record| read_parts(record).ok());
+                .and_then(|record| read_parts(record).ok())
+                .unwrap_or_default();
             decoded = index;
-            parts = all.unwrap_or_default();
         }
-        let known = parts.get(part as usize).filter(|_| is_inline).cloned();
-        let read = || load_message((node, facts), fetch, wanted, record);
-        let message = match known.flatten().map_or_else(read, Ok) {
+        let loaded = match parts.get(part as usize) {
+            Some(Some(message)) if is_inline => Ok(Arc::clone(message)),
+            _ => load_message(node, facts, fetch, wanted, record),
+        };
+        let message = match loaded {
             Ok(message) => Some(message),
-            Err(why) => {
-                unread.push((wanted.origin.index, why));
+            Err(error) => {
+                unread.push((wanted.origin.index, error));
                 None
             }
         };
         messages.push((wanted.sequence, message));
     }
-    (messages, unread)
+    ReadResult { messages, unread }
 }
 
 fn load_chunk(
-    (node, facts): Source<'_>,
+    node: &Node,
+    facts: FactReader<'_>,
     fetch: &Fetch,
     index: u64,
 ) -> Result<bytes::Bytes, String> {
-    let shard = fetch.shard;
-    let key = ((shard, fetch.serial), index);
+    let key = (fetch.instance, index);
     node.fetches.chunks.get_or_read(key, || {
         let record = facts.read(FactIndex(index));
         let chunk = read_chunk(&record.map_err(|error| error.to_string())?)
@@ -474,7 +502,8 @@ fn load_chunk(
 }
 
 fn load_message<'a>(
-    source: Source<'_>,
+    node: &Node,
+    facts: FactReader<'_>,
     fetch: &Fetch,
     wanted: &FetchRequest,
     record: impl Fn(u64) -> Result<&'a Vec<u8>, String>,
@@ -482,7 +511,7 @@ fn load_message<'a>(
     let chunks = wanted
         .chunks
         .indexes()
-        .map(|index| load_chunk(source, fetch, index))
+        .map(|index| load_chunk(node, facts, fetch, index))
         .collect::<Result<_, String>>()?;
     let origin = wanted.origin;
     read_message(record(origin.index)?, origin.part, chunks).map_err(|error| error.to_string())

@@ -1,8 +1,8 @@
 //! The sending side of a connection, which any thread may use.
 //!
-//! Any thread may hand effects to a link and flush it. The connection's task is woken only when the
-//! socket is full. Lock order: the shard or `sending`, then the outbound, then the shard's list of
-//! waiting links. No lock is held across an await.
+//! Any thread may pass effects to a connection and flush it. The connection's task is woken only
+//! when the socket is full. Lock order: the shard or `sending`, then the outbound, then the shard's
+//! list of waiting connections. No lock is held across an await.
 
 mod closing;
 mod resumption;
@@ -138,11 +138,11 @@ struct SocketOutput {
 
 impl SocketOutput {
     fn pending_bytes(&self) -> usize {
-        let of_frames = self
+        let frame_bytes = self
             .frames
             .as_ref()
             .map_or(0, |frames| frames.pending_bytes());
-        self.bytes.as_ref().map_or(0, |bytes| bytes.pending_bytes()) + of_frames
+        self.bytes.as_ref().map_or(0, |bytes| bytes.pending_bytes()) + frame_bytes
     }
 
     /// Frees the buffers if nothing is pending.
@@ -246,8 +246,8 @@ impl ConnectionHandle {
 
     /// The log fields that identify the connection, followed by `more`.
     pub fn fields<'a>(&'a self, more: &[Field<'a>]) -> Vec<Field<'a>> {
-        let own: [Field<'_>; 2] = [("connection", &self.id), ("peer", &self.peer)];
-        [&own, more].concat()
+        let identity: [Field<'_>; 2] = [("connection", &self.id), ("peer", &self.peer)];
+        [&identity, more].concat()
     }
 
     /// The client's protocol. An AMQP listener serves both AMQP 0-9-1 and AMQP 1.0.
@@ -274,7 +274,7 @@ impl ConnectionHandle {
         self.outbound.lock_arc()
     }
 
-    /// `None` if a substream takes its place.
+    /// Returns the client's socket, or `None` if the client came through a trunk.
     pub fn socket(&self) -> Option<&TcpStream> {
         self.writer.socket()
     }
@@ -319,7 +319,7 @@ impl ConnectionHandle {
         self.identity.lock().as_deref().cloned()
     }
 
-    /// Called at login and at each re-authentication.
+    /// Sets the authenticated user, at login and at each re-authentication.
     pub fn set_identity(&self, identity: impl Into<Arc<Identity>>) {
         *self.identity.lock() = Some(identity.into());
         self.needs_permission_check.store(true, Ordering::Release);
@@ -344,7 +344,7 @@ impl ConnectionHandle {
         self.shard.get()
     }
 
-    /// Called once, before the shard learns of the connection.
+    /// Sets the connection's shard. Call it once, before the shard learns of the connection.
     pub(crate) fn set_shard(&self, shard: Arc<ShardDriver>) {
         // A second opening is refused by the protocol session.
         let _ = self.shard.set(shard);
@@ -380,7 +380,9 @@ impl ConnectionHandle {
     pub fn flush(self: &Arc<Self>, node: &Node) {
         self.needs_flush.store(false, Ordering::Release);
         self.combiner.enter(
-            || _ = self.write_pending(node, true),
+            || {
+                self.write_pending(node, true);
+            },
             || self.defer_to_connection_task(),
         );
     }
@@ -403,14 +405,14 @@ impl ConnectionHandle {
         sending.pending_bytes() + self.outbound.lock().pending_bytes() > 0
     }
 
-    /// Whether at least `least` bytes of deliveries were sent since credit was last returned.
-    pub(crate) fn has_drained(&self, least: u64) -> bool {
-        self.drained.load(Ordering::Relaxed) >= least.max(1)
+    /// Whether at least `bytes_min` bytes of deliveries were sent since credit was last returned.
+    pub(crate) fn has_drained(&self, bytes_min: u64) -> bool {
+        self.drained.load(Ordering::Relaxed) >= bytes_min.max(1)
     }
 
-    /// Takes the bytes of sent deliveries if there are at least `least`, for the shard's credit.
-    pub(crate) fn take_drained(&self, least: u64) -> u64 {
-        if self.drained.load(Ordering::Relaxed) < least.max(1) {
+    /// Takes the bytes of sent deliveries if there are at least `bytes_min`, for the shard's credit.
+    pub(crate) fn take_drained(&self, bytes_min: u64) -> u64 {
+        if self.drained.load(Ordering::Relaxed) < bytes_min.max(1) {
             return 0;
         }
         self.drained.swap(0, Ordering::AcqRel)
@@ -471,6 +473,7 @@ impl ConnectionHandle {
                     None
                 }
             };
+
             if has_sent {
                 outbound.record_write(node.clock.now_ms());
             }
@@ -479,7 +482,10 @@ impl ConnectionHandle {
             if outbound.pending_bytes() > 0 {
                 outbound.move_output_to(sending.bytes.get_or_insert_default());
             }
-            if let Some((outbound, shard)) = outbound.busy_mqtt().zip(self.shard()) {
+
+            if let Some(outbound) = outbound.busy_mqtt()
+                && let Some(shard) = self.shard()
+            {
                 let traffic = outbound.take_traffic();
                 oversized += traffic.oversized;
                 *shard.mqtt_sent.lock() += traffic;
@@ -487,42 +493,45 @@ impl ConnectionHandle {
             if let Some(outbound) = outbound.busy_mqtt() {
                 node.metrics.count_reasons(outbound.reasons());
             }
-            let waits = outbound.pending_bytes() + sending.pending_bytes();
-            let failed = outbound.needs_task();
+
+            let unsent_bytes = outbound.pending_bytes() + sending.pending_bytes();
+            let needs_task = outbound.needs_task();
             if outbound.has_requests() {
                 self.has_requests.store(true, Ordering::Release);
             }
-            let is_idle = waits == 0 && outbound.compact_if_sparse();
+            let is_idle = unsent_bytes == 0 && outbound.compact_if_sparse();
             drop(outbound);
+
             if is_idle {
                 sending.shrink();
-                break Some((0, failed));
+                break Some((0, needs_task));
             }
             has_sent = !self.broken.load(Ordering::Acquire) && self.write(&mut sending);
             if !has_sent {
-                break Some((waits as u64, failed));
+                break Some((unsent_bytes as u64, needs_task));
             }
         };
         drop(sending);
+
         if oversized > 0
             && let Some(shard) = self.shard()
         {
             shard.report_oversized(node, self.id, oversized);
         }
-        let Some((pending, failed)) = outcome else {
+        let Some((pending, needs_task)) = outcome else {
             return false;
         };
         let before = self.pending_bytes.swap(pending, Ordering::AcqRel);
-        let most = node.outbox_bytes_max();
-        if failed || before > most && pending <= most {
+        let bytes_max = node.outbox_bytes_max();
+        if needs_task || before > bytes_max && pending <= bytes_max {
             self.wake.notify_one();
         }
         true
     }
 
-    /// Releases committed output. The link joins the waiting list before the commit index is read
-    /// again, so a commit in between is either seen here or finds the entry. The flush precedes
-    /// `awaited_index`, which considers only the oldest confirm.
+    /// Releases committed output. The connection joins the waiting list before the commit index is
+    /// read again, so a commit in between is either seen here or finds the entry. The flush
+    /// precedes `awaited_index`, which considers only the oldest confirm.
     fn release(self: &Arc<Self>, shard: &ShardDriver, outbound: &mut Outbound) {
         outbound.committed(shard.marks.committed());
         outbound.flush();
@@ -613,9 +622,9 @@ impl ConnectionHandle {
 
     /// Queues a WebSocket handshake reply or control frame for the next flush. Do not call it
     /// within a batch: that would lock `sending` after an outbound.
-    pub fn queue_websocket_control(&self, saying: Saying) {
+    pub fn queue_websocket_control(&self, control: Saying) {
         if let Some(frames) = &mut self.sending.lock().frames {
-            frames.queue_control(saying);
+            frames.queue_control(control);
         }
     }
 

@@ -1,4 +1,4 @@
-//! What a planned change of leader asks of a connection's task (ADR 0037).
+//! The messages between a planned change of leader and a connection's task (ADR 0037).
 //!
 //! ```text
 //! task:  stops executing input ─► MoveRequest::quiesced ─► releases its output ─► Exported::suspend
@@ -27,7 +27,7 @@ pub struct Exported {
     pub term: u64,
     /// For a client that is connected to this node: its channels, from which its relay starts.
     pub channels: Option<ClientState>,
-    /// For such a client of MQTT: its packet exchanges.
+    /// For an MQTT client that is connected to this node: its unfinished packet exchanges.
     pub session: Option<ClientInFlight>,
     pub(crate) suspended: oneshot::Sender<Vec<u8>>,
 }

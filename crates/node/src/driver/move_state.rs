@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::Node;
 use super::shard_driver::ShardDriver;
 
-/// The virtual hosts that move away from a node at once.
+/// The maximum number of virtual hosts that move away from a node at once.
 const MOVES_MAX: usize = 8;
 
 pub(crate) type Hook = Box<dyn Fn(&Arc<Node>, Promotion) + Send>;
@@ -37,7 +37,7 @@ pub struct Moves {
     pub transient_losses: Mutex<BTreeMap<Name, u64>>,
 }
 
-/// Since the start of the process.
+/// Totals since the start of the process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MoveCounters {
     /// Handoffs that a successor has acknowledged, with their connections and bytes.
@@ -52,27 +52,27 @@ pub struct MoveCounters {
 
 /// The clients that a new leader takes over.
 pub struct Promotion {
-    /// It is not among the node's shards yet.
+    /// The new leader's shard, which is not among the node's shards yet.
     pub shard: Arc<ShardDriver>,
     pub term: u64,
-    /// The shard has their state. They have no delivery credit yet.
+    /// The clients from a handoff. The shard has their state, but they have no delivery credit yet.
     pub moved: Vec<MovedClient>,
-    /// The shard has only their records.
+    /// The clients of which the shard has only the records.
     pub pending: Vec<(ClientId, Progress)>,
 }
 
 /// A connection in a handoff.
 pub struct MovedClient {
     pub client: ClientId,
-    /// Its ID in the shard.
+    /// The connection's ID in the shard.
     pub connection: ConnectionId,
-    /// What it passed to [`super::move_request::Exported::suspend`].
+    /// The state that the connection passed to [`super::move_request::Exported::suspend`].
     pub state: Vec<u8>,
 }
 
 /// What a leader passes to the next one outside the log.
 pub(crate) struct Handoff {
-    /// Only a leadership that follows this position may use it.
+    /// Only a leadership that follows this position may use the handoff.
     pub(crate) position: LogPosition,
     pub(crate) shard: ShardState,
     pub(crate) clients: Vec<MovedClient>,
@@ -116,7 +116,7 @@ impl Budget {
         }
     }
 
-    /// Waits until that much is free, or all of the budget if it is smaller.
+    /// Reserves `bytes`, or the whole budget if that is smaller. Waits until enough is free.
     pub(crate) async fn reserve(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let count = kibibytes(bytes).min(self.kibibytes_max);
         Arc::clone(&self.kibibytes)

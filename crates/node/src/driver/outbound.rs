@@ -214,7 +214,7 @@ impl Outbound {
         match self {
             Self::Amqp(outbound) => outbound.failure().is_some(),
             Self::Amqp1(endpoint) => endpoint.has_actions(),
-            Self::Mqtt(outbound) => outbound.busy().is_some_and(|one| one.failure().is_some()),
+            Self::Mqtt(outbound) => outbound.busy().is_some_and(|busy| busy.failure().is_some()),
             Self::Stomp(outbound) => outbound.has_refusal(),
             Self::Resp(_) | Self::Stream(_) => false,
         }

@@ -51,13 +51,14 @@ impl ReservePause {
         {
             return;
         }
-        let mut lasts = self.is_active.lock();
-        *lasts = *lasts
-            || self
+        let mut is_active = self.is_active.lock();
+        if !*is_active {
+            *is_active = self
                 .checkpointer
                 .send(CheckpointRequest::RenewReserve)
                 .is_ok();
-        if *lasts && self.ended.wait_for(&mut lasts, PAUSE_MAX).timed_out() {
+        }
+        if *is_active && self.ended.wait_for(&mut is_active, PAUSE_MAX).timed_out() {
             self.give_up();
         }
     }

@@ -78,7 +78,7 @@ impl Recovery {
     /// catalog that has none. Stored virtual hosts that the settings do not list are kept.
     pub(crate) fn finish(&mut self, configured: &[Name]) -> Vec<Recovered> {
         let mut next = self.shards.keys().next_back().map_or(1, |last| last.0 + 1);
-        let mut all: Vec<Recovered> = std::mem::take(&mut self.shards)
+        let mut shards: Vec<Recovered> = std::mem::take(&mut self.shards)
             .into_iter()
             .filter(|(id, _)| !self.vacant.contains(id))
             .map(|(id, shard)| Recovered {
@@ -88,13 +88,14 @@ impl Recovery {
                 is_new: false,
             })
             .collect();
-        let described = self.catalog.vhosts.iter().map(|([name], _)| name);
-        for name in configured.iter().chain(described) {
-            if all.iter().any(|recovered| recovered.name == *name) {
+
+        let catalogued = self.catalog.vhosts.iter().map(|([name], _)| name);
+        for name in configured.iter().chain(catalogued) {
+            if shards.iter().any(|recovered| recovered.name == *name) {
                 continue;
             }
             let id = self.vacant.pop_first().unwrap_or(ShardId(next));
-            all.push(Recovered {
+            shards.push(Recovered {
                 id,
                 name: name.clone(),
                 shard: Shard::new(self.settings.clone()),
@@ -102,7 +103,7 @@ impl Recovery {
             });
             next = next.max(id.0 + 1);
         }
-        all
+        shards
     }
 
     fn apply(&mut self, id: ShardId, index: u64, fact: Fact) -> Result<(), String> {
@@ -162,21 +163,21 @@ impl Replay for Recovery {
         self.census.missing_shards()
     }
 
-    fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {
+    fn quarantined(&mut self, position: Position, class: Class, damage: &Damage) {
         self.quarantined += 1;
         let class = format!("{class:?}");
         log::error(
             "a damaged record was quarantined",
-            &[("record", &position), ("class", &class), ("what", what)],
+            &[("record", &position), ("class", &class), ("what", damage)],
         );
     }
 }
 
 fn decode(bytes: &[u8]) -> Result<Fact, String> {
     if menzil_cluster::is_replica_record(bytes) {
-        let why = "it belongs to a cluster member whose `cluster` directory is missing: restore \
+        let message = "it belongs to a cluster member whose `cluster` directory is missing: restore \
                    that, or remove the node from its cluster and join with an empty directory";
-        return Err(why.to_owned());
+        return Err(message.to_owned());
     }
     Fact::decode(bytes, Content::Skip).map_err(|error| error.to_string())
 }

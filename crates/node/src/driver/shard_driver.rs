@@ -80,6 +80,13 @@ pub struct ShardDriver {
     stories: stories::StoryState,
 }
 
+/// Identifies a virtual host among all that have used, or will use, the same shard.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct InstanceId {
+    pub(crate) shard: ShardId,
+    pub(crate) serial: u64,
+}
+
 static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
 
 struct State {
@@ -135,15 +142,15 @@ impl ShardDriver {
         let now_ms = node.clock.now_ms();
         self.marks
             .leadership()
-            .map_or(now_ms, |one| one.time_ms(now_ms))
+            .map_or(now_ms, |leadership| leadership.time_ms(now_ms))
     }
 
     /// Converts a shard time to system time, in milliseconds since 1970.
     pub fn to_system_time(&self, node: &Node, at_ms: u64) -> u64 {
-        self.marks.leadership().map_or_else(
-            || node.clock.by_calendar(at_ms),
-            |one| at_ms.saturating_sub(one.clock_lead_ms),
-        )
+        match self.marks.leadership() {
+            Some(leadership) => at_ms.saturating_sub(leadership.clock_lead_ms),
+            None => node.clock.by_calendar(at_ms),
+        }
     }
 
     /// Moves the connections that waited for a commit to `released`. Called after each commit.
@@ -171,12 +178,13 @@ impl ShardDriver {
         let is_moving = self
             .marks
             .leadership()
-            .is_some_and(|one| !one.admits_clients());
+            .is_some_and(|leadership| !leadership.admits_clients());
         state.shard.set_locked_out(
             now_ms,
             is_moving || node.maintenance.locks_out(),
             node.maintenance.is_redirecting(),
         );
+
         let mut log = node.log.of(self.id, &self.marks);
         if state.shard.is_resumable()
             && let Some(proposal) = log.proposal()
@@ -190,18 +198,18 @@ impl ShardDriver {
             barrier: self.marks.barrier(),
             state,
             log,
-            open: LockedOutbounds::default(),
+            outbounds: LockedOutbounds::default(),
             metrics: None,
             removed_connection: None,
         }
     }
 
     /// Locks the shard for a short read, then passes the lock to a waiting thread.
-    pub fn inspect<T>(&self, at: impl FnOnce(&Shard) -> T) -> T {
+    pub fn inspect<T>(&self, read: impl FnOnce(&Shard) -> T) -> T {
         let state = self.state.lock();
-        let seen = at(&state.shard);
+        let result = read(&state.shard);
         state.unlock_fair();
-        seen
+        result
     }
 
     /// Returns the virtual host's statistics, with the queues sorted by name. The lock is released
@@ -232,12 +240,12 @@ impl ShardDriver {
 
     /// As [`ShardDriver::stats`] for MQTT sessions. Also returns the number of retained topics.
     pub(crate) fn session_stats(&self) -> (SessionStats, Counters, u64) {
-        let mut census = SessionStats::default();
+        let mut stats = SessionStats::default();
         let mut from = 0;
         loop {
             let state = self.state.lock();
-            if !state.shard.count_sessions(from, &mut census) {
-                return (census, state.shard.counters(), state.shard.retained_count());
+            if !state.shard.count_sessions(from, &mut stats) {
+                return (stats, state.shard.counters(), state.shard.retained_count());
             }
             state.unlock_fair();
             from += QUEUES_COUNTED;
@@ -286,10 +294,15 @@ impl ShardDriver {
     pub(crate) fn freeze_leader(&self, node: &Node) -> Option<(Frozen, Cut)> {
         let leadership = self.marks.leadership()?;
         let (frozen, ()) = self.freeze_with(node, || leadership.propose().request_cut())?;
-        let ended = || leadership.is_over().then_some(None);
-        let cut = node
-            .log
-            .wait_blocking(|| leadership.take_cut().map(Some).or_else(ended));
+        let cut = node.log.wait_blocking(|| {
+            let cut = leadership.take_cut();
+            // The wait also ends, without a cut, when the leadership is over.
+            if cut.is_some() || leadership.is_over() {
+                Some(cut)
+            } else {
+                None
+            }
+        });
         Some((frozen, cut?))
     }
 
@@ -338,7 +351,7 @@ pub struct Batch<'a> {
     now_ms: u64,
     barrier: Barrier,
     log: ShardLog<'a>,
-    open: LockedOutbounds,
+    outbounds: LockedOutbounds,
     metrics: Option<observe::BatchMetrics<'a>>,
     /// The connection that was removed during this batch.
     removed_connection: Option<Arc<ConnectionHandle>>,
@@ -355,32 +368,39 @@ impl Batch<'_> {
         self.state.yields = true;
     }
 
-    pub fn add_connection(&mut self, link: &Arc<ConnectionHandle>) {
-        self.state.connections.insert(link.id, Arc::clone(link));
+    pub fn add_connection(&mut self, connection: &Arc<ConnectionHandle>) {
+        self.state
+            .connections
+            .insert(connection.id, Arc::clone(connection));
     }
 
     pub fn remove_connection(&mut self, id: ConnectionId) {
-        if let Some(link) = self.state.connections.remove(&id) {
-            // A move must not wait for it.
-            drop(link.take_move_request());
-            self.removed_connection = Some(link);
+        if let Some(connection) = self.state.connections.remove(&id) {
+            // A move must not wait for a connection that has left.
+            drop(connection.take_move_request());
+            self.removed_connection = Some(connection);
         }
     }
 
     /// Returns credit to the shard for the deliveries that the connection has sent.
-    pub fn return_credit(&mut self, link: &ConnectionHandle, touched: &mut FlushList) {
-        let bytes = link.take_drained(1);
+    pub fn return_credit(&mut self, connection: &ConnectionHandle, touched: &mut FlushList) {
+        let bytes = connection.take_drained(1);
         if bytes > 0 {
-            let connection = link.id;
-            self.execute(Command::Drained { connection, bytes }, touched);
+            self.execute(
+                Command::Drained {
+                    connection: connection.id,
+                    bytes,
+                },
+                touched,
+            );
         }
     }
 
     /// Executes one command and dispatches its effects.
     pub fn execute(&mut self, command: Command, touched: &mut FlushList) {
         self.count(&command);
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.execute(outlet.now_ms, command, log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.execute(effects.now_ms, command, log, &mut effects);
     }
 
     /// As [`Batch::execute`], for a publish that borrows from the read buffer.
@@ -390,25 +410,25 @@ impl Batch<'_> {
         publish: &PublishRef<'_>,
         touched: &mut FlushList,
     ) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.publish_in_place(outlet.now_ms, channel, publish, log, &mut outlet);
-        drop(outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.publish_in_place(effects.now_ms, channel, publish, log, &mut effects);
+        drop(effects);
         let sizes = &mut self.state.meters.amqp_sizes;
         sizes.observe(&BYTES, publish.body_bytes(), 1);
     }
 
     /// As [`Batch::publish`], on a link of AMQP 1.0.
     pub fn transfer(&mut self, transfer: &menzil_amqp1::Transfer<'_>, touched: &mut FlushList) {
-        let (shard, mut outlet, log) = self.parts(touched);
+        let (shard, mut effects, log) = self.parts(touched);
         shard.expect_transfer(transfer.channel, transfer.delivery);
         shard.publish_in_place(
-            outlet.now_ms,
+            effects.now_ms,
             transfer.channel,
             &transfer.publish,
             log,
-            &mut outlet,
+            &mut effects,
         );
-        drop(outlet);
+        drop(effects);
         let sizes = &mut self.state.meters.amqp1_sizes;
         sizes.observe(&BYTES, transfer.publish.body_bytes(), 1);
     }
@@ -420,9 +440,9 @@ impl Batch<'_> {
         publish: &TopicPublish<'_>,
         touched: &mut FlushList,
     ) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.publish_topic(outlet.now_ms, connection, publish, log, &mut outlet);
-        drop(outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.publish_topic(effects.now_ms, connection, publish, log, &mut effects);
+        drop(effects);
         let sizes = &mut self.state.meters.mqtt_sizes;
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
     }
@@ -435,14 +455,14 @@ impl Batch<'_> {
         message: menzil_core::ReplayedMessage<'_>,
         touched: &mut FlushList,
     ) -> Option<Result<Vec<menzil_core::TargetName>, ReplayError>> {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.replay_ready_entry(outlet.now_ms, entry, target, message, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.replay_ready_entry(effects.now_ms, entry, target, message, log, &mut effects)
     }
 
     /// See [`Shard::publish_sys_topic`].
     pub(crate) fn publish_sys_topic(&mut self, topic: &str, value: &str, touched: &mut FlushList) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.set_system_topic(outlet.now_ms, (topic, value), log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.set_system_topic(effects.now_ms, (topic, value), log, &mut effects);
     }
 
     /// See [`Shard::define`]. The caller has reserved the disk space, so a full disk refuses nothing.
@@ -452,8 +472,8 @@ impl Batch<'_> {
         touched: &mut FlushList,
     ) -> Result<bool, Refusal> {
         self.log.is_reserved = true;
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.define(outlet.now_ms, definition, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.define(effects.now_ms, definition, log, &mut effects)
     }
 
     /// See [`Shard::set_policy`].
@@ -462,32 +482,33 @@ impl Batch<'_> {
         policy: PolicyDefinition,
         touched: &mut FlushList,
     ) -> Result<(), Refusal> {
-        let (shard, mut outlet, log) = self.parts(touched);
-        let done = shard.set_policy(outlet.now_ms, policy, log, &mut outlet);
-        done.map(drop)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.set_policy(effects.now_ms, policy, log, &mut effects)?;
+        Ok(())
     }
 
-    /// See [`Shard::clear_policy`]. False where there is no such policy.
+    /// See [`Shard::clear_policy`]. Returns false if there is no such policy.
     pub fn clear_policy(
         &mut self,
         name: &Name,
         is_operator: bool,
         touched: &mut FlushList,
     ) -> bool {
-        let (shard, mut outlet, log) = self.parts(touched);
-        let done = shard.clear_policy(outlet.now_ms, name, is_operator, log, &mut outlet);
-        done.is_some()
+        let (shard, mut effects, log) = self.parts(touched);
+        shard
+            .clear_policy(effects.now_ms, name, is_operator, log, &mut effects)
+            .is_some()
     }
 
-    /// See [`Shard::cancel_delay`]. False where there is no such message.
+    /// See [`Shard::cancel_delay`]. Returns false if there is no such message.
     pub fn cancel_delay(
         &mut self,
         exchange: &[u8],
         number: Sequence,
         touched: &mut FlushList,
     ) -> bool {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.cancel_delay(outlet.now_ms, exchange, number, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.cancel_delay(effects.now_ms, exchange, number, log, &mut effects)
     }
 
     /// See [`Shard::is_applying_policies`].
@@ -512,15 +533,15 @@ impl Batch<'_> {
         delivery_tags: &[DeliveryTag],
         touched: &mut FlushList,
     ) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.acknowledge_each(outlet.now_ms, channel, delivery_tags, log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.acknowledge_each(effects.now_ms, channel, delivery_tags, log, &mut effects);
     }
 
     /// Runs the shard's timed work that is due, such as message expiry.
     pub fn expire(&mut self, touched: &mut FlushList) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.expire(outlet.now_ms, log, &mut outlet);
-        drop(outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.expire(effects.now_ms, log, &mut effects);
+        drop(effects);
         // The calling timer sleeps until this deadline.
         self.state.timer_deadline = self.deadline();
     }
@@ -530,6 +551,15 @@ impl Batch<'_> {
         self.state.shard.take_unroutable_delayed()
     }
 
+    /// Finds a connection of the shard, or the one that this batch has removed.
+    fn find_connection(&self, id: ConnectionId) -> Option<&Arc<ConnectionHandle>> {
+        match &self.removed_connection {
+            Some(removed) if removed.id == id => Some(removed),
+            _ => self.state.connections.get(&id),
+        }
+    }
+
+    /// Borrows what a command needs: the shard, the dispatcher of its effects, and its log.
     fn parts<'b>(
         &'b mut self,
         touched: &'b mut FlushList,
@@ -540,22 +570,22 @@ impl Batch<'_> {
     ) {
         let State {
             shard,
-            connections: links,
+            connections,
             null_log,
             ..
         } = &mut *self.state;
-        let outlet = EffectDispatcher {
+        let effects = EffectDispatcher {
             now_ms: self.now_ms,
             node: self.node,
             driver: self.driver,
-            links,
+            connections,
             barrier: &mut self.barrier,
-            open: &mut self.open,
+            outbounds: &mut self.outbounds,
             touched,
         };
         match null_log {
-            None => (shard, outlet, &mut self.log),
-            Some(null_log) => (shard, outlet, null_log),
+            None => (shard, effects, &mut self.log),
+            Some(null_log) => (shard, effects, null_log),
         }
     }
 
@@ -563,10 +593,10 @@ impl Batch<'_> {
     /// only through this method.
     pub fn outbound(
         &mut self,
-        link: &Arc<ConnectionHandle>,
+        connection: &Arc<ConnectionHandle>,
         touched: &mut FlushList,
     ) -> Option<&mut OutboundGuard> {
-        self.open.outbound(link, touched)
+        self.outbounds.outbound(connection, touched)
     }
 
     /// The number of entries lost so far because their record could not be read.
@@ -581,21 +611,21 @@ impl Batch<'_> {
 
     /// Stops reading from a connection one of whose channels waits for the journal.
     #[inline]
-    pub fn park(&mut self, link: &Arc<ConnectionHandle>) {
-        if self.state.shard.parked_bytes(link.id).is_some()
-            && !link.parked.swap(true, Ordering::AcqRel)
+    pub fn park(&mut self, connection: &Arc<ConnectionHandle>) {
+        if self.state.shard.parked_bytes(connection.id).is_some()
+            && !connection.parked.swap(true, Ordering::AcqRel)
         {
-            self.state.parked.push(Arc::clone(link));
+            self.state.parked.push(Arc::clone(connection));
         }
     }
 
     fn unpark(&mut self) {
         let State { shard, parked, .. } = &mut *self.state;
-        parked.retain(|link| {
-            let stays = shard.parked_bytes(link.id).is_some();
+        parked.retain(|connection| {
+            let stays = shard.parked_bytes(connection.id).is_some();
             if !stays {
-                link.parked.store(false, Ordering::Release);
-                link.wake.notify_one();
+                connection.parked.store(false, Ordering::Release);
+                connection.wake.notify_one();
             }
             stays
         });
@@ -605,7 +635,7 @@ impl Batch<'_> {
 impl Drop for Batch<'_> {
     fn drop(&mut self) {
         stop_if_panicking();
-        self.open.unlock_all();
+        self.outbounds.unlock_all();
         if self.state.null_log.is_none() {
             self.update_qos0_limit();
             self.state.shard.finish(&mut self.log);
@@ -614,14 +644,16 @@ impl Drop for Batch<'_> {
                 self.note_removed_records();
             }
         }
-        if self.open.awaited > self.driver.marks.committed() {
-            self.log.wait_for(self.open.awaited);
+
+        if self.outbounds.awaited > self.driver.marks.committed() {
+            self.log.wait_for(self.outbounds.awaited);
         }
         if let Some(index) = self.barrier.awaited()
             && let Some(proposal) = self.log.proposal()
         {
             proposal.reach(index);
         }
+
         self.record_metrics();
         if self.state.shard.has_stories() {
             self.complete_traced_steps();
@@ -630,6 +662,7 @@ impl Drop for Batch<'_> {
         if !self.state.parked.is_empty() {
             self.unpark();
         }
+
         let deadline = self.deadline();
         if deadline < self.state.timer_deadline {
             self.state.timer_deadline = deadline;

@@ -23,7 +23,7 @@ use crate::monitoring::meters::Totals;
 /// The shards, sorted by name. Readers take a snapshot of the list and never block a writer.
 /// Writers hold the lock for catalog changes.
 pub struct Shards {
-    all: RwLock<Arc<Vec<Arc<ShardDriver>>>>,
+    by_name: RwLock<Arc<Vec<Arc<ShardDriver>>>>,
     /// Shards of deleted virtual hosts. They still need checkpoints to free their segments, and new
     /// virtual hosts reuse them.
     vacant: Mutex<BTreeSet<ShardId>>,
@@ -38,13 +38,13 @@ pub struct Shards {
 
 impl Shards {
     pub(crate) fn new(
-        mut all: Vec<Arc<ShardDriver>>,
+        mut drivers: Vec<Arc<ShardDriver>>,
         vacant: BTreeSet<ShardId>,
         settings: ShardSettings,
     ) -> Self {
-        all.sort_by(|a, b| a.name.cmp(&b.name));
+        drivers.sort_by(|a, b| a.name.cmp(&b.name));
         Self {
-            all: RwLock::new(Arc::new(all)),
+            by_name: RwLock::new(Arc::new(drivers)),
             vacant: Mutex::new(vacant),
             deleted: Mutex::default(),
             groups: RwLock::default(),
@@ -55,15 +55,15 @@ impl Shards {
 
     /// The virtual host of that name.
     pub fn get(&self, name: &[u8]) -> Option<Arc<ShardDriver>> {
-        let all = self.all.read();
-        let place = all.binary_search_by(|one| one.name.as_bytes().cmp(name));
-        all.get(place.ok()?).cloned()
+        let drivers = self.by_name.read();
+        let index = drivers.binary_search_by(|shard| shard.name.as_bytes().cmp(name));
+        drivers.get(index.ok()?).cloned()
     }
 
     /// A snapshot of all shards, sorted by name.
     pub fn all(&self) -> impl Iterator<Item = Arc<ShardDriver>> + use<> {
-        let all = Arc::clone(&self.all.read());
-        (0..all.len()).filter_map(move |place| all.get(place).cloned())
+        let drivers = Arc::clone(&self.by_name.read());
+        (0..drivers.len()).filter_map(move |index| drivers.get(index).cloned())
     }
 
     /// The counters of all virtual hosts, including deleted ones. Blocks; do not call from a task.
@@ -80,14 +80,14 @@ impl Shards {
 
     /// Creates the shard of a virtual host that is already durable in the catalog. If the shard's
     /// first facts are lost, startup creates it again.
-    pub(crate) fn add(&self, node: &Node, name: &Name, described: &VirtualHost) {
-        let next = || ShardId(self.all().map(|one| one.id.0).max().unwrap_or(0) + 1);
+    pub(crate) fn add(&self, node: &Node, name: &Name, entry: &VirtualHost) {
+        let next = || ShardId(self.all().map(|shard| shard.id.0).max().unwrap_or(0) + 1);
         let id = self.vacant.lock().pop_first().unwrap_or_else(next);
         let mut shard = Shard::new(self.settings.clone());
         let marks = node.log.marks(id);
         shard.start(node.clock.now_ms(), name, &mut node.log.of(id, &marks));
         let driver = ShardDriver::new(id, name.clone(), shard, marks);
-        driver.apply_catalog_entry(described);
+        driver.apply_catalog_entry(entry);
         self.insert(Arc::new(driver));
     }
 
@@ -97,9 +97,9 @@ impl Shards {
                 .write()
                 .insert(leadership.group, Arc::clone(&driver));
         }
-        let mut all = self.all.write();
-        let place = all.partition_point(|one| one.name < driver.name);
-        Arc::make_mut(&mut all).insert(place, driver);
+        let mut drivers = self.by_name.write();
+        let index = drivers.partition_point(|shard| shard.name < driver.name);
+        Arc::make_mut(&mut drivers).insert(index, driver);
         self.changed.notify_one();
     }
 
@@ -110,10 +110,10 @@ impl Shards {
 
     /// Deletes a virtual host of a single node. Blocks the thread until the deletion is on disk.
     pub(crate) fn delete(&self, node: &Node, driver: &ShardDriver) {
-        let was = self.vacate(node, driver);
+        let old_shard = self.vacate(node, driver);
         node.log.sync_journal(driver.id);
         self.remove(node, driver);
-        was.needs(&mut |first, count, references| {
+        old_shard.needs(&mut |first, count, references| {
             for _ in 0..references {
                 node.log
                     .of(driver.id, &driver.marks)
@@ -125,19 +125,19 @@ impl Shards {
 
     /// Drops a shard whose leadership is over, and closes its clients.
     pub(crate) fn demote(&self, node: &Node, driver: &ShardDriver) {
-        let was = self.vacate(node, driver);
+        let old_shard = self.vacate(node, driver);
         if let Some(leadership) = driver.marks.leadership() {
             self.groups.write().remove(&leadership.group);
         }
         self.remove(node, driver);
-        was.discard();
+        old_shard.discard();
     }
 
     fn vacate(&self, node: &Node, driver: &ShardDriver) -> Shard {
         let mut deleted = self.deleted.lock();
-        let (was, totals) = driver.vacate(node);
-        count(&mut deleted, &was, &totals);
-        was
+        let (old_shard, totals) = driver.vacate(node);
+        add_totals(&mut deleted, &old_shard, &totals);
+        old_shard
     }
 
     /// Empties a shard for a move; see [`ShardDriver::export`]. It stays listed until its demotion.
@@ -149,16 +149,16 @@ impl Shards {
     ) -> Option<ShardExport> {
         let mut deleted = self.deleted.lock();
         let (export, totals) = driver.export(node, clients)?;
-        count(&mut deleted, &export.shard, &totals);
+        add_totals(&mut deleted, &export.shard, &totals);
         Some(export)
     }
 
     fn remove(&self, node: &Node, driver: &ShardDriver) {
-        Arc::make_mut(&mut self.all.write()).retain(|one| one.id != driver.id);
+        Arc::make_mut(&mut self.by_name.write()).retain(|shard| shard.id != driver.id);
         self.changed.notify_one();
-        for link in node.connections.lock().values() {
-            if link.shard().is_some_and(|shard| shard.is_deleted()) {
-                link.request_permission_check();
+        for connection in node.connections.lock().values() {
+            if connection.shard().is_some_and(|shard| shard.is_deleted()) {
+                connection.request_permission_check();
             }
         }
         driver.waiting.lock().clear();
@@ -175,8 +175,8 @@ impl Shards {
 }
 
 /// Adds the counters of a shard that was emptied to the sum.
-fn count(sum: &mut Totals, was: &Shard, totals: &Totals) {
+fn add_totals(sum: &mut Totals, old_shard: &Shard, totals: &Totals) {
     *sum += *totals;
-    let slices = (0..).map_while(|slice| was.traffic(slice));
+    let slices = (0..).map_while(|slice| old_shard.traffic(slice));
     slices.for_each(|traffic| sum.traffic += traffic);
 }

@@ -22,8 +22,8 @@ pub(super) struct Frames {
 
 impl Frames {
     /// Queues a handshake response or a control frame.
-    pub(super) fn queue_control(&mut self, saying: Saying) {
-        match saying {
+    pub(super) fn queue_control(&mut self, control: Saying) {
+        match control {
             Saying::Response(response) => self.bytes.extend_from_slice(&response),
             Saying::Refusal(response) => {
                 self.bytes.extend_from_slice(&response);
@@ -42,8 +42,14 @@ impl Frames {
         if self.is_closed {
             return rest;
         }
-        let pong = self.pong.as_ref().map_or(0, |payload| payload.len() + 2);
-        rest + pong + self.close.map_or(0, |_| 4)
+        let mut bytes = rest;
+        if let Some(payload) = &self.pong {
+            bytes += CONTROL_HEADER_BYTES + payload.len();
+        }
+        if self.close.is_some() {
+            bytes += CONTROL_HEADER_BYTES + size_of::<u16>();
+        }
+        bytes
     }
 
     /// The next bytes to send.
@@ -112,19 +118,23 @@ fn put(opcode: u8, payload: &[u8], out: &mut Vec<u8>) {
 fn header(opcode: u8, length: usize, out: &mut Vec<u8>) {
     out.push(FINAL | opcode);
     match (u8::try_from(length), u16::try_from(length)) {
-        (Ok(length @ ..126), _) => out.push(length),
+        (Ok(length @ ..LENGTH_16_BITS), _) => out.push(length),
         (_, Ok(length)) => {
-            out.push(126);
+            out.push(LENGTH_16_BITS);
             out.extend_from_slice(&length.to_be_bytes());
         }
         (_, Err(_)) => {
-            out.push(127);
+            out.push(LENGTH_64_BITS);
             out.extend_from_slice(&(length as u64).to_be_bytes());
         }
     }
 }
 
 const FINAL: u8 = 0x80;
+/// These values of the length field announce an extended length (RFC 6455 §5.2).
+const LENGTH_16_BITS: u8 = 126;
+const LENGTH_64_BITS: u8 = 127;
+const CONTROL_HEADER_BYTES: usize = 2;
 /// Clients limit the size of WebSocket messages, some to 1 MiB.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 

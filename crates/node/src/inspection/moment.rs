@@ -125,7 +125,7 @@ fn queue_key(shard: &ShardDriver, queue: QueueId) -> u64 {
 
 fn driver_key(shard: &ShardDriver) -> u64 {
     static PROCESS: LazyLock<u64> = LazyLock::new(|| (entropy() >> u64::BITS) as u64);
-    digest(&[*PROCESS, shard.instance_id().1])
+    digest(&[*PROCESS, shard.instance_id().serial])
 }
 
 /// Mixes numbers with the finalizer of `SplitMix64`, which is the same in every release.

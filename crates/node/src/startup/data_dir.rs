@@ -33,35 +33,42 @@ pub fn lock_directory(path: &Path) -> Result<LockedDirectory, String> {
         })
     });
     locked.map_err(|error| {
-        let what = if error.kind() == io::ErrorKind::WouldBlock {
+        let message = if error.kind() == io::ErrorKind::WouldBlock {
             IN_USE.to_owned()
         } else {
             let advice = owner_advice(path, &error).unwrap_or_default();
             format!("cannot lock it: {error}{advice}")
         };
-        format!("data directory {}: {what}", path.display())
+        directory_error(path, &message)
     })
 }
 
+fn directory_error(path: &Path, message: &dyn fmt::Display) -> String {
+    format!("data directory {}: {message}", path.display())
+}
+
 fn open_disk(path: &Path) -> Result<OsDisk, String> {
-    let error = |what: &dyn fmt::Display| format!("data directory {}: {what}", path.display());
     if path.join(menzil_journal::backup::MANIFEST).exists() {
-        return Err(error(
+        return Err(directory_error(
+            path,
             &"it is a backup or an interrupted restore: create a data directory from the \
                  backup with `menzil restore`; if it is a standby's, add --standby URL",
         ));
     }
     if let Some(foreign) = foreign_file(path) {
-        return Err(error(&format_args!(
-            "it contains {foreign:?} and no journal: set data_dir to an empty or new directory"
-        )));
+        return Err(directory_error(
+            path,
+            &format_args!(
+                "it contains {foreign:?} and no journal: set data_dir to an empty or new directory"
+            ),
+        ));
     }
-    OsDisk::new(path).map_err(|e| {
-        let advice = owner_advice(path, &e);
+    OsDisk::new(path).map_err(|error| {
+        let advice = owner_advice(path, &error);
         let advice = advice
             .as_deref()
             .unwrap_or("; set data_dir to a writable directory");
-        error(&format_args!("cannot open it: {e}{advice}"))
+        directory_error(path, &format_args!("cannot open it: {error}{advice}"))
     })
 }
 
@@ -70,21 +77,25 @@ pub(super) fn open_journal(
     recovery: &mut dyn menzil_journal::Replay,
 ) -> Result<Journal<OsDisk>, String> {
     let path = &settings.data_dir;
-    let error = |what: &dyn fmt::Display| format!("data directory {}: {what}", path.display());
     let disk = open_disk(path)?;
-    warn_about_folder(path);
-    Journal::open(disk, journal_options(settings), recovery).map_err(|e| {
-        if matches!(e, OpenError::Locked) {
-            return error(&IN_USE);
+    warn_about_permissions(path);
+    Journal::open(disk, journal_options(settings), recovery).map_err(|error| {
+        if matches!(error, OpenError::Locked) {
+            return directory_error(path, &IN_USE);
         }
-        let advice = if let OpenError::Io { error, .. } = &e {
+        let advice = if let OpenError::Io { error, .. } = &error {
             owner_advice(path, error)
         } else {
-            format_advice(path, &e)
+            format_advice(path, &error)
         };
-        let advice = advice.unwrap_or_else(|| next_step(&e).to_owned());
+        let advice = advice.unwrap_or_else(|| next_step(&error).to_owned());
+
+        // Suggested commands end in the placeholder `DIR`, which becomes the actual path.
         let command_end = format!(" {}`", path.display());
-        error(&format!("{e}{advice}").replace(" DIR`", &command_end))
+        directory_error(
+            path,
+            &format!("{error}{advice}").replace(" DIR`", &command_end),
+        )
     })
 }
 
@@ -127,6 +138,7 @@ fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
     }
     let user = rustix::process::geteuid().as_raw();
     let dir = data_dir.display();
+
     let owner_of = |path: &Path| Some((path.to_owned(), path.metadata().ok()?.uid()));
     let nearest = std::path::absolute(data_dir)
         .ok()?
@@ -143,6 +155,7 @@ fn owner_advice(data_dir: &Path, error: &io::Error) -> Option<String> {
             "; the server runs as user {user}, which needs write access: `chmod -R u+rwX {dir}`"
         ));
     };
+
     let fix = if data_dir.exists() {
         format!("`chown -R {user} {dir}`")
     } else {
@@ -192,12 +205,12 @@ pub fn format_advice(data_dir: &Path, error: &OpenError) -> Option<String> {
 }
 
 /// Warns at startup if other users can access the data directory. Its mode is left to its owner.
-fn warn_about_folder(path: &Path) {
+fn warn_about_permissions(path: &Path) {
     let Ok(metadata) = std::fs::metadata(path) else {
         return;
     };
     let mode = metadata.mode() & 0o777;
-    if mode & OTHERS != 0 {
+    if mode & OTHER_USERS_MODE_BITS != 0 {
         log::warn(
             "other local users can access the data directory, which contains messages: restrict \
              it with `chmod o= DIR`",
@@ -209,4 +222,4 @@ fn warn_about_folder(path: &Path) {
     }
 }
 
-const OTHERS: u32 = 0o007;
+const OTHER_USERS_MODE_BITS: u32 = 0o007;

@@ -48,28 +48,32 @@ pub(super) fn add_first_entries(draft: &mut CatalogDraft<'_>) -> Result<(), Stri
 fn add_default_user(draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
     let settings = draft.settings;
     let user = settings.default_user.as_str();
-    let vhost = Some(&settings.default_vhost)
-        .filter(|name| !name.is_empty())
-        .or_else(|| settings.virtual_hosts.first())
-        .map_or("/", String::as_str);
+    let vhost = if settings.default_vhost.is_empty() {
+        settings.virtual_hosts.first().map_or("/", String::as_str)
+    } else {
+        &settings.default_vhost
+    };
     draft.add_vhost(vhost)?;
     if !draft.table.decides(GUEST.as_bytes()) {
         draft.delete_user(GUEST)?;
     }
+
     // A user of the settings or the password file takes precedence.
     if user.is_empty() || draft.table.decides(user.as_bytes()) {
         return Ok(());
     }
     let tags = settings.default_user_tags.clone();
     draft.put_user(user, settings.default_password()?, tags)?;
+
     let mut patterns = settings.default_permissions.iter();
-    let mut next = || Expression::new(patterns.next().map_or("", String::as_str));
+    let mut next_pattern = || Expression::new(patterns.next().map_or("", String::as_str));
     let permission = Permission {
-        configure: next(),
-        write: next(),
-        read: next(),
+        configure: next_pattern(),
+        write: next_pattern(),
+        read: next_pattern(),
     };
-    draft.set_permission(user, vhost, permission).map(drop)
+    draft.set_permission(user, vhost, permission)?;
+    Ok(())
 }
 
 /// Appends the first catalog to an empty journal. The commit of the new shards includes it.
@@ -91,6 +95,7 @@ pub(super) fn install(
         }
         return;
     }
+
     let facts = first.take_changes();
     if facts.is_empty() {
         return;

@@ -26,26 +26,28 @@ const ENTRY_BYTES: usize = 1 << 20;
 pub(super) fn open(
     settings: &Settings,
     clock: &Clock,
-    (peers, runtime): (Arc<Peers>, Handle),
+    peers: Arc<Peers>,
+    runtime: Handle,
     shard: ShardSettings,
     store: &Arc<Store>,
 ) -> Result<(Arc<Journal<OsDisk>>, Cluster), String> {
     let mut recovery = Recovery::new(shard.clone());
     let journal = Arc::new(data_dir::open_journal(settings, &mut recovery)?);
     let recovered = recovery.finish();
-    for (record, what) in &recovered.quarantined {
+    for (record, damage) in &recovered.quarantined {
         log::error(
             "a damaged record was quarantined",
-            &[("record", record), ("what", what)],
+            &[("record", record), ("what", damage)],
         );
     }
+
     let mut catalog = Catalog::default();
-    recovered
-        .catalog()
-        .iter()
-        .try_for_each(|fact| catalog.apply(fact))?;
+    for fact in recovered.catalog() {
+        catalog.apply(&fact)?;
+    }
     catalog.enforce_feature_level(&peers)?;
     store.recovered(catalog);
+
     let options = Options {
         node: peers.me().id,
         seed: getrandom::u64().unwrap_or_default(),
@@ -55,8 +57,8 @@ pub(super) fn open(
         shard,
     };
     let inbox = Arc::new(Inbox::default());
-    let woken = Arc::clone(&inbox);
-    let wake = move || request_step(&woken);
+    let engine_inbox = Arc::clone(&inbox);
+    let wake = move || request_step(&engine_inbox);
     let mut engine = Engine::new(
         Arc::clone(&journal),
         recovered,
@@ -66,6 +68,7 @@ pub(super) fn open(
     )?;
     let nodes: Vec<_> = peers.members().iter().map(|peer| peer.id).collect();
     engine.set_nodes(&nodes);
+
     log::info(
         "data directory recovered",
         &[
@@ -95,6 +98,7 @@ pub fn prepare_first_member(node: &Node, me: &Peer) -> Result<(), ChangeError> {
         catalog.groups.remove_where(|_| true);
         catalog.clock.remove_where(|_| true);
         catalog.add_member(me.clone());
+
         let mut next_group = 1;
         for shard in node.shards.all() {
             let group = Group {

@@ -42,9 +42,10 @@ impl Refounding {
 
     /// The virtual hosts of which the directory has no replica.
     pub fn lost_vhosts(&self) -> Vec<Name> {
-        let groups = self.catalog.groups.iter();
         let kept = self.replicas.groups();
-        groups
+        self.catalog
+            .groups
+            .iter()
             .filter(|(_, group)| !kept.contains(&GroupId(group.id)))
             .map(|([name], _)| name.clone())
             .collect()
@@ -59,6 +60,7 @@ impl Refounding {
         catalog.removed.remove_where(|_| true);
         catalog.tokens.remove_where(|_| true);
         catalog.add_member(me.clone());
+
         let mut entry = catalog.cluster_entry();
         // A replica that the catalog does not know yet must not become a later virtual host's.
         entry.next_group = entry
@@ -76,6 +78,7 @@ impl Refounding {
             catalog.groups.set(key.clone(), group);
         }
         catalog.cluster.set([], entry);
+
         let change = Fact::Group(catalog.take_changes());
         self.replicas
             .force_single_voter(&self.journal, me.id, &change)?;

@@ -17,9 +17,11 @@ use crate::metadata::changes::{CatalogDraft, CatalogLock, ChangeError};
 /// reset deletes protected virtual hosts. Blocks the thread.
 pub fn reset(node: &Node, by: &Actor, is_forced: bool) -> Result<(), ChangeError> {
     check_state(node)?;
-    let turn = CatalogLock::take(node, by);
-    let mut marked = turn.draft();
-    let mut fresh = turn.draft();
+    let lock = CatalogLock::take(node, by);
+
+    // The first draft only marks the collections as deleted. The second replaces the catalog.
+    let mut marked = lock.draft();
+    let mut fresh = lock.draft();
     for shard in node.shards.all() {
         let entry = marked.catalog.vhost(shard.name.as_bytes());
         if entry.protected_from_deletion && !is_forced {
@@ -38,14 +40,15 @@ pub fn reset(node: &Node, by: &Actor, is_forced: bool) -> Result<(), ChangeError
             }
         }
     }
-    start_over(&mut fresh)?;
-    turn.check_room(0)?;
+    restore_defaults(&mut fresh)?;
+    lock.check_room(0)?;
+
     log::warn("resetting the node: deleting all data", &[("by", &by.user)]);
-    turn.commit(marked)?;
+    lock.commit(marked)?;
     for shard in node.shards.all() {
         node.shards.delete(node, &shard);
     }
-    turn.commit(fresh)?;
+    lock.commit(fresh)?;
     for shard in node.shards.all() {
         crate::auth::owners::set_ingest_rules(node, &shard);
     }
@@ -64,7 +67,7 @@ fn check_state(node: &Node) -> Result<(), String> {
     Err(format!("nothing was deleted: {reason}"))
 }
 
-fn start_over(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
+fn restore_defaults(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
     clear(&mut draft.catalog);
     let names = draft.settings.virtual_hosts.iter();
     draft.vhosts = names.map(|name| Name::cut(name.as_bytes())).collect();
@@ -77,7 +80,8 @@ fn start_over(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Keeps the clock, the audit trail, and the collections that the sink has yet to delete.
+/// Empties the catalog, except for the clock, the audit trail, and the collections that the sink
+/// has yet to delete.
 fn clear(catalog: &mut Catalog) {
     catalog.users.remove_where(|_| true);
     catalog.retired.remove_where(|_| true);

@@ -35,88 +35,42 @@ pub(super) fn start_shards(
             .ok_or_else(|| format!("virtual host name {name:?} is too long"))?;
         configured.push(name);
     }
+
     let quarantined = recovery.quarantined();
-    let mut shards = Vec::new();
     let recovered = recovery.finish(&configured);
     for (text, name) in settings.virtual_hosts.iter().zip(&configured) {
-        if recovered.iter().any(|one| one.is_new && one.name == *name) {
+        if recovered
+            .iter()
+            .any(|vhost| vhost.is_new && vhost.name == *name)
+        {
             crate::metadata::changes::check_new_name("virtual_hosts", text)?;
         }
     }
-    for one in &recovered {
-        let rules = ingest_rules::all(settings, &recovery.catalog, &one.name);
-        IngestRule::check_together(&rules)
-            .map_err(|why| format!("the settings conflict with a stored ingest rule: {why}"))?;
+    for vhost in &recovered {
+        let rules = ingest_rules::all(settings, &recovery.catalog, &vhost.name);
+        IngestRule::check_together(&rules).map_err(|reason| {
+            format!("the settings conflict with a stored ingest rule: {reason}")
+        })?;
         let collections = rules.iter().map(|rule| rule.collection.as_str());
-        if let Some((_, why)) = ingest_rules::case_conflict(&one.shard, collections) {
-            return Err(format!("ingest_rules: {why}"));
+        if let Some((_, reason)) = ingest_rules::case_conflict(&vhost.shard, collections) {
+            return Err(format!("ingest_rules: {reason}"));
         }
     }
     check(&recovered)?;
+
     let took_ms = clock.uptime_ms();
-    for one in &recovered {
-        let mut run = (0, 0, 0);
-        let mut needed = 0;
-        let mut found = 0;
-        one.shard.needs(&mut |first, count, references| {
-            let (of, records, each) = run;
-            if each == references && of + records == first {
-                run.1 += count;
-                return;
-            }
-            needed += records;
-            found += journal.need(one.id, of, records, each);
-            run = (first, count, references);
-        });
-        let (first, count, references) = run;
-        needed += count;
-        found += journal.need(one.id, first, count, references);
-        if found < needed {
-            log::error(
-                "records that queues need are missing; `menzil journal verify` lists them",
-                &[("virtual_host", &one.name), ("records", &(needed - found))],
-            );
-        }
+    for vhost in &recovered {
+        register_references(journal, vhost);
     }
     journal.needs_known();
-    for mut one in recovered {
-        let marks = commit_log.marks(one.id);
-        one.shard.set_arrival_time(clock.now_ms());
-        let rules = rule_checker.in_effect(&one.name);
-        rules.apply(
-            clock.now_ms(),
-            &mut one.shard,
-            &mut commit_log.of(one.id, &marks),
-        );
-        one.shard.start(
-            clock.now_ms(),
-            &one.name,
-            &mut commit_log.of(one.id, &marks),
-        );
-        let objects = one.shard.summary();
-        log::info(
-            if one.is_new {
-                "virtual host created"
-            } else {
-                "virtual host recovered"
-            },
-            &[
-                ("name", &one.name),
-                ("exchanges", &objects.exchanges),
-                ("queues", &objects.queues),
-                ("bindings", &objects.bindings),
-                ("messages", &objects.messages),
-            ],
-        );
-        let driver = ShardDriver::new(
-            one.id,
-            one.name.clone(),
-            one.shard,
-            commit_log.marks(one.id),
-        );
-        driver.apply_catalog_entry(recovery.catalog.vhost(one.name.as_bytes()));
+
+    let mut shards = Vec::new();
+    for vhost in recovered {
+        let driver = start_shard(rule_checker, clock, commit_log, vhost);
+        driver.apply_catalog_entry(recovery.catalog.vhost(driver.name.as_bytes()));
         shards.push(Arc::new(driver));
     }
+
     let report = journal.report();
     log::info(
         "data directory recovered",
@@ -131,6 +85,92 @@ pub(super) fn start_shards(
             ("took_ms", &took_ms),
         ],
     );
+    log_damage(journal);
+    Ok(Shards::new(shards, recovery.vacant, recovery.settings))
+}
+
+/// Consecutive records that have the same number of references.
+#[derive(Default)]
+struct Run {
+    first: u64,
+    count: u64,
+    references: u32,
+}
+
+/// Tells the journal which records a shard needs, and logs an error if any are missing.
+fn register_references(journal: &Journal<OsDisk>, vhost: &Recovered) {
+    let mut needed = 0;
+    let mut found = 0;
+    let mut register = |run: &Run| {
+        needed += run.count;
+        found += journal.need(vhost.id, run.first, run.count, run.references);
+    };
+
+    let mut run = Run::default();
+    vhost.shard.needs(&mut |first, count, references| {
+        if run.references == references && run.first + run.count == first {
+            run.count += count;
+        } else {
+            register(&run);
+            run = Run {
+                first,
+                count,
+                references,
+            };
+        }
+    });
+    register(&run);
+
+    if found < needed {
+        log::error(
+            "records that queues need are missing; `menzil journal verify` lists them",
+            &[
+                ("virtual_host", &vhost.name),
+                ("records", &(needed - found)),
+            ],
+        );
+    }
+}
+
+fn start_shard(
+    rule_checker: &ingest_rules::Checker<'_>,
+    clock: &Clock,
+    commit_log: &CommitLog,
+    vhost: Recovered,
+) -> ShardDriver {
+    let Recovered {
+        id,
+        name,
+        mut shard,
+        is_new,
+    } = vhost;
+    let marks = commit_log.marks(id);
+    shard.set_arrival_time(clock.now_ms());
+    let rules = rule_checker.in_effect(&name);
+    rules.apply(clock.now_ms(), &mut shard, &mut commit_log.of(id, &marks));
+    shard.start(clock.now_ms(), &name, &mut commit_log.of(id, &marks));
+
+    let objects = shard.summary();
+    log::info(
+        if is_new {
+            "virtual host created"
+        } else {
+            "virtual host recovered"
+        },
+        &[
+            ("name", &name),
+            ("exchanges", &objects.exchanges),
+            ("queues", &objects.queues),
+            ("bindings", &objects.bindings),
+            ("messages", &objects.messages),
+        ],
+    );
+    ShardDriver::new(id, name, shard, marks)
+}
+
+/// Logs the problems that the journal found while it was opened.
+fn log_damage(journal: &Journal<OsDisk>) {
+    let report = journal.report();
     if let Some(torn) = &report.torn {
         log::info(
             "discarded an incomplete write left by a crash",
@@ -150,7 +190,6 @@ pub(super) fn start_shards(
     for damage in &report.harmless {
         log::warn("found damage that affects no record", &[("what", damage)]);
     }
-    Ok(Shards::new(shards, recovery.vacant, recovery.settings))
 }
 
 pub(super) fn shard_settings(
@@ -176,7 +215,10 @@ pub(super) fn shard_settings(
             first_policies: crate::metadata::changes::first_policies(settings)?,
             disabled: settings.disabled_features.clone(),
             stamps: stamps(&settings.message_stamps),
-            stamps_deliveries: settings.message_stamps.iter().any(|one| one == "sent_time"),
+            stamps_deliveries: settings
+                .message_stamps
+                .iter()
+                .any(|name| name == "sent_time"),
             object_limits: object_limits(settings),
             transaction_messages_max: Some(settings.tx_messages_max),
             partitions_max: Some(settings.stream_partitions_max.into()),
@@ -190,30 +232,33 @@ pub(super) fn shard_settings(
 }
 
 fn object_limits(settings: &Settings) -> Option<Arc<ObjectLimits>> {
-    (settings.queues_max.min(settings.exchanges_max) < u32::MAX).then(|| {
-        Arc::new(ObjectLimits {
-            queues: ObjectLimit::new(settings.queues_max.into()),
-            exchanges: ObjectLimit::new(settings.exchanges_max.into()),
-        })
-    })
+    if settings.queues_max == u32::MAX && settings.exchanges_max == u32::MAX {
+        return None;
+    }
+    Some(Arc::new(ObjectLimits {
+        queues: ObjectLimit::new(settings.queues_max.into()),
+        exchanges: ObjectLimit::new(settings.exchanges_max.into()),
+    }))
 }
 
 fn stamps(listed: &[String]) -> Option<Box<Stamps>> {
     let stamp = |if_missing: &str, overwrite: &str| {
-        if listed.iter().any(|one| one == overwrite) {
+        if listed.iter().any(|name| name == overwrite) {
             Stamp::Overwrite
-        } else if listed.iter().any(|one| one == if_missing) {
+        } else if listed.iter().any(|name| name == if_missing) {
             Stamp::IfMissing
         } else {
             Stamp::Off
         }
     };
-    listed.iter().any(|one| one != "sent_time").then(|| {
-        Box::new(Stamps {
-            timestamp: stamp("timestamp", "timestamp_overwrite"),
-            node: stamp("node", "node_overwrite"),
-            node_name: menzil_base::host::node_name().to_owned(),
-            mqtt_client_id: stamp("mqtt_client_id", "mqtt_client_id"),
-        })
-    })
+    // `sent_time` applies to deliveries, and all other stamps to publishes.
+    if listed.iter().all(|name| name == "sent_time") {
+        return None;
+    }
+    Some(Box::new(Stamps {
+        timestamp: stamp("timestamp", "timestamp_overwrite"),
+        node: stamp("node", "node_overwrite"),
+        node_name: menzil_base::host::node_name().to_owned(),
+        mqtt_client_id: stamp("mqtt_client_id", "mqtt_client_id"),
+    }))
 }

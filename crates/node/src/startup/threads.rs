@@ -24,18 +24,18 @@ impl Threads {
     pub(super) fn start(
         node: &Arc<Node>,
         stop_checkpointer: mpsc::Sender<CheckpointRequest>,
-        calls: mpsc::Receiver<CheckpointRequest>,
+        requests: mpsc::Receiver<CheckpointRequest>,
     ) -> io::Result<Self> {
         let spawn = |name: &str, work: Box<dyn FnOnce(Arc<Node>) + Send>| {
             let node = Arc::clone(node);
             thread::Builder::new().name(name.to_owned()).spawn(move || {
-                let _watched = StopOnPanic;
+                let _panic_guard = StopOnPanic;
                 work(node);
             })
         };
-        let call = stop_checkpointer.clone();
+        let sender = stop_checkpointer.clone();
         Ok(Self {
-            commit: spawn("journal", Box::new(move |node| commit_loop(&node, &call)))?,
+            commit: spawn("journal", Box::new(move |node| commit_loop(&node, &sender)))?,
             fetchers: (0..node.settings.read_threads)
                 .map(|_| spawn("reader", Box::new(|node| fetcher::fetch_loop(&node))))
                 .collect::<io::Result<_>>()?,
@@ -43,7 +43,7 @@ impl Threads {
             pager: spawn("pager", Box::new(|node| node.write_paged()))?,
             checkpointer: spawn(
                 "checkpoint",
-                Box::new(move |node| checkpointer::checkpoint_loop(&node, &calls)),
+                Box::new(move |node| checkpointer::checkpoint_loop(&node, &requests)),
             )?,
             stop_checkpointer,
         })
@@ -90,5 +90,6 @@ fn join(thread: thread::JoinHandle<()>) {
     let _ = thread.join();
 }
 
-/// Five seconds of waiting for space. What is not written by then was never acknowledged.
+/// How often the journal tries to get disk space during a stop, which takes five seconds in all.
+/// What is not written by then was never acknowledged.
 const STOP_TRIES: u32 = 20;

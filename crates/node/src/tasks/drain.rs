@@ -19,33 +19,43 @@ const ROUNDS_MAX: usize = 200;
 
 impl Node {
     /// Whether a drain closes the connection now. Its task is woken when that becomes true.
-    pub fn is_drained(&self, link: &ConnectionHandle) -> bool {
-        self.maintenance.closes_connections()
-            && self.cluster.as_ref().is_none_or(|cluster| {
-                !is_gradual(self)
-                    || !is_own_client(link)
-                    || link.id.0 <= cluster.drain.last_connection.load(Ordering::Acquire)
-            })
+    pub fn is_drained(&self, connection: &ConnectionHandle) -> bool {
+        if !self.maintenance.closes_connections() {
+            return false;
+        }
+        let Some(cluster) = &self.cluster else {
+            return true;
+        };
+        !is_gradual(self)
+            || !is_own_client(connection)
+            || connection.id.0 <= cluster.drain.last_connection.load(Ordering::Acquire)
     }
 
-    /// While a drain closes connections: where another node serves this MQTT client, as `HOST:PORT`.
-    pub fn other_server(&self, link: &ConnectionHandle) -> Option<String> {
-        let is_sent_away = self.maintenance.closes_connections() && is_own_client(link);
-        let cluster = self.cluster.as_ref().filter(|_| is_sent_away)?;
-        cluster
-            .drain
-            .counterpart(&listeners(self, cluster), link.local().ok()?, link.id.0)
+    /// Returns the `HOST:PORT` at which another node serves this MQTT client, while a drain closes
+    /// connections.
+    pub fn other_server(&self, connection: &ConnectionHandle) -> Option<String> {
+        if !self.maintenance.closes_connections() || !is_own_client(connection) {
+            return None;
+        }
+        let cluster = self.cluster.as_ref()?;
+        cluster.drain.counterpart(
+            &listeners(self, cluster),
+            connection.local().ok()?,
+            connection.id.0,
+        )
     }
 }
 
 /// Runs until the server stops, which closes the remaining clients at once.
 pub(super) async fn run(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
-    let own = Arc::clone(&node);
+    let shared_node = Arc::clone(&node);
     cluster.peers.answer(SERVICE, move |_, ()| {
-        let is_serving = !own.maintenance.is_draining() && !*own.stopping.borrow();
-        let cluster = own.cluster.as_ref().filter(|_| is_serving);
-        std::future::ready(cluster.map_or_else(Vec::new, |cluster| listeners(&own, cluster)))
+        let is_serving = !shared_node.maintenance.is_draining() && !*shared_node.stopping.borrow();
+        std::future::ready(match &shared_node.cluster {
+            Some(cluster) if is_serving => listeners(&shared_node, cluster),
+            _ => Vec::new(),
+        })
     });
     while let Some(_round) = node.next_round(ROUND).await {
         if node.maintenance.closes_connections() && is_gradual(&node) {
@@ -58,17 +68,19 @@ async fn disconnect(node: &Node, cluster: &Cluster) {
     let last = &cluster.drain.last_connection;
     let mut clients = Vec::<ConnectionId>::new();
     let mut has_mqtt = false;
-    for link in node.connections.lock().values() {
-        if is_own_client(link) && link.id.0 > last.load(Ordering::Acquire) {
-            clients.push(link.id);
-            has_mqtt |= link.protocol.accepts_mqtt();
+    for connection in node.connections.lock().values() {
+        if is_own_client(connection) && connection.id.0 > last.load(Ordering::Acquire) {
+            clients.push(connection.id);
+            has_mqtt |= connection.protocol.accepts_mqtt();
         }
     }
+
     if has_mqtt {
         let alive = cluster.view().alive.clone();
         let answers = cluster.ask(&alive, SERVICE, &(), ANSWER_TIMEOUT).await;
         *cluster.drain.other_nodes.lock() = answers.into_values().collect();
     }
+
     clients.sort_unstable();
     for round in clients.chunks(clients_per_round(clients.len())) {
         if !node.maintenance.closes_connections() {
@@ -76,8 +88,8 @@ async fn disconnect(node: &Node, cluster: &Cluster) {
         }
         for id in round {
             last.store(id.0, Ordering::Release);
-            if let Some(link) = node.connections.lock().get(id) {
-                link.wake.notify_one();
+            if let Some(connection) = node.connections.lock().get(id) {
+                connection.wake.notify_one();
             }
         }
         tokio::time::sleep(ROUND).await;
@@ -88,27 +100,30 @@ fn clients_per_round(clients: usize) -> usize {
     clients.div_ceil(ROUNDS_MAX).max(ROUND_CLIENTS_MIN)
 }
 
-/// `stop_app` closes all clients at once, and so does a drain before the cluster's upgrade is complete.
+/// Whether clients are disconnected gradually. `stop_app` closes them all at once, and so does a
+/// drain before the cluster's upgrade is complete.
 fn is_gradual(node: &Node) -> bool {
     !node.maintenance.is_stopped() && node.has_feature_level(2)
 }
 
 /// Whether this node has the client's socket, and the client has opened a virtual host.
-fn is_own_client(link: &ConnectionHandle) -> bool {
-    link.tunnel_origin.is_none()
-        && (link.shard().is_some() || link.is_forwarded.load(Ordering::Acquire))
+fn is_own_client(connection: &ConnectionHandle) -> bool {
+    connection.tunnel_origin.is_none()
+        && (connection.shard().is_some() || connection.is_forwarded.load(Ordering::Acquire))
 }
 
 fn listeners(node: &Node, cluster: &Cluster) -> Vec<Listener> {
     let address = &cluster.peers.me().address;
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
     let listening = node.listening.lock();
-    let all = listening.iter().map(|one| Listener {
-        protocol: one.protocol.api_name(one.is_tls).to_owned(),
-        address: one.address,
-        host: host.to_owned(),
-    });
-    all.collect()
+    listening
+        .iter()
+        .map(|endpoint| Listener {
+            protocol: endpoint.protocol.api_name(endpoint.is_tls).to_owned(),
+            address: endpoint.address,
+            host: host.to_owned(),
+        })
+        .collect()
 }
 
 #[cfg(test)]

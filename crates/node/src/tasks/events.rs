@@ -20,9 +20,9 @@ pub(super) async fn announce_loop(node: Arc<Node>) {
             match node.events.take_due() {
                 None => node.events.posted.notified().await,
                 Some((_, due)) if due.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
-                Some((host, due)) => {
-                    let own = relay.forward(&node, &host, due).await;
-                    announce(&node, &host, own);
+                Some((vhost, due)) => {
+                    let local = relay.forward(&node, &vhost, due).await;
+                    announce(&node, &vhost, local);
                     tokio::task::yield_now().await;
                 }
             }
@@ -35,18 +35,25 @@ fn announce(node: &Node, virtual_host: &Name, notices: Vec<Notice>) {
     let shard = node.shards.get(virtual_host.as_bytes());
     if let Some(shard) = &shard {
         let mut recent = shard.recent_events.lock();
-        for event in notices.iter().filter(|one| one.kind == NoticeKind::Event) {
+        for event in notices
+            .iter()
+            .filter(|notice| notice.kind == NoticeKind::Event)
+        {
             recent.push(node.clock.now_ms(), event);
         }
     }
+
     let mut batch = shard.as_ref().map(|shard| shard.batch(node));
     let mut touched = FlushList::new();
     for notice in notices {
         let kind = notice.kind;
         // Drop traces during an alarm: consumers could not clear it if each delivery added a copy.
         let has_room = kind == NoticeKind::Event || !node.alarms.is_past_watermark();
-        let batch = batch.as_mut().filter(|_| has_room);
-        if !batch.is_some_and(|batch| batch.announce(notice, &mut touched)) {
+        let is_published = match &mut batch {
+            Some(batch) if has_room => batch.announce(notice, &mut touched),
+            _ => false,
+        };
+        if !is_published {
             node.events.count_dropped(kind);
         }
     }

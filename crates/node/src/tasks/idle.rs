@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::driver::Node;
 
-/// Runs until the server stops.
+/// Compacts idle clients periodically, until the server stops.
 pub(super) async fn compact_loop(node: Arc<Node>) {
     while let Some(_round) = node.next_round(INTERVAL).await {
         let node = Arc::clone(&node);
@@ -15,16 +15,16 @@ pub(super) async fn compact_loop(node: Arc<Node>) {
 
 /// Compacts all idle MQTT connections and sessions. It blocks, so async tasks must not call it.
 fn compact_idle_clients(node: &Node) {
-    let links: Vec<_> = node
+    let connections: Vec<_> = node
         .connections
         .lock()
         .values()
-        .filter(|link| link.protocol.is_mqtt())
+        .filter(|connection| connection.protocol.is_mqtt())
         .cloned()
         .collect();
     let now_ms = node.clock.now_ms();
-    for link in links {
-        link.on_idle(now_ms);
+    for connection in connections {
+        connection.on_idle(now_ms);
     }
     for shard in node.shards.all() {
         shard.compact_idle_sessions(node);

@@ -16,9 +16,9 @@ pub(super) async fn watch(node: Arc<Node>) {
     let (Some(cluster), Some(limits)) = (&node.cluster, limits) else {
         return;
     };
-    let own = Arc::clone(limits);
+    let local = Arc::clone(limits);
     cluster.peers.answer(SERVICE, move |_, (): ()| {
-        std::future::ready((own.queues.here(), own.exchanges.here()))
+        std::future::ready((local.queues.here(), local.exchanges.here()))
     });
     while let Some(_round) = node.next_round(REFRESH_EVERY).await {
         if !node.has_feature_level(2) {

@@ -13,11 +13,12 @@ use crate::driver::Node;
 use crate::metadata::catalog::User;
 use crate::metadata::changes::{self, ChangeError};
 
-/// Runs until the server stops.
+/// Rehashes the queued passwords until the server stops.
 pub(crate) async fn rehash_loop(node: Arc<Node>) {
     let mut stopping = node.stopping.subscribe();
     while !*stopping.borrow() {
-        let Some((name, (password, stamp))) = node.backends.rehashes().waiting.lock().pop_first()
+        let Some((name, (password, fingerprint))) =
+            node.backends.rehashes().waiting.lock().pop_first()
         else {
             tokio::select! {
                 () = node.backends.rehashes().came.notified() => {}
@@ -26,11 +27,12 @@ pub(crate) async fn rehash_loop(node: Arc<Node>) {
             continue;
         };
         let node = Arc::clone(&node);
-        let done = tokio::task::spawn_blocking(move || rehash(&node, &name, &password, stamp));
-        if let Ok(Err(why)) = done.await {
+        let task =
+            tokio::task::spawn_blocking(move || rehash(&node, &name, &password, fingerprint));
+        if let Ok(Err(error)) = task.await {
             log::warn(
                 "cannot rehash a password; keeping the previous hash",
-                &[("why", &why.to_string())],
+                &[("why", &error.to_string())],
             );
         }
     }
@@ -40,13 +42,13 @@ fn rehash(
     node: &Node,
     name: &Name,
     password: &Secret,
-    stamp: Option<PasswordFingerprint>,
+    fingerprint: Option<PasswordFingerprint>,
 ) -> Result<(), ChangeError> {
     let password = StoredPassword::of(password, node.settings.password_hashing)?;
     changes::change(node, name, |draft| {
         // The user's password may have been changed meanwhile.
         if let Some(user) = draft.catalog.users.get([name]).cloned()
-            && node.users.stamp(name.as_bytes()) == stamp
+            && node.users.stamp(name.as_bytes()) == fingerprint
         {
             draft
                 .catalog

@@ -16,9 +16,9 @@ pub(crate) async fn system_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
         return;
     }
     let mut tree = Tree::default();
-    tree.renew(&node, &shard);
+    tree.publish(&node, &shard);
     while let Some(_round) = node.next_round(interval).await {
-        tree.renew(&node, &shard);
+        tree.publish(&node, &shard);
     }
 }
 
@@ -31,39 +31,40 @@ struct Tree {
 }
 
 impl Tree {
-    fn renew(&mut self, node: &Node, shard: &ShardDriver) {
-        let (census, counters, retained) = shard.session_stats();
+    fn publish(&mut self, node: &Node, shard: &ShardDriver) {
+        let (stats, counters, retained) = shard.session_stats();
         let received = *shard.mqtt_received.lock();
         let sent = *shard.mqtt_sent.lock();
         let uptime = Duration::from_millis(node.clock.uptime_ms());
-        let passed = uptime.saturating_sub(std::mem::replace(&mut self.uptime, uptime));
-        self.connected_max = self.connected_max.max(census.connected);
-        let offline = census.sessions - census.connected;
+        let elapsed = uptime.saturating_sub(self.uptime);
+        self.uptime = uptime;
+        self.connected_max = self.connected_max.max(stats.connected);
+        let offline = stats.sessions - stats.connected;
         let dropped = counters.session_limit_dropped + sent.oversized;
 
         let mut topics = Vec::new();
-        let mut tell = |name: &str, value: &dyn Display| {
+        let mut add_topic = |name: &str, value: &dyn Display| {
             topics.push((format!("$SYS/broker/{name}"), value.to_string()));
         };
-        tell(
+        add_topic(
             "version",
             &concat!("menzil version ", env!("CARGO_PKG_VERSION")),
         );
-        tell("uptime", &format_args!("{} seconds", uptime.as_secs()));
+        add_topic("uptime", &format_args!("{} seconds", uptime.as_secs()));
         for (name, count) in [
-            ("clients/total", census.sessions),
-            ("clients/connected", census.connected),
-            ("clients/active", census.connected),
+            ("clients/total", stats.sessions),
+            ("clients/connected", stats.connected),
+            ("clients/active", stats.connected),
             ("clients/disconnected", offline),
             ("clients/inactive", offline),
             ("clients/maximum", self.connected_max),
             ("clients/expired", counters.sessions_expired),
-            ("subscriptions/count", census.subscriptions),
-            ("shared_subscriptions/count", census.shared_subscriptions),
+            ("subscriptions/count", stats.subscriptions),
+            ("shared_subscriptions/count", stats.shared_subscriptions),
             ("retained messages/count", retained),
-            ("messages/stored", census.messages + retained),
-            ("store/messages/count", census.messages + retained),
-            ("store/messages/bytes", census.payload_bytes),
+            ("messages/stored", stats.messages + retained),
+            ("store/messages/count", stats.messages + retained),
+            ("store/messages/bytes", stats.payload_bytes),
             ("messages/received", received.packets),
             ("messages/sent", sent.packets),
             ("bytes/received", received.bytes),
@@ -74,7 +75,7 @@ impl Tree {
             ("publish/bytes/received", received.payload_bytes),
             ("publish/bytes/sent", sent.payload_bytes),
         ] {
-            tell(name, &count);
+            add_topic(name, &count);
         }
         for (name, count) in [
             ("connections", received.connects),
@@ -87,9 +88,9 @@ impl Tree {
             ("publish/dropped", dropped),
         ] {
             let load = self.loads.entry(name).or_default();
-            load.advance(count, passed);
+            load.advance(count, elapsed);
             for (minutes, rate) in MINUTES.iter().zip(load.per_minute) {
-                tell(
+                add_topic(
                     &format!("load/{name}/{minutes}min"),
                     &format_args!("{rate:.2}"),
                 );
@@ -114,16 +115,16 @@ struct Load {
 }
 
 impl Load {
-    fn advance(&mut self, count: u64, passed: Duration) {
-        if passed.is_zero() {
+    fn advance(&mut self, count: u64, elapsed: Duration) {
+        if elapsed.is_zero() {
             return;
         }
-        let passed = passed.as_secs_f64() / 60.0;
+        let elapsed = elapsed.as_secs_f64() / 60.0;
         #[expect(clippy::cast_precision_loss, reason = "an average")]
-        let rate = count.saturating_sub(self.count) as f64 / passed;
+        let rate = count.saturating_sub(self.count) as f64 / elapsed;
         self.count = count;
         for (minutes, average) in MINUTES.iter().zip(&mut self.per_minute) {
-            *average = rate + (*average - rate) * (-passed / minutes).exp();
+            *average = rate + (*average - rate) * (-elapsed / minutes).exp();
         }
     }
 }

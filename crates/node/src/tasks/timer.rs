@@ -15,7 +15,7 @@ const LOG_INTERVAL_MS: u64 = 1000;
 /// The most messages logged in one report.
 const LOG_LINES_MAX: usize = 8;
 
-/// Runs until the server stops.
+/// Runs the shard's timed work whenever it is due, until the server stops.
 pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
     let mut stopping = node.stopping.subscribe();
     let mut logged_ms = 0;
@@ -31,7 +31,7 @@ pub(crate) async fn timer_loop(node: Arc<Node>, shard: Arc<ShardDriver>) {
             let offset_ms = shard
                 .marks
                 .leadership()
-                .map_or(0, |one| one.clock_offset_ms);
+                .map_or(0, |leadership| leadership.clock_offset_ms);
             node.clock
                 .sleep_until(due_ms.saturating_sub_signed(offset_ms))
                 .await;
@@ -51,7 +51,7 @@ fn run_due_work(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
     batch.expire(&mut touched);
     let due_ms = batch.deadline();
     let now_ms = shard.now_ms(node);
-    let strays = if now_ms >= logged_ms.saturating_add(LOG_INTERVAL_MS) {
+    let undelivered = if now_ms >= logged_ms.saturating_add(LOG_INTERVAL_MS) {
         batch.take_unroutable_delayed()
     } else {
         Vec::new()
@@ -62,23 +62,23 @@ fn run_due_work(node: &Node, shard: &ShardDriver, logged_ms: &mut u64) -> u64 {
         drop(batch);
     }
     node.flush(&mut touched);
-    if !strays.is_empty() {
+    if !undelivered.is_empty() {
         *logged_ms = now_ms;
     }
-    for stray in strays.iter().take(LOG_LINES_MAX) {
-        let what = if stray.refused {
+    for delayed in undelivered.iter().take(LOG_LINES_MAX) {
+        let message = if delayed.refused {
             "a queue refused a delayed message when it was due; delivery will be retried"
         } else {
             "a delayed message was unroutable when it was due"
         };
         log::warn(
-            what,
+            message,
             &[
                 ("virtual_host", &shard.name),
-                ("exchange", &stray.exchange),
-                ("routing_key", &stray.routing_key),
-                ("due_at_ms", &node.clock.by_calendar(stray.due_at)),
-                ("body_bytes", &stray.body_bytes),
+                ("exchange", &delayed.exchange),
+                ("routing_key", &delayed.routing_key),
+                ("due_at_ms", &node.clock.by_calendar(delayed.due_at)),
+                ("body_bytes", &delayed.body_bytes),
             ],
         );
     }

@@ -10,9 +10,9 @@ pub(super) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else {
         return;
     };
-    let own = Arc::clone(&node);
-    let is_enabled = move || own.has_feature_level(2);
-    // It outlives this task, because a stopping node's clients still need their trunks.
+    let shared_node = Arc::clone(&node);
+    let is_enabled = move || shared_node.has_feature_level(2);
+    // The trunks outlive this task, because a stopping node's clients still need them.
     tokio::spawn(Arc::clone(&cluster.trunks).run(cluster.view.subscribe(), is_enabled));
     let mut changes = cluster.view.subscribe();
     let mut seen = Arc::default();
@@ -29,9 +29,9 @@ pub(super) async fn watch(node: Arc<Node>) {
 }
 
 fn wake(node: &Node) {
-    for link in node.connections.lock().values() {
-        if link.tunnel_origin.is_some() || link.is_forwarded.load(Ordering::Acquire) {
-            link.wake.notify_one();
+    for connection in node.connections.lock().values() {
+        if connection.tunnel_origin.is_some() || connection.is_forwarded.load(Ordering::Acquire) {
+            connection.wake.notify_one();
         }
     }
 }

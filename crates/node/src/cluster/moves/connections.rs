@@ -1,4 +1,4 @@
-//! The node's end of the two steps that each connection takes in a move.
+//! Collects the answers of the connections in the two steps of a move: quiesce and suspend.
 //!
 //! The connections work at the same time and share one deadline. Whichever misses it is left out.
 
@@ -18,10 +18,13 @@ pub(super) async fn suspend(
     quiesced: Vec<(ConnectionId, Quiesced)>,
     mut exported: BTreeMap<ConnectionId, RelaySeed>,
     term: u64,
-    patience: Duration,
+    time_limit: Duration,
 ) -> Vec<MovedClient> {
-    let asked = quiesced.into_iter().filter_map(|(connection, one)| {
-        let seed = exported.remove(&connection)?;
+    let mut pending = Vec::new();
+    for (connection, paused) in quiesced {
+        let Some(seed) = exported.remove(&connection) else {
+            continue;
+        };
         let (suspended, state) = oneshot::channel();
         let step = Exported {
             term,
@@ -29,35 +32,41 @@ pub(super) async fn suspend(
             session: seed.session,
             suspended,
         };
-        one.exported.send(step).ok()?;
-        Some(((connection, one.client), state))
-    });
-    let clients = collect(asked.collect(), patience).await.into_iter().map(
-        |((connection, client), state)| MovedClient {
+        if paused.exported.send(step).is_ok() {
+            pending.push(((connection, paused.client), state));
+        }
+    }
+
+    collect(pending, time_limit)
+        .await
+        .into_iter()
+        .map(|((connection, client), state)| MovedClient {
             client,
             connection,
             state,
-        },
-    );
-    clients.collect()
+        })
+        .collect()
 }
 
-/// The answers that arrive in time.
+/// Waits for the answers, and returns those that arrive within the time limit.
 pub(super) async fn collect<K, T>(
-    asked: Vec<(K, oneshot::Receiver<T>)>,
-    patience: Duration,
+    pending: Vec<(K, oneshot::Receiver<T>)>,
+    time_limit: Duration,
 ) -> Vec<(K, T)> {
-    let deadline = Instant::now() + patience;
-    let mut answers = Vec::with_capacity(asked.len());
-    for (key, mut answer) in asked {
-        let given = match answer.try_recv() {
-            Ok(given) => Some(given),
+    let deadline = Instant::now() + time_limit;
+    let mut answers = Vec::with_capacity(pending.len());
+    for (key, mut receiver) in pending {
+        let answer = match receiver.try_recv() {
+            Ok(answer) => Some(answer),
             Err(TryRecvError::Closed) => None,
-            Err(TryRecvError::Empty) => {
-                timeout_at(deadline, answer).await.ok().and_then(Result::ok)
-            }
+            Err(TryRecvError::Empty) => timeout_at(deadline, receiver)
+                .await
+                .ok()
+                .and_then(Result::ok),
         };
-        answers.extend(given.map(|given| (key, given)));
+        if let Some(answer) = answer {
+            answers.push((key, answer));
+        }
     }
     answers
 }
@@ -87,19 +96,19 @@ mod tests {
 
     #[tokio::test]
     async fn only_connections_that_take_both_steps_are_moved() {
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         let mut tasks = Vec::new();
         let (mut silent, answer) = MoveRequest::new();
-        asked.push((ConnectionId(0), answer));
+        pending.push((ConnectionId(0), answer));
         for number in 1..=3 {
             let (request, answer) = MoveRequest::new();
-            asked.push((ConnectionId(number.into()), answer));
+            pending.push((ConnectionId(number.into()), answer));
             tasks.push(tokio::spawn(connection(request, number, number != 2)));
         }
-        while asked.iter().skip(1).any(|(_, answer)| answer.is_empty()) {
+        while pending.iter().skip(1).any(|(_, answer)| answer.is_empty()) {
             tokio::task::yield_now().await;
         }
-        let quiesced = collect(asked, Duration::ZERO).await;
+        let quiesced = collect(pending, Duration::ZERO).await;
         silent.expired().await;
         assert!(quiesced.iter().map(|(id, _)| id.0).eq(1..=3));
 
@@ -109,7 +118,7 @@ mod tests {
         let moved = suspend(quiesced, exported, 7, Duration::from_hours(1))
             .await
             .into_iter()
-            .map(|one| (one.connection.0, one.client.number, one.state));
+            .map(|moved| (moved.connection.0, moved.client.number, moved.state));
         assert!(moved.eq([(3, 3, vec![3])]));
         for (task, is_exported) in tasks.into_iter().zip([false, true, true]) {
             assert_eq!(task.await.unwrap(), is_exported);

@@ -17,18 +17,19 @@ const MOVES_TIMEOUT: Duration = Duration::from_secs(20);
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest wait for the last output of other nodes' clients.
 const TUNNELS_TIMEOUT: Duration = Duration::from_secs(2);
-/// No client waits for this interval.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// The interval at which progress is checked. It does not add to the pause of any client.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Gives this node's groups to others, as far as they can take them in a bounded time.
 pub async fn hand_over(node: &Node) {
     if let Some(cluster) = &node.cluster {
         cluster.engine().set_draining(true);
-        wait(node, cluster, || true).await;
+        wait_for_moves(node, cluster, || true).await;
     }
 }
 
-/// Call it before the links are stopped. See [`menzil_core::Shard::interrupt`].
+/// Interrupts the in-process clients of all shards. Call it before the links are stopped. See
+/// [`menzil_core::Shard::interrupt`].
 pub fn interrupt_in_process_clients(node: &Node) {
     node.shards
         .all()
@@ -41,7 +42,7 @@ pub(super) async fn complete_drains(node: Arc<Node>) {
     let drains = async {
         loop {
             node.maintenance.deferred.notified().await;
-            wait(&node, cluster, || node.maintenance.is_deferred()).await;
+            wait_for_moves(&node, cluster, || node.maintenance.is_deferred()).await;
             if node.maintenance.is_deferred() {
                 node.maintenance.end_deferral();
                 node.wake_connections();
@@ -51,7 +52,8 @@ pub(super) async fn complete_drains(node: Arc<Node>) {
     node.until_stopped(drains).await;
 }
 
-async fn wait(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
+/// Waits until the leaderships have moved, a timeout expires, or `is_wanted` returns false.
+async fn wait_for_moves(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
     let mut moved_at = Instant::now();
     let mut progressed_at = moved_at;
     let mut led_min = usize::MAX;
@@ -62,7 +64,12 @@ async fn wait(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
         } else if !may_lead_next() && !cluster.engine().is_handing_over() {
             break;
         }
-        let led = node.shards.all().filter(|one| !one.is_deleted()).count();
+
+        let led = node
+            .shards
+            .all()
+            .filter(|shard| !shard.is_deleted())
+            .count();
         if led < led_min {
             led_min = led;
             progressed_at = Instant::now();
@@ -70,8 +77,9 @@ async fn wait(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
         if progressed_at.elapsed() > MOVES_TIMEOUT || moved_at.elapsed() > SUCCESSOR_TIMEOUT {
             return log::warn("other nodes did not take over in time", &[]);
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
+
     if node.keeps_connections() && is_wanted() {
         let _ = timeout(TUNNELS_TIMEOUT, tunnels_ended(node)).await;
     }
@@ -79,10 +87,11 @@ async fn wait(node: &Node, cluster: &Cluster, is_wanted: impl Fn() -> bool) {
 
 /// Completes when the tunnels of the shards that have moved have passed on their last output.
 async fn tunnels_ended(node: &Node) {
-    let is_ending = |link: &Arc<ConnectionHandle>| {
-        link.tunnel_origin.is_some() && link.shard().is_some_and(|shard| shard.is_deleted())
+    let is_ending = |connection: &Arc<ConnectionHandle>| {
+        connection.tunnel_origin.is_some()
+            && connection.shard().is_some_and(|shard| shard.is_deleted())
     };
     while node.connections.lock().values().any(is_ending) {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Why a rebalance must leave a virtual host with its leader: the move would lose messages.
+//! Finds the virtual hosts that a rebalance must not move, because the move would lose messages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a move that has failed is not tried again by a rebalance.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// Each group with the reason.
+/// The groups that cannot move, each with the reason.
 type Obstacles = Vec<(u64, String)>;
 
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
@@ -34,9 +34,13 @@ pub(crate) fn ask_obstacles(
     cluster: &Cluster,
     groups: impl IntoIterator<Item = GroupId>,
 ) -> BTreeMap<GroupId, String> {
-    let Some(own) = node.this.upgrade().filter(|_| node.has_feature_level(2)) else {
+    if !node.has_feature_level(2) {
+        return BTreeMap::new();
+    }
+    let Some(shared_node) = node.this.upgrade() else {
         return BTreeMap::new();
     };
+
     let view = cluster.view();
     let groups: Vec<GroupId> = groups.into_iter().collect();
     let mut leaders: Vec<_> = groups
@@ -46,10 +50,11 @@ pub(crate) fn ask_obstacles(
         .collect();
     leaders.sort_unstable();
     leaders.dedup();
+
     let groups: Vec<u64> = groups.iter().map(|group| group.0).collect();
-    let here = find(node, &groups);
+    let local = find(node, &groups);
     let ask = async move {
-        let cluster = own.cluster.as_ref()?;
+        let cluster = shared_node.cluster.as_ref()?;
         let answers = cluster.ask::<Obstacles>(&leaders, SERVICE, &groups, ANSWER_TIMEOUT);
         Some(answers.await)
     };
@@ -57,11 +62,12 @@ pub(crate) fn ask_obstacles(
     answers
         .into_values()
         .flatten()
-        .chain(here)
-        .map(|(group, why)| (GroupId(group), why))
+        .chain(local)
+        .map(|(group, reason)| (GroupId(group), reason))
         .collect()
 }
 
+/// Returns the obstacles of those groups that this node leads.
 fn find(node: &Node, groups: &[u64]) -> Obstacles {
     if !node.keeps_connections() {
         return Obstacles::new();
@@ -70,10 +76,10 @@ fn find(node: &Node, groups: &[u64]) -> Obstacles {
         .iter()
         .filter_map(|&group| {
             let shard = node.shards.of_group(GroupId(group))?;
-            let why = estimate(node, &shard)
+            let reason = estimate(node, &shard)
                 .err()
                 .or_else(|| recent_failure(node, GroupId(group)))?;
-            Some((group, why))
+            Some((group, reason))
         })
         .collect()
 }
@@ -104,16 +110,16 @@ pub(super) fn too_large(node: &Node) -> String {
     )
 }
 
-pub(super) fn note_failure(node: &Node, group: GroupId, why: &str) {
+pub(super) fn note_failure(node: &Node, group: GroupId, reason: &str) {
     let mut failures = node.moves.failures.lock();
-    failures.retain(|_, (at, _)| at.elapsed() < RETRY_AFTER);
-    failures.insert(group, (Instant::now(), why.to_owned()));
+    failures.retain(|_, (failed_at, _)| failed_at.elapsed() < RETRY_AFTER);
+    failures.insert(group, (Instant::now(), reason.to_owned()));
 }
 
 pub(super) fn recent_failure(node: &Node, group: GroupId) -> Option<String> {
     let failure = node.moves.failures.lock().get(&group).cloned();
-    let (_, why) = failure.filter(|(at, _)| at.elapsed() < RETRY_AFTER)?;
+    let (_, reason) = failure.filter(|(failed_at, _)| failed_at.elapsed() < RETRY_AFTER)?;
     Some(format!(
-        "the last attempt failed ({why}); try again in 10 seconds"
+        "the last attempt failed ({reason}); try again in 10 seconds"
     ))
 }

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::transport::{self, Refusal, Successor};
-use super::{connections, obstacles, promotion, step_patience};
+use super::{connections, obstacles, promotion, step_timeout};
 use crate::cluster::state::Cluster;
 use crate::driver::link::ConnectionHandle;
 use crate::driver::move_state::{Handoff, ShardState};
@@ -59,16 +59,15 @@ pub(crate) fn begin(node: &Arc<Node>, cluster: &Cluster, plan: Plan) {
     };
     node.moves.running.fetch_add(1, Ordering::AcqRel);
     let node = Arc::clone(node);
-    let is_settled = false;
-    let begun = Move {
+    let planned = Move {
         node: Arc::clone(&node),
         shard,
         plan,
-        is_settled,
+        is_settled: false,
     };
     cluster.runtime.spawn(async move {
         if let Some(cluster) = &node.cluster {
-            begun.run(&node, cluster).await;
+            planned.run(&node, cluster).await;
         }
     });
 }
@@ -78,10 +77,12 @@ impl Move {
         if !node.keeps_connections() || *node.stopping.borrow() {
             return self.transfer_without_handoff(cluster).await;
         }
+
+        // Everything that may refuse the move comes first, while no client is affected.
         let _turn = node.moves.turns.acquire().await;
         let (bytes, _reserved) = match self.blocking(obstacles::estimate).await {
             Some(Ok(bytes)) => (bytes, node.moves.sending.reserve(bytes).await),
-            Some(Err(why)) => return self.give_up(cluster, &Refusal::Refused(why)).await,
+            Some(Err(reason)) => return self.give_up(cluster, &Refusal::Refused(reason)).await,
             None => return,
         };
         let successor = match self.offer(cluster, bytes).await {
@@ -89,11 +90,14 @@ impl Move {
             Some(Err(refusal)) => return self.give_up(cluster, &refusal).await,
             None => return,
         };
+
         self.finish_input(ConnectionHandle::can_move).await;
-        let own_copy = self.hand_off(node, cluster, successor).await;
+        let local_copy = self.hand_off(node, cluster, successor).await;
+
+        // The move stops counting as running, but its memory stays reserved for the copy.
         drop(self);
-        if let Some(own_copy) = own_copy {
-            own_copy.until_unneeded(cluster).await;
+        if let Some(local_copy) = local_copy {
+            local_copy.until_unneeded(cluster).await;
         }
     }
 
@@ -115,7 +119,8 @@ impl Move {
         None
     }
 
-    /// No handoff is possible, and no connection has paused.
+    /// Cancels the move, or transfers without a handoff, after a refusal. No connection has paused
+    /// yet.
     async fn give_up(&mut self, cluster: &Cluster, refusal: &Refusal) {
         if !cluster.engine().confirm_transfer(&self.plan.leadership) {
             return;
@@ -138,7 +143,8 @@ impl Move {
         self.settle(cluster, true);
     }
 
-    /// Locks new clients out, which stops expiry, and finishes the work that cannot follow.
+    /// Locks new clients out, which stops expiry. Then waits for HTTP requests, and closes the
+    /// connections that would not survive the transfer.
     async fn finish_input(&self, survives: fn(&ConnectionHandle) -> bool) {
         self.plan.leadership.pause_admission();
         let _ = timeout(ADMISSION_TIMEOUT, self.shard.admissions_ended()).await;
@@ -146,7 +152,8 @@ impl Move {
         let _ = tokio::join!(requests, self.close_connections(survives));
     }
 
-    /// Closes the other connections in order, while this node can still execute their input.
+    /// Closes the connections for which `survives` is false, while this node can still execute
+    /// their input.
     async fn close_connections(&self, survives: fn(&ConnectionHandle) -> bool) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let close = move |_: &Node, shard: &ShardDriver| shard.close_for_transfer(survives);
@@ -155,19 +162,31 @@ impl Move {
         }
     }
 
-    /// The pause, at whose end the leadership is over.
+    /// Pauses the connections, sends the handoff and ends the leadership. Returns this node's copy
+    /// of the handoff, if one was made.
     async fn hand_off<'a>(
         &mut self,
         node: &'a Node,
         cluster: &Cluster,
         mut successor: Successor,
-    ) -> Option<promotion::Kept<'a>> {
+    ) -> Option<promotion::StoredHandoff<'a>> {
+        debug_assert!(
+            !self.plan.leadership.admits_clients(),
+            "new clients are admitted during the pause"
+        );
         let began = Instant::now();
-        let asked = self.blocking(|_, shard| shard.request_move()).await?;
-        let asked_count = asked.len();
-        let patience = step_patience(node, asked.len());
-        let quiesced = connections::collect(asked, patience).await;
-        let clients: Vec<_> = quiesced.iter().map(|(id, one)| (*id, one.client)).collect();
+
+        // Quiesce: the connections stop executing input, so that their state matches the export.
+        let requests = self.blocking(|_, shard| shard.request_move()).await?;
+        let requested = requests.len();
+        let time_limit = step_timeout(node, requests.len());
+        let quiesced = connections::collect(requests, time_limit).await;
+        let clients: Vec<_> = quiesced
+            .iter()
+            .map(|(id, paused)| (*id, paused.client))
+            .collect();
+
+        // Export: this closes the log, so the leadership cannot continue afterwards.
         let export =
             move |node: &Node, shard: &ShardDriver| node.shards.export(node, shard, &clients);
         let ShardExport {
@@ -176,6 +195,8 @@ impl Move {
             connections: exported,
             shard: old_shard,
         } = self.blocking(export).await??;
+
+        // Commit: the last output of the connections waits for the closed log.
         if !self.await_commit(closed.last_fact).await {
             self.count_failure(
                 cluster,
@@ -184,6 +205,8 @@ impl Move {
             );
             return None;
         }
+
+        // Suspend: the shard's state is sent while the connections encode theirs.
         let position = closed.position;
         let send_shard = async {
             let bytes = self
@@ -195,41 +218,52 @@ impl Move {
                 .await;
             Ok::<_, String>((bytes, sent))
         };
-        let suspend = connections::suspend(quiesced, exported, position.term, patience);
+        let suspend = connections::suspend(quiesced, exported, position.term, time_limit);
         let (clients, encoded) = tokio::join!(suspend, send_shard);
         let (bytes, mut sent) = match encoded {
             Ok(encoded) => encoded,
-            Err(why) => {
-                self.count_failure(cluster, LOSSY_TRANSFER, &why);
+            Err(reason) => {
+                self.count_failure(cluster, LOSSY_TRANSFER, &reason);
                 self.settle(cluster, true);
                 return None;
             }
         };
-        let tail = transport::encode_clients(position, &clients);
-        let count = clients.len();
-        let size = bytes.len() + tail.len();
+
+        // Handoff: the successor acknowledges once it has decoded both parts.
+        let encoded_clients = transport::encode_clients(position, &clients);
+        let moved = clients.len();
+        let size = bytes.len() + encoded_clients.len();
         if sent.is_ok() {
-            sent = self.transmit(cluster, size, successor.finish(&tail)).await;
+            sent = self
+                .transmit(cluster, size, successor.finish(&encoded_clients))
+                .await;
         }
+
+        // Transfer: the copy is stored first, because this node may win the next election.
         let handoff = Handoff {
             position,
             shard: ShardState::Encoded(bytes),
             clients,
         };
-        let own_copy = promotion::keep(node, self.plan.leadership.group, handoff);
-        let transfers = sent.as_ref().err().is_none_or(|refusal| {
-            // With its own copy this node loses nothing, so it tries once more.
-            let retries = matches!(refusal, Refusal::Failed(_))
-                && obstacles::recent_failure(node, self.plan.leadership.group).is_none();
-            self.report_failure(cluster, refusal, retries)
-        });
+        let local_copy = promotion::keep(node, self.plan.leadership.group, handoff);
+        let transfers = match &sent {
+            Ok(()) => true,
+            Err(refusal) => {
+                // With its own copy this node loses nothing, so it tries once more.
+                let retries = matches!(refusal, Refusal::Failed(_))
+                    && obstacles::recent_failure(node, self.plan.leadership.group).is_none();
+                self.report_failure(cluster, refusal, retries)
+            }
+        };
         if self.settle(cluster, transfers) && sent.is_ok() {
-            self.report_success(cluster, count, asked_count, size, began);
+            self.report_success(cluster, moved, requested, size, began);
         }
         spawn_blocking(move || old_shard.discard());
-        Some(own_copy)
+        Some(local_copy)
     }
 
+    /// Waits for the commit of `fact`. Returns false if the leadership ends or the time is up
+    /// first.
     async fn await_commit(&self, fact: u64) -> bool {
         let leadership = &self.plan.leadership;
         let is_committed = || leadership.committed() >= fact;
@@ -241,7 +275,8 @@ impl Move {
         is_committed()
     }
 
-    /// Limits the size and the time of a transmission that brings the handoff to so many bytes.
+    /// Runs `send` with limits on size and time. `bytes` is the size of the handoff including this
+    /// part.
     async fn transmit(
         &self,
         cluster: &Cluster,
@@ -252,54 +287,64 @@ impl Move {
         if bytes > transport::bytes_max(&self.node) {
             return Err(Refusal::Refused(obstacles::too_large(&self.node)));
         }
-        let patience =
-            2 * step_patience(&self.node, 0) + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
-        let send = async { Some(within(Instant::now() + patience, send).await) };
+        let time_limit =
+            2 * step_timeout(&self.node, 0) + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
+        let send = async { Some(within(Instant::now() + time_limit, send).await) };
         let sent = cluster.while_alive(self.plan.to, send).await;
         sent.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::HostUnreachable).into()))
     }
 
-    /// Returns whether the successor was asked to take over.
+    /// Completes or cancels the engine's plan. Returns whether the successor was asked to take
+    /// over.
     fn settle(&mut self, cluster: &Cluster, transfers: bool) -> bool {
+        debug_assert!(!self.is_settled, "a move is settled twice");
         self.is_settled = true;
         if !transfers {
             cluster.engine().cancel_transfer(&self.plan.leadership);
+            return false;
         }
-        transfers && cluster.engine().complete_transfer(&self.plan.leadership)
+        cluster.engine().complete_transfer(&self.plan.leadership)
     }
 
-    /// Returns whether the leadership is to be transferred regardless.
+    /// Logs and counts a refusal. Returns whether the leadership is to be transferred regardless.
     fn report_failure(&self, cluster: &Cluster, refusal: &Refusal, retries: bool) -> bool {
         let stays = retries || self.plan.is_optional && !matches!(refusal, Refusal::Disabled);
         let group = self.plan.leadership.group;
-        let why = refusal.to_string();
+        let reason = refusal.to_string();
         if stays {
-            obstacles::note_failure(&self.node, group, &why);
+            obstacles::note_failure(&self.node, group, &reason);
         }
-        let what = if stays {
+        let message = if stays {
             "a virtual host stays with its leader, because a move would lose messages"
         } else {
             LOSSY_TRANSFER
         };
-        self.count_failure(cluster, what, &why);
+        self.count_failure(cluster, message, &reason);
         !stays
     }
 
-    fn count_failure(&self, cluster: &Cluster, what: &str, why: &str) {
+    fn count_failure(&self, cluster: &Cluster, message: &str, reason: &str) {
         self.node.moves.counters.lock().failures += 1;
         let name = &self.shard.name;
         let to = self.successor_name(cluster);
-        log::warn(what, &[("virtual_host", name), ("to", &to), ("why", &why)]);
+        log::warn(
+            message,
+            &[("virtual_host", name), ("to", &to), ("why", &reason)],
+        );
     }
 
     fn report_success(
         &self,
         cluster: &Cluster,
         moved: usize,
-        asked: usize,
+        requested: usize,
         bytes: usize,
         began: Instant,
     ) {
+        debug_assert!(
+            moved <= requested,
+            "a connection has moved without a request"
+        );
         let mut counters = self.node.moves.counters.lock();
         counters.moves += 1;
         counters.connections += moved as u64;
@@ -312,7 +357,7 @@ impl Move {
                 ("virtual_host", &self.shard.name),
                 ("to", &self.successor_name(cluster)),
                 ("connections", &moved),
-                ("left_out", &(asked - moved)),
+                ("left_out", &(requested - moved)),
                 ("bytes", &bytes),
                 ("took_ms", &took_ms),
             ],

@@ -1,4 +1,4 @@
-//! What a new leader takes over: a handoff, or else only the clients' records.
+//! Starts the shard of a new leader, from a handoff or else from the clients' records.
 //!
 //! Invariant: a handoff is used at most once, and only by the leadership that directly follows the
 //! log for which it was made.
@@ -22,13 +22,14 @@ use crate::driver::shard_driver::ShardDriver;
 const KEEP_MAX: Duration = Duration::from_mins(1);
 
 /// A handoff that waits for this node's promotion, until this is dropped.
-pub(super) struct Kept<'a> {
+pub(super) struct StoredHandoff<'a> {
     node: &'a Node,
     group: GroupId,
     term: u64,
 }
 
-pub(super) fn keep(node: &Node, group: GroupId, handoff: Handoff) -> Kept<'_> {
+/// Stores a handoff for this node's promotion, unless one of the same or a later term is stored.
+pub(super) fn keep(node: &Node, group: GroupId, handoff: Handoff) -> StoredHandoff<'_> {
     let term = handoff.position.term;
     let mut handoffs = node.moves.handoffs.lock();
     if handoffs
@@ -37,10 +38,10 @@ pub(super) fn keep(node: &Node, group: GroupId, handoff: Handoff) -> Kept<'_> {
     {
         handoffs.insert(group, handoff);
     }
-    Kept { node, group, term }
+    StoredHandoff { node, group, term }
 }
 
-impl Kept<'_> {
+impl StoredHandoff<'_> {
     /// Completes when this node has used the handoff, another node leads, or the time is up.
     pub(super) async fn until_unneeded(self, cluster: &Cluster) {
         let mut changes = cluster.view.subscribe();
@@ -51,22 +52,31 @@ impl Kept<'_> {
             claim.is_some_and(|claim| claim.term > self.term && claim.leader != me)
         };
         let is_kept = || self.is_in(&self.node.moves.handoffs.lock());
-        let needed =
-            async { while is_kept() && !is_replaced() && changes.changed().await.is_ok() {} };
+        let needed = async {
+            while is_kept() && !is_replaced() {
+                if changes.changed().await.is_err() {
+                    break;
+                }
+            }
+        };
         let _ = tokio::time::timeout(KEEP_MAX, self.node.until_stopped(needed)).await;
     }
 
     fn is_in(&self, handoffs: &BTreeMap<GroupId, Handoff>) -> bool {
         handoffs
             .get(&self.group)
-            .is_some_and(|one| one.position.term == self.term)
+            .is_some_and(|handoff| handoff.position.term == self.term)
     }
 }
 
-impl Drop for Kept<'_> {
+impl Drop for StoredHandoff<'_> {
     fn drop(&mut self) {
         let mut handoffs = self.node.moves.handoffs.lock();
-        let unused = self.is_in(&handoffs).then(|| handoffs.remove(&self.group));
+        if !self.is_in(&handoffs) {
+            return;
+        }
+        // A handoff can be large, so it is freed after the lock is released.
+        let unused = handoffs.remove(&self.group);
         drop(handoffs);
         drop(unused);
     }
@@ -82,32 +92,37 @@ pub(crate) fn start_shard(
     log: &mut dyn Log,
 ) -> Option<Vec<MovedClient>> {
     let handoff = node.moves.handoffs.lock().remove(&leadership.group);
-    let Some(handoff) = handoff.filter(|one| one.position == leadership.follows) else {
+    let Some(handoff) = handoff.filter(|handoff| handoff.position == leadership.follows) else {
         shard.start(now_ms, name, log);
         return None;
     };
+
+    // Connection identifiers are local to a node, so the moved connections get new ones.
     let mut clients = handoff.clients;
     let mut ids = BTreeMap::new();
     for client in &mut clients {
         let id = ConnectionId(node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1);
-        ids.insert(std::mem::replace(&mut client.connection, id), id);
+        ids.insert(client.connection, id);
+        client.connection = id;
     }
+
     let state = match handoff.shard {
         ShardState::Decoded(state) => Ok(*state),
         ShardState::Encoded(bytes) => menzil_core::Handoff::decode(&bytes),
     };
     let imported = match state {
         Ok(state) => shard.start_after_move(now_ms, name, state, &ids, log),
-        Err(why) => {
+        Err(reason) => {
             shard.start(now_ms, name, log);
-            Err(why)
+            Err(reason)
         }
     };
     shard.renew_due_sessions(now_ms, log);
-    if let Err(why) = &imported {
+
+    if let Err(reason) = &imported {
         log::error(
             "cannot import the state of the previous leader; continuing as after its crash",
-            &[("virtual_host", name), ("why", why)],
+            &[("virtual_host", name), ("why", reason)],
         );
     }
     imported.ok().map(|()| clients)
@@ -120,15 +135,15 @@ pub fn on_promotion(node: &Arc<Node>, hook: impl Fn(&Arc<Node>, Promotion) + Sen
     let Some(cluster) = &node.cluster else { return };
     let node = Arc::clone(node);
     cluster.runtime.spawn_blocking(move || {
-        let mut place = node.moves.hook.lock();
+        let mut hook_guard = node.moves.hook.lock();
         if *node.stopping.borrow() {
             return;
         }
-        let hook = place.insert(Box::new(hook));
+        let hook = hook_guard.insert(Box::new(hook));
         for shard in node.shards.all() {
             take_clients(&node, hook, &shard, Vec::new());
         }
-        drop(place);
+        drop(hook_guard);
         node.moves.has_hook.store(true, Ordering::Release);
     });
 }
@@ -140,7 +155,8 @@ pub(crate) fn take_clients(
     shard: &Arc<ShardDriver>,
     moved: Vec<MovedClient>,
 ) {
-    let Some((cluster, leadership)) = node.cluster.as_ref().zip(shard.marks.leadership()) else {
+    let Some(cluster) = &node.cluster else { return };
+    let Some(leadership) = shard.marks.leadership() else {
         return;
     };
     let promotion = Promotion {

@@ -41,10 +41,10 @@ const REFUSED: u8 = 2;
 
 /// Why a successor does not take a handoff.
 pub(super) enum Refusal {
-    /// Its operator has turned `cluster_keep_connections` off.
+    /// The successor has `cluster_keep_connections` turned off.
     Disabled,
     Refused(String),
-    /// The connection has failed, which may pass.
+    /// The connection has failed. Another attempt may succeed.
     Failed(io::Error),
 }
 
@@ -66,7 +66,8 @@ impl Successor {
         );
         write_frame(&mut stream, &offer).await?;
         let mut successor = Self(stream);
-        successor.verdict().await.map(|()| successor)
+        successor.verdict().await?;
+        Ok(successor)
     }
 
     pub(super) async fn send(&mut self, part: &[u8]) -> Result<(), Refusal> {
@@ -86,7 +87,8 @@ impl Successor {
         match answer.split_first() {
             Some((&ACCEPTED, _)) => Ok(()),
             Some((&DISABLED, _)) => Err(Refusal::Disabled),
-            other => Err(Refusal::Refused(text_of(other.map_or(&[], |one| one.1)))),
+            Some((_, reason)) => Err(Refusal::Refused(text_of(reason))),
+            None => Err(Refusal::Refused(String::new())),
         }
     }
 }
@@ -101,7 +103,7 @@ impl std::fmt::Display for Refusal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Disabled => f.write_str("cluster_keep_connections is off on the next leader"),
-            Self::Refused(why) => f.write_str(why),
+            Self::Refused(reason) => f.write_str(reason),
             Self::Failed(error) => write!(f, "the connection to the next leader failed: {error}"),
         }
     }
@@ -115,9 +117,12 @@ pub(super) fn bytes_max(node: &Node) -> u64 {
 pub(super) fn encode_clients(position: LogPosition, clients: &[MovedClient]) -> Vec<u8> {
     let mut out = Vec::new();
     out.put_varint(position.facts);
-    let put = |one: &MovedClient, out: &mut Vec<u8>| {
-        put_numbers([one.client.node, one.client.number, one.connection.0], out);
-        out.put_long_string(&one.state);
+    let put = |moved: &MovedClient, out: &mut Vec<u8>| {
+        put_numbers(
+            [moved.client.node, moved.client.number, moved.connection.0],
+            out,
+        );
+        out.put_long_string(&moved.state);
     };
     put_list(clients, put, &mut out);
     out
@@ -150,6 +155,8 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     });
 }
 
+/// Receives a handoff, and keeps it until it is used or no longer needed. Returns `None` if none
+/// was received.
 async fn answer(
     node: &Node,
     cluster: &Cluster,
@@ -161,14 +168,12 @@ async fn answer(
             .await
             .ok()?
         {
-            Ok(received) => return Some(received),
-            Err(Refusal::Disabled) => drop(write_frame(&mut stream, &[DISABLED]).await),
-            Err(Refusal::Refused(why)) => {
-                drop(write_frame(&mut stream, &[&[REFUSED], why.as_bytes()].concat()).await);
+            Ok(received) => Some(received),
+            Err(refusal) => {
+                send_refusal(&mut stream, refusal).await;
+                None
             }
-            Err(Refusal::Failed(_)) => {}
         }
-        None
     };
     let (group, handoff, _reserved) = cluster.while_alive(from, received).await?;
     let kept = promotion::keep(node, group, handoff);
@@ -178,7 +183,21 @@ async fn answer(
     Some(())
 }
 
-/// Also returns the reservation of the handoff's memory.
+async fn send_refusal(stream: &mut PeerStream, refusal: Refusal) {
+    let mut frame = Vec::new();
+    match refusal {
+        Refusal::Disabled => frame.push(DISABLED),
+        Refusal::Refused(reason) => {
+            frame.push(REFUSED);
+            frame.extend_from_slice(reason.as_bytes());
+        }
+        Refusal::Failed(_) => return,
+    }
+    let _ = write_frame(stream, &frame).await;
+}
+
+/// Checks an offer and reads its handoff. Returns the group, the handoff and the reservation of its
+/// memory.
 async fn receive(
     node: &Node,
     stream: &mut PeerStream,
@@ -197,8 +216,11 @@ async fn receive(
     if !node.keeps_connections() || !node.moves.has_hook.load(Ordering::Acquire) {
         return Err(io::Error::other("this node is starting").into());
     }
+
     let reserved = node.moves.receiving.reserve(bytes).await;
     write_frame(stream, &[ACCEPTED]).await?;
+
+    // The shard's state is decoded while the clients' state arrives.
     let shard = read_part(node, stream, bytes_max(node)).await?;
     let left = bytes_max(node).saturating_sub(shard.len() as u64);
     let decoded = spawn_blocking(move || menzil_core::Handoff::decode(&shard));
@@ -208,7 +230,7 @@ async fn receive(
     let shard = decoded
         .await
         .map_err(io::Error::other)?
-        .map_err(|why| unreadable(&format!("the handoff: {why}")))?;
+        .map_err(|reason| unreadable(&format!("the handoff: {reason}")))?;
     let handoff = Handoff {
         position,
         shard: ShardState::Decoded(Box::new(shard)),
@@ -222,10 +244,11 @@ async fn read_part(
     stream: &mut PeerStream,
     bytes_max: u64,
 ) -> Result<Vec<u8>, Refusal> {
-    let length = Some(stream.read_u64().await?)
-        .filter(|length| *length <= bytes_max)
-        .and_then(|length| usize::try_from(length).ok());
-    let mut part = vec![0; length.ok_or_else(|| Refusal::Refused(obstacles::too_large(node)))?];
+    let length = match usize::try_from(stream.read_u64().await?) {
+        Ok(length) if length as u64 <= bytes_max => length,
+        _ => return Err(Refusal::Refused(obstacles::too_large(node))),
+    };
+    let mut part = vec![0; length];
     stream.read_exact(&mut part).await?;
     Ok(part)
 }
@@ -250,7 +273,7 @@ mod tests {
         };
         let bytes = encode_clients(position, &[client(0), client(200)]);
         let (decoded, clients) = decode_clients(3, &bytes).unwrap();
-        let parts = |one: MovedClient| (one.client, one.connection, one.state);
+        let parts = |moved: MovedClient| (moved.client, moved.connection, moved.state);
         assert_eq!(decoded, position);
         assert!((clients.into_iter().map(parts)).eq([client(0), client(200)].map(parts)));
         assert!((0..bytes.len()).all(|length| decode_clients(3, &bytes[..length]).is_none()));

@@ -1,5 +1,7 @@
-//! Whether this node's replicas are up to date, after a start and before a backup. For a backup each
-//! leader commits an entry and reports its index, and this node waits until it has stored that much.
+//! Checks that this node's replicas are up to date, after a start and before a backup.
+//!
+//! For a backup, each leader commits an entry and reports its index. This node waits until it has
+//! stored that much.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +49,8 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
     let mut targets = BTreeMap::new();
     loop {
         let behind = behind(node, cluster, &targets);
-        let Some(groups) = name_groups(&node.catalog.read(), |one| behind.contains(&one)) else {
+        let Some(groups) = name_groups(&node.catalog.read(), |group| behind.contains(&group))
+        else {
             return Ok(());
         };
         if Instant::now() > deadline || !node.sleep(POLL_EVERY).await {
@@ -56,9 +59,13 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
                  use another node"
             ));
         }
+
+        // Ask the leader of each group that has no target yet for a committed index.
         let view = cluster.view();
         let mut by_leader: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
-        let unasked = behind.iter().filter(|one| !targets.contains_key(&one.0));
+        let unasked = behind
+            .iter()
+            .filter(|group| !targets.contains_key(&group.0));
         for claim in unasked.filter_map(|group| view.claims.get(group)) {
             by_leader
                 .entry(claim.leader)
@@ -66,7 +73,7 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
                 .push(claim.group.0);
         }
         for (leader, groups) in by_leader {
-            targets.extend(if leader == cluster.me() {
+            let indexes = if leader == cluster.me() {
                 commit(node, &groups).await
             } else {
                 cluster
@@ -74,7 +81,8 @@ pub async fn catch_up(node: &Node) -> Result<(), String> {
                     .call::<_, Indexes>(leader, COMMIT, &groups)
                     .await
                     .unwrap_or_default()
-            });
+            };
+            targets.extend(indexes);
         }
     }
 }
@@ -84,11 +92,12 @@ fn behind(node: &Node, cluster: &Cluster, targets: &BTreeMap<u64, u64>) -> Vec<G
     let applied = *cluster.catalog_applied.borrow();
     if targets
         .get(&GroupId::CATALOG.0)
-        .is_none_or(|at| applied < *at)
+        .is_none_or(|target| applied < *target)
     {
         return vec![GroupId::CATALOG];
     }
-    let (placements, me) = (node.catalog.read().placements(), cluster.me());
+    let placements = node.catalog.read().placements();
+    let me = cluster.me();
     let engine = cluster.engine();
     let behind = placements.into_iter().filter(|(group, placement)| {
         let target = targets.get(&group.0);
@@ -104,8 +113,9 @@ async fn commit(node: &Node, groups: &[u64]) -> Indexes {
     let begun: Vec<_> = groups
         .iter()
         .filter_map(|group| cluster?.leadership(GroupId(*group)))
-        .map(|one| (one.sync(), one))
+        .map(|leadership| (leadership.sync(), leadership))
         .collect();
+
     let mut committed = Vec::new();
     let wait = async {
         for (index, leadership) in begun {
@@ -125,9 +135,9 @@ async fn commit(node: &Node, groups: &[u64]) -> Indexes {
 pub fn sync_replicas(node: &Node, cluster: &Cluster) {
     let groups = cluster.engine().groups();
     for group in groups {
-        let place = cluster.engine().locate(group, 0);
-        if let Some(place) = place {
-            node.log.sync_journal(place.shard);
+        let position = cluster.engine().locate(group, 0);
+        if let Some(position) = position {
+            node.log.sync_journal(position.shard);
         }
     }
 }

@@ -5,22 +5,24 @@
 use crate::cluster::state::Cluster;
 use crate::metadata::catalog::Catalog;
 
-/// A higher level, if every member is running and supports it. A stopped node may come back with
-/// any release.
+/// Returns a higher level if every member is running and supports it. A stopped node prevents that,
+/// because it may come back with any release.
 pub(super) fn next(catalog: &Catalog, cluster: &Cluster) -> Option<u32> {
     let view = cluster.view();
     let levels = catalog.members.iter().map(|(_, member)| {
+        if !view.alive.contains(&member.peer.id) {
+            return 0;
+        }
         cluster
             .peers
             .version_of(member.peer.id)
-            .filter(|_| view.alive.contains(&member.peer.id))
             .map_or(0, |version| version.protocol_max)
     });
     let current = catalog.cluster_entry().feature_level;
     levels.min().filter(|level| *level > current)
 }
 
-/// Returns the new level.
+/// Raises the catalog's feature level if possible, and returns the new level.
 pub(super) fn raise(catalog: &mut Catalog, cluster: &Cluster) -> Option<u32> {
     let level = next(catalog, cluster)?;
     let mut entry = catalog.cluster_entry();

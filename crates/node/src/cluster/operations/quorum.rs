@@ -24,38 +24,37 @@ pub fn check_drain(node: &Node) -> Result<(), String> {
 
 fn check(node: &Node, action: &str, absent: &[NodeId]) -> Result<(), String> {
     let catalog = node.catalog.read();
-    let Some(cluster) = node
-        .cluster
-        .as_ref()
-        .filter(|_| catalog.members.iter().len() > 1)
-    else {
+    let Some(cluster) = &node.cluster else {
         return Ok(());
     };
+    if catalog.members.iter().len() <= 1 {
+        return Ok(());
+    }
+
     let view = cluster.view();
     let placements = catalog.placements();
     let me = cluster.me();
     let is_critical = |group: GroupId| {
         let claim = view.claims.get(&group);
-        let intended = placements.get(&group).map(|one| &one.members);
+        let members = match (claim, placements.get(&group)) {
+            (Some(claim), _) => &claim.members,
+            (None, Some(placement)) => &placement.members,
+            (None, None) => return false,
+        };
         let is_alive = |id: NodeId| view.alive.contains(&id);
         let stays = |id: NodeId| {
             let is_behind = claim.is_some_and(|claim| claim.behind.contains(&id));
             id != me && is_alive(id) && !is_behind && !absent.contains(&id)
         };
-        claim
-            .map(|claim| &claim.members)
-            .or(intended)
-            .is_some_and(|members| {
-                members.voters.contains(&me)
-                    && members.has_quorum(is_alive)
-                    && !members.has_quorum(stays)
-            })
+        members.voters.contains(&me) && members.has_quorum(is_alive) && !members.has_quorum(stays)
     };
-    name_groups(&catalog, is_critical).map_or(Ok(()), |groups| {
-        Err(format!(
-            "{action} {} would lose the quorum of {groups}: start or revive the other nodes and \
+
+    let Some(groups) = name_groups(&catalog, is_critical) else {
+        return Ok(());
+    };
+    Err(format!(
+        "{action} {} would lose the quorum of {groups}: start or revive the other nodes and \
              run `menzil ctl await_online_quorum_plus_one`, or use --force",
-            cluster.peers.me().name
-        ))
-    })
+        cluster.peers.me().name
+    ))
 }

@@ -54,7 +54,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeError> {
     cluster
         .catalog_leader()
-        .map_err(|why| ChangeError::Unavailable(why.to_string()))?;
+        .map_err(|reason| ChangeError::Unavailable(reason.to_string()))?;
     let nodes = in_service(&node.catalog.read(), cluster);
     let obstacles = ask_obstacles(node, cluster, all_groups(&node.catalog.read()));
     let view = cluster.view();
@@ -63,12 +63,16 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
         .filter_map(|group| view.claims.get(group))
         .map(|claim| (claim.group.0, claim.leader))
         .collect();
+
+    // A trial on a copy shows whether the catalog has to be changed.
     if move_replicas(&mut Catalog::clone(&node.catalog.read()), &nodes, &fixed) {
         change(node, by, |draft| {
             Ok(move_replicas(&mut draft.catalog, &nodes, &fixed))
         })?;
     }
-    let (catalog, view) = (node.catalog.read(), cluster.view());
+
+    let catalog = node.catalog.read();
+    let view = cluster.view();
     if let Some(groups) = unsettled(&catalog, &view) {
         return Ok(Step::Waiting(groups));
     }
@@ -79,14 +83,15 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
     {
         balance.not_moved = name_obstacles(&catalog, &obstacles);
     }
-    Ok(logged(step))
+    log_not_moved(&step);
+    Ok(step)
 }
 
 fn all_groups(catalog: &Catalog) -> BTreeSet<GroupId> {
     catalog
         .groups
         .iter()
-        .map(|(_, one)| GroupId(one.id))
+        .map(|(_, group)| GroupId(group.id))
         .collect()
 }
 
@@ -95,29 +100,28 @@ fn all_groups(catalog: &Catalog) -> BTreeSet<GroupId> {
 pub fn step_of(node: &Node, cluster: &Cluster, vhosts: &[String]) -> Result<Step, ChangeError> {
     cluster
         .catalog_leader()
-        .map_err(|why| ChangeError::Unavailable(why.to_string()))?;
+        .map_err(|reason| ChangeError::Unavailable(reason.to_string()))?;
     let catalog = node.catalog.read();
     let groups: BTreeSet<_> = vhosts
         .iter()
         .filter_map(|name| catalog.groups.get([name]))
-        .map(|one| GroupId(one.id))
+        .map(|group| GroupId(group.id))
         .collect();
     let obstacles = ask_obstacles(node, cluster, groups.iter().copied());
-    Ok(logged(spread_leaders(
-        cluster, &catalog, &groups, &obstacles,
-    )))
+    let step = spread_leaders(cluster, &catalog, &groups, &obstacles);
+    log_not_moved(&step);
+    Ok(step)
 }
 
-fn logged(step: Step) -> Step {
-    if let Step::Balanced(balance) = &step {
-        for (name, why) in &balance.not_moved {
+fn log_not_moved(step: &Step) {
+    if let Step::Balanced(balance) = step {
+        for (name, reason) in &balance.not_moved {
             log::warn(
                 "the rebalance leaves a virtual host with its leader",
-                &[("virtual_host", name), ("why", why)],
+                &[("virtual_host", name), ("why", reason)],
             );
         }
     }
-    step
 }
 
 fn spread_leaders(
@@ -132,20 +136,22 @@ fn spread_leaders(
     if let Some(groups) = name_groups(catalog, lacks_leader) {
         return Step::Waiting(groups);
     }
+
     let claims: Vec<_> = groups
         .iter()
         .filter_map(|group| view.claims.get(group))
         .collect();
     let is_fixed = |group: GroupId| obstacles.contains_key(&group);
     let mut moves = plan::leaders(&claims, &nodes, is_fixed);
-    let movable = claims.iter().filter(|one| !is_fixed(one.group));
-    moves.extend(movable.filter_map(|one| leave_alarm(one, &view, &nodes)));
+    let movable = claims.iter().filter(|claim| !is_fixed(claim.group));
+    moves.extend(movable.filter_map(|claim| replace_alarmed_leader(claim, &view, &nodes)));
     if let Some(groups) = name_groups(catalog, |group| moves.contains_key(&group)) {
         transfer(cluster, &view, &moves);
         return Step::Waiting(groups);
     }
+
     let counts = catalog.members.iter().map(|(_, member)| {
-        let led = claims.iter().filter(|one| one.leader == member.peer.id);
+        let led = claims.iter().filter(|claim| claim.leader == member.peer.id);
         (member.peer.name.clone(), led.count())
     });
     let is_uneven = !plan::leaders(&claims, &nodes, |_| false).is_empty();
@@ -164,8 +170,8 @@ fn name_obstacles(catalog: &Catalog, obstacles: &Obstacles) -> BTreeMap<String, 
         .groups
         .iter()
         .filter_map(|([name], group)| {
-            let why = obstacles.get(&GroupId(group.id))?;
-            Some((name.to_string(), why.clone()))
+            let reason = obstacles.get(&GroupId(group.id))?;
+            Some((name.to_string(), reason.clone()))
         })
         .collect()
 }
@@ -181,8 +187,8 @@ pub fn move_leader(
     if !in_service(&node.catalog.read(), cluster).contains(&to) {
         return Ok(false);
     }
-    if let Some(why) = ask_obstacles(node, cluster, [group]).remove(&group) {
-        return Err(why);
+    if let Some(reason) = ask_obstacles(node, cluster, [group]).remove(&group) {
+        return Err(reason);
     }
     transfer(cluster, &cluster.view(), &[(group, to)].into());
     Ok(true)
@@ -197,7 +203,11 @@ fn in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
 }
 
 /// A new leader for a group whose leader has an alarm.
-fn leave_alarm(claim: &Claim, view: &View, nodes: &[NodeId]) -> Option<(GroupId, NodeId)> {
+fn replace_alarmed_leader(
+    claim: &Claim,
+    view: &View,
+    nodes: &[NodeId],
+) -> Option<(GroupId, NodeId)> {
     let is_fit = |id: &&NodeId| nodes.contains(id) && !claim.behind.contains(id);
     let to = claim.members.voters.iter().find(is_fit)?;
     view.alarmed
@@ -207,9 +217,11 @@ fn leave_alarm(claim: &Claim, view: &View, nodes: &[NodeId]) -> Option<(GroupId,
 
 /// Plans a rebalance of voters in the catalog. Returns whether any replica moves.
 fn move_replicas(catalog: &mut Catalog, nodes: &[NodeId], fixed: &[(u64, NodeId)]) -> bool {
-    let groups = catalog.groups.iter();
-    let (keys, mut groups): (Vec<_>, Vec<_>) =
-        groups.map(|(key, one)| (key.clone(), one.clone())).unzip();
+    let (keys, mut groups): (Vec<_>, Vec<_>) = catalog
+        .groups
+        .iter()
+        .map(|(key, group)| (key.clone(), group.clone()))
+        .unzip();
     let has_moved = plan::replicas(&mut groups, nodes, fixed);
     for (key, group) in keys.into_iter().zip(groups) {
         catalog.groups.set(key, group);
@@ -221,16 +233,20 @@ fn move_replicas(catalog: &mut Catalog, nodes: &[NodeId], fixed: &[(u64, NodeId)
 fn unsettled(catalog: &Catalog, view: &View) -> Option<String> {
     let placements = catalog.placements();
     name_groups(catalog, |group| {
-        let both = view.claims.get(&group).zip(placements.get(&group));
-        group != GroupId::CATALOG
-            && both.is_none_or(|(claim, intended)| {
-                let is_alive = |id| view.alive.contains(&id);
-                !claim.members.is_same(&intended.members) && intended.members.all().all(is_alive)
-            })
+        if group == GroupId::CATALOG {
+            return false;
+        }
+        let (Some(claim), Some(intended)) = (view.claims.get(&group), placements.get(&group))
+        else {
+            return true;
+        };
+        !claim.members.is_same(&intended.members)
+            && intended.members.all().all(|id| view.alive.contains(&id))
     })
 }
 
-/// A transfer that fails is planned again by the next step.
+/// Asks the current leaders to make these moves. A transfer that fails is planned again by the next
+/// step.
 fn transfer(cluster: &Cluster, view: &View, moves: &BTreeMap<GroupId, NodeId>) {
     let mut by_leader: BTreeMap<NodeId, Vec<(u64, NodeId)>> = BTreeMap::new();
     for (group, to) in moves {

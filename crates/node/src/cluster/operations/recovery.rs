@@ -48,21 +48,22 @@ struct Replica {
 }
 
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
-    let own = Arc::clone(node);
+    let shared_node = Arc::clone(node);
     cluster.peers.answer(INSPECT, move |_, group: u64| {
-        let cluster = own.cluster.as_ref();
+        let cluster = shared_node.cluster.as_ref();
         std::future::ready(cluster.and_then(|cluster| inspect(cluster, GroupId(group))))
     });
-    let own = Arc::clone(node);
+    let shared_node = Arc::clone(node);
     let answer = move |_, (group, replica): (u64, Replica)| {
-        std::future::ready(force(&own, GroupId(group), &replica))
+        std::future::ready(force(&shared_node, GroupId(group), &replica))
     };
     cluster.peers.answer(FORCE, answer);
 }
 
 /// Finds the most recent replica. Fails, with the reason, if the virtual host must not be forced.
 pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, ChangeError> {
-    let (catalog, view) = (node.catalog.read(), cluster.view());
+    let catalog = node.catalog.read();
+    let view = cluster.view();
     let group = cluster
         .group_of(vhost.as_bytes())
         .ok_or_else(|| format!("there is no vhost {vhost:?}: see `menzil ctl list_vhosts`"))?;
@@ -70,16 +71,17 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
     if view.claims.contains_key(&group) {
         return Err(format!("vhost '{vhost}' has a leader, and needs no recovery").into());
     }
-    cluster.catalog_leader().map_err(|why| {
+    cluster.catalog_leader().map_err(|reason| {
         ChangeError::Unavailable(format!(
-            "{why}; if most nodes are lost for good, see `menzil cluster recover --help`"
+            "{reason}; if most nodes are lost for good, see `menzil cluster recover --help`"
         ))
     })?;
+
     let lost = lost_members(&catalog, &view)?;
     let replicas = survey(cluster, &catalog, &view, group).await?;
     let (source, replica) = replicas
         .iter()
-        .max_by_key(|(_, one)| (one.term, one.index))
+        .max_by_key(|(_, replica)| (replica.term, replica.index))
         .ok_or_else(|| {
             format!(
                 "no running node has a replica of vhost '{vhost}': delete it, and create it again"
@@ -92,15 +94,16 @@ pub async fn plan(node: &Node, cluster: &Cluster, vhost: &str) -> Result<Plan, C
         )
         .into());
     }
+
     Ok(Plan {
         node: catalog
             .member(*source)
-            .map(|one| one.peer.name.clone())
+            .map(|member| member.peer.name.clone())
             .unwrap_or_default(),
         last_change_ms: node.clock.by_calendar(replica.time_ms),
-        lost_nodes: lost.into_iter().map(|one| one.peer.name).collect(),
-        other_groups: name_groups(&catalog, |one| {
-            one != group && !view.claims.contains_key(&one)
+        lost_nodes: lost.into_iter().map(|member| member.peer.name).collect(),
+        other_groups: name_groups(&catalog, |other| {
+            other != group && !view.claims.contains_key(&other)
         }),
         source: *source,
         replica: replica.clone(),
@@ -117,11 +120,11 @@ pub async fn carry_out(
     by: &Name,
     plan: &Plan,
 ) -> Result<(), ChangeError> {
-    let own = Arc::clone(node);
+    let shared_node = Arc::clone(node);
     let user = by.clone();
     let view = cluster.view.subscribe();
     let remove = move || {
-        change(&own, &user, |draft| {
+        change(&shared_node, &user, |draft| {
             let view = Arc::clone(&view.borrow());
             let lost = lost_members(&draft.catalog, &view)?;
             Ok(removal::retire(&mut draft.catalog, lost))
@@ -131,6 +134,7 @@ pub async fn carry_out(
     for name in removed.map_err(|_| ChangeError::Stopping)?? {
         log::info("removed a node from the cluster", &[("node", &name)]);
     }
+
     let is_forced = if plan.source == cluster.me() {
         force(node, plan.group, &plan.replica)
     } else {
@@ -144,6 +148,7 @@ pub async fn carry_out(
             plan.node
         )));
     }
+
     log::warn(
         "forced the recovery of a virtual host; changes that its replica had not received are lost",
         &[
@@ -156,15 +161,15 @@ pub async fn carry_out(
     Ok(())
 }
 
-/// The members that are not running. Fails unless the operator has given all of them up.
+/// Returns the members that are not running. Fails unless all of them are marked as leaving.
 fn lost_members(catalog: &Catalog, view: &View) -> Result<Vec<Member>, String> {
     let absent: Vec<Member> = catalog
         .members_by_rank()
         .into_iter()
-        .filter(|one| !view.alive.contains(&one.peer.id))
+        .filter(|member| !view.alive.contains(&member.peer.id))
         .cloned()
         .collect();
-    match absent.iter().find(|one| !one.is_leaving) {
+    match absent.iter().find(|member| !member.is_leaving) {
         None => Ok(absent),
         Some(Member { peer, .. }) => Err(format!(
             "{name} is not running, and may have a more recent replica: start it, or if it is lost \
@@ -192,8 +197,10 @@ async fn survey(
             member.peer.name
         )));
     }
-    let replicas = answers.into_iter();
-    Ok(replicas.filter_map(|(id, one)| Some((id, one?))).collect())
+    Ok(answers
+        .into_iter()
+        .filter_map(|(id, replica)| Some((id, replica?)))
+        .collect())
 }
 
 fn inspect(cluster: &Cluster, group: GroupId) -> Option<Replica> {
@@ -207,7 +214,8 @@ fn inspect(cluster: &Cluster, group: GroupId) -> Option<Replica> {
     })
 }
 
-/// False unless this node refuses the lost nodes, and its replica is as it was inspected.
+/// Makes this node's replica the only voter. Returns false if a lost node is still a member, or the
+/// replica has changed since its inspection.
 fn force(node: &Node, group: GroupId, replica: &Replica) -> bool {
     let end = LogEnd {
         term: replica.term,

@@ -18,7 +18,8 @@ use crate::metadata::changes::{ChangeError, change};
 /// A removal that has begun.
 pub struct Begun {
     pub id: NodeId,
-    /// It cannot complete until more nodes are running, or a virtual host is recovered.
+    /// Whether the removal cannot complete until more nodes are running, or a virtual host is
+    /// recovered.
     pub lacks_quorum: bool,
 }
 
@@ -44,30 +45,29 @@ pub fn begin(
         if draft.catalog.staying_nodes() == [id] {
             return Err(format!("{name} is the last node of the cluster").into());
         }
+
         member.is_leaving = true;
         draft.catalog.members.set(node_key(id), member);
         draft.place_groups(&view);
+
         let after = draft.catalog.placements();
         let lost = name_groups(&draft.catalog, |group| {
-            before
-                .get(&group)
-                .zip(after.get(&group))
-                .is_some_and(|(before, after)| {
-                    before.members.contains(id)
-                        && !after.members.has_quorum(|id| view.alive.contains(&id))
-                })
+            let (Some(before), Some(after)) = (before.get(&group), after.get(&group)) else {
+                return false;
+            };
+            before.members.contains(id) && !after.members.has_quorum(|id| view.alive.contains(&id))
         });
         // The intended members can all be running, while the actual ones have no majority.
         let lacks_leader = after.keys().any(|group| !view.claims.contains_key(group));
         let lacks_quorum = lost.is_some() || lacks_leader;
-        match lost.filter(|_| !is_forced) {
-            None => Ok(Begun { id, lacks_quorum }),
-            Some(groups) => Err(format!(
+        if !is_forced && let Some(groups) = lost {
+            return Err(format!(
                 "removing {name} would lose the quorum of {groups}: first start or remove the \
                  nodes that are not running, or use --force"
             )
-            .into()),
+            .into());
         }
+        Ok(Begun { id, lacks_quorum })
     })?;
     log::warn(
         "removing a node from the cluster",
@@ -86,7 +86,10 @@ fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Member, String> {
         .max_by_key(|member| member.is_leaving)
         .copied();
     found.ok_or_else(|| {
-        let names: Vec<&str> = members.iter().map(|one| one.peer.name.as_str()).collect();
+        let names: Vec<&str> = members
+            .iter()
+            .map(|member| member.peer.name.as_str())
+            .collect();
         format!(
             "{name:?} is not a node of this cluster; the nodes are {}",
             names.join(", ")
@@ -94,17 +97,20 @@ fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Member, String> {
     })
 }
 
-/// `None` unless that node is leaving or was removed.
+/// Returns the progress of a node's removal, or `None` if the node is neither leaving nor removed.
 pub fn progress(catalog: &Catalog, view: &View, id: NodeId) -> Option<Progress> {
     if catalog.removed.get(node_key(id)).is_some() {
         return Some(Progress::Removed);
     }
-    catalog.member(id).filter(|member| member.is_leaving)?;
-    Some(Progress::Leaving(holders(catalog, view, id)))
+    if !catalog.member(id)?.is_leaving {
+        return None;
+    }
+    Some(Progress::Leaving(blocking_groups(catalog, view, id)))
 }
 
-/// The node stays a learner of the catalog until it is removed.
-fn holders(catalog: &Catalog, view: &View, id: NodeId) -> Option<String> {
+/// Names the groups that still have the node, or have no leader. Being a learner of the catalog
+/// does not count, because the node stays one until it is removed.
+fn blocking_groups(catalog: &Catalog, view: &View, id: NodeId) -> Option<String> {
     name_groups(catalog, |group| {
         view.claims.get(&group).is_none_or(|claim| {
             claim.members.voters.contains(&id)
@@ -117,18 +123,20 @@ fn holders(catalog: &Catalog, view: &View, id: NodeId) -> Option<String> {
 pub(super) fn removable(catalog: &Catalog, view: &View) -> Vec<Member> {
     let members = catalog.members.iter().map(|(_, member)| member);
     members
-        .filter(|one| one.is_leaving && holders(catalog, view, one.peer.id).is_none())
+        .filter(|member| {
+            member.is_leaving && blocking_groups(catalog, view, member.peer.id).is_none()
+        })
         .cloned()
         .collect()
 }
 
-/// Returns the names of the nodes that it has removed.
+/// Removes the leaving members that no group needs, and returns their names.
 pub(super) fn complete(catalog: &mut Catalog, view: &View) -> Vec<String> {
     let members = removable(catalog, view);
     retire(catalog, members)
 }
 
-/// From now on the cluster refuses these nodes. Returns their names.
+/// Records the members as removed, so that the cluster refuses them. Returns their names.
 pub(super) fn retire(catalog: &mut Catalog, members: Vec<Member>) -> Vec<String> {
     let mut names = Vec::new();
     for Member { peer, .. } in members {

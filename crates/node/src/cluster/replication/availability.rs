@@ -29,27 +29,33 @@ enum Symptom {
 /// Updates [`Cluster::outages`] until the server stops.
 pub(super) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
+
+    // Each group's symptom, and the number of consecutive samples that have shown it.
     let mut seen: BTreeMap<GroupId, (Symptom, u32)> = BTreeMap::new();
     while let Some(_round) = node.next_round(SAMPLE_EVERY).await {
-        let (catalog, view) = (node.catalog.read(), cluster.view());
+        let catalog = node.catalog.read();
+        let view = cluster.view();
         let groups = catalog.groups.iter().map(|(_, group)| GroupId(group.id));
-        let counted = groups.chain([GroupId::CATALOG]).filter_map(|group| {
-            let symptom = symptom(cluster, &view, group)?;
-            let samples = seen
-                .get(&group)
-                .filter(|(before, _)| *before == symptom)
-                .map_or(1, |(_, samples)| samples.saturating_add(1));
-            Some((group, (symptom, samples)))
-        });
-        seen = counted.collect();
-        let outages =
-            seen.iter()
-                .filter(|(_, one)| one.1 >= OUTAGE_SAMPLES)
-                .map(|(group, (symptom, _))| match symptom {
-                    Symptom::NoLeader => (*group, Outage::NoLeader),
-                    Symptom::Waiting(_) => (*group, Outage::Stalled),
-                });
-        *cluster.outages.lock() = outages.collect();
+        let previous = std::mem::take(&mut seen);
+        let mut outages = BTreeMap::new();
+        for group in groups.chain([GroupId::CATALOG]) {
+            let Some(symptom) = symptom(cluster, &view, group) else {
+                continue;
+            };
+            let samples = match previous.get(&group) {
+                Some((before, samples)) if *before == symptom => samples.saturating_add(1),
+                _ => 1,
+            };
+            seen.insert(group, (symptom, samples));
+            if samples >= OUTAGE_SAMPLES {
+                let outage = match symptom {
+                    Symptom::NoLeader => Outage::NoLeader,
+                    Symptom::Waiting(_) => Outage::Stalled,
+                };
+                outages.insert(group, outage);
+            }
+        }
+        *cluster.outages.lock() = outages;
     }
 }
 
@@ -58,8 +64,10 @@ fn symptom(cluster: &Cluster, view: &View, group: GroupId) -> Option<Symptom> {
     if claim.is_some_and(|claim| claim.leader != cluster.me()) {
         return None;
     }
-    let leadership = cluster.leadership(group).filter(|one| !one.is_over());
-    let Some((claim, leadership)) = claim.zip(leadership) else {
+    let leadership = cluster
+        .leadership(group)
+        .filter(|leadership| !leadership.is_over());
+    let (Some(claim), Some(leadership)) = (claim, leadership) else {
         return Some(Symptom::NoLeader);
     };
     let committed = leadership.committed();

@@ -29,6 +29,8 @@ const FRAME_BYTES: usize = 1 << 20;
 /// The prepared disk space that a step outside the replication thread needs, so that it never has
 /// to prepare a segment. It covers the records of the largest input of such a step.
 const INLINE_ROOM_BYTES: u64 = 2 << 20;
+/// The interval at which the node records that its catalog is current.
+const CATALOG_CHECK_INTERVAL_MS: u64 = 1000;
 
 /// Channels to the worker threads. They end when this is dropped, so a failed send can be ignored.
 pub(super) struct Workers {
@@ -42,11 +44,11 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Arc<Workers>) {
     let mut tick_at = Instant::now();
     while let Some(step) = cluster.inbox.begin_step(tick_at) {
         let now = Instant::now();
-        let ticks = now >= tick_at;
-        if ticks {
+        let is_tick_due = now >= tick_at;
+        if is_tick_due {
             tick_at = now + TICK;
         }
-        run_step(node, cluster, &workers, step, cluster.engine(), ticks);
+        run_step(node, cluster, &workers, step, cluster.engine(), is_tick_due);
     }
     cluster.engine().resign();
     let events = cluster.engine().take_events();
@@ -60,13 +62,14 @@ pub(super) fn enable_inline_steps(node: &Arc<Node>, cluster: &Cluster, workers: 
     let node = Arc::downgrade(node);
     let workers = Arc::downgrade(workers);
     cluster.inbox.set_inline_step(move |bytes| {
-        if let Some((node, workers)) = node.upgrade().zip(workers.upgrade())
+        if let Some(node) = node.upgrade()
+            && let Some(workers) = workers.upgrade()
             && let Some(cluster) = &node.cluster
         {
             if !node.journal.has_reserve(INLINE_ROOM_BYTES) {
                 return cluster.inbox.wake();
             }
-            // Any step may have to propose or commit all of these.
+            // Any step may have to propose or commit all uncommitted bytes.
             let bytes = bytes.saturating_add(cluster.uncommitted.bytes());
             let Some(step) = cluster.inbox.try_begin_step(bytes) else {
                 return;
@@ -85,7 +88,7 @@ fn run_step(
     workers: &Workers,
     step: Step<'_>,
     mut engine: MutexGuard<'_, Engine<OsDisk>>,
-    ticks: bool,
+    is_tick_due: bool,
 ) {
     let alarms = &node.alarms;
     let now_ms = node.clock.now_ms();
@@ -93,8 +96,8 @@ fn run_step(
     let received = step
         .take_inputs()
         .into_iter()
-        .try_for_each(|one| receive(&mut engine, one, now_ms));
-    if ticks {
+        .try_for_each(|input| receive(&mut engine, input, now_ms));
+    if is_tick_due {
         engine.set_resources(resources(node));
         engine.tick(now_ms);
     }
@@ -106,11 +109,13 @@ fn run_step(
                 engine.turn(now_ms)
             }
         })
-        .unwrap_or_else(|why| stop_node(&why));
+        .unwrap_or_else(|reason| stop_node(&reason));
+
     let events = engine.take_events();
     let is_current = engine.is_current(GroupId::CATALOG);
     let lacks_room = engine.lacks_room();
     MutexGuard::unlock_fair(engine);
+
     crate::resources::monitor::set_majority_disk_low(node, lacks_room);
     let committed = dispatch(node, cluster, events, workers);
     if is_current {
@@ -147,10 +152,10 @@ fn resources(node: &Node) -> Resources {
 /// Records that the catalog is current. This goes through the leadership thread, after the changes
 /// that it has yet to apply.
 fn note_current_catalog(node: &Node, cluster: &Cluster, workers: &Workers) {
-    let noted_ms = &cluster.catalog_asked_ms;
+    let next_check_ms = &cluster.catalog_asked_ms;
     let now_ms = node.clock.uptime_ms();
-    if now_ms >= noted_ms.load(Ordering::Relaxed) {
-        noted_ms.store(now_ms + 1000, Ordering::Relaxed);
+    if now_ms >= next_check_ms.load(Ordering::Relaxed) {
+        next_check_ms.store(now_ms + CATALOG_CHECK_INTERVAL_MS, Ordering::Relaxed);
         let _ = workers.changes.send(Change::CatalogIsCurrent(now_ms));
     }
 }
@@ -171,33 +176,28 @@ fn receive(engine: &mut Engine<OsDisk>, input: Input, now_ms: u64) -> Result<(),
     Ok(())
 }
 
-/// Returns the shards that have new commits.
+/// Carries out the engine's events. Returns the shards that have new commits.
 fn dispatch(
     node: &Arc<Node>,
     cluster: &Cluster,
     events: Vec<Event>,
     workers: &Workers,
 ) -> Vec<Arc<ShardDriver>> {
+    // The messages for one node and lane share a frame. The control lane is sent first.
     let mut frames: BTreeMap<(bool, NodeId), Vec<u8>> = BTreeMap::new();
-    let send = |(is_bulk, to): (bool, NodeId), frame: Vec<u8>| {
-        let lane = if is_bulk {
-            Lane::Entries
-        } else {
-            Lane::Control
-        };
-        cluster.peers.send(to, lane, frame);
+    let change = |change| {
+        let _ = workers.changes.send(change);
     };
-    let change = |change| drop(workers.changes.send(change));
     let mut committed = Vec::new();
     let mut has_waiters = false;
     for event in events {
         match event {
             Event::Send { to, message } => {
-                let key = (message.is_bulk(), to);
-                let frame = frames.entry(key).or_default();
+                let is_bulk = message.is_bulk();
+                let frame = frames.entry((is_bulk, to)).or_default();
                 message.encode(frame);
                 if frame.len() >= FRAME_BYTES {
-                    send(key, std::mem::take(frame));
+                    cluster.peers.send(to, lane(is_bulk), std::mem::take(frame));
                 }
             }
             Event::Committed(leadership) => {
@@ -227,7 +227,9 @@ fn dispatch(
                 is_whole,
                 through,
             }),
-            Event::Reload(group) => drop(workers.reloads.send(group)),
+            Event::Reload(group) => {
+                let _ = workers.reloads.send(group);
+            }
             Event::Read(read) => read_log(node, cluster, read),
             Event::Warning {
                 group,
@@ -239,13 +241,24 @@ fn dispatch(
             Event::ViewChanged => update_view(cluster),
         }
     }
-    for (key, frame) in frames.into_iter().filter(|(_, frame)| !frame.is_empty()) {
-        send(key, frame);
+
+    for ((is_bulk, to), frame) in frames {
+        if !frame.is_empty() {
+            cluster.peers.send(to, lane(is_bulk), frame);
+        }
     }
     if has_waiters {
         node.log.notify();
     }
     committed
+}
+
+fn lane(is_bulk: bool) -> Lane {
+    if is_bulk {
+        Lane::Entries
+    } else {
+        Lane::Control
+    }
 }
 
 fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {
@@ -254,21 +267,21 @@ fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {
         let Some(cluster) = &node.cluster else { return };
         let data = read.run(&node.journal);
         let finished = cluster.engine().finish_read(data);
-        finished.unwrap_or_else(|why| stop_node(&why));
+        finished.unwrap_or_else(|reason| stop_node(&reason));
     });
 }
 
-fn warn(node: &Node, group: GroupId, follower: NodeId, what: &Warning) {
-    let (of, name) = space::names(node, group, follower);
-    match what {
+fn warn(node: &Node, group: GroupId, follower: NodeId, warning: &Warning) {
+    let (group_name, node_name) = space::names(node, group, follower);
+    match warning {
         Warning::Diverged => log::error(
             "the cluster's history was rolled back: a node has committed entries that this leader \
              lacks, and no longer counts as a copy; keep its data directory, and see its log",
-            &[("of", &of), ("node", &name)],
+            &[("of", &group_name), ("node", &node_name)],
         ),
-        Warning::Unreadable(why) => log::warn(
+        Warning::Unreadable(reason) => log::warn(
             "cannot read the entries that a node needs; it gets a snapshot instead",
-            &[("of", &of), ("node", &name), ("why", why)],
+            &[("of", &group_name), ("node", &node_name), ("why", reason)],
         ),
     }
 }
@@ -280,6 +293,7 @@ pub(super) fn update_view(cluster: &Cluster) {
         .clone()
         .filter_map(|id| Some((id, cluster.peers.version_of(id)?)));
     let outdated = versions::outdated(&known.collect::<Vec<_>>());
+
     // The engine stays locked, so that an older view never replaces a newer one.
     let mut engine = cluster.engine();
     engine.set_outdated(outdated);
@@ -290,6 +304,7 @@ pub(super) fn update_view(cluster: &Cluster) {
     };
     let before = cluster.view.send_replace(Arc::new(view));
     drop(engine);
+
     let view = cluster.view();
     for peer in members.iter().filter(|peer| peer.id != cluster.me()) {
         match (

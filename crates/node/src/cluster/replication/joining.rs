@@ -32,7 +32,9 @@ pub fn new_token(node: &Node, cluster: &Cluster, by: &Name) -> Result<Token, Cha
     let now_ms = node.clock.now_ms();
     change(node, by, |draft| {
         let tokens = &mut draft.catalog.tokens;
-        let expired = tokens.iter().filter(|(_, one)| one.expires_at_ms < now_ms);
+        let expired = tokens
+            .iter()
+            .filter(|(_, token)| token.expires_at_ms < now_ms);
         for key in expired.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             tokens.remove(key);
         }
@@ -50,24 +52,23 @@ pub fn new_token(node: &Node, cluster: &Cluster, by: &Name) -> Result<Token, Cha
 }
 
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
-    let own = Arc::clone(node);
+    let shared_node = Arc::clone(node);
     cluster.peers.on_token(move |digest| {
-        let (catalog, now_ms) = (own.catalog.read(), own.clock.now_ms());
-        catalog
-            .tokens
-            .get([digest])
-            .filter(|one| one.expires_at_ms >= now_ms)
-            .map(drop)
-            .ok_or_else(|| WRONG_TOKEN.to_owned())
+        let catalog = shared_node.catalog.read();
+        let now_ms = shared_node.clock.now_ms();
+        match catalog.tokens.get([digest]) {
+            Some(token) if token.expires_at_ms >= now_ms => Ok(()),
+            _ => Err(WRONG_TOKEN.to_owned()),
+        }
     });
-    let own = Arc::clone(node);
+    let shared_node = Arc::clone(node);
     cluster
         .peers
-        .on_join(move |request| decide(Arc::clone(&own), request));
+        .on_join(move |request| handle_join(Arc::clone(&shared_node), request));
 }
 
-/// Returns all members, or the reason to show to the node.
-async fn decide(node: Arc<Node>, request: JoinRequest) -> Result<Vec<Peer>, String> {
+/// Handles a request to join. Returns all members, or the reason for the refusal.
+async fn handle_join(node: Arc<Node>, request: JoinRequest) -> Result<Vec<Peer>, String> {
     let cluster = node.cluster.as_ref().ok_or("this node is not a member")?;
     wait_for_predecessors(cluster, &request.peer).await;
     let view = cluster.view.subscribe();
@@ -99,15 +100,17 @@ async fn wait_for_predecessors(cluster: &Cluster, peer: &Peer) {
 
 fn use_token(catalog: &mut Catalog, digest: &str, by: NodeId) -> Result<(), String> {
     let mut token = catalog.tokens.get([digest]).cloned().ok_or(WRONG_TOKEN)?;
-    if token.used_by.replace(by).is_some_and(|other| other != by) {
-        let why = "the join token was already used: create another with `menzil cluster token`";
-        return Err(why.to_owned());
+    if token.used_by.is_some_and(|other| other != by) {
+        let reason = "the join token was already used: create another with `menzil cluster token`";
+        return Err(reason.to_owned());
     }
+    token.used_by = Some(by);
     catalog.tokens.set([Name::cut(digest.as_bytes())], token);
     Ok(())
 }
 
-/// A node that is already a member is repeating a join whose reply was lost.
+/// Adds a node to the catalog. A node that is already a member is repeating a join whose reply was
+/// lost.
 fn admit(catalog: &mut Catalog, peer: Peer, alive: &[NodeId]) -> Result<(), String> {
     let known = catalog.member(peer.id);
     if known.is_some_and(|known| known.peer == peer && !known.is_leaving) {

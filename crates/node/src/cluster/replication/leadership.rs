@@ -38,13 +38,13 @@ pub(super) enum Change {
 }
 
 pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>) {
-    // Groups that this node leads, but whose virtual hosts its catalog does not list or is not
-    // current for yet.
-    let mut unnamed: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
+    // The shards that wait to be started until the catalog is current and lists their virtual
+    // hosts.
+    let mut waiting: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
     for change in changes {
         match change {
             Change::Promoted(leadership, Some(shard)) => {
-                unnamed.insert(leadership.group, (leadership, shard));
+                waiting.insert(leadership.group, (leadership, shard));
             }
             Change::Promoted(leadership, None) => {
                 log::info("leading the catalog", &[("term", &leadership.term)]);
@@ -55,7 +55,7 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>
             }
             Change::TransferPlanned(plan) => moves::begin(node, cluster, plan),
             Change::Demoted(leadership) => {
-                unnamed.remove(&leadership.group);
+                waiting.remove(&leadership.group);
                 demote(node, cluster, leadership.group);
             }
             Change::Catalog {
@@ -63,24 +63,26 @@ pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>
                 is_whole,
                 through,
             } => {
-                apply_catalog(node, cluster, facts, is_whole).unwrap_or_else(|why| stop_node(&why));
+                apply_catalog(node, cluster, facts, is_whole)
+                    .unwrap_or_else(|reason| stop_node(&reason));
                 cluster.catalog_applied.send_replace(through);
             }
             Change::CatalogIsCurrent(at_ms) => {
                 cluster.catalog_current_ms.store(at_ms, Ordering::Release);
             }
         }
-        if !unnamed.is_empty() && cluster.check_catalog(node.clock.uptime_ms()).is_ok() {
+
+        if !waiting.is_empty() && cluster.check_catalog(node.clock.uptime_ms()).is_ok() {
             let catalog = node.catalog.read();
             for ([name], group) in catalog.groups.iter() {
-                if let Some((leadership, shard)) = unnamed.remove(&GroupId(group.id)) {
+                if let Some((leadership, shard)) = waiting.remove(&GroupId(group.id)) {
                     promote(node, cluster, name, &catalog, leadership, *shard);
                 }
             }
         }
         cluster.notify();
     }
-    // It may refer to the node.
+    // The hook may hold a reference to the node, which would keep the node alive.
     drop(node.moves.hook.lock().take());
 }
 
@@ -110,6 +112,7 @@ fn promote(
         .unwrap_or_default();
     shard.set_link_sources(sources.names);
     shard.set_clock_lead(leadership.clock_lead_ms);
+
     let mut log = node.log.of(leadership.shard, &marks);
     rules.apply(now_ms, &mut shard, &mut log);
     let moved = moves::start_shard(node, name, &leadership, &mut shard, now_ms, &mut log);
@@ -119,6 +122,7 @@ fn promote(
     let has_loss = node.keeps_connections()
         && shard.may_have_lost_transient_messages()
         && (moved.is_none() || !shard.pending_clients().is_empty());
+
     let driver = Arc::new(ShardDriver::new(
         leadership.shard,
         name.clone(),
@@ -126,7 +130,7 @@ fn promote(
         marks,
     ));
     driver.apply_catalog_entry(catalog.vhost(name.as_bytes()));
-    // First, because the hook may publish wills.
+    // The sessions are reviewed before the hook runs, because the hook may publish wills.
     sessions::review::after_promotion(node, &driver);
     let hook = node.moves.hook.lock();
     if let Some(hook) = &*hook {
@@ -134,6 +138,7 @@ fn promote(
     }
     node.shards.insert(driver);
     drop(hook);
+
     node.ingest_changed.notify_one();
     log::info(
         "leading a virtual host",
@@ -174,16 +179,18 @@ fn apply_catalog(
     } else {
         facts
     };
-    facts
-        .iter()
-        .try_for_each(|fact| changed.apply_as_change(fact))?;
+    for fact in &facts {
+        changed.apply_as_change(fact)?;
+    }
     changed.enforce_feature_level(&cluster.peers)?;
+
     let kept_connections = node.keeps_connections();
     sessions::review::before_change(node, &changed);
     node.catalog.replace(&changed, &facts);
     if !kept_connections {
         moves::apply_feature_level(node);
     }
+
     let has_members = is_whole || changed.members.changes().next().is_some();
     if has_members && changed.members.iter().next().is_some() {
         let peers = changed
@@ -202,9 +209,12 @@ fn apply_catalog(
         cluster.engine().set_groups(placements, GroupId(next))?;
         node.ingest_changed.notify_one();
     }
+
     // A deleted virtual host must be gone before a new one takes its name.
     for driver in node.shards.all() {
-        if let Some(leadership) = driver.marks.leadership().filter(|one| one.is_over()) {
+        if let Some(leadership) = driver.marks.leadership()
+            && leadership.is_over()
+        {
             demote(node, cluster, leadership.group);
         }
     }

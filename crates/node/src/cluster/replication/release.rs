@@ -27,29 +27,30 @@ pub(super) fn committed(node: &Node, shards: &[Arc<ShardDriver>], thread: &Sende
         shard.take_committed(now, &mut released);
     }
     if released.len() <= INLINE_CONNECTIONS_MAX {
-        released.retain(|link| !write_replies(node, link));
+        released.retain(|connection| !write_replies(node, connection));
     }
     if released.is_empty() {
         node.resume_publishers();
     } else {
-        drop(thread.send(released));
+        let _ = thread.send(released);
     }
 }
 
-/// Returns whether nothing is left to do for the connection.
-fn write_replies(node: &Node, link: &Arc<ConnectionHandle>) -> bool {
+/// Writes a connection's output if it consists of a few replies. Returns false if the release
+/// thread has to flush the connection.
+fn write_replies(node: &Node, connection: &Arc<ConnectionHandle>) -> bool {
     // A flush lasts as long as output keeps coming, as it can for a consumer.
-    let has_deliveries = || link.has_drained(1);
+    let has_deliveries = || connection.has_drained(1);
     // The flush of an MQTT connection locks the shard to report an oversized message.
-    if link.protocol.accepts_mqtt()
+    if connection.protocol.accepts_mqtt()
         || has_deliveries()
-        || link.pending_bytes.load(Ordering::Acquire) > INLINE_BYTES_MAX
+        || connection.pending_bytes.load(Ordering::Acquire) > INLINE_BYTES_MAX
     {
         return false;
     }
-    link.clear_awaits_commit();
+    connection.clear_awaits_commit();
     // The next flush finds the requests again.
-    link.try_flush(node) && !link.take_has_requests() && !has_deliveries()
+    connection.try_flush(node) && !connection.take_has_requests() && !has_deliveries()
 }
 
 /// The release thread.

@@ -27,7 +27,7 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
     let node = Arc::clone(node);
     cluster.runtime.spawn(async move {
         let Some(cluster) = &node.cluster else { return };
-        let _place = match group {
+        let _permit = match group {
             GroupId::CATALOG => None,
             _ => Some(SENDING.acquire().await),
         };
@@ -36,15 +36,15 @@ pub(super) fn start(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: Nod
         }
         let sent = send(&node, cluster, group, to).await;
         cluster.engine().end_snapshot(group, to, sent.is_ok());
-        let (of, name) = space::names(&node, group, to);
+        let (group_name, node_name) = space::names(&node, group, to);
         match sent {
             Ok(bytes) => log::info(
                 "snapshot sent",
-                &[("of", &of), ("node", &name), ("bytes", &bytes)],
+                &[("of", &group_name), ("node", &node_name), ("bytes", &bytes)],
             ),
-            Err(why) => log::warn(
+            Err(reason) => log::warn(
                 "cannot send a snapshot; it will be retried",
-                &[("of", &of), ("node", &name), ("why", &why)],
+                &[("of", &group_name), ("node", &node_name), ("why", &reason)],
             ),
         }
     });
@@ -60,35 +60,35 @@ async fn send(
     if !cluster.view().alive.contains(&to) {
         return Err("the node is unreachable".to_owned());
     }
-    let own = Arc::clone(node);
-    let mut outgoing = spawn_blocking(move || open(&own, group))
+    let shared_node = Arc::clone(node);
+    let mut outgoing = spawn_blocking(move || open(&shared_node, group))
         .await
-        .map_err(text)??;
-    let mut stream = cluster.peers.open(to, SERVICE).await.map_err(text)?;
+        .map_err(error_text)??;
+    let mut stream = cluster.peers.open(to, SERVICE).await.map_err(error_text)?;
     let mut bytes = 0;
     loop {
         cluster.engine().check_snapshot_source(group, &outgoing)?;
-        let own = Arc::clone(node);
-        let (rest, Some(piece)) = spawn_blocking(move || {
-            let mut ask = |fact| fetcher::read_from_replicas(&own, group, fact);
-            let piece = outgoing.next_piece(&own.journal, &mut ask);
+        let shared_node = Arc::clone(node);
+        let (returned, piece) = spawn_blocking(move || {
+            let mut fetch_copy = |fact| fetcher::read_from_replicas(&shared_node, group, fact);
+            let piece = outgoing.next_piece(&shared_node.journal, &mut fetch_copy);
             piece.map(|piece| (outgoing, piece))
         })
         .await
-        .map_err(text)??
-        else {
-            break;
-        };
-        outgoing = rest;
-        bytes = bytes + piece.len();
+        .map_err(error_text)??;
+        let Some(piece) = piece else { break };
+        outgoing = returned;
+        bytes += piece.len();
         let written = timeout(TIMEOUT, write_frame(&mut stream, &piece));
-        written.await.map_err(text)?.map_err(text)?;
+        written.await.map_err(error_text)?.map_err(error_text)?;
     }
+
+    // The receiver confirms the snapshot with an empty frame.
     timeout(TIMEOUT, read_frame(&mut stream, 0))
         .await
-        .map_err(text)?
-        .map(|_| bytes)
-        .map_err(text)
+        .map_err(error_text)?
+        .map_err(error_text)?;
+    Ok(bytes)
 }
 
 fn open(node: &Node, group: GroupId) -> Result<Outgoing, String> {
@@ -109,8 +109,8 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     cluster.peers.serve(SERVICE, move |_, stream| {
         let node = Arc::clone(&node);
         async move {
-            if let Err(why) = receive(node, stream).await {
-                log::warn("cannot receive a snapshot", &[("why", &why)]);
+            if let Err(reason) = receive(node, stream).await {
+                log::warn("cannot receive a snapshot", &[("why", &reason)]);
             }
         }
     });
@@ -131,22 +131,23 @@ async fn receive(node: Arc<Node>, mut stream: PeerStream) -> Result<(), String> 
     while receiving.incoming.is_some() {
         let piece = timeout(TIMEOUT, read_frame(&mut stream, PIECE_BYTES_MAX))
             .await
-            .map_err(text)?
-            .map_err(text)?;
+            .map_err(error_text)?
+            .map_err(error_text)?;
         let taken = spawn_blocking(move || receiving.take(&piece).map(|()| receiving));
-        receiving = taken.await.map_err(text)??;
+        receiving = taken.await.map_err(error_text)??;
     }
-    write_frame(&mut stream, &[]).await.map_err(text)
+    write_frame(&mut stream, &[]).await.map_err(error_text)
 }
 
 impl Receiving {
     fn take(&mut self, piece: &[u8]) -> Result<(), String> {
-        if let Some((incoming, cluster)) = self.incoming.as_mut().zip(self.node.cluster.as_ref())
+        if let Some(incoming) = &mut self.incoming
+            && let Some(cluster) = &self.node.cluster
             && let Some(staged) = incoming.take(&self.node.journal, piece)?
         {
             self.incoming = None;
             let installed = cluster.engine().install_snapshot(staged);
-            installed.unwrap_or_else(|why| stop_node(&why));
+            installed.unwrap_or_else(|reason| stop_node(&reason));
         }
         Ok(())
     }
@@ -154,12 +155,14 @@ impl Receiving {
 
 impl Drop for Receiving {
     fn drop(&mut self) {
-        if let Some((incoming, cluster)) = self.incoming.as_ref().zip(self.node.cluster.as_ref()) {
+        if let Some(incoming) = &self.incoming
+            && let Some(cluster) = &self.node.cluster
+        {
             cluster.engine().abandon_snapshot(incoming);
         }
     }
 }
 
-fn text(error: impl std::fmt::Display) -> String {
+fn error_text(error: impl std::fmt::Display) -> String {
     error.to_string()
 }

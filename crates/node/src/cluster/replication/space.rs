@@ -17,7 +17,7 @@ const SERVICE: &str = "replica-space";
 
 /// A follower's disk, in bytes.
 #[derive(Serialize, Deserialize)]
-struct Room {
+struct DiskSpace {
     free: u64,
     /// The free space needed for the follower's disk alarms to clear.
     reserved: u64,
@@ -26,7 +26,7 @@ struct Room {
     segment: u64,
 }
 
-impl Room {
+impl DiskSpace {
     /// The bytes that are lacking for `needed` more, once `freed` have been given up.
     fn shortage(&self, needed: u64, freed: u64) -> u64 {
         needed
@@ -47,7 +47,7 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
     cluster.peers.answer(SERVICE, move |_, group: u64| {
         let node = Arc::clone(&node);
-        let measured = spawn_blocking(move || own_room(&node, GroupId(group)));
+        let measured = spawn_blocking(move || local_disk_space(&node, GroupId(group)));
         async { measured.await.ok().flatten() }
     });
 }
@@ -70,43 +70,59 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
         cluster.engine().set_space_needed(group, to, None);
         return true;
     }
+
     let measured = measure(node, cluster, group, to).await;
     let mut engine = cluster.engine();
-    let Some((room, needed)) = measured else {
+    let Some((disk, needed)) = measured else {
         return engine.has_room(to);
     };
     // The catalog is small, and a node serves no client without it, so an alarm does not hold it back.
     let fits = if is_catalog {
-        needed.saturating_add(room.segment.saturating_mul(2)) <= room.free
+        needed.saturating_add(disk.segment.saturating_mul(2)) <= disk.free
     } else {
-        engine.has_room(to) && needed <= room.free
+        engine.has_room(to) && needed <= disk.free
     };
     if fits {
         engine.set_space_needed(group, to, None);
         return true;
     }
+
     let mut followers = engine
         .status(group)
         .into_iter()
-        .flat_map(|one| one.followers);
-    if !followers.any(|one| one.node == to && !one.has_caught_up) {
+        .flat_map(|status| status.followers);
+    if !followers.any(|follower| follower.node == to && !follower.has_caught_up) {
         return false;
     }
-    let gains = !is_catalog && room.gains_by_rebuild(needed);
+    let gains = !is_catalog && disk.gains_by_rebuild(needed);
     let is_rebuilt = gains && engine.rebuild(group, to);
-    let shortage = room.shortage(needed, if gains { 0 } else { room.held });
-    let is_new = engine.set_space_needed(group, to, (!is_rebuilt).then_some(shortage.max(1)));
+    let shortage = disk.shortage(needed, if gains { 0 } else { disk.held });
+    let space_needed = if is_rebuilt {
+        None
+    } else {
+        Some(shortage.max(1))
+    };
+    let is_new = engine.set_space_needed(group, to, space_needed);
     drop(engine);
-    let (of, name) = names(node, group, to);
+
+    let (group_name, node_name) = names(node, group, to);
     if is_rebuilt {
         log::warn(
             "a node lacks the disk space to catch up; it drops its replica and gets a new one",
-            &[("of", &of), ("node", &name), ("bytes", &room.held)],
+            &[
+                ("of", &group_name),
+                ("node", &node_name),
+                ("bytes", &disk.held),
+            ],
         );
     } else if is_new {
         log::warn(
             "a node lacks the disk space to catch up; add space or reduce the backlog",
-            &[("of", &of), ("node", &name), ("bytes_needed", &shortage)],
+            &[
+                ("of", &group_name),
+                ("node", &node_name),
+                ("bytes_needed", &shortage),
+            ],
         );
     }
     false
@@ -115,11 +131,11 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
 /// The names of a group and a member, for the log.
 pub(super) fn names(node: &Node, group: GroupId, member: NodeId) -> (String, String) {
     let catalog = node.catalog.read();
-    let of = name_groups(&catalog, |one| one == group).unwrap_or_default();
-    let name = catalog
+    let group_name = name_groups(&catalog, |other| other == group).unwrap_or_default();
+    let node_name = catalog
         .member(member)
         .map(|member| member.peer.name.clone());
-    (of, name.unwrap_or_default())
+    (group_name, node_name.unwrap_or_default())
 }
 
 /// The follower's disk, and the size of a new replica. `None` if the follower does not answer,
@@ -129,15 +145,15 @@ async fn measure(
     cluster: &Cluster,
     group: GroupId,
     to: NodeId,
-) -> Option<(Room, u64)> {
-    let room = cluster
+) -> Option<(DiskSpace, u64)> {
+    let disk = cluster
         .peers
-        .call::<_, Option<Room>>(to, SERVICE, &group.0)
+        .call::<_, Option<DiskSpace>>(to, SERVICE, &group.0)
         .await
         .ok()??;
     let node = Arc::clone(node);
     let needed = spawn_blocking(move || replica_bytes(&node, group));
-    Some((room, needed.await.ok()??))
+    Some((disk, needed.await.ok()??))
 }
 
 fn replica_bytes(node: &Node, group: GroupId) -> Option<u64> {
@@ -151,16 +167,20 @@ fn replica_bytes(node: &Node, group: GroupId) -> Option<u64> {
     Some(node.journal.shard_bytes(shard).needed + 2 * checkpoint)
 }
 
-fn own_room(node: &Node, group: GroupId) -> Option<Room> {
+fn local_disk_space(node: &Node, group: GroupId) -> Option<DiskSpace> {
     let replica = node.cluster.as_ref()?.engine().locate(group, 0);
     let segment = node.settings.segment_bytes.0;
     // A full journal first prepares a segment for messages and one as its reserve.
-    let segments = u64::from(node.journal.space() == Space::Full) * 2 * segment;
+    let segments = if node.journal.space() == Space::Full {
+        2 * segment
+    } else {
+        0
+    };
     let limit = node.alarms.reading().disk_free_limit;
-    Some(Room {
+    Some(DiskSpace {
         free: node.journal.free_bytes()?,
         reserved: limit.saturating_add(limit / 50).saturating_add(segments),
-        held: replica.map_or(0, |one| node.journal.shard_bytes(one.shard).held),
+        held: replica.map_or(0, |position| node.journal.shard_bytes(position.shard).held),
         segment,
     })
 }

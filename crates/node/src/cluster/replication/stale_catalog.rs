@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_cluster::{GroupId, NodeId};
+use menzil_cluster::GroupId;
 
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
@@ -17,17 +17,19 @@ const SERVICE: &str = "catalog-is-current";
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs until the server stops.
+/// Gives up this node's leaderships whenever its catalog is stale, until the server stops.
 pub(super) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else { return };
-    let own = Arc::clone(&node);
+    let shared_node = Arc::clone(&node);
     cluster.peers.answer(SERVICE, move |_, (): ()| {
         let is_current = |cluster: &Cluster| cluster.engine().is_current(GroupId::CATALOG);
-        let is_fit = !own.maintenance.is_draining() && own.cluster.as_ref().is_some_and(is_current);
+        let is_fit = !shared_node.maintenance.is_draining()
+            && shared_node.cluster.as_ref().is_some_and(is_current);
         std::future::ready(is_fit)
     });
+
     while let Some(_round) = node.next_round(CHECK_EVERY).await {
-        let Err(why) = cluster.check_catalog(node.clock.uptime_ms()) else {
+        let Err(reason) = cluster.check_catalog(node.clock.uptime_ms()) else {
             continue;
         };
         // The check also fails just after a pause of this process, or while a large change applies.
@@ -38,7 +40,7 @@ pub(super) async fn watch(node: Arc<Node>) {
             log::warn(
                 "closing all virtual hosts on this node until it has the current users and \
                  permissions; check its connection to the other nodes",
-                &[("why", &why.to_string())],
+                &[("why", &reason.to_string())],
             );
             cluster.engine().resign();
         }
@@ -51,24 +53,23 @@ pub(super) async fn watch(node: Arc<Node>) {
 /// Gives each group that this node leads to a voter that has the current catalog.
 async fn hand_over(cluster: &Cluster) {
     let view = cluster.view();
-    let led = || {
-        view.claims
-            .values()
-            .filter(|claim| claim.leader == cluster.me())
-    };
-    if led().next().is_none() {
+    let claims: Vec<_> = view
+        .claims
+        .values()
+        .filter(|claim| claim.leader == cluster.me())
+        .collect();
+    if claims.is_empty() {
         return;
     }
     let answers = cluster
         .ask::<bool>(&view.alive, SERVICE, &(), ANSWER_TIMEOUT)
         .await;
-    let is_fit = |id: &&NodeId| answers.get(id) == Some(&true);
-    for claim in led() {
-        let _ = claim
-            .members
-            .voters
-            .iter()
-            .filter(is_fit)
-            .any(|to| cluster.engine().transfer(claim.group, *to));
+    for claim in claims {
+        for voter in &claim.members.voters {
+            let is_current = answers.get(voter) == Some(&true);
+            if is_current && cluster.engine().transfer(claim.group, *voter) {
+                break;
+            }
+        }
     }
 }

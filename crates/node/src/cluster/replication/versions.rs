@@ -13,10 +13,11 @@ pub(super) fn outdated(versions: &[(NodeId, Version)]) -> Vec<NodeId> {
         .collect()
 }
 
-/// A pre-release, such as `0.3.0-rc.1`, comes before its release.
+/// Returns the key by which versions are ordered: the protocol, the release's numbers, and whether
+/// the release is final. A pre-release, such as `0.3.0-rc.1`, comes before its release.
 fn rank(version: &Version) -> (u32, Vec<u64>, bool) {
-    let numbers = version.release.split(['-', '+']).next().unwrap_or_default();
-    let numbers = numbers.split('.').map(|one| one.parse().unwrap_or(0));
+    let release = version.release.split(['-', '+']).next().unwrap_or_default();
+    let numbers = release.split('.').map(|part| part.parse().unwrap_or(0));
     let is_final = !version.release.contains('-');
     (version.protocol_max, numbers.collect(), is_final)
 }

@@ -26,7 +26,8 @@ impl DeferredStep {
         Self(PhantomData)
     }
 
-    /// Has the engine stepped, if it asked for that. The caller must hold no lock.
+    /// Ends the section, and runs or schedules a step if the engine asked for one. The caller must
+    /// hold no lock.
     #[inline]
     pub fn finish(self, cluster: Option<&Cluster>) {
         let is_wanted = IS_WANTED.get() == Some(true);
@@ -50,7 +51,7 @@ impl Drop for DeferredStep {
     }
 }
 
-/// The engine's request for a step.
+/// Wakes the replication thread, or only records the request within a [`DeferredStep`].
 pub(crate) fn request_step(inbox: &Inbox) {
     match IS_WANTED.get() {
         Some(_) => IS_WANTED.set(Some(true)),

@@ -25,45 +25,55 @@ pub(crate) struct Listener {
 }
 
 impl Drain {
-    /// Another node's listener like the one that a client has reached at `local`, as `HOST:PORT`.
-    /// Different values of `turn` spread clients over the nodes.
+    /// Returns, as `HOST:PORT`, a listener of another node that corresponds to the one that a
+    /// client has reached at `local`. Different values of `turn` spread clients over the nodes.
     pub(crate) fn counterpart(
         &self,
-        own: &[Listener],
+        local_listeners: &[Listener],
         local: SocketAddr,
         turn: u64,
     ) -> Option<String> {
-        let reached = own.iter().find(|one| one.address.port() == local.port())?;
-        let is_alike = |one: &&Listener| one.protocol == reached.protocol;
-        let position = own
+        let reached = local_listeners
             .iter()
-            .filter(is_alike)
-            .position(|one| one.address == reached.address)?;
+            .find(|listener| listener.address.port() == local.port())?;
+        let has_same_protocol = |listener: &&Listener| listener.protocol == reached.protocol;
+        let position = local_listeners
+            .iter()
+            .filter(has_same_protocol)
+            .position(|listener| listener.address == reached.address)?;
+
+        // On each node, prefer the same port, and then the same position among the protocol's
+        // listeners.
         let nodes = self.other_nodes.lock();
         let references: Vec<_> = nodes
             .iter()
             .filter_map(|listeners| {
-                let mut alike = listeners.iter().filter(is_alike);
-                let same_port = alike.clone().find(|one| one.address.port() == local.port());
+                let mut candidates = listeners.iter().filter(has_same_protocol);
+                let same_port = candidates
+                    .clone()
+                    .find(|listener| listener.address.port() == local.port());
                 same_port
-                    .or_else(|| alike.nth(position))?
+                    .or_else(|| candidates.nth(position))?
                     .reference(local.ip())
             })
             .collect();
-        let at = usize::try_from(turn).ok()?.checked_rem(references.len())?;
-        references.into_iter().nth(at)
+        let index = usize::try_from(turn).ok()?.checked_rem(references.len())?;
+        references.into_iter().nth(index)
     }
 }
 
 impl Listener {
-    /// `None` for a loopback listener, unless the client has reached this node over loopback too.
+    /// Returns the `HOST:PORT` to give to a client. A loopback listener has none, unless the client
+    /// has reached this node over loopback too.
     fn reference(&self, reached: IpAddr) -> Option<String> {
         let ip = self.address.ip();
         if ip.is_unspecified() {
             return Some(format!("{}:{}", self.host, self.address.port()));
         }
-        (!ip.is_loopback() || reached.to_canonical().is_loopback())
-            .then(|| self.address.to_string())
+        if ip.is_loopback() && !reached.to_canonical().is_loopback() {
+            return None;
+        }
+        Some(self.address.to_string())
     }
 }
 
@@ -71,18 +81,18 @@ impl Listener {
 mod tests {
     use super::*;
 
-    fn listeners(host: &str, all: &[(&str, &str)]) -> Vec<Listener> {
+    fn listeners(host: &str, endpoints: &[(&str, &str)]) -> Vec<Listener> {
         let listener = |(protocol, address): &(&str, &str)| Listener {
             protocol: (*protocol).to_owned(),
             address: address.parse().unwrap(),
             host: host.to_owned(),
         };
-        all.iter().map(listener).collect()
+        endpoints.iter().map(listener).collect()
     }
 
     #[test]
     fn a_client_is_sent_to_a_listener_of_its_kind_that_it_can_reach() {
-        let own = listeners(
+        let local_listeners = listeners(
             "a",
             &[
                 ("mqtt", "0.0.0.0:1"),
@@ -105,7 +115,7 @@ mod tests {
         let sent_to = |local: &str| {
             [0, 1].map(|turn| {
                 drain
-                    .counterpart(&own, local.parse().unwrap(), turn)
+                    .counterpart(&local_listeners, local.parse().unwrap(), turn)
                     .unwrap_or_default()
             })
         };

@@ -44,7 +44,7 @@ struct State {
 /// The right to step the engine, until it is dropped.
 pub(crate) struct Step<'a> {
     inbox: &'a Inbox,
-    /// It runs outside the replication thread.
+    /// Whether the step runs outside the replication thread.
     pub(crate) is_inline: bool,
 }
 
@@ -70,8 +70,9 @@ impl Inbox {
         drop(self.inline_step.set(Box::new(step)));
     }
 
-    /// Has the engine stepped, on this thread if it is idle and has little to do. `bytes` is the
-    /// size of the caller's work, apart from queued inputs. The caller must hold no lock.
+    /// Steps the engine on this thread if the engine is idle and has little to do, and otherwise
+    /// wakes the replication thread. `bytes` is the size of the caller's work, apart from queued
+    /// inputs. The caller must hold no lock.
     pub(crate) fn step_or_wake(&self, bytes: u64) {
         match self.inline_step.get() {
             Some(step) => step(bytes),
@@ -79,10 +80,11 @@ impl Inbox {
         }
     }
 
-    /// Has the replication thread step the engine.
+    /// Wakes the replication thread for a step.
     pub(crate) fn wake(&self) {
         let mut state = self.state.lock();
-        let is_asleep = !std::mem::replace(&mut state.is_woken, true) && !state.is_stepping;
+        let is_asleep = !state.is_woken && !state.is_stepping;
+        state.is_woken = true;
         drop(state);
         if is_asleep {
             self.arrived.notify_one();
@@ -122,7 +124,10 @@ impl Inbox {
             .wait_while(&mut state, |state| state.is_stepping);
         state.is_woken = false;
         state.is_stepping = true;
-        (!state.is_closed).then(|| Step {
+        if state.is_closed {
+            return None;
+        }
+        Some(Step {
             inbox: self,
             is_inline: false,
         })
@@ -133,7 +138,8 @@ impl Step<'_> {
     pub(crate) fn take_inputs(&self) -> Vec<Input> {
         let mut state = self.inbox.state.lock();
         if self.is_inline && state.bytes as u64 > INLINE_BYTES_MAX {
-            // They came after the step began, and the thread that queued them asks for another.
+            // These inputs arrived after the step began. The thread that queued them asks for
+            // another step.
             return Vec::new();
         }
         state.bytes = 0;

@@ -1,4 +1,4 @@
-//! The clients of this node that another leader can resume, and what became of them (ADR 0037).
+//! The registry of this node's clients that another leader can resume (ADR 0037).
 //!
 //! Invariant: a client is listed before a leader can learn its number, and until its task ends. So
 //! an offer for a number that is not listed is refused with certainty.
@@ -23,7 +23,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Relays {
     clients: Mutex<HashMap<u64, Client>>,
     /// The leader changes that are not logged yet, by virtual host.
-    changes: Mutex<HashMap<Name, Change>>,
+    changes: Mutex<HashMap<Name, LeaderChange>>,
     /// The memory of all relays and their tunnels.
     pub bytes: AtomicU64,
     /// Clients that wait for a leader.
@@ -43,7 +43,7 @@ pub struct Offer {
     pub substream: Substream,
 }
 
-/// A client's place in [`Relays`], which it leaves when this is dropped.
+/// A client's entry in [`Relays`]. Dropping it removes the entry.
 pub struct Registration {
     relays: Arc<Relays>,
     number: u64,
@@ -63,12 +63,12 @@ struct Client {
 }
 
 #[derive(Default)]
-struct Change {
+struct LeaderChange {
     waiting: u64,
     resumed: u64,
     not_resumed: u64,
     /// Why the first client was not resumed.
-    why: Option<String>,
+    reason: Option<String>,
 }
 
 impl Relays {
@@ -95,6 +95,7 @@ impl Relays {
     /// Passes an offer to a client's task. Of the offers that it has not taken, the one with the
     /// highest term is kept.
     pub fn offer(&self, number: u64, offer: Offer) {
+        // The offer that is left in `spare` is dropped after the lock is released.
         let mut spare = Some(Box::new(offer));
         let term = |offer: &Option<Box<Offer>>| offer.as_ref().map(|offer| offer.term);
         if let Some(client) = self.clients.lock().get_mut(&number)
@@ -120,11 +121,11 @@ impl Relays {
         }
     }
 
-    fn update(self: &Arc<Self>, vhost: &Name, work: impl FnOnce(&mut Change)) {
+    fn update(self: &Arc<Self>, vhost: &Name, work: impl FnOnce(&mut LeaderChange)) {
         match self.changes.lock().entry(vhost.clone()) {
             Entry::Occupied(change) => work(change.into_mut()),
-            Entry::Vacant(place) => {
-                work(place.insert(Change::default()));
+            Entry::Vacant(entry) => {
+                work(entry.insert(LeaderChange::default()));
                 tokio::spawn(Arc::clone(self).report(vhost.clone()));
             }
         }
@@ -133,28 +134,34 @@ impl Relays {
     async fn report(self: Arc<Self>, vhost: Name) {
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
-            let over = match self.changes.lock().entry(vhost.clone()) {
+            let finished = match self.changes.lock().entry(vhost.clone()) {
                 Entry::Occupied(change) if change.get().waiting == 0 => Some(change.remove()),
                 Entry::Occupied(_) | Entry::Vacant(_) => None,
             };
-            if let Some(change) = over {
+            if let Some(change) = finished {
                 return change.log(&vhost);
             }
         }
     }
 }
 
-impl Change {
+impl LeaderChange {
     fn log(&self, vhost: &Name) {
-        let fields: [log::Field<'_>; 2] = [("virtual_host", vhost), ("resumed", &self.resumed)];
-        if let Some(why) = &self.why {
-            let more: [log::Field<'_>; 2] = [("closed", &self.not_resumed), ("why", why)];
+        if let Some(reason) = &self.reason {
             log::warn(
                 "connections were closed because no leader resumed them",
-                &[fields, more].concat(),
+                &[
+                    ("virtual_host", vhost),
+                    ("resumed", &self.resumed),
+                    ("closed", &self.not_resumed),
+                    ("why", reason),
+                ],
             );
         } else if self.resumed > 0 {
-            log::info("connections continue after a leader change", &fields);
+            log::info(
+                "connections continue after a leader change",
+                &[("virtual_host", vhost), ("resumed", &self.resumed)],
+            );
         }
     }
 }
@@ -168,7 +175,7 @@ impl Registration {
         self.number
     }
 
-    /// Is notified when an offer arrives, or an operator closes the client.
+    /// Returns the signal that is notified when an offer arrives, or an operator closes the client.
     pub fn offered(&self) -> Arc<Notify> {
         Arc::clone(&self.offered)
     }
@@ -200,18 +207,21 @@ impl Registration {
 
     /// Sets this client's part of [`Relays::bytes`], and returns the total.
     pub fn set_bytes(&mut self, bytes: u64) -> u64 {
-        let all = &self.relays.bytes;
-        let change = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
+        let total = &self.relays.bytes;
+        // With wrapping arithmetic, the addition also applies a decrease.
+        let change = bytes.wrapping_sub(self.bytes);
+        self.bytes = bytes;
         if change != 0 {
-            all.fetch_add(change, Ordering::Relaxed);
+            total.fetch_add(change, Ordering::Relaxed);
         }
-        all.load(Ordering::Relaxed)
+        total.load(Ordering::Relaxed)
     }
 
     pub fn set_waiting(&mut self, is_waiting: bool) {
-        if std::mem::replace(&mut self.is_waiting, is_waiting) == is_waiting {
+        if self.is_waiting == is_waiting {
             return;
         }
+        self.is_waiting = is_waiting;
         let relays = &self.relays;
         let vhost = &self.vhost;
         if is_waiting {
@@ -229,11 +239,11 @@ impl Registration {
             .update(&self.vhost, |change| change.resumed += 1);
     }
 
-    pub fn count_not_resumed(&self, why: &str) {
+    pub fn count_not_resumed(&self, reason: &str) {
         self.relays.not_resumed.fetch_add(1, Ordering::Relaxed);
         self.relays.update(&self.vhost, |change| {
             change.not_resumed += 1;
-            change.why.get_or_insert_with(|| why.to_owned());
+            change.reason.get_or_insert_with(|| reason.to_owned());
         });
     }
 }

@@ -95,7 +95,7 @@ impl Trunks {
         let connected = self.connected.borrow();
         let usable = connected
             .iter()
-            .filter(|one| one.node == node && one.is_outgoing && !one.trunk.has_failed());
+            .filter(|entry| entry.node == node && entry.is_outgoing && !entry.trunk.has_failed());
         let turn = self.opened.fetch_add(1, Ordering::Relaxed) % TRUNKS_PER_NODE;
         let trunk = usable.take(turn + 1).last()?.trunk.clone();
         drop(connected);
@@ -121,19 +121,20 @@ impl Trunks {
     /// Waits until the other nodes have received all that was written so far, for at most `limit`.
     pub async fn flush(&self, limit: Duration) {
         let mut flushes = JoinSet::new();
-        for one in &*self.connected.borrow() {
-            let trunk = one.trunk.clone();
+        for entry in &*self.connected.borrow() {
+            let trunk = entry.trunk.clone();
             flushes.spawn(async move { trunk.flush().await });
         }
         let _ = timeout(limit, flushes.join_all()).await;
     }
 
-    /// Accepts trunks, and once `is_enabled`, keeps this node's own connected.
+    /// Accepts the trunks of other nodes. Once `is_enabled` returns true, it also keeps this node's
+    /// outgoing trunks connected.
     pub(crate) async fn run(self: Arc<Self>, mut views: Views, is_enabled: impl Fn() -> bool) {
-        let own = Arc::clone(&self);
+        let trunks = Arc::clone(&self);
         let watched = views.clone();
         self.peers.serve(SERVICE, move |from, stream| {
-            Arc::clone(&own).accept(from, stream, watched.clone())
+            Arc::clone(&trunks).accept(from, stream, watched.clone())
         });
         let mut connecting: BTreeMap<NodeId, JoinSet<()>> = BTreeMap::new();
         loop {
@@ -160,7 +161,7 @@ impl Trunks {
         loop {
             // The lanes to that node report why it cannot be reached.
             if let Ok(stream) = self.peers.open(node, SERVICE).await {
-                Box::pin(self.carry(node, stream)).await;
+                Box::pin(self.run_trunk(node, stream)).await;
             }
             sleep(RETRY_AFTER).await;
         }
@@ -173,28 +174,28 @@ impl Trunks {
             drop(views.wait_for(|view| !view.alive.contains(&from)).await);
         };
         tokio::select! {
-            () = Box::pin(self.carry(from, stream)) => {}
+            () = Box::pin(self.run_trunk(from, stream)) => {}
             () = lost => {}
         }
     }
 
     /// Runs a trunk until it fails.
-    async fn carry(&self, node: NodeId, stream: PeerStream) {
+    async fn run_trunk(&self, node: NodeId, stream: PeerStream) {
         #[cfg(target_os = "linux")]
         let _ =
             rustix::net::sockopt::set_tcp_user_timeout(stream.get_ref().0, UNACKNOWLEDGED_MS_MAX);
         let is_outgoing = matches!(stream, PeerStream::Client(_));
         let (trunk, task) = Trunk::over_tls(stream, acceptor(node, self.arrivals.clone()));
-        self.connected.send_modify(|all| {
-            all.retain(|one| !one.trunk.has_failed());
-            all.push(Connected {
+        self.connected.send_modify(|connected| {
+            connected.retain(|entry| !entry.trunk.has_failed());
+            connected.push(Connected {
                 node,
                 is_outgoing,
                 trunk,
             });
         });
-        let why = task.await;
-        log::debug("a trunk was closed", &[("node", &node), ("why", &why)]);
+        let reason = task.await;
+        log::debug("a trunk was closed", &[("node", &node), ("why", &reason)]);
     }
 }
 

@@ -16,8 +16,8 @@ pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
     let groups = cluster.engine().groups();
     for group in groups {
         let _storage = cluster.storage.lock();
-        if let Err(why) = checkpoint_replica(node, cluster, group) {
-            log::warn(CHECKPOINT_FAILED, &[("group", &group.0), ("why", &why)]);
+        if let Err(error) = checkpoint_replica(node, cluster, group) {
+            log::warn(CHECKPOINT_FAILED, &[("group", &group.0), ("why", &error)]);
         }
     }
     let vacant = cluster.engine().vacant_shards();
@@ -25,7 +25,7 @@ pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
         let _storage = cluster.storage.lock();
         match shard.release(&node.journal) {
             Ok(is_removed) => cluster.engine().released(&shard, is_removed),
-            Err(why) => log::warn(CHECKPOINT_FAILED, &[("why", &why)]),
+            Err(error) => log::warn(CHECKPOINT_FAILED, &[("why", &error)]),
         }
     }
     node.catalog.measure();
@@ -34,16 +34,23 @@ pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
 /// Estimates the total size of the followers' checkpoints, in bytes.
 pub(super) fn checkpoint_bytes(cluster: &Cluster) -> u64 {
     let groups = cluster.engine().groups();
-    let sizes = groups.into_iter().filter_map(|group| {
-        let topology = with_follower(cluster, group, |shard| shard.checkpoint_bytes_of_topology())?;
-        let queues = (0..).step_by(QUEUES_PER_SCAN).map_while(|from| {
-            with_follower(cluster, group, |shard| {
-                shard.checkpoint_bytes_of_queues(from)
-            })?
-        });
-        Some(topology + queues.sum::<u64>())
-    });
-    sizes.sum()
+    let mut total = 0;
+    for group in groups {
+        let Some(topology) =
+            with_follower(cluster, group, |shard| shard.checkpoint_bytes_of_topology())
+        else {
+            continue;
+        };
+        total += topology;
+        let mut from = 0;
+        while let Some(Some(bytes)) = with_follower(cluster, group, |shard| {
+            shard.checkpoint_bytes_of_queues(from)
+        }) {
+            total += bytes;
+            from += QUEUES_PER_SCAN;
+        }
+    }
+    total
 }
 
 /// Makes a checkpoint if the replica has changed and can have one now. The caller holds

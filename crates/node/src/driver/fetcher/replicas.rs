@@ -12,12 +12,15 @@ use menzil_model::fact::{read_chunk, read_message};
 use menzil_model::{Message, RecordIndex};
 use menzil_peers::{PeerStream, Peers, read_frame, write_frame};
 
-use super::{Fetch, Read, Source};
+use super::{Fetch, ReadResult};
 use crate::cluster::state::Cluster;
 use crate::driver::Node;
+use crate::storage::commit_log::FactReader;
 
 const SERVICE: &str = "record";
 const RECORD_BYTES_MAX: usize = 600 << 20;
+/// A request is a group and a fact index, each as a big-endian `u64`.
+const REQUEST_BYTES: usize = 16;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -28,21 +31,22 @@ const DAMAGED: u8 = 2;
 /// Reads from other replicas the messages that failed locally. Those that only an unreachable
 /// replica may have are removed from `read` and returned.
 pub(super) fn repair(
-    source: Source<'_>,
+    node: &Node,
+    facts: FactReader<'_>,
     group: GroupId,
     fetch: &Fetch,
-    read: &mut Read,
+    read: &mut ReadResult,
 ) -> Vec<FetchRequest> {
     let mut postponed = Vec::new();
-    let mut wanted = fetch.wanted.iter();
-    read.0.retain_mut(|(_, message)| {
-        let Some(wanted) = wanted
-            .next()
-            .filter(|one| message.is_none() && !one.is_paged())
-        else {
+    let mut requests = fetch.wanted.iter();
+    read.messages.retain_mut(|(_, message)| {
+        let Some(wanted) = requests.next() else {
             return true;
         };
-        match read_from_any(source, group, wanted) {
+        if message.is_some() || wanted.is_paged() {
+            return true;
+        }
+        match read_from_any(node, facts, group, wanted) {
             Ok(found) => *message = found,
             Err(Postponed) => postponed.push(*wanted),
         }
@@ -55,18 +59,21 @@ pub(super) fn repair(
 
 struct Postponed;
 
+/// Reads each record of a message from this node, or else from another replica. Returns `None` if
+/// the message is damaged everywhere.
 fn read_from_any(
-    (node, facts): Source<'_>,
+    node: &Node,
+    facts: FactReader<'_>,
     group: GroupId,
     wanted: &FetchRequest,
 ) -> Result<Option<Arc<Message>>, Postponed> {
     let mut records = Vec::new();
     for fact in wanted.chunks.facts().chain([wanted.origin.fact()]) {
-        let own = facts.read(fact);
-        match own.map_or_else(
-            |_| read_from_replicas(node, group, fact.0),
-            RecordCopy::Found,
-        ) {
+        let copy = match facts.read(fact) {
+            Ok(record) => RecordCopy::Found(record),
+            Err(_) => read_from_replicas(node, group, fact.0),
+        };
+        match copy {
             RecordCopy::Found(record) => records.push(record),
             RecordCopy::Damaged => return Ok(None),
             RecordCopy::Unknown => return Err(Postponed),
@@ -101,13 +108,14 @@ pub(crate) fn read_from_replicas(node: &Node, group: GroupId, fact: u64) -> Reco
     let view = cluster.view();
     let voters = status.members.voters.into_iter();
     let answers = voters.filter(|id| *id != cluster.me()).map(|other| {
-        let asked = request_record(Arc::clone(&cluster.peers), other, group, fact);
-        let asked = async { tokio::time::timeout(REPLY_TIMEOUT, asked).await.ok()? };
-        let answer = view
-            .alive
-            .contains(&other)
-            .then(|| cluster.block_on(asked)?);
-        answer.flatten().unwrap_or(RecordCopy::Unknown)
+        if !view.alive.contains(&other) {
+            return RecordCopy::Unknown;
+        }
+        let request = request_record(Arc::clone(&cluster.peers), other, group, fact);
+        match cluster.block_on(async { tokio::time::timeout(REPLY_TIMEOUT, request).await }) {
+            Some(Ok(Some(copy))) => copy,
+            _ => RecordCopy::Unknown,
+        }
     });
     let copy = RecordCopy::best(answers);
     if matches!(copy, RecordCopy::Found(_)) && node.alarms.log_limiter.take(node.clock.uptime_ms())
@@ -128,8 +136,8 @@ async fn request_record(
     fact: u64,
 ) -> Option<RecordCopy> {
     let mut stream = peers.open(other, SERVICE).await.ok()?;
-    let question = [group.0.to_be_bytes(), fact.to_be_bytes()].concat();
-    write_frame(&mut stream, &question).await.ok()?;
+    let request = [group.0.to_be_bytes(), fact.to_be_bytes()].concat();
+    write_frame(&mut stream, &request).await.ok()?;
     match &*read_frame(&mut stream, RECORD_BYTES_MAX).await.ok()? {
         [FOUND, record @ ..] => Some(RecordCopy::Found(record.to_vec())),
         [DAMAGED] => Some(RecordCopy::Damaged),
@@ -148,9 +156,9 @@ pub(crate) fn serve_records(node: &Arc<Node>, cluster: &Cluster) {
 }
 
 async fn serve_record(node: Arc<Node>, mut stream: PeerStream) -> Option<()> {
-    let question = read_frame(&mut stream, 16).await.ok()?;
-    let group = GroupId(u64::from_be_bytes(*question.first_chunk()?));
-    let fact = u64::from_be_bytes(*question.last_chunk()?);
+    let request = read_frame(&mut stream, REQUEST_BYTES).await.ok()?;
+    let group = GroupId(u64::from_be_bytes(*request.first_chunk()?));
+    let fact = u64::from_be_bytes(*request.last_chunk()?);
     let read = tokio::task::spawn_blocking(move || {
         let position = node.cluster.as_ref()?.engine().locate(group, fact)?;
         let record = RecordIndex(position.index);

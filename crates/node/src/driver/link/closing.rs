@@ -1,4 +1,4 @@
-//! What the orderly close of a connection needs from its link (ADR 0043).
+//! The methods of a [`ConnectionHandle`] for the orderly close of its connection (ADR 0043).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,7 +31,9 @@ impl ConnectionHandle {
 
     pub fn closes_for_transfer(&self) -> bool {
         let notices = self.notices.lock();
-        notices.as_ref().is_some_and(|one| one.closes_for_transfer)
+        notices
+            .as_ref()
+            .is_some_and(|notices| notices.closes_for_transfer)
     }
 
     /// The bytes that have arrived and are not read yet. The kernel is asked, because the runtime
@@ -49,7 +51,11 @@ impl ConnectionHandle {
         let Some(marks) = self.shard().map(|shard| &shard.marks) else {
             return true;
         };
-        let has_ended = || marks.leadership().is_some_and(|one| one.has_ended());
+        let has_ended = || {
+            marks
+                .leadership()
+                .is_some_and(|leadership| leadership.has_ended())
+        };
         loop {
             let is_final = has_ended() || self.broken.load(Ordering::Acquire);
             let committed = marks.committed();

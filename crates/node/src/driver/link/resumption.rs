@@ -1,4 +1,5 @@
-//! What a leader tells the entry node of a resumable client, beside the client's output (ADR 0037).
+//! The tickets and progress reports that a leader sends to the entry node of a resumable client,
+//! alongside the client's output (ADR 0037).
 //!
 //! Invariants: the ticket precedes the output that was produced after it, progress precedes the
 //! output that the same commit releases, and a deposed leader sends such a client nothing more.
@@ -25,7 +26,7 @@ pub struct Resumption {
     /// When the first leader accepted the client, in milliseconds since 1970.
     pub connected_at_ms: u64,
     reports: Mutex<Reports>,
-    /// What the previous leader did not execute. It is read before the substream.
+    /// The input that the previous leader did not execute. It is read before the substream.
     moved_input: Mutex<VecDeque<u8>>,
 }
 
@@ -34,7 +35,8 @@ struct Reports {
     stage: Stage,
     /// A ticket that is not sent yet.
     ticket: Option<Vec<u8>>,
-    /// Each with the index that it waits for. The input that a relay keeps limits their number.
+    /// The unsent reports, each with the fact index whose commit it waits for. The input that a
+    /// relay keeps limits their number.
     progress: VecDeque<(u64, Progress)>,
 }
 
@@ -60,7 +62,7 @@ impl Resumption {
         }
     }
 
-    /// For a client whose record the previous leader wrote.
+    /// Creates the state of a client whose record the previous leader wrote.
     pub fn continued(client: ClientId, connected_at_ms: u64, moved_input: Vec<u8>) -> Self {
         let reports = Reports {
             stage: Stage::Registered,
@@ -88,12 +90,12 @@ impl Resumption {
         self.moved_input.lock().len()
     }
 
-    /// Takes the rest of that input.
+    /// Takes the unread input that has come with a move.
     pub fn take_moved_input(&self) -> Vec<u8> {
         std::mem::take(&mut *self.moved_input.lock()).into()
     }
 
-    /// The next flush sends it, once the client has a record.
+    /// Sets the ticket. The next flush sends it, once the client has a record.
     pub fn set_ticket(&self, ticket: Vec<u8>) {
         self.reports.lock().ticket = Some(ticket);
     }
@@ -141,22 +143,27 @@ impl Reports {
         {
             return Some(TunnelMessage::Ticket { term, ticket });
         }
-        let is_due = |(index, _): &&(u64, Progress)| *index <= committed;
-        loop {
-            self.progress.front().filter(is_due)?;
-            let (_, progress) = self.progress.pop_front()?;
-            let next = self.progress.front().filter(is_due);
-            if !next.is_some_and(|(_, next)| supersedes(next, &progress)) {
+        while let Some((_, progress)) = self.progress.pop_front_if(|(index, _)| *index <= committed)
+        {
+            let is_superseded = self
+                .progress
+                .front()
+                .is_some_and(|(index, next)| *index <= committed && supersedes(next, &progress));
+            if !is_superseded {
                 return Some(TunnelMessage::Progress(progress));
             }
         }
+        None
     }
 }
 
-/// Whether `later` says all that `earlier` does. One commit often covers many small batches.
+/// Whether `later` makes `earlier` redundant. One commit often covers many small batches.
 fn supersedes(later: &Progress, earlier: &Progress) -> bool {
-    let key = |one: &ChannelProgress| (one.channel, one.opening);
-    earlier.channels.iter().all(|one| one.outcomes.is_empty())
+    let key = |progress: &ChannelProgress| (progress.channel, progress.opening);
+    earlier
+        .channels
+        .iter()
+        .all(|progress| progress.outcomes.is_empty())
         && earlier
             .channels
             .iter()
@@ -192,19 +199,23 @@ impl ConnectionHandle {
         }
     }
 
-    /// The connection continues on another leader, so its end on this node is not reported.
+    /// Marks the connection as continuing on another leader, so that its end on this node is not
+    /// reported.
     pub fn hand_on(&self) {
         *self.opened.lock() = None;
         self.flow.publisher.store(false, Ordering::Relaxed);
         self.flow.is_blocked.store(false, Ordering::Relaxed);
     }
 
-    /// For a connection that has ended: whether the removal of its record gets committed. That may
-    /// happen even after a move has closed the log. True if it has had no record.
+    /// Waits until the removal of a closed connection's record is committed, which may happen even
+    /// after a move has closed the log. Returns false if the leadership ends first, and true if the
+    /// connection had no record.
     pub async fn commit_removal(&self, node: &Node) -> bool {
-        let stage = self.resumption().map(|one| one.reports.lock().stage);
+        let stage = self
+            .resumption()
+            .map(|resumption| resumption.reports.lock().stage);
         let leadership = self.shard().and_then(|shard| shard.marks.leadership());
-        let Some((stage, leadership)) = stage.zip(leadership) else {
+        let (Some(stage), Some(leadership)) = (stage, leadership) else {
             return true;
         };
         let index = match stage {
@@ -220,7 +231,7 @@ impl ConnectionHandle {
         is_committed()
     }
 
-    /// Has the progress sent once `index` is committed.
+    /// Queues a progress report, which is sent once `index` is committed.
     pub(in crate::driver) fn queue_progress(&self, index: u64, progress: Progress) {
         let Some(resumption) = self.resumption() else {
             return;
@@ -230,7 +241,8 @@ impl ConnectionHandle {
             .lock()
             .progress
             .push_back((index, progress));
-        // The connection's own batches have marked it, so its task is seldom woken.
+        // The connection's own batches have already marked it for a flush, so its task is seldom
+        // woken.
         if !self.needs_flush.load(Ordering::Acquire) {
             self.wake.notify_one();
         }
@@ -245,8 +257,12 @@ impl ConnectionHandle {
         resumption: &Resumption,
         outbound: &mut Outbound,
     ) -> Option<Corked<'a>> {
-        let (substream, leadership) = self.substream().zip(shard.marks.leadership())?;
-        let (mut reports, mut corked) = (resumption.reports.lock(), None);
+        let substream = self.substream()?;
+        let leadership = shard.marks.leadership()?;
+        let mut reports = resumption.reports.lock();
+        let mut corked = None;
+
+        // This sends what is committed, and returns whether anything still waits for a commit.
         let mut release = || {
             let committed = leadership.committed();
             while let Some(message) = reports.take_due(leadership.term, committed) {
@@ -261,6 +277,7 @@ impl ConnectionHandle {
             shard.waiting.lock().push(Arc::clone(self));
             release();
         }
+
         // This is checked with the outbound locked, so no close that the end of the leadership has
         // caused can pass.
         let is_deposed = match reports.stage {
@@ -280,8 +297,8 @@ impl ConnectionHandle {
         let group = node
             .cluster
             .as_ref()
-            .and_then(|one| one.group_of(shard.name.as_bytes()));
-        if group != shard.marks.leadership().map(|one| one.group) {
+            .and_then(|cluster| cluster.group_of(shard.name.as_bytes()));
+        if group != shard.marks.leadership().map(|leadership| leadership.group) {
             return;
         }
         substream.reset();
@@ -332,7 +349,7 @@ mod tests {
 
     #[test]
     fn progress_waits_for_its_commit_and_is_skipped_only_if_nothing_is_lost() {
-        let all = [
+        let queued = [
             (10, progress(1, 1, false)),
             (11, progress(1, 2, true)),
             (12, progress(1, 3, false)),
@@ -340,10 +357,10 @@ mod tests {
             (20, progress(2, 2, false)),
         ];
         let mut reports = Reports {
-            progress: all.iter().cloned().collect(),
+            progress: queued.iter().cloned().collect(),
             ..Reports::default()
         };
-        let message = |at: usize| TunnelMessage::Progress(all[at].1.clone());
+        let message = |index: usize| TunnelMessage::Progress(queued[index].1.clone());
         assert_eq!(due(&mut reports, 9), []);
         assert_eq!(due(&mut reports, 19), [1, 2, 3].map(message));
         assert_eq!(due(&mut reports, 20), [message(4)]);

@@ -11,7 +11,7 @@ pub struct Census {
     shards: BTreeMap<ShardId, Option<Name>>,
     /// The virtual hosts in the catalog's checkpoint. One added by a later record may have no shard
     /// yet.
-    described: BTreeSet<Name>,
+    catalogued: BTreeSet<Name>,
 }
 
 impl Census {
@@ -31,9 +31,9 @@ impl Census {
                 && let [name] = key.as_slice()
             {
                 if value.is_none() {
-                    self.described.remove(name);
+                    self.catalogued.remove(name);
                 } else if is_checkpoint {
-                    self.described.insert(name.clone());
+                    self.catalogued.insert(name.clone());
                 }
             }
         }
@@ -43,11 +43,13 @@ impl Census {
     /// without gaps, and each virtual host in the catalog has one.
     pub fn missing_shards(&self) -> Vec<ShardId> {
         let last = self.shards.keys().next_back().map_or(0, |last| last.0);
-        let all = (1..last).map(ShardId);
-        let mut missing: Vec<ShardId> = all.filter(|id| !self.shards.contains_key(id)).collect();
+        let expected = (1..last).map(ShardId);
+        let mut missing: Vec<ShardId> = expected
+            .filter(|id| !self.shards.contains_key(id))
+            .collect();
         // A crash during a deletion leaves the name in the catalog and the shard vacant.
         let names: Option<BTreeSet<Name>> = self.shards.values().cloned().collect();
-        if missing.is_empty() && names.is_some_and(|names| !self.described.is_subset(&names)) {
+        if missing.is_empty() && names.is_some_and(|names| !self.catalogued.is_subset(&names)) {
             missing.push(ShardId(last + 1));
         }
         missing

@@ -3,28 +3,30 @@
 use std::sync::atomic::Ordering;
 
 use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Shard, Subject};
-use menzil_model::{ConnectionId, Fact, Name, QueueId, ShardId};
+use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
-use super::{Batch, FlushList, ShardDriver, State};
+use super::{Batch, FlushList, InstanceId, ShardDriver, State};
 use crate::driver::Node;
 use crate::metadata::catalog::VirtualHost;
 use crate::monitoring::meters::Totals;
 use crate::storage::null_log::NullLog;
 
 impl ShardDriver {
-    /// Identifies this virtual host among all that have used, or will use, the same shard.
-    pub(crate) fn instance_id(&self) -> (ShardId, u64) {
-        (self.id, self.serial)
+    pub(crate) fn instance_id(&self) -> InstanceId {
+        InstanceId {
+            shard: self.id,
+            serial: self.serial,
+        }
     }
 
     /// Applies the virtual host's limits, defaults and traces from the catalog.
-    pub(crate) fn apply_catalog_entry(&self, described: &VirtualHost) {
+    pub(crate) fn apply_catalog_entry(&self, entry: &VirtualHost) {
         self.state
             .lock()
             .shard
-            .set_virtual_host_options(described.terms());
-        self.set_tracing(described.tracing);
-        self.apply_stored_traces(&described.message_traces);
+            .set_virtual_host_options(entry.terms());
+        self.set_tracing(entry.tracing);
+        self.apply_stored_traces(&entry.message_traces);
     }
 
     /// See [`Shard::set_quorum_priorities`].
@@ -49,10 +51,10 @@ impl ShardDriver {
             .cloned()
             .unwrap_or_default();
         self.with_batch(node, |batch, touched| {
-            let (shard, mut outlet, log) = batch.parts(touched);
+            let (shard, mut effects, log) = batch.parts(touched);
             shard.set_link_sources(sources.names);
             shard.set_link_creators(&sources.creators, log);
-            shard.release_kept_sources(outlet.now_ms, log, &mut outlet);
+            shard.release_kept_sources(effects.now_ms, log, &mut effects);
         });
     }
 
@@ -81,7 +83,8 @@ impl ShardDriver {
         });
     }
 
-    /// Returns once the current policies apply to every queue and exchange. Not for tasks.
+    /// Blocks until the current policies apply to every queue and exchange. Async tasks must not
+    /// call it.
     pub fn finish_policies(&self, node: &Node) {
         let mut is_applying = true;
         while is_applying {
@@ -104,7 +107,7 @@ impl ShardDriver {
     pub(super) fn vacate_locked(&self, node: &Node, state: &mut State) -> (Shard, Totals) {
         let empty = Shard::new(node.shards.settings.clone());
         if self.is_deleted() {
-            // A move has exported it.
+            // A move has already exported the shard.
             return (empty, Totals::default());
         }
         if self.marks.leadership().is_none() {
@@ -147,7 +150,8 @@ impl Batch<'_> {
         shard.hold_queues_of(connection, log);
     }
 
-    /// Call it before the channel's consumer of that queue is cancelled for lack of a permission.
+    /// Puts a hold on a queue; see [`Shard::hold_queue`]. Call it before the channel's consumer of
+    /// that queue is cancelled for lack of a permission.
     pub fn hold_queue(&mut self, channel: ChannelKey, name: &[u8], touched: &mut FlushList) {
         let (shard, _, log) = self.parts(touched);
         shard.excuse_deliveries(channel);
@@ -183,11 +187,12 @@ impl Batch<'_> {
         shard.interrupt_all(log);
     }
 
-    /// Journals what a successor needs that gets no handoff, and so starts as after a crash.
+    /// Writes the facts that a successor needs if it gets no handoff, and therefore starts as after
+    /// a crash.
     pub(crate) fn prepare_transfer(&mut self) {
         let mut touched = FlushList::new();
-        let (shard, outlet, log) = self.parts(&mut touched);
-        shard.renew_due_sessions(outlet.now_ms, log);
+        let (shard, effects, log) = self.parts(&mut touched);
+        shard.renew_due_sessions(effects.now_ms, log);
         shard.record_undelivered(log);
     }
 
@@ -204,34 +209,34 @@ impl Batch<'_> {
     /// See [`Shard::deny`].
     pub fn deny(
         &mut self,
-        asked: (ChannelKey, Option<&Request>),
+        request: (ChannelKey, Option<&Request>),
         refusal: Refusal,
         touched: &mut FlushList,
     ) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.deny(outlet.now_ms, asked, refusal, log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.deny(effects.now_ms, request, refusal, log, &mut effects);
     }
 
     /// See [`Shard::defer_discards`].
     pub(crate) fn defer_discards(&mut self, id: QueueId, defers: bool, touched: &mut FlushList) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.defer_discards(outlet.now_ms, id, defers, log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.defer_discards(effects.now_ms, id, defers, log, &mut effects);
     }
 
     /// See [`Shard::pause_deliveries`].
     pub fn pause_deliveries(&mut self, id: ConnectionId, is_paused: bool, touched: &mut FlushList) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.pause_deliveries(outlet.now_ms, id, is_paused, log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.pause_deliveries(effects.now_ms, id, is_paused, log, &mut effects);
     }
 
     /// See [`Shard::review_connection`].
     pub fn review_connection(
         &mut self,
-        who: (ConnectionId, bool),
-        may: &mut dyn FnMut(Subject<'_>) -> bool,
+        connection: (ConnectionId, bool),
+        is_permitted: &mut dyn FnMut(Subject<'_>) -> bool,
         touched: &mut FlushList,
     ) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.review_connection(outlet.now_ms, who, may, log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.review_connection(effects.now_ms, connection, is_permitted, log, &mut effects);
     }
 }

@@ -5,11 +5,12 @@ use bytes::Bytes;
 use super::{Batch, FlushList};
 
 impl Batch<'_> {
-    /// See [`menzil_core::Shard::add_audit_record`]. False too if the shard is no longer served.
+    /// See [`menzil_core::Shard::add_audit_record`]. Also returns false if the shard is no longer
+    /// served.
     pub(crate) fn add_audit_record(&mut self, record: &Bytes, touched: &mut FlushList) -> bool {
         let is_served = !self.driver.is_deleted();
-        let (shard, outlet, log) = self.parts(touched);
-        is_served && shard.add_audit_record(outlet.now_ms, record, log)
+        let (shard, effects, log) = self.parts(touched);
+        is_served && shard.add_audit_record(effects.now_ms, record, log)
     }
 
     /// See [`menzil_core::Shard::remove_audit_records`].

@@ -11,32 +11,32 @@ impl ShardDriver {
     /// See [`menzil_core::Shard::set_ingest_rules`].
     pub(crate) fn set_ingest_rules(&self, node: &Node, rules: InEffect) {
         self.with_batch(node, |batch, touched| {
-            let (shard, outlet, log) = batch.parts(touched);
-            rules.apply(outlet.now_ms, shard, log);
+            let (shard, effects, log) = batch.parts(touched);
+            rules.apply(effects.now_ms, shard, log);
         });
     }
 
     /// See [`menzil_core::Shard::add_ingest_rule`].
     pub(crate) fn add_ingest_rule(&self, node: &Node, rule: (CollectionRules, Option<u64>)) {
         self.with_batch(node, |batch, touched| {
-            let (shard, outlet, log) = batch.parts(touched);
-            shard.add_ingest_rule(outlet.now_ms, rule, log);
+            let (shard, effects, log) = batch.parts(touched);
+            shard.add_ingest_rule(effects.now_ms, rule, log);
         });
     }
 
     /// See [`menzil_core::Shard::settle_backlog`].
     pub fn settle_backlog(&self, node: &Node, stored: (QueueId, Sequence), damaged: &[Sequence]) {
         self.with_batch(node, |batch, touched| {
-            let (shard, mut outlet, log) = batch.parts(touched);
-            shard.settle_backlog(outlet.now_ms, stored, damaged, log, &mut outlet);
+            let (shard, mut effects, log) = batch.parts(touched);
+            shard.settle_backlog(effects.now_ms, stored, damaged, log, &mut effects);
         });
     }
 
     /// See [`menzil_core::Shard::delete_backlog`].
     pub fn delete_backlog(&self, node: &Node, collection: &CollectionName) {
         self.with_batch(node, |batch, touched| {
-            let (shard, outlet, log) = batch.parts(touched);
-            shard.delete_backlog(outlet.now_ms, collection, log);
+            let (shard, effects, log) = batch.parts(touched);
+            shard.delete_backlog(effects.now_ms, collection, log);
         });
     }
 }

@@ -55,17 +55,21 @@ impl<T> TimedMutex<T> {
 
     pub(super) fn lock(&self) -> TimedGuard<'_, T> {
         let guard = self.mutex.lock();
-        let records = &self.records;
-        let since = Instant::now();
-        let hold = Hold { records, since };
+        let hold = Hold {
+            records: &self.records,
+            since: Instant::now(),
+        };
         TimedGuard { hold, guard }
     }
 
     /// The longest hold that ended in this minute or the one before.
     pub(super) fn longest_hold(&self) -> Duration {
         let minute = self.records.minute(Instant::now());
-        let all = self.records.by_minute.iter().map(|one| one.load(Relaxed));
-        let longest = all
+        let longest = self
+            .records
+            .by_minute
+            .iter()
+            .map(|record| record.load(Relaxed))
             .filter(|record| (record >> MICROSECOND_BITS) + 1 >= minute)
             .map(|record| record & MICROSECONDS_MAX)
             .max();

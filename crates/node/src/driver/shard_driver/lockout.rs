@@ -32,8 +32,8 @@ impl Batch<'_> {
 
     /// See [`menzil_core::Shard::renew_session`].
     pub fn renew_session(&mut self, id: QueueId, touched: &mut FlushList) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.renew_session(outlet.now_ms, id, log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.renew_session(effects.now_ms, id, log, &mut effects);
     }
 
     /// See [`menzil_core::Shard::renew_queues_of`].

@@ -35,18 +35,19 @@ pub(crate) struct ShardExport {
     pub(crate) log: ClosedLog,
     /// The exported connections.
     pub(crate) connections: BTreeMap<ConnectionId, RelaySeed>,
-    /// It owns the pages that the export has yet to read.
+    /// The old shard, which owns the pages that the export has yet to read.
     pub(crate) shard: Shard,
 }
 
 impl ShardDriver {
-    /// `None` once a move has begun: the caller then waits for the next leader.
+    /// Admits a new client. Returns `None` once a move has begun; the caller then waits for the
+    /// next leader.
     pub fn admit(&self) -> Option<Admission> {
         let guard = Arc::clone(&self.admissions).try_read_owned().ok()?;
         let admits = self
             .marks
             .leadership()
-            .is_none_or(|one| one.admits_clients());
+            .is_none_or(|leadership| leadership.admits_clients());
         admits.then_some(Admission {
             _guard: guard,
             request: parking_lot::Mutex::default(),
@@ -75,10 +76,14 @@ impl ShardDriver {
     pub(crate) fn close_for_transfer(&self, survives: fn(&ConnectionHandle) -> bool) -> bool {
         let state = self.state.lock();
         let mut has_any = false;
-        for link in state.connections.values().filter(|link| !survives(link)) {
+        for connection in state
+            .connections
+            .values()
+            .filter(|connection| !survives(connection))
+        {
             has_any = true;
-            if !link.closes_for_transfer() {
-                link.close_for_transfer();
+            if !connection.closes_for_transfer() {
+                connection.close_for_transfer();
             }
         }
         has_any
@@ -88,16 +93,17 @@ impl ShardDriver {
     /// request.
     pub(crate) fn request_move(&self) -> Vec<(ConnectionId, oneshot::Receiver<Quiesced>)> {
         let state = self.state.lock();
-        let asked = state
+        let mut answers = Vec::new();
+        for connection in state
             .connections
             .values()
-            .filter(|link| link.can_move())
-            .map(|link| {
-                let (request, answer) = MoveRequest::new();
-                link.request_move(request);
-                (link.id, answer)
-            });
-        asked.collect()
+            .filter(|connection| connection.can_move())
+        {
+            let (request, answer) = MoveRequest::new();
+            connection.request_move(request);
+            answers.push((connection.id, answer));
+        }
+        answers
     }
 
     /// Exports the shard with those connections, closes its log, and empties it. `None` if the
@@ -107,23 +113,27 @@ impl ShardDriver {
         node: &Node,
         clients: &[(ConnectionId, ClientId)],
     ) -> Option<(ShardExport, Totals)> {
-        let (cluster, leadership) = node.cluster.as_ref().zip(self.marks.leadership())?;
+        let cluster = node.cluster.as_ref()?;
+        let leadership = self.marks.leadership()?;
         // Only a batch tells the shard of the lockout, after which `x-expires` begins again.
         drop(self.batch(node));
         let mut state = self.state.lock();
         if leadership.is_over() {
             return None;
         }
+
+        // A client that is connected to this node gets a record, and the state from which its relay
+        // starts.
         let mut log = node.log.of(self.id, &self.marks);
         let mut connections = BTreeMap::new();
         for &(id, client) in clients {
-            let link = state.connections.get(&id);
-            let is_direct = link.map(|link| link.tunnel_origin.is_none());
-            let Some(is_direct) = is_direct.filter(|_| state.shard.move_obstacle(id).is_none())
-            else {
+            let Some(connection) = state.connections.get(&id) else {
                 continue;
             };
-            if !is_direct {
+            if state.shard.move_obstacle(id).is_some() {
+                continue;
+            }
+            if connection.tunnel_origin.is_some() {
                 connections.insert(id, RelaySeed::default());
             } else if state.shard.register_client(id, client, &mut log).is_some() {
                 let channels = state.shard.describe_client(id);
@@ -131,10 +141,17 @@ impl ShardDriver {
                 connections.insert(id, RelaySeed { channels, session });
             }
         }
+
+        // The shard stays locked until the log is closed, so no fact can follow the export.
         let ids: Vec<ConnectionId> = connections.keys().copied().collect();
         let export = state.shard.export(&ids, &mut log);
         drop(log);
         let closed = cluster.engine().close_log(leadership)?;
+        debug_assert!(
+            leadership.is_over(),
+            "an exported shard can still append facts"
+        );
+
         let connections: BTreeMap<_, _> = export
             .connections()
             .into_iter()

@@ -24,16 +24,16 @@ impl ShardDriver {
     /// Ends the sessions whose encoded owner `is_selected`. False if there are none.
     pub(crate) fn revoke_sessions(&self, node: &Node, is_selected: impl Fn(&Name) -> bool) -> bool {
         self.change_sessions(node, is_selected, |client, batch, touched| {
-            let (shard, mut outlet, log) = batch.parts(touched);
-            shard.revoke_session(outlet.now_ms, client.session, log, &mut outlet);
+            let (shard, mut effects, log) = batch.parts(touched);
+            shard.revoke_session(effects.now_ms, client.session, log, &mut effects);
         })
     }
 
     /// See [`menzil_core::Shard::set_users_deleted_through`].
     pub(crate) fn set_users_deleted_through(&self, node: &Node, number: u64) {
         self.with_batch(node, |batch, touched| {
-            let (shard, mut outlet, log) = batch.parts(touched);
-            shard.set_users_deleted_through(outlet.now_ms, number, log, &mut outlet);
+            let (shard, mut effects, log) = batch.parts(touched);
+            shard.set_users_deleted_through(effects.now_ms, number, log, &mut effects);
         });
     }
 
@@ -45,9 +45,9 @@ impl ShardDriver {
         change: impl Fn(&SessionClient, &mut Batch<'_>, &mut FlushList),
     ) -> bool {
         let sessions = self.inspect(|shard| shard.sessions_of(is_selected));
-        for some in sessions.chunks(SESSIONS_PER_BATCH) {
+        for chunk in sessions.chunks(SESSIONS_PER_BATCH) {
             self.with_batch(node, |batch, touched| {
-                for id in some {
+                for id in chunk {
                     if let Some(client) = batch.shard().session_client(*id) {
                         change(&client, batch, touched);
                     }
@@ -59,7 +59,10 @@ impl ShardDriver {
 
     /// See [`menzil_core::Shard::compact_idle_sessions`].
     pub(crate) fn compact_idle_sessions(&self, node: &Node) {
-        let mut next = self.inspect(|shard| shard.session_count() > 0).then_some(0);
+        if self.inspect(|shard| shard.session_count() == 0) {
+            return;
+        }
+        let mut next = Some(0);
         while let Some(from) = next {
             next = self.with_batch(node, |batch, _| {
                 batch.state.shard.compact_idle_sessions(from)
@@ -70,8 +73,8 @@ impl ShardDriver {
     /// See [`menzil_core::Shard::set_session_credit`].
     pub(crate) fn set_session_credit(&self, node: &Node, credit_bytes: u64) {
         self.with_batch(node, |batch, touched| {
-            let (shard, mut outlet, log) = batch.parts(touched);
-            shard.set_session_credit(outlet.now_ms, credit_bytes, log, &mut outlet);
+            let (shard, mut effects, log) = batch.parts(touched);
+            shard.set_session_credit(effects.now_ms, credit_bytes, log, &mut effects);
         });
     }
 
@@ -100,17 +103,18 @@ impl ShardDriver {
         let mut count = 0;
         for client_id in clients {
             self.with_batch(node, |batch, touched| {
-                let (shard, mut outlet, log) = batch.parts(touched);
+                let (shard, mut effects, log) = batch.parts(touched);
                 if shard
                     .view_session(&client_id)
-                    .is_some_and(|one| is_selected(shard, &one))
+                    .is_some_and(|session| is_selected(shard, &session))
                 {
-                    shard.delete_session(outlet.now_ms, &client_id, log, &mut outlet);
+                    shard.delete_session(effects.now_ms, &client_id, log, &mut effects);
                     count += 1;
                 }
             });
         }
-        node.log.sync_blocking(&self.marks).map(|()| count)
+        node.log.sync_blocking(&self.marks)?;
+        Ok(count)
     }
 
     /// Deletes the retained messages that match a filter, but no slice that would exceed `count_max`.
@@ -123,15 +127,15 @@ impl ShardDriver {
         count_max: usize,
     ) -> Result<Option<(usize, bool)>, NotLeader> {
         let mut count = 0;
-        let mut behind = None::<Vec<u8>>;
+        let mut cursor = None::<Vec<u8>>;
         while !*node.stopping.borrow() {
             let slice = self.with_batch(node, |batch, touched| {
-                let (shard, mut outlet, log) = batch.parts(touched);
-                let after = behind.as_deref();
+                let (shard, mut effects, log) = batch.parts(touched);
+                let after = cursor.as_deref();
                 let fits = count_max == usize::MAX
                     || count + shard.view_retained(filter, after).found.len() <= count_max;
                 fits.then(|| {
-                    shard.delete_retained(outlet.now_ms, (filter, after), log, &mut outlet)
+                    shard.delete_retained(effects.now_ms, (filter, after), log, &mut effects)
                 })
             });
             let Some(slice) = slice else {
@@ -140,14 +144,15 @@ impl ShardDriver {
             // Sync after each step, or millions of deletions could queue up for the disk.
             node.log.sync_blocking(&self.marks)?;
             count += slice.found.len();
-            behind = slice.behind;
-            if behind.is_none() {
+            cursor = slice.behind;
+            if cursor.is_none() {
                 return Ok(Some((count, true)));
             }
         }
         Ok(None)
     }
 
+    /// Runs `work` in a batch, then yields the shard's lock and flushes the output.
     pub(crate) fn with_batch<T>(
         &self,
         node: &Node,
@@ -155,18 +160,23 @@ impl ShardDriver {
     ) -> T {
         let mut touched = FlushList::new();
         let mut batch = self.batch(node);
-        let done = work(&mut batch, &mut touched);
+        let result = work(&mut batch, &mut touched);
         batch.yield_lock();
         node.flush(&mut touched);
-        done
+        result
     }
 }
 
 impl Batch<'_> {
     /// See [`menzil_core::Shard::review_permissions`].
-    pub fn review_permissions(&mut self, id: QueueId, may: Permitted<'_>, touched: &mut FlushList) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.review_permissions(outlet.now_ms, (id, may), log, &mut outlet);
+    pub fn review_permissions(
+        &mut self,
+        id: QueueId,
+        permitted: Permitted<'_>,
+        touched: &mut FlushList,
+    ) {
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.review_permissions(effects.now_ms, (id, permitted), log, &mut effects);
     }
 
     /// See [`menzil_core::Shard::review_rules`].
@@ -176,8 +186,8 @@ impl Batch<'_> {
         rights: Option<Arc<TopicRights>>,
         touched: &mut FlushList,
     ) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.review_rules(outlet.now_ms, (id, rights), log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.review_rules(effects.now_ms, (id, rights), log, &mut effects);
     }
 
     /// See [`menzil_core::Shard::set_session_owner`].
@@ -187,14 +197,14 @@ impl Batch<'_> {
         owner: &SessionOwner,
         touched: &mut FlushList,
     ) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.set_session_owner(outlet.now_ms, (id, owner), log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.set_session_owner(effects.now_ms, (id, owner), log, &mut effects);
     }
 
     /// See [`menzil_core::Shard::set_session_user`].
     pub fn set_session_user(&mut self, id: QueueId, user: Name, touched: &mut FlushList) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.set_session_user(outlet.now_ms, (id, user), log, &mut outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.set_session_user(effects.now_ms, (id, user), log, &mut effects);
     }
 
     /// See [`menzil_core::Shard::import_mqtt`].
@@ -203,8 +213,8 @@ impl Batch<'_> {
         step: Step<'_>,
         touched: &mut FlushList,
     ) -> Result<Option<QueueId>, Refusal> {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.import_mqtt(outlet.now_ms, step, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.import_mqtt(effects.now_ms, step, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::set_session_patterns`].
@@ -215,18 +225,21 @@ impl Batch<'_> {
     /// [`Batch::publish_topic`] for a Redis client, whose reply is the number of subscribers.
     pub fn publish_counted(
         &mut self,
-        link: &Arc<ConnectionHandle>,
+        connection: &Arc<ConnectionHandle>,
         publish: &TopicPublish<'_>,
         touched: &mut FlushList,
     ) {
         // Dropping the dispatcher stops the node if the shard panics.
-        let (shard, outlet, _) = self.parts(touched);
-        let subscribers = shard.count_subscribers(link.id, publish);
-        drop(outlet);
-        if let Some(outbound) = self.outbound(link, touched).and_then(|one| one.resp()) {
+        let (shard, effects, _) = self.parts(touched);
+        let subscribers = shard.count_subscribers(connection.id, publish);
+        drop(effects);
+        if let Some(outbound) = self
+            .outbound(connection, touched)
+            .and_then(|outbound| outbound.resp())
+        {
             outbound.subscribers = subscribers as u64;
         }
-        self.publish_topic(link.id, publish, touched);
+        self.publish_topic(connection.id, publish, touched);
     }
 
     /// [`Batch::publish_topic`] for a client that has a record.
@@ -238,9 +251,9 @@ impl Batch<'_> {
     ) {
         let waits = publish.qos > 0 || publish.retain;
         let from = (connection, if waits { self.barrier.after(0) } else { 0 });
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.publish_topic_with_progress(outlet.now_ms, from, publish, log, &mut outlet);
-        drop(outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.publish_topic_with_progress(effects.now_ms, from, publish, log, &mut effects);
+        drop(effects);
         let sizes = &mut self.state.meters.mqtt_sizes;
         sizes.observe(&BYTES, publish.payload_bytes(), 1);
     }
@@ -255,15 +268,17 @@ impl Batch<'_> {
     /// Adds a connection with [`menzil_core::Shard::resume_session_client`].
     pub fn resume_session_client(
         &mut self,
-        link: &Arc<ConnectionHandle>,
+        connection: &Arc<ConnectionHandle>,
         resumed: ResumedSessionClient<'_>,
         touched: &mut FlushList,
     ) -> Result<(), &'static str> {
-        let resumption = link.resumption().ok_or("the connection has no record")?;
-        self.add_connection(link);
-        let (shard, mut outlet, log) = self.parts(touched);
-        let ids = (link.id, resumption.client);
-        shard.resume_session_client(outlet.now_ms, ids, resumed, log, &mut outlet)
+        let resumption = connection
+            .resumption()
+            .ok_or("the connection has no record")?;
+        self.add_connection(connection);
+        let (shard, mut effects, log) = self.parts(touched);
+        let ids = (connection.id, resumption.client);
+        shard.resume_session_client(effects.now_ms, ids, resumed, log, &mut effects)
     }
 
     /// Reports the shard's queued QoS 0 bytes to the node, and updates the shard's limit for them.

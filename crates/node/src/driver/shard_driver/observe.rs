@@ -1,4 +1,4 @@
-//! What a batch records for monitoring: measurements, flow control, events and traces.
+//! Records the measurements, flow control charges and events of a batch.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use crate::storage::commit_log::{Appended, Turn};
 
 /// Measurements of a batch of commands from one connection.
 pub(super) struct BatchMetrics<'a> {
-    pub(super) link: &'a ConnectionHandle,
+    pub(super) connection: &'a ConnectionHandle,
     since: Instant,
     before: PublishCounters,
     declares: u64,
@@ -30,7 +30,7 @@ impl ShardDriver {
     pub fn batch_for_connection<'a>(
         &'a self,
         node: &'a Node,
-        link: &'a ConnectionHandle,
+        connection: &'a ConnectionHandle,
     ) -> Batch<'a> {
         let since = Instant::now();
         let mut batch = self.batch(node);
@@ -38,7 +38,7 @@ impl ShardDriver {
         shard.set_near_watermark(node.alarms.is_near_limit());
         let before = PublishCounters::of(&shard.counters());
         batch.metrics = Some(BatchMetrics {
-            link,
+            connection,
             since,
             before,
             declares: 0,
@@ -84,8 +84,8 @@ impl Batch<'_> {
 
     /// See [`menzil_core::Shard::announce`].
     pub(crate) fn announce(&mut self, notice: Notice, touched: &mut FlushList) -> bool {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.announce(outlet.now_ms, notice, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.announce(effects.now_ms, notice, log, &mut effects)
     }
 
     pub(super) fn count(&mut self, command: &Command) {
@@ -97,11 +97,11 @@ impl Batch<'_> {
                 Request::QueueDeclare(_)
                 | Request::ExchangeDeclare(_)
                 | Request::Link(LinkRequest::DeclareQueue(_)),
-                Some(visit),
+                Some(metrics),
             ) => {
-                visit.declares += 1;
+                metrics.declares += 1;
             }
-            (Request::QueueBind(_) | Request::ExchangeBind(_), Some(visit)) => visit.binds += 1,
+            (Request::QueueBind(_) | Request::ExchangeBind(_), Some(metrics)) => metrics.binds += 1,
             (Request::Publish(publish), _) => {
                 let sizes = &mut self.state.meters.amqp_sizes;
                 sizes.observe(&BYTES, publish.borrowed().body_bytes(), 1);
@@ -125,46 +125,57 @@ impl Batch<'_> {
             index: self.log.awaited,
             bytes: self.log.bytes(),
             committed,
-            is_awaited: self.open.awaited > committed,
+            is_awaited: self.outbounds.awaited > committed,
         };
         self.node.log.turns.count(turn, appended);
     }
 
     pub(super) fn record_metrics(&mut self) {
         let growth_bytes = self.state.shard.take_growth_bytes();
-        let Some(visit) = self.metrics.take() else {
+        let Some(metrics) = self.metrics.take() else {
             return;
         };
-        self.node.alarms.charge(&visit.link.flow, growth_bytes);
+        self.node
+            .alarms
+            .charge(&metrics.connection.flow, growth_bytes);
         // A connection that only consumes is never delayed.
         if self.log.awaited > 0
-            && (visit.link.flow.publisher.load(Ordering::Relaxed)
-                || visit.declares + visit.binds > 0)
+            && (metrics.connection.flow.publisher.load(Ordering::Relaxed)
+                || metrics.declares + metrics.binds > 0)
         {
-            self.count_turn_at(&visit.link.flow.turn, visit.link.id, visit.since);
+            self.count_turn_at(
+                &metrics.connection.flow.turn,
+                metrics.connection.id,
+                metrics.since,
+            );
         }
-        let fates = PublishCounters::of(&self.state.shard.counters()).minus(visit.before);
-        let confirm = if visit.link.protocol.is_mqtt() {
-            self.state.meters.mqtt += fates;
+
+        let outcomes = PublishCounters::of(&self.state.shard.counters()).minus(metrics.before);
+        let confirm = if metrics.connection.protocol.is_mqtt() {
+            self.state.meters.mqtt += outcomes;
             ReplyKind::MqttConfirm
-        } else if visit.link.protocol == Protocol::Stream {
-            self.state.meters.stream += fates;
+        } else if metrics.connection.protocol == Protocol::Stream {
+            self.state.meters.stream += outcomes;
             ReplyKind::StreamConfirm
-        } else if matches!(visit.link.protocol, Protocol::Stomp | Protocol::StompWs) {
-            self.state.meters.stomp += fates;
+        } else if matches!(
+            metrics.connection.protocol,
+            Protocol::Stomp | Protocol::StompWs
+        ) {
+            self.state.meters.stomp += outcomes;
             ReplyKind::StompConfirm
-        } else if visit.link.client_protocol() == Protocol::Amqp1 {
-            self.state.meters.amqp1 += fates;
+        } else if metrics.connection.client_protocol() == Protocol::Amqp1 {
+            self.state.meters.amqp1 += outcomes;
             ReplyKind::Amqp1Confirm
         } else {
             ReplyKind::AmqpConfirm
         };
-        let since = visit.since;
+
+        let since = metrics.since;
         let index = self.log.awaited;
         for (answer, count) in [
-            (confirm, fates.verdicts()),
-            (ReplyKind::Declare, visit.declares),
-            (ReplyKind::Bind, visit.binds),
+            (confirm, outcomes.verdicts()),
+            (ReplyKind::Declare, metrics.declares),
+            (ReplyKind::Bind, metrics.binds),
         ] {
             if count > 0 {
                 // Read the commit index under the lock: a concurrent commit is either seen here or
@@ -195,15 +206,11 @@ impl Batch<'_> {
         if !warnings.is_empty() {
             self.node.discards.warn(&self.driver.name, warnings);
         }
+
         let (notices, after) = self.state.shard.take_notices();
-        let left = self.removed_connection.take();
         for mut notice in notices {
-            let link = notice.connection.and_then(|id| {
-                left.as_ref()
-                    .filter(|link| link.id == id)
-                    .or_else(|| self.state.connections.get(&id))
-            });
-            if let Some(connection) = link.cloned().and_then(ConnectionView::of) {
+            let handle = notice.connection.and_then(|id| self.find_connection(id));
+            if let Some(connection) = handle.cloned().and_then(ConnectionView::of) {
                 notice = with_node_and_user(notice, &connection)
                     .text("connection", connection.name().as_bytes());
             }
@@ -212,5 +219,6 @@ impl Batch<'_> {
                 .events
                 .queue_from_shard(name, notice, marks, after);
         }
+        self.removed_connection = None;
     }
 }

@@ -16,11 +16,11 @@ const CLIENTS_PER_BATCH: usize = 16;
 impl ShardDriver {
     /// See [`menzil_core::Shard::abandon_client`].
     pub fn abandon_clients(&self, node: &Node, clients: &[ClientId]) {
-        for some in clients.chunks(CLIENTS_PER_BATCH) {
+        for chunk in clients.chunks(CLIENTS_PER_BATCH) {
             self.with_batch(node, |batch, touched| {
-                let (shard, mut outlet, log) = batch.parts(touched);
-                for client in some {
-                    shard.abandon_client(outlet.now_ms, *client, log, &mut outlet);
+                let (shard, mut effects, log) = batch.parts(touched);
+                for client in chunk {
+                    shard.abandon_client(effects.now_ms, *client, log, &mut effects);
                 }
             });
         }
@@ -49,14 +49,17 @@ impl ShardDriver {
 
 impl Batch<'_> {
     /// Writes the record of a connection that this batch has opened, if it has a ticket.
-    pub fn register_client(&mut self, link: &ConnectionHandle) {
-        let Some(resumption) = link.resumption().filter(|one| one.has_ticket()) else {
+    pub fn register_client(&mut self, connection: &ConnectionHandle) {
+        let Some(resumption) = connection
+            .resumption()
+            .filter(|resumption| resumption.has_ticket())
+        else {
             return;
         };
         let mut touched = FlushList::new();
-        let (shard, _outlet, log) = self.parts(&mut touched);
+        let (shard, _effects, log) = self.parts(&mut touched);
         if shard
-            .register_client(link.id, resumption.client, log)
+            .register_client(connection.id, resumption.client, log)
             .is_some()
         {
             resumption.set_registered();
@@ -66,25 +69,31 @@ impl Batch<'_> {
     /// Adds an AMQP 0-9-1 connection with [`menzil_core::Shard::resume_client`].
     pub fn resume_client(
         &mut self,
-        link: &Arc<ConnectionHandle>,
+        connection: &Arc<ConnectionHandle>,
         login: (Name, bool),
         state: &ClientState,
         touched: &mut FlushList,
     ) -> Result<(), &'static str> {
-        let resumption = link.resumption().ok_or("the connection has no record")?;
-        self.add_connection(link);
-        let (shard, mut outlet, log) = self.parts(touched);
-        let ids = (link.id, resumption.client);
-        shard.resume_client(outlet.now_ms, ids, login, state, log, &mut outlet)
+        let resumption = connection
+            .resumption()
+            .ok_or("the connection has no record")?;
+        self.add_connection(connection);
+        let (shard, mut effects, log) = self.parts(touched);
+        let ids = (connection.id, resumption.client);
+        shard.resume_client(effects.now_ms, ids, login, state, log, &mut effects)
     }
 
-    /// Notes it if the batch's own connection, or the one that it has removed, no longer has a record.
+    /// Marks the batch's connection, and the one that the batch has removed, if they no longer have
+    /// a record.
     pub(super) fn note_removed_records(&self) {
-        let own = self.metrics.as_ref().map(|one| one.link);
+        let current = self.metrics.as_ref().map(|metrics| metrics.connection);
         let marks = &self.driver.marks;
-        for link in own.into_iter().chain(self.removed_connection.as_deref()) {
-            if let Some(resumption) = link.resumption()
-                && self.state.shard.client_of(link.id).is_none()
+        for connection in current
+            .into_iter()
+            .chain(self.removed_connection.as_deref())
+        {
+            if let Some(resumption) = connection.resumption()
+                && self.state.shard.client_of(connection.id).is_none()
                 && !marks.is_over()
             {
                 resumption.set_left(self.log.awaited.max(marks.appended()));
@@ -94,13 +103,9 @@ impl Batch<'_> {
 
     /// Gives each connection the progress that this batch has made.
     pub(super) fn queue_progress(&mut self) {
-        for (connection, index, progress) in self.state.shard.take_progress() {
-            let left = self
-                .removed_connection
-                .as_ref()
-                .filter(|link| link.id == connection);
-            if let Some(link) = left.or_else(|| self.state.connections.get(&connection)) {
-                link.queue_progress(index, progress);
+        for (id, index, progress) in self.state.shard.take_progress() {
+            if let Some(connection) = self.find_connection(id) {
+                connection.queue_progress(index, progress);
             }
         }
     }

@@ -13,9 +13,9 @@ impl Batch<'_> {
         publish: &PublishRef<'_>,
         touched: &mut FlushList,
     ) {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.publish_in_place(outlet.now_ms, channel, publish, log, &mut outlet);
-        drop(outlet);
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.publish_in_place(effects.now_ms, channel, publish, log, &mut effects);
+        drop(effects);
         let sizes = &mut self.state.meters.stomp_sizes;
         sizes.observe(&BYTES, publish.body_bytes(), 1);
     }

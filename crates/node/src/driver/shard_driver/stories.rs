@@ -1,5 +1,5 @@
-//! Gives a shard its message traces, and adds to their stories what only the driver knows:
-//! connections and the times of commits.
+//! Applies message traces to a shard. A *story* is the recorded steps of one traced message. The
+//! driver adds what the shard does not know: the details of connections and the times of commits.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -28,8 +28,10 @@ pub(super) struct StoryState {
 
 struct PendingCommit {
     index: u64,
-    /// The end of the batch, also in milliseconds since 1970.
-    since: (Instant, u64),
+    /// When the batch ended.
+    since: Instant,
+    /// The same time in milliseconds since 1970.
+    since_ms: u64,
     time: CommitTime,
 }
 
@@ -45,7 +47,8 @@ impl Default for StoryState {
 }
 
 impl ShardDriver {
-    /// A trace that has not changed in the catalog keeps an end that is not stored yet.
+    /// Applies the catalog's traces. A trace that has not changed in the catalog keeps an earlier
+    /// end that is not stored yet.
     pub(super) fn apply_stored_traces(&self, stored: &[MessageTrace]) {
         let mut previous = self.stories.stored_traces.lock();
         let shard = &mut self.state.lock().shard;
@@ -108,9 +111,8 @@ impl ShardDriver {
         let mut commits = self.stories.commits.lock();
         let committed = self.marks.committed();
         for commit in commits.extract_if(.., |commit| commit.index <= committed) {
-            let (since, since_ms) = commit.since;
-            let waited = milliseconds(now.saturating_duration_since(since));
-            commit.time.get_or_init(|| since_ms + waited);
+            let waited = milliseconds(now.saturating_duration_since(commit.since));
+            commit.time.get_or_init(|| commit.since_ms + waited);
         }
     }
 }
@@ -120,12 +122,8 @@ impl Batch<'_> {
     pub(super) fn complete_traced_steps(&mut self) {
         let unfinished = self.state.shard.take_unfinished_steps();
         for client in unfinished.clients {
-            let link = self
-                .removed_connection
-                .as_ref()
-                .filter(|link| link.id == client.connection)
-                .or_else(|| self.state.connections.get(&client.connection));
-            if let Some(view) = link.cloned().and_then(ConnectionView::of) {
+            let connection = self.find_connection(client.connection);
+            if let Some(view) = connection.cloned().and_then(ConnectionView::of) {
                 client.peer.get_or_init(|| Peer {
                     connection: view.name(),
                     protocol: view.protocol(),
@@ -139,8 +137,9 @@ impl Batch<'_> {
             let mut commits = driver.stories.commits.lock();
             if commits.len() < COMMITS_MAX {
                 commits.push(PendingCommit {
-                    index: self.log.awaited.max(self.open.awaited),
-                    since: (now, driver.system_time_ms(self.node)),
+                    index: self.log.awaited.max(self.outbounds.awaited),
+                    since: now,
+                    since_ms: driver.system_time_ms(self.node),
                     time,
                 });
             }

@@ -13,14 +13,14 @@ impl Batch<'_> {
     /// See [`menzil_core::Shard::open_stream_client`].
     pub fn open_stream_client(
         &mut self,
-        link: &Arc<ConnectionHandle>,
+        connection: &Arc<ConnectionHandle>,
         user: Name,
         chunk_bytes: u64,
     ) {
-        self.add_connection(link);
+        self.add_connection(connection);
         self.state
             .shard
-            .open_stream_client(link.id, user, chunk_bytes);
+            .open_stream_client(connection.id, user, chunk_bytes);
     }
 
     /// Whether the queue exists and is a stream.
@@ -32,11 +32,11 @@ impl Batch<'_> {
     pub fn stream_request(
         &mut self,
         request: (ConnectionId, u64, &StreamAction<'_>),
-        may: &mut dyn FnMut(Subject<'_>) -> Option<bool>,
+        is_permitted: &mut dyn FnMut(Subject<'_>) -> Option<bool>,
         touched: &mut FlushList,
     ) -> StreamOutcome {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.stream_request(outlet.now_ms, request, may, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.stream_request(effects.now_ms, request, is_permitted, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::publish_to_stream`].
@@ -46,8 +46,8 @@ impl Batch<'_> {
         publishes: &[StreamPublish<'_>],
         touched: &mut FlushList,
     ) -> Option<StreamError> {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.publish_to_stream(outlet.now_ms, from, publishes, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.publish_to_stream(effects.now_ms, from, publishes, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::truncate_stream`].
@@ -57,15 +57,15 @@ impl Batch<'_> {
         before: u64,
         touched: &mut FlushList,
     ) -> Option<u64> {
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.truncate_stream(outlet.now_ms, (name, before), log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.truncate_stream(effects.now_ms, (name, before), log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::stream_identity`]. It has the same form as in a consumer tag.
     #[doc(hidden)]
     pub fn stream_identity(&mut self, name: &[u8], touched: &mut FlushList) -> Option<String> {
-        let (shard, mut outlet, log) = self.parts(touched);
-        let identity = shard.stream_identity(outlet.now_ms, name, entropy(), log, &mut outlet)?;
+        let (shard, mut effects, log) = self.parts(touched);
+        let identity = shard.stream_identity(effects.now_ms, name, entropy(), log, &mut effects)?;
         Some(format!("{identity:016x}"))
     }
 

@@ -20,8 +20,8 @@ impl Batch<'_> {
         touched: &mut FlushList,
     ) -> Result<(u64, Vec<TargetName>), TransferError> {
         self.state.yields = true;
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.move_message(outlet.now_ms, entry, to, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.move_message(effects.now_ms, entry, to, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::copy_message`].
@@ -33,8 +33,8 @@ impl Batch<'_> {
         touched: &mut FlushList,
     ) -> Result<(u64, Vec<TargetName>), TransferError> {
         self.state.yields = true;
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.copy_message(outlet.now_ms, source, original, target, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.copy_message(effects.now_ms, source, original, target, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::check_transfer`].
@@ -46,8 +46,8 @@ impl Batch<'_> {
         touched: &mut FlushList,
     ) -> Result<Vec<TargetName>, TransferError> {
         self.state.yields = true;
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.check_transfer(outlet.now_ms, original, target, totals, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.check_transfer(effects.now_ms, original, target, totals, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::set_receive_limits`].
@@ -64,8 +64,8 @@ impl Batch<'_> {
         touched: &mut FlushList,
     ) -> Result<ImportedLine, Refusal> {
         self.state.yields = true;
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.execute_import(outlet.now_ms, key, publish, target, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.execute_import(effects.now_ms, key, publish, target, log, &mut effects)
     }
 
     /// See [`menzil_core::Shard::delete_messages`].
@@ -75,7 +75,7 @@ impl Batch<'_> {
         touched: &mut FlushList,
     ) -> usize {
         self.state.yields = true;
-        let (shard, mut outlet, log) = self.parts(touched);
-        shard.delete_messages(outlet.now_ms, entries, log, &mut outlet)
+        let (shard, mut effects, log) = self.parts(touched);
+        shard.delete_messages(effects.now_ms, entries, log, &mut effects)
     }
 }

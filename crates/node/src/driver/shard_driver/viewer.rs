@@ -16,7 +16,8 @@ pub struct Viewer {
 }
 
 impl Viewer {
-    /// The caller has checked the permission to subscribe to the filters.
+    /// Adds a viewer to the shard. The caller must have checked the permission to subscribe to the
+    /// filters.
     pub fn open(node: &Node, shard: Arc<ShardDriver>, options: ViewerOptions) -> Self {
         let now_ms = shard.now_ms(node);
         let id = shard.state.lock().shard.add_viewer(now_ms, options);

@@ -19,7 +19,8 @@ use crate::driver::Node;
 const SERVICE: &str = "log-lines";
 const LINES_AT_ONCE_MAX: usize = 64;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Limits the rate at which publishing can feed itself with lines that it causes.
+/// The pause between two batches. Publishing can cause further log lines, and the pause limits that
+/// feedback.
 const PAUSE: Duration = Duration::from_millis(10);
 
 #[derive(Deserialize, Serialize)]
@@ -34,7 +35,7 @@ pub(in crate::tasks) async fn publish_loop(node: Arc<Node>) {
     let Some(vhost) = &node.shards.settings.rules.log_virtual_host else {
         return;
     };
-    let mut followed = log::follow();
+    let mut receiver = log::follow();
     if let Some(cluster) = &node.cluster {
         let node = Arc::clone(&node);
         let vhost = vhost.clone();
@@ -44,7 +45,7 @@ pub(in crate::tasks) async fn publish_loop(node: Arc<Node>) {
         });
     }
     let rounds = async {
-        while let Some(lines) = next_lines(&node, &mut followed).await {
+        while let Some(lines) = next_lines(&node, &mut receiver).await {
             if node.shards.get(vhost.as_bytes()).is_some() {
                 publish(&node, vhost, lines);
             } else if forward(&node, vhost, &lines).await.is_none() {
@@ -56,10 +57,10 @@ pub(in crate::tasks) async fn publish_loop(node: Arc<Node>) {
     node.until_stopped(rounds).await;
 }
 
-async fn next_lines(node: &Node, followed: &mut Receiver<(LogLevel, String)>) -> Option<Lines> {
+async fn next_lines(node: &Node, receiver: &mut Receiver<(LogLevel, String)>) -> Option<Lines> {
     let mut lines = Vec::new();
-    while lines.is_empty() || lines.len() < LINES_AT_ONCE_MAX && !followed.is_empty() {
-        match followed.recv().await {
+    while lines.is_empty() || lines.len() < LINES_AT_ONCE_MAX && !receiver.is_empty() {
+        match receiver.recv().await {
             Ok(line) => lines.push(line),
             Err(RecvError::Lagged(count)) => count_dropped(node, count),
             Err(RecvError::Closed) => return None,
@@ -72,23 +73,25 @@ async fn next_lines(node: &Node, followed: &mut Receiver<(LogLevel, String)>) ->
     })
 }
 
+/// Sends the lines to the leader of the virtual host. Returns `None` if the leader has not
+/// confirmed them.
 async fn forward(node: &Node, vhost: &Name, lines: &Lines) -> Option<()> {
-    let cluster = node
-        .cluster
-        .as_ref()
-        .filter(|_| node.has_feature_level(2))?;
+    let cluster = node.cluster.as_ref()?;
+    if !node.has_feature_level(2) {
+        return None;
+    }
     let leader = cluster.leader_of(vhost.as_bytes()).ok()?;
     let mut answers = cluster.ask(&[leader], SERVICE, lines, ANSWER_TIMEOUT).await;
     answers.remove(&leader)
 }
 
-fn publish(node: &Node, vhost: &Name, from: Lines) {
-    let content_type = if from.is_json {
+fn publish(node: &Node, vhost: &Name, batch: Lines) {
+    let content_type = if batch.is_json {
         "application/json"
     } else {
         "text/plain"
     };
-    let notices = from.lines.into_iter().map(|(level, line)| {
+    let notices = batch.lines.into_iter().map(|(level, line)| {
         let routing_key = if level == LogLevel::Warn {
             "warning"
         } else {
@@ -98,7 +101,7 @@ fn publish(node: &Node, vhost: &Name, from: Lines) {
             kind: NoticeKind::Trace,
             body: vec![line.into()],
             log_type: Some(content_type),
-            ..Notice::event(routing_key).text("node", from.node.as_bytes())
+            ..Notice::event(routing_key).text("node", batch.node.as_bytes())
         }
     });
     super::announce(node, vhost, notices.collect());

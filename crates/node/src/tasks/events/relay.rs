@@ -31,10 +31,25 @@ type Announce = fn(&Node, &Name, Vec<Notice>);
 
 #[derive(Default)]
 pub(super) struct Relay {
-    /// The open stream, with the leader that it goes to and the time of its last use.
-    stream: Option<(NodeId, Instant, Box<PeerStream>)>,
+    stream: Option<LeaderStream>,
     /// The last events found no leader. Later ones do not wait, so that traces keep moving.
     is_failing: bool,
+}
+
+/// An open stream to a leader, which is kept for the next events.
+struct LeaderStream {
+    leader: NodeId,
+    last_used: Instant,
+    stream: Box<PeerStream>,
+}
+
+/// The outcome of sending events to a leader.
+enum Outcome {
+    Accepted,
+    /// No leader has taken the events, so they may be sent again.
+    NoLeader,
+    /// The leader may have published the events, so they must not be sent again.
+    Unknown,
 }
 
 impl Relay {
@@ -55,7 +70,8 @@ impl Relay {
         Self::default()
     }
 
-    /// Returns the notices that this node must publish itself, or count as dropped.
+    /// Sends the events among `due` to the leader. Returns the notices that this node must publish
+    /// itself, or count as dropped.
     pub(super) async fn forward(
         &mut self,
         node: &Node,
@@ -63,21 +79,25 @@ impl Relay {
         due: Vec<Notice>,
     ) -> Vec<Notice> {
         let is_event = |notice: &Notice| notice.kind == NoticeKind::Event;
-        let Some(cluster) = node.cluster.as_ref().filter(|_| due.iter().any(is_event)) else {
+        let Some(cluster) = &node.cluster else {
             return due;
         };
+        if !due.iter().any(is_event) {
+            return due;
+        }
+
         let deadline = Instant::now() + LEADER_TIMEOUT;
         while admit(node, vhost).is_none() {
             let frame = || encode(due.iter().filter(|notice| is_event(notice)));
             match self.send(cluster, vhost, frame).await {
-                Some(true) => {
+                Outcome::Accepted => {
                     self.is_failing = false;
                     return due.into_iter().filter(|notice| !is_event(notice)).collect();
                 }
-                Some(false) if !self.is_failing && Instant::now() < deadline => {
+                Outcome::NoLeader if !self.is_failing && Instant::now() < deadline => {
                     sleep(RETRY_PAUSE).await;
                 }
-                Some(false) | None => {
+                Outcome::NoLeader | Outcome::Unknown => {
                     self.is_failing = true;
                     return due;
                 }
@@ -87,24 +107,33 @@ impl Relay {
         due
     }
 
-    /// Whether a leader took the events; `None` if that is unknown.
     async fn send(
         &mut self,
         cluster: &Cluster,
         vhost: &Name,
         frame: impl FnOnce() -> Table,
-    ) -> Option<bool> {
+    ) -> Outcome {
         let Some((leader, mut stream)) = self.connect(cluster, vhost).await else {
-            return Some(false);
+            return Outcome::NoLeader;
         };
         let frame = frame();
         let exchange = async {
             write_frame(&mut stream, frame.as_bytes()).await.ok()?;
             read_frame(&mut stream, 1).await.ok()
         };
-        let answer = timeout(LEADER_TIMEOUT, exchange).await.ok()??;
-        self.stream = Some((leader, Instant::now(), stream));
-        Some(answer.first() == Some(&1))
+        let Ok(Some(answer)) = timeout(LEADER_TIMEOUT, exchange).await else {
+            return Outcome::Unknown;
+        };
+        self.stream = Some(LeaderStream {
+            leader,
+            last_used: Instant::now(),
+            stream,
+        });
+        if answer.first() == Some(&1) {
+            Outcome::Accepted
+        } else {
+            Outcome::NoLeader
+        }
     }
 
     async fn connect(
@@ -113,11 +142,11 @@ impl Relay {
         vhost: &Name,
     ) -> Option<(NodeId, Box<PeerStream>)> {
         let leader = cluster.leader_of(vhost.as_bytes()).ok()?;
-        if let Some((to, used, stream)) = self.stream.take()
-            && to == leader
-            && used.elapsed() < IDLE_MAX
+        if let Some(open) = self.stream.take()
+            && open.leader == leader
+            && open.last_used.elapsed() < IDLE_MAX
         {
-            return Some((leader, stream));
+            return Some((leader, open.stream));
         }
         let opened = timeout(
             LEADER_TIMEOUT,
@@ -148,12 +177,13 @@ fn admit(node: &Node, vhost: &Name) -> Option<Admission> {
 }
 
 fn encode<'a>(events: impl Iterator<Item = &'a Notice>) -> Table {
-    let all = events.fold(TableBuilder::new(), |all, event| {
+    let mut table = TableBuilder::new();
+    for event in events {
         let key = text_of(event.routing_key.as_bytes());
         let headers = event.headers.clone().build();
-        all.field(&key, Value::LongString(headers.as_bytes()))
-    });
-    all.build()
+        table = table.field(&key, Value::LongString(headers.as_bytes()));
+    }
+    table.build()
 }
 
 fn decode(events: &Table) -> Option<Vec<Notice>> {

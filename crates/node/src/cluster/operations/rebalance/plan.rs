@@ -14,29 +14,28 @@ pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], fixed: &[(u64, No
     let mut counts = count(nodes, groups.iter().flat_map(|group| &group.voters));
     let mut has_moved = false;
     let mut next = 0;
-    while let Some(((&from, &most), (&to, &least))) = counts
-        .iter()
-        .max_by_key(|one| one.1)
-        .zip(counts.iter().min_by_key(|one| one.1))
+    while let Some((&from, &most)) = counts.iter().max_by_key(|(_, count)| **count)
+        && let Some((&to, &least)) = counts.iter().min_by_key(|(_, count)| **count)
         && most > least + 1
     {
         // Resume after the last group used, which spreads the moves over the groups.
-        let fits = |one: &Group| {
-            one.voters.contains(&from)
-                && !one.voters.contains(&to)
-                && !fixed.contains(&(one.id, from))
+        let fits = |group: &Group| {
+            group.voters.contains(&from)
+                && !group.voters.contains(&to)
+                && !fixed.contains(&(group.id, from))
         };
-        let place = (next..groups.len())
+        let index = (next..groups.len())
             .chain(0..next)
-            .find(|place| groups.get(*place).is_some_and(fits));
-        let Some((place, group)) = place.and_then(|at| Some((at, groups.get_mut(at)?))) else {
+            .find(|index| groups.get(*index).is_some_and(fits));
+        let Some(index) = index else { break };
+        let Some(group) = groups.get_mut(index) else {
             break;
         };
         group.voters.retain(|voter| *voter != from);
         group.voters.push(to);
         counts.extend([(from, most - 1), (to, least + 1)]);
         has_moved = true;
-        next = place + 1;
+        next = index + 1;
     }
     has_moved
 }
@@ -49,15 +48,15 @@ pub(super) fn leaders(
     is_fixed: impl Fn(GroupId) -> bool,
 ) -> BTreeMap<GroupId, NodeId> {
     let counts = count(nodes, claims.iter().map(|claim| &claim.leader));
-    let movable = claims
+    let claims: Vec<&Claim> = claims
         .iter()
         .copied()
-        .filter(|claim| !is_fixed(claim.group));
-    let claims = &movable.collect::<Vec<_>>();
+        .filter(|claim| !is_fixed(claim.group))
+        .collect();
     let mut plan = Leaders {
         counts,
         leaders: claims.iter().map(|claim| claim.leader).collect(),
-        claims,
+        claims: &claims,
     };
     while plan.improve() {}
     claims
@@ -68,9 +67,9 @@ pub(super) fn leaders(
         .collect()
 }
 
-fn count<'a>(nodes: &[NodeId], all: impl Iterator<Item = &'a NodeId>) -> Counts {
+fn count<'a>(nodes: &[NodeId], occurrences: impl Iterator<Item = &'a NodeId>) -> Counts {
     let mut counts: Counts = nodes.iter().map(|node| (*node, 0)).collect();
-    for node in all {
+    for node in occurrences {
         counts.entry(*node).and_modify(|count| *count += 1);
     }
     counts
@@ -84,10 +83,20 @@ struct Leaders<'a> {
 }
 
 impl Leaders<'_> {
+    /// Returns each node after its number of leaderships, in ascending order.
+    fn nodes_by_load(&self) -> Vec<(usize, NodeId)> {
+        let mut nodes: Vec<_> = self
+            .counts
+            .iter()
+            .map(|(node, count)| (*count, *node))
+            .collect();
+        nodes.sort_unstable();
+        nodes
+    }
+
+    /// Takes a leadership from the busiest node that can give one up. Returns false if none can.
     fn improve(&mut self) -> bool {
-        let mut busiest: Vec<(usize, NodeId)> = self.counts.iter().map(|(a, b)| (*b, *a)).collect();
-        busiest.sort_unstable();
-        busiest
+        self.nodes_by_load()
             .into_iter()
             .rev()
             .any(|(count, node)| self.shed(node, count.saturating_sub(1), &mut vec![node]))
@@ -96,15 +105,18 @@ impl Leaders<'_> {
     /// Moves one leadership from a node to one that has fewer than `limit`, if need be through
     /// nodes that pass another one on.
     fn shed(&mut self, from: NodeId, limit: usize, visited: &mut Vec<NodeId>) -> bool {
-        let mut others: Vec<(usize, NodeId)> = self.counts.iter().map(|(a, b)| (*b, *a)).collect();
-        others.sort_unstable();
-        for (count, to) in others {
-            let Some(place) = self.movable(from, to).filter(|_| !visited.contains(&to)) else {
+        for (count, to) in self.nodes_by_load() {
+            if visited.contains(&to) {
+                continue;
+            }
+            let Some(index) = self.movable(from, to) else {
                 continue;
             };
             visited.push(to);
             if count < limit || self.shed(to, limit, visited) {
-                self.leaders.splice(place..=place, [to]);
+                if let Some(leader) = self.leaders.get_mut(index) {
+                    *leader = to;
+                }
                 self.counts.entry(from).and_modify(|count| *count -= 1);
                 self.counts.entry(to).and_modify(|count| *count += 1);
                 return true;
@@ -113,6 +125,7 @@ impl Leaders<'_> {
         false
     }
 
+    /// Returns the index of a group that `from` leads and in which `to` is a voter.
     fn movable(&self, from: NodeId, to: NodeId) -> Option<usize> {
         self.claims
             .iter()
