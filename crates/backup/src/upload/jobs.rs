@@ -172,6 +172,11 @@ impl Jobs {
         log: &Log<'_>,
         is_cancelled: &'a AtomicBool,
     ) -> BaseUpload<'a> {
+        debug_assert_eq!(
+            self.generation, log.position.generation,
+            "a base belongs to the generation of its log"
+        );
+
         let previous = self.bases.last().copied();
         self.log_bytes = 0;
         BaseUpload {
@@ -218,7 +223,13 @@ impl Jobs {
                 log::debug("backup base uploaded", &[("number", &name.number)]);
                 let reread = manifest.pieces().filter(|piece| piece.salt == 0);
                 self.reread_bytes = reread.map(|piece| piece.bytes).sum();
+                debug_assert_eq!(
+                    name.number,
+                    self.bases.last().map_or(1, |previous| previous.number + 1),
+                    "no other job changes the bases during an upload"
+                );
                 self.bases.push(name);
+                debug_assert!(self.has_base(), "a new base makes the log restorable");
                 self.base_completed_ms = system_ms();
                 self.failures = 0;
                 self.is_base_due = false;

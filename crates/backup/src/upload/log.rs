@@ -232,6 +232,10 @@ impl<'a> Log<'a> {
             return Ok(Vec::new());
         };
         let piece = super::base::piece_of(extent, &range);
+        debug_assert!(
+            piece.bytes <= DATA_BYTES_MAX as u64,
+            "a piece fits into one object"
+        );
         self.buffer
             .reserve_exact(usize::try_from(piece.bytes).unwrap_or(0) + SPARE_BYTES);
         tail.read(extent, range, &mut self.buffer)?;
@@ -246,6 +250,19 @@ impl<'a> Log<'a> {
         tail: &Tail<'_>,
         reporter: &mut Reporter<'_>,
     ) -> Result<(), Error> {
+        debug_assert_eq!(
+            self.id, reporter.identity.id,
+            "the ID changes only while connecting"
+        );
+        debug_assert!(
+            reporter.identity.has_run(self.run),
+            "a run is recorded before it writes an object"
+        );
+        debug_assert!(
+            self.checked_position <= self.position,
+            "the log only moves forward"
+        );
+
         let name = LogName {
             generation: self.position.generation,
             number: self.position.number,
