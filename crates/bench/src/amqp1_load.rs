@@ -1,4 +1,4 @@
-//! Load over AMQP 1.0: one publisher and at most one consumer on a queue of their own.
+//! The AMQP 1.0 load: one publisher and at most one consumer on a temporary queue.
 
 mod client;
 
@@ -22,6 +22,7 @@ const BACKLOG: u32 = 10_000;
 const SETTLED_CREDIT: u32 = 2 * BACKLOG;
 const UNSETTLED_CREDIT: u32 = 200;
 
+/// The most messages without an outcome.
 const UNCONFIRMED: u32 = 1000;
 
 const HELP: &str = "\
@@ -71,7 +72,7 @@ pub(crate) struct Options {
     quiet: bool,
 }
 
-/// Runs it and returns the table or the JSON.
+/// Runs the benchmark and returns the table or the JSON.
 pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
     let address = format!("/queues/bench.{:x}", fastrand::u64(..));
@@ -87,7 +88,9 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let row = measure(&options, &address);
     let deleted =
         Client::open(&options).and_then(|client| client.manage("DELETE", &address, Value::Null));
-    render(&[row.and_then(|row| deleted.map(|()| row))?], options.json)
+    let row = row?;
+    deleted?;
+    render(&[row], options.json)
 }
 
 fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
@@ -97,6 +100,8 @@ fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
     let mut consumer = Client::open(options)?;
     publisher.attach(0, false, address, !confirms)?;
     consumer.attach(0, true, address, !accepts)?;
+
+    // The value `u32::MAX` means that the publisher need not wait for the consumer.
     let received = AtomicU32::new(if confirms { u32::MAX } else { 0 });
     let meter = Meter::of(options.pid, None)?;
     std::thread::scope(|scope| {
@@ -112,6 +117,7 @@ fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
             .unwrap_or(Err(BenchError::HungUp))
             .and(consumed)
     })?;
+
     let done = u64::from(options.messages);
     Ok(Row {
         setup: format!("{} B, AMQP 1.0", options.size),
@@ -122,7 +128,8 @@ fn measure(options: &Options, address: &str) -> Result<Row, BenchError> {
     })
 }
 
-/// Each body ends with its number.
+/// Publishes all messages. Each body ends with its number, so that the consumer can check the
+/// order.
 fn publish(
     options: &Options,
     client: &mut Client,
@@ -134,9 +141,10 @@ fn publish(
         write_descriptor(out, code::DATA);
         write_value(out, Value::Binary(&vec![b'm'; options.size]));
     });
+
     let mut progress = Progress::new("publish", options.quiet);
     let mut confirmed = 0;
-    while client.sent < options.messages || confirms && confirmed < options.messages {
+    while client.sent < options.messages || (confirms && confirmed < options.messages) {
         let is_full = confirms && client.sent - confirmed >= UNCONFIRMED;
         if client.sent == options.messages || is_full || !client.may_send() {
             confirmed += accepted(client)?;
@@ -165,14 +173,15 @@ fn accepted(client: &mut Client) -> Result<u32, BenchError> {
         return Ok(0);
     };
     let [_, first, last] = fields.fields().map(number);
+    // The outcome follows the fields `role`, `first`, `last` and `settled`.
     fields.nth(3);
     if !matches!(fields.next_composite(), Ok(Some((Some(code::ACCEPTED), _)))) {
         return Err(BenchError::Malformed("an outcome other than accepted"));
     }
-    Ok(last
-        .zip(first)
-        .map_or(0, |(last, first)| last.saturating_sub(first))
-        + 1)
+    match (first, last) {
+        (Some(first), Some(last)) => Ok(last.saturating_sub(first) + 1),
+        _ => Ok(1),
+    }
 }
 
 fn consume(
@@ -196,12 +205,14 @@ fn consume(
             return Err(BenchError::Misordered(1));
         }
         if accepts {
-            let id = fields.next_number().and_then(|_| fields.next_number());
-            client.accept(
-                id.ok()
-                    .flatten()
-                    .ok_or(BenchError::Malformed("a transfer without a delivery-id"))?,
-            )?;
+            // The delivery-id follows the handle.
+            let Ok(Some(id)) = fields
+                .next_number()
+                .and_then(|_handle| fields.next_number())
+            else {
+                return Err(BenchError::Malformed("a transfer without a delivery-id"));
+            };
+            client.accept(id)?;
         }
         if client.received.is_multiple_of(credit.min(BACKLOG / 2) / 2) {
             client.grant(0, credit)?;

@@ -1,28 +1,28 @@
-//! Messages that lie: a backlog is stored, the broker is weighed, and then it is drained, purged
-//! or deleted.
+//! The backlog scenarios: they store messages, measure the broker's memory, and then drain, purge
+//! or delete the queues.
 
 use crate::BenchError;
 use crate::connection::Connection;
 use crate::engine::{AmqpEngine, Counts, Unit, Until};
-use crate::flow::{Who, links, phase, setup, with_topology};
+use crate::flow::{Participants, links, phase, setup, with_topology};
 use crate::meter::Meter;
 use crate::options::Options;
 use crate::progress::Progress;
 use crate::report::Row;
-use crate::scenario::Then;
+use crate::scenario::AfterStore;
 use crate::topology::Topology;
 use crate::wire::{self, id};
 use std::time::Duration;
 
-/// How long what was on its way may take to come to rest before memory is read.
-const REST: Duration = Duration::from_millis(500);
+/// The time that the broker gets to finish its pending work before its memory is read.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 
-/// A row for the storing, and one for what is done with it.
-pub(crate) fn measure(options: &Options, then: Then) -> Result<Vec<Row>, BenchError> {
+/// Returns a row for storing the backlog, and one for draining or purging it.
+pub(crate) fn measure(options: &Options, then: AfterStore) -> Result<Vec<Row>, BenchError> {
     with_topology(options, |topology| run(options, topology, then))
 }
 
-fn run(options: &Options, topology: &Topology, then: Then) -> Result<Vec<Row>, BenchError> {
+fn run(options: &Options, topology: &Topology, then: AfterStore) -> Result<Vec<Row>, BenchError> {
     let mut rows = Vec::new();
     let mut queued = options.common.message_count.unwrap_or(0);
     if !options.existing {
@@ -31,15 +31,15 @@ fn run(options: &Options, topology: &Topology, then: Then) -> Result<Vec<Row>, B
         rows.push(stored);
     }
     match then {
-        Then::Delete => {}
-        Then::Drain => rows.push(drain(options, topology, queued)?),
-        Then::Purge => rows.push(purge(options, topology)?),
+        AfterStore::Delete => {}
+        AfterStore::Drain => rows.push(drain(options, topology, queued)?),
+        AfterStore::Purge => rows.push(purge(options, topology)?),
     }
     Ok(rows)
 }
 
 fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, BenchError> {
-    let links = links(options, topology, Who::Publishers)?;
+    let links = links(options, topology, Participants::Publishers)?;
     let mut engine = AmqpEngine::new(links, 0, options.backlog_max);
     let mut progress = Progress::new("store", options.common.quiet);
     let until = Until::Done(Counts {
@@ -47,17 +47,22 @@ fn store(options: &Options, topology: &Topology, messages: u64) -> Result<Row, B
         confirmed: messages,
         ..Counts::default()
     });
-    // The whole row is weighed, connections included; they go before memory is read again.
+
+    // The broker's memory is read again only after the connections have been closed.
     let meter = Meter::start(options)?;
     let row = phase(&mut engine, options, until, Unit::Settled, &mut progress)?;
     engine.close();
-    let weighed = meter.stop()?.after_rest(REST)?.row(String::new());
+    let usage = meter
+        .stop()?
+        .after_settling(SETTLE_TIME)?
+        .row(String::new());
+
     Ok(Row {
         scenario: format!("{}: store", options.scenario.name),
-        staying: Some(row.done),
-        broker: weighed.broker,
-        folder: weighed.folder,
-        device_written: weighed.device_written,
+        items_kept: Some(row.done),
+        broker: usage.broker,
+        folder: usage.folder,
+        device_written: usage.device_written,
         ..row
     })
 }
@@ -68,7 +73,7 @@ fn drain(options: &Options, topology: &Topology, queued: u64) -> Result<Row, Ben
     } else {
         1
     };
-    let links = links(options, topology, Who::Consumers)?;
+    let links = links(options, topology, Participants::Consumers)?;
     let mut engine = AmqpEngine::new(links, copies, options.backlog_max);
     let mut progress = Progress::new("drain", options.common.quiet);
     let until = Until::Done(Counts {
@@ -87,9 +92,9 @@ fn purge(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
     let meter = Meter::start(options)?;
     for index in 0..topology.queue_count() {
         let answer = connection.call(id::QUEUE_PURGE, id::QUEUE_PURGE_OK, |out| {
-            out.extend_from_slice(&[0, 0]);
+            out.extend_from_slice(wire::RESERVED);
             wire::put_short(out, &topology.queue(index));
-            out.push(0);
+            out.push(wire::NO_FLAGS);
         })?;
         purged += u64::from(wire::Fields(&answer).u32().unwrap_or_default());
     }

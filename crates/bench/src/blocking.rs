@@ -24,10 +24,10 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub(crate) fn connect(address: &str, default_port: u16) -> Result<Self, BenchError> {
-        let Some(place) = split_port(address, default_port) else {
+        let Some(host_and_port) = split_port(address, default_port) else {
             return refuse("--connect expects HOST:PORT");
         };
-        let socket = TcpStream::connect(place).map_err(|error| BenchError::Connect {
+        let socket = TcpStream::connect(host_and_port).map_err(|error| BenchError::Connect {
             address: address.to_owned(),
             error,
         })?;
@@ -41,7 +41,7 @@ impl Socket {
         })
     }
 
-    /// The bytes are sent before the next wait at the latest.
+    /// Buffers bytes, which are sent at the latest before a read has to wait.
     #[inline]
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), BenchError> {
         Ok(self.socket.write_all(bytes)?)
@@ -51,7 +51,7 @@ impl Socket {
         Ok(self.socket.flush()?)
     }
 
-    /// The four bytes that begin a frame.
+    /// Reads the four-byte size that begins a frame.
     #[inline]
     pub(crate) fn read_size(&mut self, awaited: &str) -> Result<usize, BenchError> {
         let size = self
@@ -61,6 +61,7 @@ impl Socket {
         Ok(length(size.into()))
     }
 
+    /// Reads exactly `size` bytes. `awaited` describes them in the error after a timeout.
     #[inline]
     pub(crate) fn read(&mut self, size: usize, awaited: &str) -> Result<&[u8], BenchError> {
         self.fill(size, awaited)?;
@@ -69,7 +70,7 @@ impl Socket {
         Ok(self.input.get(taken).unwrap_or_default())
     }
 
-    /// Reads up to the next NUL, and drops that.
+    /// Returns the bytes up to the next NUL, and skips the NUL.
     #[inline]
     pub(crate) fn read_until_nul(&mut self, awaited: &str) -> Result<&[u8], BenchError> {
         loop {
@@ -84,6 +85,7 @@ impl Socket {
         }
     }
 
+    /// Reads from the socket until `size` bytes are buffered.
     fn fill(&mut self, size: usize, awaited: &str) -> Result<(), BenchError> {
         if size > READ_BYTES {
             return Err(BenchError::Malformed("something other than the protocol"));

@@ -1,4 +1,5 @@
-//! A quiet publisher that waits for each confirm, beside a bulk load on other queues.
+//! The scenario `beside-bulk`: a quiet publisher waits for each confirm while a bulk load runs on
+//! other queues.
 
 use crate::BenchError;
 use crate::cli::Common;
@@ -8,8 +9,8 @@ use crate::report::Row;
 
 const QUIET_BODY_BYTES: usize = 100;
 
-/// A row for the quiet publisher, and one for the bulk load. Each has its own thread, so the quiet
-/// publisher's latency includes no wait for the other's writes.
+/// Returns a row for the quiet publisher and one for the bulk load. Each runs on its own thread, so
+/// that the generator's bulk writes do not add to the measured latency.
 pub(crate) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     let quiet = quiet_options(options);
     flow::with_topology(options, |bulk_queues| {

@@ -1,5 +1,5 @@
-//! Things that come and go: one is made and taken away again, over and over, each answered before
-//! the next.
+//! The churn scenarios: they repeatedly create and remove a connection, channel, queue or binding,
+//! and wait for each reply.
 
 use crate::BenchError;
 use crate::connection::Connection;
@@ -14,14 +14,14 @@ use crate::topology::Topology;
 use crate::wire::{self, id};
 use std::time::Instant;
 
-/// Both halves of a round are measured together.
-pub(crate) fn measure(options: &Options, what: Churned) -> Result<Vec<Row>, BenchError> {
+/// Runs the scenario. A creation and its removal count as one operation.
+pub(crate) fn measure(options: &Options, resource: Churned) -> Result<Vec<Row>, BenchError> {
     let topology = Topology::of(options);
-    if what == Churned::Bindings {
+    if resource == Churned::Bindings {
         topology.declare(options)?;
     }
-    let row = run(options, &topology, what);
-    let deleted = match what {
+    let row = run(options, &topology, resource);
+    let deleted = match resource {
         Churned::Bindings | Churned::Queues => topology.delete(options),
         Churned::Connections | Churned::Channels => Ok(()),
     };
@@ -30,35 +30,36 @@ pub(crate) fn measure(options: &Options, what: Churned) -> Result<Vec<Row>, Benc
     Ok(vec![row])
 }
 
-fn run(options: &Options, topology: &Topology, what: Churned) -> Result<Row, BenchError> {
+fn run(options: &Options, topology: &Topology, resource: Churned) -> Result<Row, BenchError> {
     let mut connection = Connection::open(&options.target)?;
     let mut histogram = Histogram::new();
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let mut done = 0;
     let meter = Meter::start(options)?;
     let start = Instant::now();
-    let over = |done| match options.common.message_count {
-        Some(all) => done >= all,
+    let is_finished = |done| match options.common.message_count {
+        Some(total) => done >= total,
         None => start.elapsed() >= options.common.measured,
     };
-    while !over(done) {
+    while !is_finished(done) {
         let before = Instant::now();
-        match what {
+        match resource {
             Churned::Connections => Connection::open(&options.target)?.close(&[]),
             Churned::Channels => {
                 connection.open_channel(2)?;
                 connection.close_channel(2)?;
             }
-            Churned::Queues => queue(&mut connection, topology)?,
+            Churned::Queues => declare_and_delete_queue(&mut connection, topology)?,
             Churned::Bindings => {
-                topology.bind_others(&mut connection, done..done + 1)?;
-                topology.unbind_other(&mut connection, done)?;
+                topology.bind_non_matching(&mut connection, done..done + 1)?;
+                topology.unbind_non_matching(&mut connection, done)?;
             }
         }
         histogram.record(nanos(before.elapsed()), 1);
         done += 1;
-        progress.count(done, options.common.message_count, what.name());
+        progress.count(done, options.common.message_count, resource.name());
     }
+
     let reading = meter.stop()?;
     progress.end();
     connection.close(&[]);
@@ -69,24 +70,28 @@ fn run(options: &Options, topology: &Topology, what: Churned) -> Result<Row, Ben
         | ExchangeKind::Topic
         | ExchangeKind::Headers) => format!("{} exchange", kind.name()),
     };
+
     Ok(Row {
         setup: exchange,
-        unit: what.name(),
+        unit: resource.name(),
         done,
         latency: Latency::of(&histogram),
         ..reading.row(options.scenario.name.to_owned())
     })
 }
 
-fn queue(connection: &mut Connection, topology: &Topology) -> Result<(), BenchError> {
+fn declare_and_delete_queue(
+    connection: &mut Connection,
+    topology: &Topology,
+) -> Result<(), BenchError> {
     let name = topology.queue(0);
     connection.call(id::QUEUE_DECLARE, id::QUEUE_DECLARE_OK, |out| {
         topology.put_declare(out, &name);
     })?;
     connection.call(id::QUEUE_DELETE, id::QUEUE_DELETE_OK, |out| {
-        out.extend_from_slice(&[0, 0]);
+        out.extend_from_slice(wire::RESERVED);
         wire::put_short(out, &name);
-        out.push(0);
+        out.push(wire::NO_FLAGS);
     })?;
     Ok(())
 }

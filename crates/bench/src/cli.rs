@@ -112,14 +112,15 @@ pub(crate) fn parse<T: Parser>(args: &[String]) -> Result<(T, ArgMatches), Bench
     })
 }
 
+/// Suggests an option for an unknown word that names a scenario or another tool's option.
 fn suggestion(command: &Command, word: &str) -> Option<String> {
     let option = |name| command.get_arguments().find(|a| a.get_long() == Some(name));
     let scenarios = option("scenario")?.get_possible_values();
     if scenarios.iter().any(|name| name.get_name() == word) {
         return Some(format!("--scenario {word}"));
     }
-    let (_, ours) = SUGGESTIONS.iter().find(|(other, _)| *other == word)?;
-    option(ours).map(|_| format!("--{ours}"))
+    let (_, suggested) = SUGGESTIONS.iter().find(|(other, _)| *other == word)?;
+    option(suggested).map(|_| format!("--{suggested}"))
 }
 
 /// The long names of the options that the user gave.
@@ -133,23 +134,23 @@ pub(crate) fn given<T: Parser>(matches: &ArgMatches) -> Vec<String> {
 
 /// Whether a space-separated list of option names contains `name`.
 pub(crate) fn listed(names: &str, name: &str) -> bool {
-    names.split(' ').any(|one| one == name)
+    names.split(' ').any(|listed_name| listed_name == name)
 }
 
 pub(crate) fn refuse<T>(text: impl Into<String>) -> Result<T, BenchError> {
     Err(BenchError::Usage(text.into()))
 }
 
-pub(crate) fn scenario_names<K>(all: &[Scenario<K>]) -> PossibleValuesParser {
-    all.iter().map(|scenario| scenario.name).into()
+pub(crate) fn scenario_names<K>(scenarios: &[Scenario<K>]) -> PossibleValuesParser {
+    scenarios.iter().map(|scenario| scenario.name).into()
 }
 
 /// The end of `--help`: each scenario with the options it stands for, then the columns.
-pub(crate) fn after_help<K>(all: &[Scenario<K>]) -> String {
+pub(crate) fn after_help<K>(scenarios: &[Scenario<K>]) -> String {
     let mut lines = vec!["Scenarios:".to_owned()];
-    for scenario in all {
+    for scenario in scenarios {
         lines.push(format!("  {:<18} {}", scenario.name, scenario.summary));
-        for (index, option) in scenario.words.split("--").skip(1).enumerate() {
+        for (index, option) in scenario.options.split("--").skip(1).enumerate() {
             let option = format!(" --{}", option.trim_end());
             match lines.last_mut() {
                 Some(line) if index > 0 && line.len() + option.len() <= 80 => *line += &option,
@@ -199,9 +200,11 @@ pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
 }
 
 fn run_seconds(text: &str) -> Result<Duration, &'static str> {
-    Some(seconds(text)?)
-        .filter(|time| *time <= Duration::from_hours(24))
-        .ok_or("expected at most 86400 seconds")
+    let time = seconds(text)?;
+    if time > Duration::from_hours(24) {
+        return Err("expected at most 86400 seconds");
+    }
+    Ok(time)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! One AMQP connection with channel 1 open: blocking while it is set up, non-blocking under load.
 //!
-//! Its input grows with what is read, so that thousands of idle connections stay small.
+//! The input buffer grows on demand, so that thousands of idle connections use little memory.
 
 use crate::BenchError;
 use crate::stream::Stream;
@@ -10,13 +10,13 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// Two of the largest frames this program agrees to, so that one always fits whole.
+/// Twice the largest negotiated frame, so that a whole frame always fits.
 const INPUT_BYTES_MAX: usize = 2 * FRAME_BYTES_MAX as usize;
-/// As much is read at once under load; more would only fall out of the processor's cache.
+/// The size of a read under load. A larger buffer would not stay in the processor's cache.
 const INPUT_BYTES_BUSY: usize = 128 * 1024;
 const INPUT_BYTES_IDLE: usize = 2048;
 const FRAME_BYTES_MAX: u32 = 131_072;
-/// How many calls are on their way at once where answers are not waited for one by one.
+/// The most pipelined requests without a reply.
 const CALLS_IN_FLIGHT: u64 = 1000;
 const CAPABILITIES: [&str; 4] = [
     "publisher_confirms",
@@ -44,7 +44,7 @@ impl Connection {
         Self::open_as(target, &[("product", "menzil-bench")])
     }
 
-    /// As [`open`](Self::open), with these client properties.
+    /// Like [`open`](Self::open), but sends these client properties.
     pub(crate) fn open_as(
         target: &Target,
         properties: &[(&str, &str)],
@@ -62,6 +62,7 @@ impl Connection {
             written: 0,
             frame_bytes_max: 4096,
         };
+
         let greeted = connection
             .stream
             .write_all(wire::PROTOCOL_HEADER)
@@ -73,15 +74,14 @@ impl Connection {
         connection.queue(0, id::CONNECTION_OPEN, |out| {
             wire::put_short(out, &target.virtual_host);
             wire::put_short(out, "");
-            out.push(0);
+            out.push(wire::NO_FLAGS);
         });
         connection.wait_for(id::CONNECTION_OPEN_OK)?;
         connection.open_channel(1)?;
         Ok(connection)
     }
 
-    /// A connection on which nobody shakes hands: what its other end is sent and sends back is
-    /// frames all the same.
+    /// Wraps a socket that carries frames without a handshake, for the loopback test.
     pub(crate) fn over(stream: TcpStream) -> Result<Self, BenchError> {
         stream.set_nodelay(true)?;
         Ok(Self {
@@ -116,23 +116,19 @@ impl Connection {
         wire::put_method(&mut self.output, channel, method, arguments);
     }
 
-    /// Blocking.
+    /// Opens a channel and waits for the reply.
     pub(crate) fn open_channel(&mut self, channel: u16) -> Result<(), BenchError> {
         self.queue(channel, id::CHANNEL_OPEN, |out| wire::put_short(out, ""));
         self.wait_for(id::CHANNEL_OPEN_OK).map(drop)
     }
 
-    /// Blocking.
+    /// Closes a channel and waits for the reply.
     pub(crate) fn close_channel(&mut self, channel: u16) -> Result<(), BenchError> {
-        self.queue(channel, id::CHANNEL_CLOSE, |out| {
-            out.extend_from_slice(&200u16.to_be_bytes());
-            wire::put_short(out, "");
-            out.extend_from_slice(&[0; 4]);
-        });
+        self.queue(channel, id::CHANNEL_CLOSE, put_close_arguments);
         self.wait_for(id::CHANNEL_CLOSE_OK).map(drop)
     }
 
-    /// Sends a method on channel 1 and waits for its answer, whose arguments it returns. Blocking.
+    /// Sends a method on channel 1, waits for the reply, and returns the reply's arguments.
     pub(crate) fn call(
         &mut self,
         method: id::Method,
@@ -143,7 +139,7 @@ impl Connection {
         self.wait_for(answer)
     }
 
-    /// The same `count` times, many on their way at once. Blocking.
+    /// Sends `count` pipelined methods on channel 1, and waits for all replies.
     pub(crate) fn call_all(
         &mut self,
         count: u64,
@@ -154,7 +150,7 @@ impl Connection {
         let mut answered = 0;
         for index in 0..count {
             self.queue(1, method, |out| arguments(index, out));
-            // Half of them are sent while the other half is answered.
+            // The broker works on one half of the requests while the other half is refilled.
             if index - answered >= CALLS_IN_FLIGHT {
                 for _ in 0..CALLS_IN_FLIGHT / 2 {
                     self.wait_for(answer)?;
@@ -175,8 +171,8 @@ impl Connection {
         &mut self.output
     }
 
-    /// Fails where the broker ended the connection meanwhile.
-    pub(crate) fn is_alive(&self) -> Result<(), BenchError> {
+    /// Fails if the broker has closed the connection.
+    pub(crate) fn check_open(&self) -> Result<(), BenchError> {
         self.set_nonblocking()?;
         match self.stream.socket.peek(&mut [0]) {
             Ok(0) => Err(BenchError::HungUp),
@@ -190,7 +186,7 @@ impl Connection {
         self.written < self.output.len() || self.stream.has_output()
     }
 
-    /// Writes what waits, as far as the socket takes it.
+    /// Writes as much pending output as the socket accepts.
     pub(crate) fn flush(&mut self) -> Result<(), BenchError> {
         while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
             let Some(size) = Self::write(&mut self.stream, rest)? else {
@@ -208,7 +204,7 @@ impl Connection {
         Self::write(&mut self.stream, bytes)
     }
 
-    /// Writes bytes that are kept elsewhere; `None` where the socket takes none now.
+    /// Writes once, and returns the number of bytes written, or `None` if the socket is full.
     pub(crate) fn write(mut stream: impl Write, bytes: &[u8]) -> Result<Option<usize>, BenchError> {
         loop {
             match stream.write(bytes) {
@@ -220,8 +216,8 @@ impl Connection {
         }
     }
 
-    /// Reads once and hands every whole frame to `handle`, which may append to the output.
-    /// Non-blocking; a socket with nothing to read is no error.
+    /// Reads once and passes every whole frame to `handle`, which may append to the output. It is
+    /// not an error if the socket has no input.
     pub(crate) fn read(
         &mut self,
         mut handle: impl FnMut(Frame<'_>, &mut Vec<u8>) -> Result<(), BenchError>,
@@ -232,7 +228,7 @@ impl Connection {
             Err(error) => return Err(error),
         }
         let output = &mut self.output;
-        let left = walk(
+        let left = for_each_frame(
             self.input.get(..self.filled).unwrap_or_default(),
             &mut |frame: Frame<'_>| handle(frame, output),
         )?;
@@ -240,33 +236,30 @@ impl Connection {
         Ok(())
     }
 
-    /// Says good-bye within two seconds, after `rest` of a message that is half out already.
-    /// Failures are not told: the run is over and the socket is dropped anyway.
+    /// Closes the connection, and waits up to two seconds for the reply. `rest` is the remainder of
+    /// a partly sent message. Errors are ignored, because the run is over.
     pub(crate) fn close(mut self, rest: &[u8]) {
+        let _ = self.try_close(rest);
+    }
+
+    fn try_close(&mut self, rest: &[u8]) -> Result<(), BenchError> {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        let farewell = |this: &mut Self| -> Result<(), BenchError> {
-            this.stream.socket.set_nonblocking(false)?;
-            this.stream.socket.set_write_timeout(Some(CLOSE_TIMEOUT))?;
-            this.stream.socket.set_read_timeout(Some(CLOSE_TIMEOUT))?;
-            this.flush()?;
-            this.stream.write_all(rest)?;
-            this.queue(0, id::CONNECTION_CLOSE, |out| {
-                out.extend_from_slice(&200u16.to_be_bytes());
-                wire::put_short(out, "");
-                out.extend_from_slice(&[0; 4]);
-            });
-            this.flush()?;
-            let mut closed = false;
-            while !closed && Instant::now() < deadline {
-                this.read(|frame, _| {
-                    closed |= Fields(frame.payload).method() == Some(id::CONNECTION_CLOSE_OK)
-                        && frame.kind == Kind::Method;
-                    Ok(())
-                })?;
-            }
-            Ok(())
-        };
-        drop(farewell(&mut self));
+        self.stream.socket.set_nonblocking(false)?;
+        self.stream.socket.set_write_timeout(Some(CLOSE_TIMEOUT))?;
+        self.stream.socket.set_read_timeout(Some(CLOSE_TIMEOUT))?;
+        self.flush()?;
+        self.stream.write_all(rest)?;
+        self.queue(0, id::CONNECTION_CLOSE, put_close_arguments);
+        self.flush()?;
+        let mut closed = false;
+        while !closed && Instant::now() < deadline {
+            self.read(|frame, _| {
+                closed |= Fields(frame.payload).method() == Some(id::CONNECTION_CLOSE_OK)
+                    && frame.kind == Kind::Method;
+                Ok(())
+            })?;
+        }
+        Ok(())
     }
 
     fn log_in(&mut self, target: &Target, properties: &[(&str, &str)]) -> Result<(), BenchError> {
@@ -312,12 +305,12 @@ impl Connection {
         self.queue(0, id::CONNECTION_TUNE_OK, |out| {
             out.extend_from_slice(&channels.to_be_bytes());
             out.extend_from_slice(&agreed.to_be_bytes());
-            out.extend_from_slice(&[0, 0]);
+            out.extend_from_slice(&0u16.to_be_bytes()); // No heartbeats.
         });
         Ok(())
     }
 
-    /// Flushes, then reads until `expected` and returns its arguments. Blocking.
+    /// Flushes the output, blocks until the method `expected` arrives, and returns its arguments.
     pub(crate) fn wait_for(&mut self, expected: id::Method) -> Result<Vec<u8>, BenchError> {
         self.flush()?;
         loop {
@@ -331,7 +324,7 @@ impl Connection {
                     if fields.method() == Some(expected) {
                         found = Some(fields.0.to_vec());
                     } else {
-                        refuse_closing(frame)?;
+                        fail_if_closed(frame)?;
                     }
                 }
             }
@@ -351,6 +344,7 @@ impl Connection {
             }
             self.input.resize(INPUT_BYTES_MAX.min(2 * self.filled), 0);
         }
+
         let room = self.input.get_mut(self.filled..).unwrap_or_default();
         loop {
             match self.stream.read(room) {
@@ -375,9 +369,9 @@ impl Connection {
     }
 }
 
-/// Hands every whole frame to `handle` and returns how many bytes are left of one that is not.
+/// Passes every whole frame to `handle`, and returns the size of the incomplete frame at the end.
 #[inline]
-pub(crate) fn walk(
+pub(crate) fn for_each_frame(
     bytes: &[u8],
     handle: &mut impl FnMut(Frame<'_>) -> Result<(), BenchError>,
 ) -> Result<usize, BenchError> {
@@ -388,7 +382,15 @@ pub(crate) fn walk(
     Ok(rest.len())
 }
 
-/// What an end before the first word means.
+/// Appends the arguments of a normal `connection.close` or `channel.close`.
+fn put_close_arguments(out: &mut Vec<u8>) {
+    const REPLY_SUCCESS: u16 = 200;
+    out.extend_from_slice(&REPLY_SUCCESS.to_be_bytes());
+    wire::put_short(out, "");
+    out.extend_from_slice(&[0; 4]); // No failing class or method.
+}
+
+/// Reports a disconnection before `connection.start` as a refused connection.
 fn refused(error: BenchError, target: &Target) -> BenchError {
     let ended = match &error {
         BenchError::HungUp => true,
@@ -411,13 +413,14 @@ fn refused(error: BenchError, target: &Target) -> BenchError {
     if !ended {
         return error;
     }
+
     BenchError::Refused {
         address: target.address(),
     }
 }
 
-/// Turns a method by which the broker ends things into the error it means; others pass.
-pub(crate) fn refuse_closing(frame: Frame<'_>) -> Result<(), BenchError> {
+/// Fails if the method closes the connection or a channel, or cancels a consumer.
+pub(crate) fn fail_if_closed(frame: Frame<'_>) -> Result<(), BenchError> {
     let mut fields = Fields(frame.payload);
     match fields.method() {
         Some(id::CONNECTION_CLOSE | id::CHANNEL_CLOSE) => {

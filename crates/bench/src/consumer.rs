@@ -1,13 +1,14 @@
-//! A consumer: counts deliveries, takes latencies off stamped bodies, acknowledges.
+//! An AMQP consumer, which counts and acknowledges deliveries, and measures their latency and
+//! order.
 
 use crate::BenchError;
-use crate::connection::{Connection, refuse_closing};
+use crate::connection::{Connection, fail_if_closed};
 use crate::engine::Tally;
 use crate::options::Acks;
 use crate::publisher::{Marks, STAMP_BYTES};
 use crate::wire::{self, Fields, Frame, Kind, id};
 
-/// A time, a sender and a number, at the front of a body.
+/// The size of the timestamp, publisher number and message number at the start of a body.
 pub(crate) const ORDER_BYTES: usize = STAMP_BYTES + 4 + 8;
 
 /// The state of one consumer between frames.
@@ -19,9 +20,9 @@ pub(crate) struct Consumer {
     delivery_tag: u64,
     unacked: u64,
     body_left: u64,
-    /// The next body frame is its message's first.
+    /// Whether the next body frame is the first of its message.
     at_start: bool,
-    /// The number that is expected next, at least, from each sender.
+    /// The lowest message number that may come next, for each publisher.
     next_numbers: Vec<u64>,
 }
 
@@ -36,26 +37,31 @@ impl Consumer {
         marks: Marks,
     ) -> Self {
         connection.queue(channel, id::BASIC_QOS, |out| {
-            out.extend_from_slice(&[0; 4]);
+            out.extend_from_slice(&[0; 4]); // No prefetch size.
             out.extend_from_slice(&prefetch_count.to_be_bytes());
-            out.push(0);
+            out.push(wire::NO_FLAGS);
         });
         for (index, queue) in queues.enumerate() {
             connection.queue(channel, id::BASIC_CONSUME, |out| {
-                out.extend_from_slice(&[0, 0]);
+                out.extend_from_slice(wire::RESERVED);
                 wire::put_short(out, queue);
                 wire::put_short(out, &format!("c{index}"));
-                out.push(if acks == Acks::Auto { 0b10 } else { 0 });
-                out.extend_from_slice(&[0; 4]);
+                out.push(if acks == Acks::Auto {
+                    wire::NO_ACK
+                } else {
+                    wire::NO_FLAGS
+                });
+                out.extend_from_slice(wire::EMPTY_TABLE);
             });
         }
+
         Self {
             acks,
             ..Self::bare(channel, marks)
         }
     }
 
-    /// One that asks for nothing and settles nothing.
+    /// Creates a consumer that neither subscribes nor acknowledges.
     pub(crate) fn bare(channel: u16, marks: Marks) -> Self {
         Self {
             channel,
@@ -69,7 +75,7 @@ impl Consumer {
         }
     }
 
-    /// Takes one frame; `now` is in nanoseconds since the run's epoch, as are the stamps.
+    /// Handles one frame. `now` is in nanoseconds since the run's epoch, like the timestamps.
     #[inline]
     pub(crate) fn handle(
         &mut self,
@@ -81,6 +87,7 @@ impl Consumer {
         match frame.kind {
             Kind::Method => return self.method(frame),
             Kind::Header => {
+                // The body size follows the class and the weight.
                 let Some(&[_, _, _, _, b0, b1, b2, b3, b4, b5, b6, b7]) =
                     frame.payload.first_chunk::<12>()
                 else {
@@ -94,7 +101,7 @@ impl Consumer {
             }
             Kind::Body => {
                 if self.at_start && (self.marks.stamped || self.marks.numbered) {
-                    self.look_at(frame.payload, now, tally);
+                    self.read_marks(frame.payload, now, tally);
                 }
                 self.at_start = false;
                 let size = crate::numbers::count(frame.payload.len());
@@ -110,6 +117,7 @@ impl Consumer {
             }
             Kind::Heartbeat => return Ok(()),
         }
+
         tally.delivered += 1;
         if let Acks::Every(batch) = self.acks {
             self.unacked += 1;
@@ -135,11 +143,12 @@ impl Consumer {
                 Ok(())
             }
             Some(id::BASIC_QOS_OK | id::BASIC_CONSUME_OK) => Ok(()),
-            _ => refuse_closing(frame),
+            _ => fail_if_closed(frame),
         }
     }
 
-    fn look_at(&mut self, body: &[u8], now: u64, tally: &mut Tally) {
+    /// Records the latency and checks the order, from the marks at the start of a body.
+    fn read_marks(&mut self, body: &[u8], now: u64, tally: &mut Tally) {
         let mut fields = Fields(body);
         let Some(sent) = fields.u64() else {
             return;
@@ -156,8 +165,10 @@ impl Consumer {
                 self.next_numbers.resize(sender + 1, 0);
             }
             if let Some(next) = self.next_numbers.get_mut(sender) {
-                // Several consumers share a queue: numbers may be left out, never repeated.
-                tally.misordered += u64::from(number < *next);
+                // Consumers that share a queue see gaps in the numbers, but never a lower number.
+                if number < *next {
+                    tally.misordered += 1;
+                }
                 *next = (*next).max(number + 1);
             }
         }
@@ -167,14 +178,14 @@ impl Consumer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::walk;
+    use crate::connection::for_each_frame;
 
     fn delivery(number: u64) -> Vec<u8> {
         let mut bytes = Vec::new();
         wire::put_method(&mut bytes, 1, id::BASIC_DELIVER, |out| {
             wire::put_short(out, "c0");
             out.extend_from_slice(&(number + 1).to_be_bytes());
-            out.push(0);
+            out.push(wire::NO_FLAGS);
             wire::put_short(out, "x");
             wire::put_short(out, "key");
         });
@@ -213,7 +224,7 @@ mod tests {
         let mut output = Vec::new();
         for piece in bytes.chunks(piece_bytes) {
             input.extend_from_slice(piece);
-            let left = walk(&input, &mut |frame: Frame<'_>| {
+            let left = for_each_frame(&input, &mut |frame: Frame<'_>| {
                 consumer.handle(frame, 5, &mut output, &mut tally)
             })
             .unwrap();

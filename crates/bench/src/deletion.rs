@@ -1,77 +1,91 @@
-//! An exchange with many bindings is deleted while somebody else waits for confirms.
+//! The scenario `delete-exchange`: it deletes an exchange with many bindings while a publisher
+//! waits for confirms.
 
 use crate::BenchError;
 use crate::connection::Connection;
 use crate::engine::{AmqpEngine, Engine, Unit, Until};
-use crate::flow::{Who, links, phase, setup};
+use crate::flow::{Participants, links, phase, setup};
 use crate::options::{ExchangeKind, Options};
 use crate::progress::Progress;
 use crate::report::Row;
 use crate::topology::Topology;
 use std::time::{Duration, Instant};
 
-/// The latency is that of confirms in a queue that has nothing to do with the exchange: its
-/// greatest is how long the deletion held anybody.
+/// Measures the confirm latency on an unrelated queue. Its maximum shows how long the deletion
+/// blocked other clients.
 pub(crate) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
-    let doomed = Topology::of(options);
-    doomed.declare(options)?;
-    let row = beside(options, &doomed);
-    let deleted = doomed.delete(options);
+    let to_delete = Topology::of(options);
+    to_delete.declare(options)?;
+    let row = run_with_unrelated_queue(options, &to_delete);
+    let deleted = to_delete.delete(options);
     let row = row?;
     deleted?;
     Ok(vec![row])
 }
 
-fn beside(options: &Options, doomed: &Topology) -> Result<Row, BenchError> {
-    let plain = Options {
+fn run_with_unrelated_queue(options: &Options, to_delete: &Topology) -> Result<Row, BenchError> {
+    let publisher_options = Options {
         exchange: ExchangeKind::Default,
         delay: None,
         binding_count: options.queue_count,
         name: None,
         ..options.clone()
     };
-    let topology = Topology::of(&plain);
-    topology.declare(&plain)?;
-    let row = run(options, &plain, doomed, &topology);
-    topology.delete(&plain)?;
+    let topology = Topology::of(&publisher_options);
+    topology.declare(&publisher_options)?;
+    let row = run(options, &publisher_options, to_delete, &topology);
+    topology.delete(&publisher_options)?;
     row
 }
 
 fn run(
     options: &Options,
-    plain: &Options,
-    doomed: &Topology,
+    publisher_options: &Options,
+    to_delete: &Topology,
     topology: &Topology,
 ) -> Result<Row, BenchError> {
     let mut engine = AmqpEngine::new(
-        links(plain, topology, Who::Publishers)?,
+        links(publisher_options, topology, Participants::Publishers)?,
         0,
-        plain.backlog_max,
+        publisher_options.backlog_max,
     );
+
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let mut connection = Connection::open(&options.target)?;
-    engine.run(Until::Elapsed(plain.common.warmup), &mut progress)?;
-    let until = Until::Elapsed(plain.common.measured);
-    let (row, took) = std::thread::scope(|scope| {
+    engine.run(
+        Until::Elapsed(publisher_options.common.warmup),
+        &mut progress,
+    )?;
+    let until = Until::Elapsed(publisher_options.common.measured);
+    let (row, deletion_time) = std::thread::scope(|scope| {
         let deletion = scope.spawn(|| {
-            std::thread::sleep(plain.common.measured / 4);
+            std::thread::sleep(publisher_options.common.measured / 4);
             let start = Instant::now();
-            doomed.delete_exchange(&mut connection)?;
+            to_delete.delete_exchange(&mut connection)?;
             Ok::<Duration, BenchError>(start.elapsed())
         });
-        let row = phase(&mut engine, plain, until, Unit::Settled, &mut progress);
+        let row = phase(
+            &mut engine,
+            publisher_options,
+            until,
+            Unit::Settled,
+            &mut progress,
+        );
         (row, deletion.join())
     });
-    let took = took.map_err(|_| BenchError::Malformed("the deletion was cut short"))??;
+
+    let deletion_time =
+        deletion_time.map_err(|_| BenchError::Malformed("the deletion was cut short"))??;
     let row = row?;
     engine.close();
     connection.close(&[]);
+
     Ok(Row {
         setup: format!(
             "{} · {} bindings deleted in {} ms",
-            setup(plain),
+            setup(publisher_options),
             options.binding_count,
-            took.as_millis()
+            deletion_time.as_millis()
         ),
         ..row
     })

@@ -38,6 +38,7 @@ pub fn start(amqp: SocketAddr, mqtt: SocketAddr, restore: impl Fn() + Send + Syn
             }
         });
     }
+
     for room in sensors::ROOMS {
         keep_running(move || drop(sensors::measure(mqtt, room)));
     }

@@ -1,4 +1,4 @@
-//! The machine's raw sync rate: what no durable confirm can beat.
+//! Measures the disk's raw sync rate, which limits the speed of durable confirms.
 
 use crate::BenchError;
 use crate::cli;
@@ -41,14 +41,14 @@ pub(crate) struct Options {
     quiet: bool,
 }
 
-/// Runs it and returns the table or the JSON.
+/// Runs the benchmark and returns the table or the JSON.
 pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
     render(&measure(&options)?, options.json)
 }
 
-/// Overwrites 4 KiB blocks of a 64 MiB file with an `fdatasync` each, then appends 1 MiB with an
-/// `fdatasync` each; both for `--seconds`, the second unless it is left out.
+/// Overwrites 4 KiB blocks of a 64 MiB file, and then appends 1 MiB blocks unless `--overwrite` is
+/// set. Each test runs for `--seconds`, with an `fdatasync` after every write.
 fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     let scratch = Scratch::create(options)?;
     let block = vec![b'm'; BLOCK_BYTES];
@@ -57,6 +57,7 @@ fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
             .file
             .write_all_at(&block, index * count(BLOCK_BYTES))?;
     }
+
     scratch.file.sync_all()?;
     let overwrite = repeat(options, "disk overwrite", BLOCK_BYTES, |index| {
         scratch
@@ -67,6 +68,7 @@ fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     if options.overwrite_alone {
         return Ok(vec![overwrite]);
     }
+
     let chunk = vec![b'm'; CHUNK_BYTES];
     scratch.file.set_len(0)?;
     let append = repeat(options, "disk append", CHUNK_BYTES, |index| {
@@ -81,6 +83,7 @@ fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     Ok(vec![overwrite, append])
 }
 
+/// Repeats `step`, which writes `bytes` bytes, and measures its rate and latency.
 fn repeat(
     options: &Options,
     name: &str,
@@ -98,6 +101,7 @@ fn repeat(
         steps += 1;
         progress.count(steps, None, "syncs");
     }
+
     progress.end();
     let seconds = float(nanos(start.elapsed())) / 1e9;
     let rate = ratio(float(steps * count(bytes)), seconds) / 1e6;
@@ -112,7 +116,7 @@ fn repeat(
     })
 }
 
-/// A file that is gone when the run is.
+/// A temporary file, which is deleted when it is dropped.
 struct Scratch {
     file: File,
     path: PathBuf,
@@ -168,15 +172,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_with_a_way_out() {
-        for (line, way_out) in [
+    fn invalid_options_are_refused_with_a_hint() {
+        for (line, hint) in [
             ("--folder x", "--help"),
             ("--seconds soon", "0.5"),
             ("--dir", "--dir <DIR>"),
             ("--seconds=0.1 --dir /nonexistent/x", "--dir must be"),
         ] {
             let text = report(&cli::split(line)).unwrap_err().to_string();
-            assert!(text.contains(way_out), "{line}: {text}");
+            assert!(text.contains(hint), "{line}: {text}");
         }
     }
 }

@@ -13,16 +13,16 @@ use crate::histogram::Histogram;
 use crate::link::Link;
 use crate::meter::Meter;
 use crate::numbers::count;
-use crate::progress::{Progress, Shown};
+use crate::progress::{Progress, ShownRates};
 use crate::publisher::{Publisher, clock};
 use crate::report::{Latency, Row};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::time::{Duration, Instant};
 
 /// A run fails if its counters do not change for this long.
-const STALL: Duration = Duration::from_mins(1);
+const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// What has happened so far.
+/// The counters and latencies of a run.
 #[derive(Debug)]
 pub(crate) struct Tally {
     pub(crate) published: u64,
@@ -31,7 +31,7 @@ pub(crate) struct Tally {
     pub(crate) nacked: u64,
     /// Deliveries that came after a later one, or twice.
     pub(crate) misordered: u64,
-    /// Of stamped deliveries, or else of confirms.
+    /// The latency of deliveries if messages have timestamps, and otherwise that of confirms.
     pub(crate) latency: Histogram,
 }
 
@@ -76,7 +76,8 @@ impl Counts {
         }
     }
 
-    /// How much of this target is done, and how much there is to do.
+    /// Treats `self` as a target, and returns how many operations `counts` has done and their
+    /// total.
     pub(crate) fn progress(self, counts: Self) -> (u64, u64) {
         let settled = counts.confirmed + counts.nacked;
         let done = counts.published.min(self.published)
@@ -85,14 +86,14 @@ impl Counts {
         (done, self.published + self.delivered + self.confirmed)
     }
 
-    /// A refused message is settled too.
+    /// Whether the counters have reached `target`. A nack counts like a confirm.
     pub(crate) fn reached(self, target: Self) -> bool {
         self.published >= target.published
             && self.delivered >= target.delivered
             && self.confirmed + self.nacked >= target.confirmed
     }
 
-    /// What is still to come until all of `target` is there.
+    /// Describes the operations that are still needed to reach `target`.
     pub(crate) fn missing(self, target: Self) -> String {
         let settled = self.confirmed + self.nacked;
         let parts: Vec<String> = [
@@ -118,11 +119,11 @@ impl Counts {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Until {
     Elapsed(Duration),
-    /// At least so much was done since the engine began.
+    /// The counters since the engine's start have reached these values.
     Done(Counts),
 }
 
-/// The messages that rate and cost are reported per.
+/// The stage at which a message counts for the reported rate and cost.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Unit {
     Published,
@@ -156,7 +157,7 @@ pub(crate) trait Engine {
     fn tally(&mut self) -> &mut Tally;
 
     /// The rates that the progress line shows.
-    fn shown(&self) -> Shown;
+    fn shown(&self) -> ShownRates;
 
     /// Waits up to `wait_max` for a socket or a due message, then reads and writes once.
     fn step(&mut self, wait_max: Duration) -> Result<(), BenchError>;
@@ -175,9 +176,9 @@ pub(crate) trait Engine {
             match until {
                 Until::Elapsed(time) => wait = wait.min(time.saturating_sub(start.elapsed())),
                 Until::Done(target) if counts.reached(target) => break,
-                Until::Done(target) if activity.idle_for() >= STALL => {
+                Until::Done(target) if activity.idle_for() >= STALL_TIMEOUT => {
                     return Err(BenchError::Stalled {
-                        seconds: STALL.as_secs(),
+                        seconds: STALL_TIMEOUT.as_secs(),
                         missing: counts.missing(target),
                     });
                 }
@@ -192,6 +193,7 @@ pub(crate) trait Engine {
             self.after_step(&activity);
             progress.tick(counts);
         }
+
         progress.end();
         match self.tally().misordered {
             0 => Ok(()),
@@ -214,6 +216,7 @@ pub(crate) trait Engine {
         let reading = meter.stop()?;
         let counts = self.tally().counts().since(before);
         let done = unit.count(&counts);
+
         Ok(Row {
             unit: "messages",
             counts,
@@ -226,29 +229,38 @@ pub(crate) trait Engine {
 }
 
 /// Records when counters last changed.
-pub(crate) struct Activity<T>(T, Instant);
+pub(crate) struct Activity<T> {
+    counts: T,
+    changed_at: Instant,
+}
 
 impl<T: PartialEq> Activity<T> {
     pub(crate) fn new(counts: T) -> Self {
-        Self(counts, Instant::now())
+        Self {
+            counts,
+            changed_at: Instant::now(),
+        }
     }
 
     pub(crate) fn update(&mut self, counts: T) {
-        if counts != self.0 {
+        if counts != self.counts {
             *self = Self::new(counts);
         }
     }
 
     pub(crate) fn idle_for(&self) -> Duration {
-        self.1.elapsed()
+        self.changed_at.elapsed()
     }
 }
 
 /// Shortens `wait` to end when a message is `due`. A message that is already due but not allowed
 /// waits for input instead.
 pub(crate) fn until_due(wait: Duration, due: Option<Duration>, now: u64) -> Duration {
-    let left = due.map(|due| due.saturating_sub(Duration::from_nanos(now)));
-    wait.min(left.filter(|left| !left.is_zero()).unwrap_or(wait))
+    let Some(due) = due else {
+        return wait;
+    };
+    let left = due.saturating_sub(Duration::from_nanos(now));
+    if left.is_zero() { wait } else { wait.min(left) }
 }
 
 pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], wait: Duration) -> Result<(), BenchError> {
@@ -263,10 +275,10 @@ pub(crate) fn poll_for(sockets: &mut [PollFd<'_>], wait: Duration) -> Result<(),
 pub(crate) struct AmqpEngine {
     pub(crate) tally: Tally,
     links: Vec<Link>,
-    /// Deliveries that one publish leads to; 0 where nobody consumes.
+    /// The number of deliveries for each publish, or 0 without consumers.
     deliveries_per_publish: u64,
     backlog_max: u64,
-    /// Deliveries have to catch up before anything more is published.
+    /// Whether publishers wait for the deliveries to catch up.
     paused: bool,
     epoch: Instant,
     ready: Vec<PollFlags>,
@@ -277,9 +289,9 @@ impl Engine for AmqpEngine {
         &mut self.tally
     }
 
-    fn shown(&self) -> Shown {
+    fn shown(&self) -> ShownRates {
         let publishers = || self.links.iter().flat_map(Link::publishers);
-        Shown {
+        ShownRates {
             published: publishers().next().is_some(),
             delivered: self.deliveries_per_publish > 0,
             confirmed: publishers().any(Publisher::confirms),
@@ -294,6 +306,7 @@ impl Engine for AmqpEngine {
                 link.read(clock(self.epoch), &mut self.tally)?;
             }
         }
+
         for index in 0..self.links.len() {
             let room = self.room();
             let writable = self
@@ -303,7 +316,7 @@ impl Engine for AmqpEngine {
             let Some(link) = self.links.get_mut(index) else {
                 break;
             };
-            // What was just read, confirms or deliveries, is answered without a poll in between.
+            // Confirms and deliveries that were just read are answered without another poll.
             if writable || !link.blocked() {
                 link.write(clock(self.epoch), room, &mut self.tally)?;
             }
@@ -325,12 +338,12 @@ impl AmqpEngine {
         }
     }
 
-    /// Ends every connection in good order.
+    /// Closes every connection normally.
     pub(crate) fn close(self) {
         self.links.into_iter().for_each(Link::close);
     }
 
-    /// Polls every socket for what it is wanted for, until `wait_max` or the next message is due.
+    /// Waits until a socket is ready, the next message is due, or `wait_max` has passed.
     fn wait(&mut self, wait_max: Duration) -> Result<(), BenchError> {
         let now = clock(self.epoch);
         let room = self.room();
@@ -382,7 +395,7 @@ mod tests {
         assert_eq!(engine.room(), 0);
         engine.tally.delivered = 10;
         assert_eq!(engine.room(), 5);
-        // Nobody consumes: nothing to wait for.
+        // Without consumers, there is no limit.
         assert_eq!(AmqpEngine::new(Vec::new(), 0, 1).room(), u64::MAX);
     }
 

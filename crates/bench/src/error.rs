@@ -1,18 +1,18 @@
-//! What can go wrong in a run, by who must act.
+//! The error type of the load generator.
 
 use std::fmt;
 use std::io;
 
-/// Why a run ended without figures.
+/// The reason that a run ended without results.
 #[derive(Debug)]
 pub enum BenchError {
-    /// The words on the command line; the text says which, and what to write instead.
+    /// The command line is invalid. The text names the option and the correction.
     Usage(String),
-    /// Nobody answers at the address.
+    /// The TCP connection could not be established.
     Connect {
         /// `HOST:PORT`.
         address: String,
-        /// What the system said.
+        /// The operating system's error.
         error: io::Error,
     },
     /// The TLS handshake failed.
@@ -22,21 +22,21 @@ pub enum BenchError {
         /// The cause.
         error: io::Error,
     },
-    /// The broker ended a new connection before its first word.
+    /// The broker closed a new connection without sending anything.
     Refused {
         /// `HOST:PORT`.
         address: String,
     },
     /// There is no such process to measure.
     Process {
-        /// Its id, as given by `--pid`.
+        /// The process ID from `--pid`.
         pid: u32,
-        /// What the system said.
+        /// The operating system's error.
         error: io::Error,
     },
-    /// The operating system refused: a socket, a file, or `/proc`.
+    /// An operation on a socket, a file or `/proc` failed.
     Io(io::Error),
-    /// The broker sent bytes that are not the protocol's, or not at this point of the conversation.
+    /// The broker sent malformed or unexpected data.
     Malformed(&'static str),
     /// The broker closed the connection or a channel.
     Closed {
@@ -45,9 +45,9 @@ pub enum BenchError {
         /// AMQP reply text.
         text: String,
     },
-    /// The broker ended the connection without a word.
+    /// The broker closed the connection without giving a reason.
     HungUp,
-    /// The broker refused what was asked, or ended an MQTT connection with a reason.
+    /// The broker refused a request, or closed an MQTT connection with a reason code.
     Denied {
         /// The packet that was refused.
         what: &'static str,
@@ -56,14 +56,14 @@ pub enum BenchError {
     },
     /// The broker cancelled a consumer.
     Cancelled,
-    /// Nothing moved for this many seconds while there was still work to do.
+    /// The run made no progress although work remained.
     Stalled {
-        /// How long was waited.
+        /// The time without progress.
         seconds: u64,
-        /// What was still to come.
+        /// A description of the remaining work.
         missing: String,
     },
-    /// So many messages came in another order than they were published in.
+    /// This number of messages arrived out of order or twice.
     Misordered(u64),
 }
 

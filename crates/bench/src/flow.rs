@@ -1,4 +1,5 @@
-//! Messages that flow: publishers and consumers at work for a time, or until all went through.
+//! The AMQP flow scenarios, in which publishers and consumers run for a set time or number of
+//! messages.
 
 use crate::BenchError;
 use crate::connection::Connection;
@@ -27,15 +28,19 @@ pub(crate) fn with_topology(
         topology.declare(options)?;
     }
     let rows = load(&topology);
-    let deleted = (!options.keep).then(|| topology.delete(options));
+    let deleted = if options.keep {
+        Ok(())
+    } else {
+        topology.delete(options)
+    };
     let rows = rows?;
-    deleted.transpose()?;
+    deleted?;
     Ok(rows)
 }
 
 pub(crate) fn run(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
-    let held = Held::take(options)?;
-    let links = links(options, topology, Who::Everybody)?;
+    let held = HeldMessages::take(options)?;
+    let links = links(options, topology, Participants::All)?;
     let deliveries = options.deliveries_per_publish();
     let mut engine = AmqpEngine::new(links, deliveries, options.backlog_max);
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
@@ -47,10 +52,15 @@ pub(crate) fn run(options: &Options, topology: &Topology) -> Result<Row, BenchEr
         Some(messages) => Until::Done(Counts {
             published: messages,
             delivered: messages * deliveries,
-            confirmed: options.window.map_or(0, |_| messages),
+            confirmed: if options.window.is_some() {
+                messages
+            } else {
+                0
+            },
             nacked: 0,
         }),
     };
+
     let row = phase(&mut engine, options, until, unit(options), &mut progress)?;
     engine.close();
     held.release(options)?;
@@ -70,26 +80,27 @@ pub(crate) fn phase(
     progress: &mut Progress,
 ) -> Result<Row, BenchError> {
     let run = |engine: &mut AmqpEngine| engine.run(until, progress);
-    let mut row = engine.measure(&options.common, unit, options.body_bytes, run)?;
-    row.scenario = options.scenario.name.to_owned();
-    row.setup = setup(options);
-    Ok(row)
+    let row = engine.measure(&options.common, unit, options.body_bytes, run)?;
+    Ok(Row {
+        scenario: options.scenario.name.to_owned(),
+        setup: setup(options),
+        ..row
+    })
 }
 
-/// The load in words.
+/// Describes the load for the report.
 pub(crate) fn setup(options: &Options) -> String {
     let mut parts = vec![format!("{} B", options.body_bytes)];
-    let traits = [
-        (options.persistent, "persistent"),
-        (options.real_messages, "real messages"),
-        (options.real_queues, "real queues"),
-    ];
-    parts.extend(
-        traits
-            .iter()
-            .filter(|one| one.0)
-            .map(|one| one.1.to_owned()),
-    );
+    if options.persistent {
+        parts.push("persistent".to_owned());
+    }
+    if options.real_messages {
+        parts.push("real messages".to_owned());
+    }
+    if options.real_queues {
+        parts.push("real queues".to_owned());
+    }
+
     let publishers = options.publisher_count;
     let consumers = options.consumer_count;
     parts.push(match options.queue_count {
@@ -105,18 +116,16 @@ pub(crate) fn setup(options: &Options) -> String {
     if options.reach > 1 {
         parts.push(format!("{} queues each", options.reach));
     }
-    parts.extend(
-        options
-            .expiration
-            .map(|(least, most)| format!("expire in {least} to {most} ms")),
-    );
-    parts.extend(options.delay.map(|(least, most)| {
-        if least == most {
-            format!("due in {least} ms")
-        } else {
-            format!("due in {least} to {most} ms")
-        }
-    }));
+    if let Some((min, max)) = options.expiration {
+        parts.push(format!("expire in {min} to {max} ms"));
+    }
+
+    match options.delay {
+        Some((min, max)) if min == max => parts.push(format!("due in {min} ms")),
+        Some((min, max)) => parts.push(format!("due in {min} to {max} ms")),
+        None => {}
+    }
+
     parts.extend(options.queue_type.clone());
     parts.extend(options.window.map(|window| format!("window {window}")));
     if let Acks::Every(batch) = options.acks {
@@ -126,43 +135,45 @@ pub(crate) fn setup(options: &Options) -> String {
     parts.join(" · ")
 }
 
-/// Who takes part in a phase.
+/// The clients that take part in a phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Who {
-    Everybody,
+pub(crate) enum Participants {
+    All,
     Publishers,
     Consumers,
 }
 
-/// Connects everybody who takes part, over as many connections as are asked for.
+/// Connects the publishers and consumers, and distributes them over the requested connections.
 pub(crate) fn links(
     options: &Options,
     topology: &Topology,
-    who: Who,
+    participants: Participants,
 ) -> Result<Vec<Link>, BenchError> {
-    // Consumers first: the broker has them before the first message.
-    let consumers = (0..options.consumer_count).map(Part::Consumer);
-    let publishers = (0..options.publisher_count).map(Part::Publisher);
-    let parts: Vec<Part> = consumers
-        .filter(|_| who != Who::Publishers)
-        .chain(publishers.filter(|_| who != Who::Consumers))
-        .collect();
-    let all = count(parts.len());
-    let connection_count = options.connection_count.unwrap_or(all).min(all);
+    // Consumers connect first, so that the broker knows them before the first message.
+    let mut clients = Vec::new();
+    if participants != Participants::Publishers {
+        clients.extend((0..options.consumer_count).map(Client::Consumer));
+    }
+    if participants != Participants::Consumers {
+        clients.extend((0..options.publisher_count).map(Client::Publisher));
+    }
+
+    let total = count(clients.len());
+    let connection_count = options.connection_count.unwrap_or(total).min(total);
     (0..connection_count)
         .map(|index| {
-            let ours = parts
+            let assigned = clients
                 .iter()
                 .skip(length(index))
                 .step_by(length(connection_count));
-            link(options, topology, ours)
+            link(options, topology, assigned)
         })
         .collect()
 }
 
 /// A publisher or a consumer, by its number.
 #[derive(Debug, Clone, Copy)]
-enum Part {
+enum Client {
     Publisher(u64),
     Consumer(u64),
 }
@@ -170,23 +181,23 @@ enum Part {
 fn link<'a>(
     options: &Options,
     topology: &Topology,
-    parts: impl Iterator<Item = &'a Part>,
+    clients: impl Iterator<Item = &'a Client>,
 ) -> Result<Link, BenchError> {
     let mut connection = Connection::open(&options.target)?;
     let mut roles = Vec::new();
-    for (channel, part) in (1u16..).zip(parts) {
+    for (channel, client) in (1u16..).zip(clients) {
         if channel > 1 {
             connection.open_channel(channel)?;
         }
-        roles.push(match *part {
-            Part::Publisher(number) => Role::Publisher(publisher(
+        roles.push(match *client {
+            Client::Publisher(number) => Role::Publisher(publisher(
                 options,
                 topology,
                 &mut connection,
                 channel,
                 number,
             )?),
-            Part::Consumer(number) => Role::Consumer(consumer(
+            Client::Consumer(number) => Role::Consumer(consumer(
                 options,
                 topology,
                 &mut connection,
@@ -219,56 +230,68 @@ fn publisher(
         messages: options
             .common
             .message_count
-            .map(|all| share(all, number, options.publisher_count)),
+            .map(|total| share(total, number, options.publisher_count)),
     };
     let exchange = topology.exchange();
     let addresses = topology.addresses();
     let frame_bytes_max = connection.frame_bytes_max();
     let expirations = expirations(options);
-    let lives = expirations.iter().enumerate();
-    let round = lives.flat_map(|(turn, expiration)| {
-        // Each life with one address of the round, and in all with every one.
-        let here = if expirations.len() == 1 {
-            0..addresses.len()
-        } else {
-            turn % addresses.len()..turn % addresses.len() + 1
-        };
-        let addresses = addresses.get(here).unwrap_or_default();
-        addresses.iter().map(|address| Publish {
-            channel,
-            exchange: &exchange,
-            routing_key: &address.routing_key,
-            headers: &address.headers,
-            persistent: options.persistent,
-            real: options.real_messages,
-            delayed: options.delay.is_some(),
-            expiration,
-            body_bytes: options.body_bytes,
-            frame_bytes_max,
-        })
-    });
+    let round = expirations
+        .iter()
+        .enumerate()
+        .flat_map(|(index, expiration)| {
+            // A single expiration is used with every address. Several expirations take one address
+            // each, in rotation.
+            let addresses = if expirations.len() == 1 {
+                addresses.as_slice()
+            } else {
+                let chosen = index % addresses.len();
+                addresses.get(chosen..=chosen).unwrap_or_default()
+            };
+            addresses.iter().map(|address| Publish {
+                channel,
+                exchange: &exchange,
+                routing_key: &address.routing_key,
+                headers: &address.headers,
+                persistent: options.persistent,
+                real: options.real_messages,
+                delayed: options.delay.is_some(),
+                expiration,
+                body_bytes: options.body_bytes,
+                frame_bytes_max,
+            })
+        });
     let number = u32::try_from(number).unwrap_or(u32::MAX);
     Publisher::attach(connection, number, round, limits, marks(options))
 }
 
-/// How long messages may live, in turn: neither rising nor falling.
+/// Returns the values of the `expiration` property, evenly spread over their range and shuffled.
+/// Without `--expiration`, there is one empty value.
 fn expirations(options: &Options) -> Vec<String> {
-    let Some((least, most)) = options.expiration else {
+    let Some((min, max)) = options.expiration else {
         return vec![String::new()];
     };
-    (0..LIVES)
-        .map(|turn| least + (most - least) * (turn * LIVES_STEP % LIVES) / (LIVES - 1))
+    (0..EXPIRATION_COUNT)
+        .map(|index| {
+            min + (max - min) * (index * EXPIRATION_STEP % EXPIRATION_COUNT)
+                / (EXPIRATION_COUNT - 1)
+        })
         .map(|milliseconds| milliseconds.to_string())
         .collect()
 }
 
-const LIVES: u64 = 256;
-/// Odd, so that every life has its turn.
-const LIVES_STEP: u64 = 157;
+const EXPIRATION_COUNT: u64 = 256;
+/// The step of the shuffle. It is odd, so every value occurs once.
+const EXPIRATION_STEP: u64 = 157;
 
-/// The part of `all` that falls to one of `shares`, so that they add up.
-pub(crate) fn share(all: u64, index: u64, shares: u64) -> u64 {
-    all / shares + u64::from(index < all % shares)
+/// Divides `total` into `shares` nearly equal parts, and returns the part at `index`.
+pub(crate) fn share(total: u64, index: u64, shares: u64) -> u64 {
+    let part = total / shares;
+    if index < total % shares {
+        part + 1
+    } else {
+        part
+    }
 }
 
 fn consumer(
@@ -298,10 +321,10 @@ fn consumer(
     )
 }
 
-/// Messages in a queue of their own that somebody has and does not settle.
-struct Held(Option<(Connection, Topology)>);
+/// The messages of `--hold`, which a consumer of a separate queue leaves unacknowledged.
+struct HeldMessages(Option<(Connection, Topology)>);
 
-impl Held {
+impl HeldMessages {
     fn take(options: &Options) -> Result<Self, BenchError> {
         let messages = options.held_count;
         if messages == 0 {
@@ -319,7 +342,10 @@ impl Held {
         topology.declare(options)?;
         let mut connection = Connection::open(&options.target)?;
         let queue = topology.queue(0);
-        connection.call(id::CONFIRM_SELECT, id::CONFIRM_SELECT_OK, |out| out.push(0))?;
+        connection.call(id::CONFIRM_SELECT, id::CONFIRM_SELECT_OK, |out| {
+            out.push(wire::NO_FLAGS);
+        })?;
+
         let publish = Publish {
             channel: 1,
             exchange: "",
@@ -333,15 +359,17 @@ impl Held {
             frame_bytes_max: connection.frame_bytes_max(),
         };
         for _ in 0..messages {
-            // One at a time: a broker may confirm several at once otherwise.
+            // Messages are sent singly, because the broker could otherwise confirm several at once.
             connection.publish(publish);
             connection.wait_for(id::BASIC_ACK)?;
         }
+
         connection.call(id::BASIC_CONSUME, id::BASIC_CONSUME_OK, |out| {
-            out.extend_from_slice(&[0, 0]);
+            out.extend_from_slice(wire::RESERVED);
             wire::put_short(out, &queue);
             wire::put_short(out, "held");
-            out.extend_from_slice(&[0; 5]);
+            out.push(wire::NO_FLAGS);
+            out.extend_from_slice(wire::EMPTY_TABLE);
         })?;
         for _ in 0..messages {
             connection.wait_for(id::BASIC_DELIVER)?;
@@ -363,28 +391,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lives_are_all_different_and_of_one_length() {
+    fn expirations_are_distinct_and_have_equal_length() {
         let parse = |line: &str| Options::from_args(&crate::cli::split(line));
-        let mut lives = expirations(&parse("--expiration 1000-9999").unwrap());
-        assert!(lives.iter().all(|life| life.len() == 4));
-        lives.sort();
-        assert_eq!((lives[0].as_str(), lives[255].as_str()), ("1000", "9999"));
-        lives.dedup();
-        assert_eq!(lives.len(), 256);
+        let mut values = expirations(&parse("--expiration 1000-9999").unwrap());
+        assert!(values.iter().all(|value| value.len() == 4));
+        values.sort();
+        assert_eq!((values[0].as_str(), values[255].as_str()), ("1000", "9999"));
+        values.dedup();
+        assert_eq!(values.len(), 256);
         assert_eq!(expirations(&parse("").unwrap()), [""]);
     }
 
     #[test]
     fn shares_add_up() {
-        for (all, shares) in [(10, 3), (2, 3), (9, 3), (1_000_000, 7)] {
-            let parts: Vec<u64> = (0..shares).map(|index| share(all, index, shares)).collect();
-            assert_eq!(parts.iter().sum::<u64>(), all);
+        for (total, shares) in [(10, 3), (2, 3), (9, 3), (1_000_000, 7)] {
+            let parts: Vec<u64> = (0..shares)
+                .map(|index| share(total, index, shares))
+                .collect();
+            assert_eq!(parts.iter().sum::<u64>(), total);
             assert!(parts[0] - parts[parts.len() - 1] <= 1);
         }
     }
 
     #[test]
-    fn a_message_counts_where_its_way_ends() {
+    fn a_message_counts_at_its_last_stage() {
         let counts = Counts {
             published: 100,
             delivered: 60,

@@ -1,4 +1,4 @@
-//! Latencies in buckets whose width is at most 1/64 of their value.
+//! A histogram of latencies, whose buckets are at most 1/64 as wide as their values.
 //!
 //! Values below 64 ns are exact; above, each power of two is cut into 64 steps. 3,776 buckets hold
 //! the whole range of `u64`, so recording never allocates and never fails.
@@ -9,7 +9,7 @@ const STEP_BITS: u32 = 6;
 const STEPS: u64 = 1 << STEP_BITS;
 const BUCKETS: usize = 64 * (64 - STEP_BITS as usize + 1);
 
-/// Counts per bucket, with the exact maximum beside.
+/// The count of each bucket, and the exact maximum.
 #[derive(Debug, Clone)]
 pub(crate) struct Histogram {
     buckets: Vec<u64>,
@@ -26,7 +26,7 @@ impl Histogram {
         }
     }
 
-    /// Records one value that was met so many times.
+    /// Records `times` occurrences of a value.
     pub(crate) fn record(&mut self, value: u64, times: u64) {
         if let Some(bucket) = self.buckets.get_mut(bucket_of(value)) {
             *bucket += times;
@@ -41,7 +41,7 @@ impl Histogram {
         self.max = 0;
     }
 
-    /// The value that `per_mille` of the recorded ones do not exceed; `None` while empty.
+    /// Returns the quantile `per_mille` / 1000, or `None` if nothing was recorded.
     pub(crate) fn quantile(&self, per_mille: u64) -> Option<u64> {
         let rank = (self.total * per_mille).div_ceil(1000).max(1);
         let mut seen = 0;

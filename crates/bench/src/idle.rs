@@ -1,4 +1,4 @@
-//! Things that do nothing, and what each of them weighs: connections, queues, bindings.
+//! The scenarios that measure the memory of idle connections, queues and bindings.
 
 use crate::BenchError;
 use crate::connection::Connection;
@@ -11,40 +11,41 @@ use crate::topology::Topology;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
 
-/// How long what was on its way may take to come to rest before memory is read.
-const REST: Duration = Duration::from_secs(1);
+/// The time that the broker gets to finish its pending work before its memory is read.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Opens connections with one channel each, one after the other, and keeps them until the end.
 pub(crate) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
-    let all = options.connection_count.unwrap_or(1);
-    allow_files(all)?;
+    let total = options.connection_count.unwrap_or(1);
+    allow_files(total)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let mut held = Vec::new();
     let meter = Meter::start(options)?;
-    for done in 0..all {
+    for done in 0..total {
         held.push(Connection::open(&options.target)?);
-        progress.count(done + 1, Some(all), "connections");
+        progress.count(done + 1, Some(total), "connections");
     }
-    let reading = meter.stop()?.after_rest(REST)?;
+
+    let reading = meter.stop()?.after_settling(SETTLE_TIME)?;
     progress.end();
-    // Whoever is still there at the end was not disconnected meanwhile.
-    held.iter().try_for_each(Connection::is_alive)?;
+    // The measurement is valid only if the broker has kept all connections.
+    held.iter().try_for_each(Connection::check_open)?;
     Ok(vec![Row {
         setup: "a channel each".to_owned(),
         unit: "connections",
-        done: all,
-        staying: Some(all),
+        done: total,
+        items_kept: Some(total),
         ..reading.row(options.scenario.name.to_owned())
     }])
 }
 
-/// Declares everything pipelined, and deletes it again unless it is to be kept.
-pub(crate) fn declared(options: &Options, what: Declared) -> Result<Vec<Row>, BenchError> {
+/// Declares the topology with pipelined requests, and deletes it again unless `--keep` is set.
+pub(crate) fn declared(options: &Options, counted: Declared) -> Result<Vec<Row>, BenchError> {
     let topology = Topology::of(options);
     let mut connection = Connection::open(&options.target)?;
     let meter = Meter::start(options)?;
     let declared = topology.declare_on(&mut connection);
-    let reading = meter.stop()?.after_rest(REST)?;
+    let reading = meter.stop()?.after_settling(SETTLE_TIME)?;
     drop(connection);
     let deleted = if options.keep && declared.is_ok() {
         Ok(())
@@ -53,7 +54,7 @@ pub(crate) fn declared(options: &Options, what: Declared) -> Result<Vec<Row>, Be
     };
     declared?;
     deleted?;
-    let (unit, done) = match what {
+    let (unit, done) = match counted {
         Declared::Queues => ("queues", options.queue_count),
         Declared::Bindings => ("bindings", options.binding_count),
     };
@@ -61,19 +62,19 @@ pub(crate) fn declared(options: &Options, what: Declared) -> Result<Vec<Row>, Be
         setup: format!("durable, {} exchange", options.exchange.name()),
         unit,
         done,
-        staying: Some(done),
+        items_kept: Some(done),
         ..reading.row(options.scenario.name.to_owned())
     }])
 }
 
-/// Raises this process's own limit of open files as far as it may be.
+/// Raises this process's limit of open files for `count` connections, or fails if it cannot.
 pub(crate) fn allow_files(count: u64) -> Result<(), BenchError> {
     let wanted = count + 64;
     let limit = getrlimit(Resource::Nofile);
     if limit.current.is_none_or(|current| current >= wanted) {
         return Ok(());
     }
-    let raised = limit.maximum.map_or(wanted, |most| wanted.min(most));
+    let raised = limit.maximum.map_or(wanted, |maximum| wanted.min(maximum));
     if raised < wanted {
         return Err(BenchError::Usage(format!(
             "{count} connections need {wanted} open files, but the limit is {raised}; \

@@ -81,21 +81,22 @@ pub fn command() -> clap::Command {
             .long("url")
             .value_name("URL")
             .help(help)
+            .help_heading("Server")
     };
-    let any = url(
+    let any_url = url(
         "The broker's management API or AMQP URL, unless the options above name\n\
          the broker (default: MENZIL_AMQP_URL or MENZIL_URL)",
     );
-    let api = url("The broker's management API, unless --connect is given\n\
+    let api_url = url("The broker's management API, unless --connect is given\n\
          (default: MENZIL_URL)");
-    let [any, api] = [any, api].map(|url| url.help_heading("Server"));
+
     let command = clap::Command::new("bench")
         .about("Generate load on a message broker and measure it")
-        .subcommand(cli::command::<Options>().arg(any.clone()))
-        .subcommand(cli::command::<amqp1_load::Options>().arg(any))
-        .subcommand(cli::command::<mqtt::Options>().arg(api.clone()))
-        .subcommand(cli::command::<stomp_load::Options>().arg(api.clone()))
-        .subcommand(cli::command::<stream_load::Options>().arg(api))
+        .subcommand(cli::command::<Options>().arg(any_url.clone()))
+        .subcommand(cli::command::<amqp1_load::Options>().arg(any_url))
+        .subcommand(cli::command::<mqtt::Options>().arg(api_url.clone()))
+        .subcommand(cli::command::<stomp_load::Options>().arg(api_url.clone()))
+        .subcommand(cli::command::<stream_load::Options>().arg(api_url))
         .subcommand(cli::command::<disk::Options>());
     #[cfg(target_os = "linux")]
     let command = command.subcommand(cli::command::<loopback::Options>());
@@ -123,6 +124,7 @@ pub fn report(args: impl IntoIterator<Item = String>) -> Result<String, BenchErr
     {
         return Ok(subcommand.render_help().to_string());
     }
+
     match name.as_str() {
         "amqp" => amqp(rest),
         #[cfg(target_os = "linux")]
@@ -211,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn words_without_their_verb_are_told_what_to_write() {
+    fn a_missing_subcommand_gets_a_suggestion() {
         for (line, text) in [
             (
                 "--scenario fanout --size 5",

@@ -1,7 +1,7 @@
 //! One connection under load and the publishers and consumers on its channels.
 
 use crate::BenchError;
-use crate::connection::{Connection, refuse_closing};
+use crate::connection::{Connection, fail_if_closed};
 use crate::consumer::Consumer;
 use crate::engine::Tally;
 use crate::publisher::Publisher;
@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use std::ops::Range;
 use std::time::Duration;
 
-/// What is done on one channel.
+/// The client that uses a channel.
 #[derive(Debug)]
 pub(crate) enum Role {
     Publisher(Publisher),
@@ -22,11 +22,12 @@ pub(crate) enum Role {
 pub(crate) struct Link {
     connection: Connection,
     roles: Vec<Role>,
-    /// What the socket did not take yet of a publisher's run, and whose it is.
+    /// The index of the publisher whose run is being written, and the unwritten part of its
+    /// template.
     run: Option<(usize, Range<usize>)>,
-    /// Whose turn it is to begin a run.
+    /// The index of the role that may begin the next run.
     next: usize,
-    /// The socket took less than it was given.
+    /// Whether the last write filled the socket.
     blocked: bool,
 }
 
@@ -53,7 +54,7 @@ impl Link {
         })
     }
 
-    /// Reads once. A socket with nothing to read is no error.
+    /// Reads once, and passes each frame to its channel. It is not an error if there is no input.
     pub(crate) fn read(&mut self, now: u64, tally: &mut Tally) -> Result<(), BenchError> {
         let roles = &mut self.roles;
         self.connection.read(|frame, output| {
@@ -61,7 +62,7 @@ impl Link {
             match roles.get_mut(index) {
                 Some(Role::Consumer(consumer)) => consumer.handle(frame, now, output, tally),
                 Some(Role::Publisher(publisher)) => publisher.handle(frame, now, tally),
-                None if frame.kind == Kind::Method => refuse_closing(frame),
+                None if frame.kind == Kind::Method => fail_if_closed(frame),
                 None => Ok(()),
             }
         })
@@ -70,7 +71,9 @@ impl Link {
     pub(crate) fn wants_to_write(&self, now: u64, room: u64) -> bool {
         self.run.is_some()
             || self.connection.has_output()
-            || self.publishers().any(|one| one.allowed(now, room) > 0)
+            || self
+                .publishers()
+                .any(|publisher| publisher.allowed(now, room) > 0)
     }
 
     /// Whether writing has to wait until the socket is writable.
@@ -78,7 +81,8 @@ impl Link {
         self.blocked
     }
 
-    /// Writes what waits, then a run of each publisher in turn, as far as the socket takes it.
+    /// Writes the pending output and then one run of each publisher, until the socket is full. At
+    /// most `room` messages are published.
     pub(crate) fn write(
         &mut self,
         now: u64,
@@ -107,19 +111,19 @@ impl Link {
         Ok(())
     }
 
-    /// When a rate next allows a message, since the epoch.
+    /// Returns when a rate allows the next message, as a time since the epoch.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         self.publishers().filter_map(Publisher::next_due).min()
     }
 
-    /// Ends the connection in good order.
+    /// Completes a partly sent message, and closes the connection normally.
     pub(crate) fn close(self) {
-        let rest = match (&self.run, &self.roles) {
-            (Some((index, run)), roles) => match roles.get(*index) {
-                Some(Role::Publisher(publisher)) => publisher.rest_of_message(run.clone()),
-                Some(Role::Consumer(_)) | None => &[],
-            },
-            (None, _) => &[],
+        let rest = if let Some((index, run)) = &self.run
+            && let Some(Role::Publisher(publisher)) = self.roles.get(*index)
+        {
+            publisher.rest_of_message(run.clone())
+        } else {
+            &[]
         };
         self.connection.close(rest);
     }

@@ -1,9 +1,9 @@
-//! What the bare machine does with the `latency` scenario: what no broker's latency can beat.
+//! Runs the `latency` scenario without a broker, which gives the lowest latency on this machine.
 //!
-//! An echo in a process of its own reads one TCP connection and writes what came to another, as a
-//! broker does between its publisher and its consumer; the generator is the one that loads
-//! brokers, so that both figures hold the same work of its own. The echo inherits the two sockets
-//! as its standard input and output: it needs no port, and ends when its client does.
+//! An echo process copies one TCP connection to another, as a broker does between a publisher and a
+//! consumer. The generator is the same as for a broker, so both results include the same client
+//! overhead. The echo inherits its sockets as standard input and output, so it needs no port and
+//! ends with the generator.
 
 use crate::BenchError;
 use crate::cli;
@@ -26,15 +26,15 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-/// As long as the names that a run declares.
+/// A key with the same length as the queue names of a real run.
 const ROUTING_KEY: &str = "bench.0123456789abcdef.0";
 const FRAME_BYTES_MAX: usize = 131_072;
 const BODY_BYTES_MAX: u64 = 120 * 1024;
-/// Of each message where bandwidth is measured; one read of the echo's.
+/// The body size of the bandwidth test. A message fits into one read of the echo.
 const STREAM_BYTES: usize = 60 * 1024;
 const ECHO_BYTES: usize = 64 * 1024;
 const BACKLOG_MAX: u64 = 10_000;
-/// The word by which this program starts itself as the echo.
+/// The option with which this program starts itself as the echo.
 const SERVE: &str = "--serve";
 
 const HELP: &str = "\
@@ -78,12 +78,16 @@ pub(crate) struct Options {
 
 fn cores(text: &str) -> Result<(usize, usize), &'static str> {
     let core = |text: &str| text.parse().ok().filter(|core| *core < CpuSet::MAX_CPU);
-    text.split_once(',')
-        .and_then(|(echo, generator)| core(echo).zip(core(generator)))
-        .ok_or("expected two core numbers, such as --pin 0,1")
+    if let Some((echo, generator)) = text.split_once(',')
+        && let Some(echo) = core(echo)
+        && let Some(generator) = core(generator)
+    {
+        return Ok((echo, generator));
+    }
+    Err("expected two core numbers, such as --pin 0,1")
 }
 
-/// Runs it and returns the table or the JSON; as the echo, nothing.
+/// Runs the test and returns the table or the JSON. The echo process returns an empty text.
 pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
     if options.serve {
@@ -93,25 +97,24 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     if let Some((_, generator)) = options.cores {
         pin(None, generator)?;
     }
-    let mut rows = vec![measure(&options, Load::Calm, start)?];
+    let mut rows = vec![measure(&options, Load::Latency, start)?];
     if options.bandwidth {
-        rows.push(measure(&options, Load::Stream, start)?);
+        rows.push(measure(&options, Load::Bandwidth, start)?);
     }
     render(&rows, options.json)
 }
 
-/// What is sent.
+/// The kind of test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Load {
-    /// Messages at a rate, each with the time it was sent at.
-    Calm,
-    /// Large ones, as fast as they go.
-    Stream,
+    /// Messages with timestamps, at a fixed rate.
+    Latency,
+    /// Large messages at full speed.
+    Bandwidth,
 }
 
-/// Sends through what `start` makes of the echo's two sockets, the one it reads and the one it
-/// writes.
-fn measure<E: Running>(
+/// Runs one test. `start` starts the echo with its input and output sockets.
+fn measure<E: Echo>(
     options: &Options,
     load: Load,
     start: impl FnOnce(&Options, TcpStream, TcpStream) -> Result<E, BenchError>,
@@ -122,16 +125,17 @@ fn measure<E: Running>(
     let echo = start(options, echo_input, echo_output)?;
 
     let body_bytes = match load {
-        Load::Calm => options.body_bytes,
-        Load::Stream => STREAM_BYTES,
+        Load::Latency => options.body_bytes,
+        Load::Bandwidth => STREAM_BYTES,
     };
     let marks = Marks {
-        stamped: load == Load::Calm,
+        stamped: load == Load::Latency,
         numbered: false,
         delay: None,
     };
+
     let limits = Limits {
-        rate: (load == Load::Calm).then_some((options.rate, 1)),
+        rate: (load == Load::Latency).then_some((options.rate, 1)),
         ..Limits::default()
     };
     let message = Publish {
@@ -146,6 +150,7 @@ fn measure<E: Running>(
         body_bytes,
         frame_bytes_max: FRAME_BYTES_MAX,
     };
+
     let mut publishing = Connection::over(publishing)?;
     let publisher = Publisher::attach(&mut publishing, 0, [message].into_iter(), limits, marks)?;
     let links = vec![
@@ -161,23 +166,25 @@ fn measure<E: Running>(
     engine.run(Until::Elapsed(options.warmup), &mut progress)?;
     engine.tally.latency.clear();
     let before = engine.tally.counts();
+
     let meter = Meter::of(echo.pid(), None)?;
     engine.run(Until::Elapsed(options.measured), &mut progress)?;
     let reading = meter.stop()?;
     let counts = engine.tally.counts().since(before);
     let row = reading.row(match load {
-        Load::Calm => "loopback echo".to_owned(),
-        Load::Stream => "loopback stream".to_owned(),
+        Load::Latency => "loopback echo".to_owned(),
+        Load::Bandwidth => "loopback stream".to_owned(),
     });
     let megabytes = float(counts.delivered * count(body_bytes)) / 1e6;
     let setup = match load {
-        Load::Calm => format!("{body_bytes} B · {}/s", options.rate),
-        Load::Stream => format!(
+        Load::Latency => format!("{body_bytes} B · {}/s", options.rate),
+        Load::Bandwidth => format!(
             "{} KiB · {:.0} MB/s",
             body_bytes / 1024,
             ratio(megabytes, row.seconds)
         ),
     };
+
     Ok(Row {
         setup,
         unit: "messages",
@@ -195,16 +202,16 @@ fn pair(listener: &TcpListener) -> Result<(TcpStream, TcpStream), BenchError> {
     Ok((ours, theirs))
 }
 
-/// An echo at work; it ends when its sockets do.
-trait Running {
-    /// The process that is measured; `None` where it is not one of its own.
+/// A running echo, which ends when its sockets are closed.
+trait Echo {
+    /// Returns the process to measure, or `None` if the echo is not a separate process.
     fn pid(&self) -> Option<u32>;
 }
 
-/// The echo's process. Killed when it is dropped.
+/// The echo's process, which is killed when this value is dropped.
 struct Process(Child);
 
-impl Running for Process {
+impl Echo for Process {
     fn pid(&self) -> Option<u32> {
         Some(self.0.id())
     }
@@ -212,7 +219,7 @@ impl Running for Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -220,10 +227,10 @@ impl Drop for Process {
 
 /// Starts this program again as the echo.
 fn start(options: &Options, input: TcpStream, output: TcpStream) -> Result<Process, BenchError> {
-    // What stands before the verb is ours too: `menzil bench`.
-    let words = std::env::args().skip(1).take_while(|w| w != "loopback");
+    // The arguments before the subcommand, such as `bench`, are passed on.
+    let leading_args = std::env::args().skip(1).take_while(|w| w != "loopback");
     let echo = Command::new(std::env::current_exe()?)
-        .args(words)
+        .args(leading_args)
         .args(["loopback", SERVE])
         .stdin(OwnedFd::from(input))
         .stdout(OwnedFd::from(output))
@@ -235,7 +242,7 @@ fn start(options: &Options, input: TcpStream, output: TcpStream) -> Result<Proce
     Ok(echo)
 }
 
-/// `None` is this thread. The echo has one.
+/// Pins the single-threaded echo to a core, or the current thread if `echo` is `None`.
 fn pin(echo: Option<&Process>, core: usize) -> Result<(), BenchError> {
     let pid = echo.map(|echo| rustix::process::Pid::from_child(&echo.0));
     let mut set = CpuSet::new();
@@ -247,7 +254,7 @@ fn pin(echo: Option<&Process>, core: usize) -> Result<(), BenchError> {
     })
 }
 
-/// The echo on its standard input and output.
+/// Runs the echo on standard input and output.
 fn serve() -> Result<(), BenchError> {
     let socket = |fd: &dyn AsFd| -> Result<TcpStream, BenchError> {
         let stream = TcpStream::from(fd.as_fd().try_clone_to_owned()?);
@@ -259,14 +266,15 @@ fn serve() -> Result<(), BenchError> {
     echo(&socket(&std::io::stdin())?, &socket(&std::io::stdout())?)
 }
 
-/// Writes to `output` what comes from `input`, until either ends: one thread and its `epoll`, told
-/// of edges, a read and a write for each message that comes alone.
+/// Copies `input` to `output` until either is closed. It uses edge-triggered `epoll`, so that a
+/// single message costs one read and one write.
 fn echo(mut input: &TcpStream, mut output: &TcpStream) -> Result<(), BenchError> {
     const INPUT: u64 = 0;
     for socket in [input, output] {
         socket.set_nonblocking(true)?;
         socket.set_nodelay(true)?;
     }
+
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let edges = epoll::EventFlags::ET;
     let reads = epoll::EventFlags::IN | epoll::EventFlags::RDHUP | edges;
@@ -275,12 +283,13 @@ fn echo(mut input: &TcpStream, mut output: &TcpStream) -> Result<(), BenchError>
     epoll::add(&poll, output, epoll::EventData::new_u64(INPUT + 1), writes)?;
 
     let mut bytes = vec![0; ECHO_BYTES];
-    let mut waiting = 0..0;
+    let mut unwritten = 0..0;
     let mut readable = false;
     let mut writable = false;
     let mut ended = false;
     let end = epoll::EventFlags::RDHUP | epoll::EventFlags::HUP | epoll::EventFlags::ERR;
     let mut events = Vec::with_capacity(2);
+
     loop {
         events.clear();
         match epoll::wait(&poll, spare_capacity(&mut events), None) {
@@ -290,7 +299,7 @@ fn echo(mut input: &TcpStream, mut output: &TcpStream) -> Result<(), BenchError>
         for event in &events {
             if event.data.u64() == INPUT {
                 readable = true;
-                // The fields of an event are not aligned.
+                // An event is a packed struct, so its fields are copied before use.
                 let flags = event.flags;
                 ended |= flags.intersects(end);
             } else {
@@ -298,52 +307,51 @@ fn echo(mut input: &TcpStream, mut output: &TcpStream) -> Result<(), BenchError>
             }
         }
         loop {
-            if waiting.is_empty() {
+            if unwritten.is_empty() {
                 if !readable {
                     break;
                 }
-                match moved(input.read(&mut bytes))? {
-                    Moved::Some(size) => waiting = 0..size,
-                    Moved::None => readable = false,
-                    Moved::Ended => return Ok(()),
+                match classify(input.read(&mut bytes))? {
+                    Transfer::Bytes(size) => unwritten = 0..size,
+                    Transfer::WouldBlock => readable = false,
+                    Transfer::Ended => return Ok(()),
                 }
-                // Less than there was room for: the socket is empty until it says otherwise. An
-                // end that came with the last bytes is not told again.
-                readable &= ended || waiting.len() == bytes.len();
+                // After a short read, the socket is empty until its next event. If the peer has
+                // closed it, no further event comes, so reading continues to the end.
+                readable &= ended || unwritten.len() == bytes.len();
             }
-            if !writable || waiting.is_empty() {
+            if !writable || unwritten.is_empty() {
                 break;
             }
-            match moved(output.write(bytes.get(waiting.clone()).unwrap_or_default()))? {
-                Moved::Some(size) => waiting.start += size,
-                Moved::None => writable = false,
-                Moved::Ended => return Ok(()),
+            match classify(output.write(bytes.get(unwritten.clone()).unwrap_or_default()))? {
+                Transfer::Bytes(size) => unwritten.start += size,
+                Transfer::WouldBlock => writable = false,
+                Transfer::Ended => return Ok(()),
             }
         }
     }
 }
 
-/// What a read or a write did.
-enum Moved {
-    Some(usize),
-    /// Not now.
-    None,
+/// The result of a non-blocking read or write.
+enum Transfer {
+    Bytes(usize),
+    WouldBlock,
     Ended,
 }
 
-fn moved(done: std::io::Result<usize>) -> Result<Moved, BenchError> {
+fn classify(done: std::io::Result<usize>) -> Result<Transfer, BenchError> {
     match done {
-        Ok(0) => Ok(Moved::Ended),
-        Ok(size) => Ok(Moved::Some(size)),
-        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Moved::None),
-        Err(error) if error.kind() == ErrorKind::Interrupted => Ok(Moved::Some(0)),
+        Ok(0) => Ok(Transfer::Ended),
+        Ok(size) => Ok(Transfer::Bytes(size)),
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Transfer::WouldBlock),
+        Err(error) if error.kind() == ErrorKind::Interrupted => Ok(Transfer::Bytes(0)),
         Err(error)
             if matches!(
                 error.kind(),
                 ErrorKind::BrokenPipe | ErrorKind::ConnectionReset
             ) =>
         {
-            Ok(Moved::Ended)
+            Ok(Transfer::Ended)
         }
         Err(error) => Err(error.into()),
     }
@@ -360,7 +368,7 @@ mod tests {
 
     struct Thread;
 
-    impl Running for Thread {
+    impl Echo for Thread {
         fn pid(&self) -> Option<u32> {
             None
         }
@@ -369,7 +377,7 @@ mod tests {
     #[test]
     fn what_is_sent_comes_back_on_the_other_connection() {
         let options = parse("--rate 2000 --seconds 1 --warmup 0.02 --size 20 --quiet").unwrap();
-        for load in [Load::Calm, Load::Stream] {
+        for load in [Load::Latency, Load::Bandwidth] {
             let mut thread: Option<JoinHandle<()>> = None;
             let row = measure(&options, load, |_, input, output| {
                 thread = Some(std::thread::spawn(move || echo(&input, &output).unwrap()));
@@ -377,8 +385,8 @@ mod tests {
             })
             .unwrap();
             assert!(row.done > 0 && row.counts.published > 0);
-            assert_eq!(row.latency.is_some(), load == Load::Calm);
-            // The generator's sockets are closed: so the echo ends.
+            assert_eq!(row.latency.is_some(), load == Load::Latency);
+            // The echo ends because the generator's sockets are closed.
             thread.unwrap().join().unwrap();
         }
     }
@@ -408,7 +416,7 @@ mod tests {
         let (output, mut back) = pair(&listener).unwrap();
         ours.write_all(b"last").unwrap();
         drop(ours);
-        // Both are there before the echo looks for the first time.
+        // The data and the close both arrive before the echo's first read.
         std::thread::sleep(Duration::from_millis(50));
         echo(&input, &output).unwrap();
         drop(output);
@@ -418,8 +426,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_with_a_way_out() {
-        for (line, way_out) in [
+    fn invalid_options_are_refused_with_a_hint() {
+        for (line, hint) in [
             ("--port 7", "--help"),
             ("--rate", "--rate <N>"),
             ("--rate many", "expected an integer"),
@@ -431,7 +439,7 @@ mod tests {
             ("--pin 0,9999999", "--pin 0,1"),
         ] {
             let text = parse(line).unwrap_err().to_string();
-            assert!(text.contains(way_out), "{line}: {text}");
+            assert!(text.contains(hint), "{line}: {text}");
         }
         assert_eq!(parse("--pin=1,0").unwrap().cores, Some((1, 0)));
     }

@@ -1,4 +1,4 @@
-//! The load generator as a program of its own, for use without the broker's binary.
+//! The standalone load generator, for use without the broker's binary.
 
 use std::process::ExitCode;
 

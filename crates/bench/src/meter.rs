@@ -1,9 +1,9 @@
-//! What a stretch of a run cost: readings before it and after it.
+//! Measures the time, CPU, memory and disk use of one phase of a run.
 
 use crate::BenchError;
 use crate::numbers::{float, nanos};
 use crate::options::Options;
-use crate::process::{Own, Usage};
+use crate::process::{GeneratorUsage, Usage};
 use crate::report::{Cost, Folder, Row};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -12,20 +12,20 @@ use std::time::{Duration, Instant};
 
 const FOLDER_EVERY: Duration = Duration::from_millis(200);
 
-/// Readings taken before a stretch.
+/// A measurement in progress, with the readings from its start.
 pub(crate) struct Meter {
     pid: Option<u32>,
     before: Option<Usage>,
-    own: Own,
+    generator: GeneratorUsage,
     start: Instant,
     folder: Option<FolderWatch>,
     device: Option<Device>,
 }
 
-/// Readings over a stretch.
+/// A completed measurement.
 pub(crate) struct Reading {
     seconds: f64,
-    own: crate::process::Share,
+    generator: crate::process::Share,
     pid: Option<u32>,
     before: Option<Usage>,
     after: Option<Usage>,
@@ -38,7 +38,8 @@ impl Meter {
         Self::of(options.common.pid, options.common.data_dir.as_deref())
     }
 
-    /// Of a process and a folder, if there are any.
+    /// Starts a measurement, which includes the broker's process and data directory if they are
+    /// given.
     pub(crate) fn of(pid: Option<u32>, data_dir: Option<&Path>) -> Result<Self, BenchError> {
         let before = pid.map(Usage::of).transpose()?;
         let folder = data_dir.map(FolderWatch::start);
@@ -48,17 +49,17 @@ impl Meter {
             before,
             folder,
             device,
-            own: Own::now(),
+            generator: GeneratorUsage::now(),
             start: Instant::now(),
         })
     }
 
     pub(crate) fn stop(self) -> Result<Reading, BenchError> {
         let seconds = float(nanos(self.start.elapsed())) / 1e9;
-        let own = Own::now().since(&self.own);
+        let generator = GeneratorUsage::now().since(&self.generator);
         Ok(Reading {
             seconds,
-            own,
+            generator,
             pid: self.pid,
             before: self.before,
             after: self.pid.map(Usage::of).transpose()?,
@@ -69,13 +70,13 @@ impl Meter {
 }
 
 impl Reading {
-    /// Takes the broker's memory again, after what was on its way has come to rest.
-    pub(crate) fn after_rest(mut self, rest: Duration) -> Result<Self, BenchError> {
+    /// Waits for the broker to finish its pending work, and then reads its memory use again.
+    pub(crate) fn after_settling(mut self, delay: Duration) -> Result<Self, BenchError> {
         if let Some(pid) = self.pid {
-            std::thread::sleep(rest);
-            let rested = Usage::of(pid)?;
+            std::thread::sleep(delay);
+            let settled = Usage::of(pid)?;
             if let Some(after) = &mut self.after {
-                after.resident_bytes = rested.resident_bytes;
+                after.resident_bytes = settled.resident_bytes;
             }
         }
         Ok(self)
@@ -86,11 +87,11 @@ impl Reading {
         Row {
             scenario,
             seconds: self.seconds,
-            own: Some(self.own),
-            broker: self
-                .before
-                .zip(self.after)
-                .map(|(before, after)| Cost::between(&before, &after)),
+            generator: Some(self.generator),
+            broker: match (&self.before, &self.after) {
+                (Some(before), Some(after)) => Some(Cost::between(before, after)),
+                _ => None,
+            },
             folder: self.folder,
             device_written: self.device_written,
             ..Row::default()
@@ -98,7 +99,8 @@ impl Reading {
     }
 }
 
-/// The disk that a folder lies on, and how much had been written to it, by whomever.
+/// The block device of a directory, and the bytes that all processes had written to it at the
+/// start.
 struct Device {
     stat: PathBuf,
     before: u64,
@@ -110,7 +112,7 @@ impl Device {
         None
     }
 
-    /// `None` where the folder lies on no disk of its own: in memory, or on another machine.
+    /// Returns `None` if the directory is not on a local block device.
     #[cfg(target_os = "linux")]
     fn of(dir: &Path) -> Option<Self> {
         let id = std::os::unix::fs::MetadataExt::dev(&std::fs::metadata(dir).ok()?);
@@ -126,16 +128,21 @@ impl Device {
     }
 }
 
-/// Bytes written, after all that still was in memory.
+/// Syncs all file systems, and returns the bytes written to a device according to its `stat` file.
 fn written(stat: &Path) -> Option<u64> {
     const SECTOR_BYTES: u64 = 512;
+    const SECTORS_WRITTEN_FIELD: usize = 6;
     rustix::fs::sync();
     let text = std::fs::read_to_string(stat).ok()?;
-    let sectors: u64 = text.split_ascii_whitespace().nth(6)?.parse().ok()?;
+    let sectors: u64 = text
+        .split_ascii_whitespace()
+        .nth(SECTORS_WRITTEN_FIELD)?
+        .parse()
+        .ok()?;
     Some(sectors * SECTOR_BYTES)
 }
 
-/// Looks at a folder's size now and then.
+/// A thread that samples a directory's size to find its peak.
 struct FolderWatch {
     stop: Sender<()>,
     thread: JoinHandle<u64>,
@@ -174,11 +181,12 @@ impl FolderWatch {
     }
 }
 
-/// Bytes of all files below a folder. Files come and go meanwhile; what is gone counts nothing.
+/// Returns the size of all files below a directory. A file that is deleted meanwhile counts as 0.
 fn folder_bytes(dir: &Path) -> u64 {
-    std::fs::read_dir(dir)
-        .into_iter()
-        .flatten()
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return 0;
+    };
+    entries
         .flatten()
         .map(|entry| match entry.metadata() {
             Ok(meta) if meta.is_dir() => folder_bytes(&entry.path()),

@@ -1,19 +1,19 @@
-//! A raw-packet MQTT load generator, good for any broker.
+//! An MQTT load generator that works with any broker.
 //!
-//! The same habits as the one for AMQP beside it: packets are encoded once and only walked over
-//! when they come, one thread serves all connections, and what the broker costs is read from
-//! `/proc`. What was lost is counted: MQTT lets a broker drop messages of QoS 0.
+//! As in the AMQP generator, outgoing packets are encoded once, incoming packets are only scanned,
+//! and one thread serves all connections. The broker's resource use is read from `/proc`. Lost
+//! messages are counted, because MQTT lets a broker drop messages with QoS 0.
 
 #[cfg(target_os = "linux")]
-mod crowd;
-#[cfg(target_os = "linux")]
-mod crowds;
+mod connector;
 #[cfg(target_os = "linux")]
 mod engine;
-mod flight;
 #[cfg(target_os = "linux")]
 mod flow;
+mod in_flight;
 pub(crate) mod link;
+#[cfg(target_os = "linux")]
+mod many_clients;
 mod names;
 #[cfg(target_os = "linux")]
 mod offline;
@@ -38,9 +38,9 @@ pub(crate) fn report(args: &[String]) -> Result<String, crate::BenchError> {
         Kind::Flow if options.offline => offline::measure(&options)?,
         Kind::Flow => flow::measure(&options)?,
         Kind::Retained(then) => retained::measure(&options, then)?,
-        Kind::IdleConnections => crowds::connections(&options)?,
-        Kind::IdleSessions => crowds::sessions(&options)?,
-        Kind::Storm => crowds::storm(&options)?,
+        Kind::IdleConnections => many_clients::connections(&options)?,
+        Kind::IdleSessions => many_clients::sessions(&options)?,
+        Kind::Storm => many_clients::storm(&options)?,
         Kind::Puback => puback::measure(&options)?,
     };
     crate::report::render(&rows, options.common.json)

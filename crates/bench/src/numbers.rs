@@ -7,26 +7,27 @@ use std::time::Duration;
     clippy::cast_precision_loss,
     reason = "figures are shown with three digits"
 )]
+/// Converts a count to a float. Counts stay far below 2^53, so the result is exact.
 pub(crate) fn float(count: u64) -> f64 {
     count as f64
 }
 
-/// Nanoseconds of a duration; 584 years are more than a run lasts.
+/// Converts a duration to nanoseconds, saturating at about 584 years.
 pub(crate) fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A length as a count. `usize` is at most 64 bits wherever this builds.
+/// Converts a `usize` to a `u64`, which is lossless on every supported platform.
 pub(crate) fn count(length: usize) -> u64 {
     u64::try_from(length).unwrap_or(u64::MAX)
 }
 
-/// A count as a length, capped at what the machine can address.
+/// Converts a `u64` to a `usize`, saturating at the maximum.
 pub(crate) fn length(count: u64) -> usize {
     usize::try_from(count).unwrap_or(usize::MAX)
 }
 
-/// `part` per unit of `whole`, where nothing per nothing is nothing.
+/// Divides `part` by `whole`, or returns 0 if `whole` is not positive.
 pub(crate) fn ratio(part: f64, whole: f64) -> f64 {
     if whole > 0.0 { part / whole } else { 0.0 }
 }

@@ -36,7 +36,7 @@ impl ExchangeKind {
         }
     }
 
-    /// Whether each message goes to all queues, and not to one after the other.
+    /// Whether each message goes to all queues, instead of one queue in rotation.
     pub(crate) fn copies(self) -> bool {
         match self {
             Self::Default | Self::Direct => false,
@@ -50,7 +50,7 @@ impl ExchangeKind {
     }
 
     /// Whether there may be bindings that match no message.
-    pub(crate) fn has_others(self) -> bool {
+    pub(crate) fn allows_non_matching(self) -> bool {
         self.has_patterns() || self == Self::Direct
     }
 }
@@ -60,7 +60,7 @@ impl ExchangeKind {
 pub(crate) enum Acks {
     /// The broker settles on delivery.
     Auto,
-    /// One `basic.ack` per so many messages, `multiple` where it is more than one.
+    /// One `basic.ack` for this number of deliveries, with `multiple` set if it is more than one.
     Every(u64),
 }
 
@@ -204,16 +204,17 @@ pub(crate) struct Options {
     pub(crate) acks: Acks,
 }
 
-/// `5000` or `1000-5000`.
+/// Parses a number or a range, such as `5000` or `1000-5000`.
 fn range(text: &str) -> Result<(u64, u64), String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
-    let range = min.parse().ok().zip(max.parse().ok());
-    range
-        .filter(|(min, max)| min <= max)
-        .ok_or_else(|| "expected milliseconds or an ascending range, such as 1000-5000".to_owned())
+    match (min.parse(), max.parse()) {
+        (Ok(min), Ok(max)) if min <= max => Ok((min, max)),
+        _ => Err("expected milliseconds or an ascending range, such as 1000-5000".to_owned()),
+    }
 }
 
-/// Both ends need the same number of digits, so that all messages have the same length.
+/// Parses `--expiration`. Both ends need the same number of digits, so that all messages have the
+/// same length.
 fn expiration(text: &str) -> Result<(u64, u64), String> {
     let range = range(text)?;
     match text.split_once('-') {
@@ -225,9 +226,11 @@ fn expiration(text: &str) -> Result<(u64, u64), String> {
 }
 
 fn delay(text: &str) -> Result<(u64, u64), String> {
-    Some(range(text)?)
-        .filter(|(min, max)| *min >= 1 && *max <= DELAY_MAX)
-        .ok_or_else(|| format!("expected 1 to {DELAY_MAX} milliseconds"))
+    let (min, max) = range(text)?;
+    if min < 1 || max > DELAY_MAX {
+        return Err(format!("expected 1 to {DELAY_MAX} milliseconds"));
+    }
+    Ok((min, max))
 }
 
 impl Options {
@@ -235,7 +238,7 @@ impl Options {
     pub(crate) fn from_args(args: &[String]) -> Result<Self, BenchError> {
         let (mut options, matches) = cli::parse::<Self>(args)?;
         if let Some(scenario) = Scenario::find(SCENARIOS, options.scenario_name.as_deref()) {
-            options = cli::parse::<Self>(&scenario.before(args))?.0;
+            (options, _) = cli::parse::<Self>(&scenario.before(args))?;
             options.scenario = scenario;
         }
         options.derive();
@@ -262,11 +265,11 @@ impl Options {
             // Expired messages would count as a backlog for ever.
             self.backlog_max = u64::MAX / 2;
         }
-        self.window.take_if(|window| *window == 0);
-        self.rate.take_if(|rate| *rate == 0);
+        self.window = self.window.filter(|window| *window > 0);
+        self.rate = self.rate.filter(|rate| *rate > 0);
     }
 
-    /// Deliveries that one publish leads to; 0 where nobody consumes.
+    /// Returns the number of deliveries for each publish, or 0 without consumers.
     pub(crate) fn deliveries_per_publish(&self) -> u64 {
         match (self.consumer_count, self.exchange.copies()) {
             (0, _) => 0,
@@ -292,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scenario_brings_its_words_and_the_users_override_them() {
+    fn user_options_override_a_scenarios_defaults() {
         let options = parse("--confirm=7 --scenario confirm --json").unwrap();
         assert_eq!(
             (options.window, options.consumer_count, options.common.json),
@@ -332,8 +335,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_with_a_way_out() {
-        for (line, way_out) in [
+    fn invalid_options_are_refused_with_a_hint() {
+        for (line, hint) in [
             ("--colour red", "--help"),
             ("--size", "--size <BYTES>"),
             ("--size many", "expected an integer"),
@@ -369,7 +372,7 @@ mod tests {
             ("--scenario churn-channels --publishers 4", "--publishers"),
         ] {
             let text = refusal(line);
-            assert!(text.contains(way_out), "{line}: {text}");
+            assert!(text.contains(hint), "{line}: {text}");
         }
     }
 

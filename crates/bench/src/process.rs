@@ -1,10 +1,13 @@
-//! What the broker and this program cost, read from `/proc` (Linux) and the thread's clock.
+//! Reads the resource use of the broker and of the generator from `/proc` and the thread's clock.
 
 use crate::BenchError;
 use crate::numbers::{float, nanos, ratio};
 use rustix::time::{ClockId, clock_gettime};
 use std::fs;
 use std::time::{Duration, Instant};
+
+/// A generator that needs this fraction of a core limits the measured rate.
+const BUSY_SHARE: f64 = 0.9;
 
 /// The counters of a process at one moment.
 #[derive(Debug, Clone, Copy)]
@@ -14,12 +17,12 @@ pub(crate) struct Usage {
     /// The same with nanosecond resolution, but without threads that have ended.
     pub(crate) scheduled_seconds: f64,
     pub(crate) resident_bytes: u64,
-    /// The most it ever had; `None` where the kernel does not tell.
+    /// The peak resident memory, if the kernel reports it.
     pub(crate) resident_bytes_peak: Option<u64>,
-    /// Bytes of page cache it made dirty; `None` where the kernel does not tell us. On file systems
-    /// with large folios one byte dirties up to a MiB, and this says little.
+    /// The bytes of page cache that the process has dirtied, if the kernel reports them. This is
+    /// imprecise on file systems with large folios, where one byte dirties up to a MiB.
     pub(crate) dirtied_bytes: Option<u64>,
-    /// Bytes it passed to `write` and its like, some sockets' included.
+    /// The bytes passed to `write` and similar calls, including some writes to sockets.
     pub(crate) passed_bytes: Option<u64>,
 }
 
@@ -64,7 +67,8 @@ fn scheduled_nanos(pid: u32) -> u64 {
         .sum()
 }
 
-/// User and system ticks; the command name before them may hold blanks and brackets.
+/// Returns the sum of the user and system ticks in `/proc/PID/stat`. The command name before them
+/// may contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_ascii_whitespace().skip(11);
@@ -73,21 +77,22 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     Some(user + system)
 }
 
+/// Parses the number after `label` in the first line that starts with it.
 fn labelled(text: &str, label: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(label))?;
     line.split_ascii_whitespace().next()?.parse().ok()
 }
 
-/// The generator's own thread at one moment.
+/// The counters of the generator's thread at one moment.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Own {
+pub(crate) struct GeneratorUsage {
     at: Instant,
     cpu: Duration,
-    /// Time it was ready to run and had no core.
+    /// The time for which the thread was runnable but had no core.
     waited: Duration,
 }
 
-/// The share of the time in which the generator ran, and in which it wanted to.
+/// The fractions of the elapsed time in which the generator ran, and in which it waited for a core.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Share {
     pub(crate) cpu_seconds: f64,
@@ -95,7 +100,7 @@ pub(crate) struct Share {
     pub(crate) waited: f64,
 }
 
-impl Own {
+impl GeneratorUsage {
     pub(crate) fn now() -> Self {
         let schedule = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let mut fields = schedule.split_ascii_whitespace();
@@ -123,11 +128,11 @@ impl Own {
 }
 
 impl Share {
-    /// Why a rate taken under this share says more about the generator than about the broker.
+    /// Returns the reason that the result is void, if the generator limited the rate.
     pub(crate) fn void(self) -> Option<&'static str> {
-        if self.cpu >= 0.9 {
+        if self.cpu >= BUSY_SHARE {
             Some("saturated")
-        } else if self.cpu + self.waited >= 0.9 {
+        } else if self.cpu + self.waited >= BUSY_SHARE {
             Some("starved")
         } else {
             None
@@ -181,8 +186,8 @@ mod tests {
     fn a_running_process_is_measured() {
         let usage = Usage::of(std::process::id()).unwrap();
         assert!(usage.resident_bytes > 0);
-        let before = Own::now();
-        let share = Own::now().since(&before);
+        let before = GeneratorUsage::now();
+        let share = GeneratorUsage::now().since(&before);
         assert!(share.cpu >= 0.0);
     }
 }

@@ -1,5 +1,6 @@
-//! How a run goes, while it runs: on a terminal one line that is rewritten, else a line every few
-//! seconds; on standard error, so that the table or the JSON stays alone on standard output.
+//! Prints the progress of a run on standard error, so that standard output has only the results.
+//!
+//! On a terminal, one line is rewritten. Otherwise, a new line is printed every few seconds.
 
 use crate::engine::{Counts, Until};
 use crate::numbers::{float, nanos, ratio};
@@ -7,23 +8,23 @@ use crate::report::human;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-const EVERY_ON_TERMINAL: Duration = Duration::from_millis(500);
-const EVERY_ELSEWHERE: Duration = Duration::from_secs(5);
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a phase does at all; a rate of something else would only be a zero.
+/// The rates that apply to a phase. The others would always be 0, and are not printed.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Shown {
+pub(crate) struct ShownRates {
     pub(crate) published: bool,
     pub(crate) delivered: bool,
     pub(crate) confirmed: bool,
 }
 
-impl Shown {
-    fn rates(self, grown: Counts, seconds: f64) -> String {
+impl ShownRates {
+    fn rates(self, increase: Counts, seconds: f64) -> String {
         let parts = [
-            (self.published, grown.published, "published"),
-            (self.delivered, grown.delivered, "delivered"),
-            (self.confirmed, grown.confirmed, "confirmed"),
+            (self.published, increase.published, "published"),
+            (self.delivered, increase.delivered, "delivered"),
+            (self.confirmed, increase.confirmed, "confirmed"),
         ];
         let texts: Vec<String> = parts
             .into_iter()
@@ -34,18 +35,19 @@ impl Shown {
     }
 }
 
-/// The line that tells how it goes.
+/// The progress line of a run.
 #[derive(Debug)]
 pub(crate) struct Progress {
     label: String,
     quiet: bool,
     terminal: bool,
-    every: Duration,
-    shown: Shown,
+    interval: Duration,
+    shown: ShownRates,
     until: Option<Until>,
     began: Instant,
-    told: Instant,
+    printed_at: Instant,
     counts: Counts,
+    /// Whether the terminal shows a line that has to be cleared.
     line_open: bool,
 }
 
@@ -56,33 +58,33 @@ impl Progress {
             label: label.to_owned(),
             quiet,
             terminal,
-            every: if terminal {
-                EVERY_ON_TERMINAL
+            interval: if terminal {
+                TERMINAL_INTERVAL
             } else {
-                EVERY_ELSEWHERE
+                LOG_INTERVAL
             },
-            shown: Shown::default(),
+            shown: ShownRates::default(),
             until: None,
             began: Instant::now(),
-            told: Instant::now(),
+            printed_at: Instant::now(),
             counts: Counts::default(),
             line_open: false,
         }
     }
 
-    /// A phase of messages begins.
-    pub(crate) fn begin(&mut self, shown: Shown, counts: Counts, until: Until) {
+    /// Starts a phase that sends or receives messages.
+    pub(crate) fn begin(&mut self, shown: ShownRates, counts: Counts, until: Until) {
         self.shown = shown;
         self.counts = counts;
         self.until = Some(until);
         self.began = Instant::now();
-        self.told = Instant::now();
+        self.printed_at = Instant::now();
     }
 
-    /// Tells rates, if it is time to.
+    /// Prints the current rates, if an update is due.
     pub(crate) fn tick(&mut self, counts: Counts) {
-        let since = self.told.elapsed();
-        if self.quiet || since < self.every {
+        let since = self.printed_at.elapsed();
+        if self.quiet || since < self.interval {
             return;
         }
         let rates = self
@@ -90,39 +92,40 @@ impl Progress {
             .rates(counts.since(self.counts), float(nanos(since)) / 1e9);
         self.counts = counts;
         let elapsed = self.began.elapsed().as_secs();
-        let where_to = match self.until {
+        let position = match self.until {
             Some(Until::Elapsed(time)) if time.as_secs() > 0 => {
                 format!("{elapsed} of {} s", time.as_secs())
             }
             Some(Until::Done(target)) => {
-                let (done, all) = target.progress(counts);
-                format!("{:.0} %", 100.0 * ratio(float(done), float(all)))
+                let (done, total) = target.progress(counts);
+                format!("{:.0} %", 100.0 * ratio(float(done), float(total)))
             }
             Some(Until::Elapsed(_)) | None => format!("{elapsed} s"),
         };
-        self.tell(&format!("{where_to}, {rates}"));
+        self.print(&format!("{position}, {rates}"));
     }
 
-    /// Tells a count of things done, if it is time to.
-    pub(crate) fn count(&mut self, done: u64, all: Option<u64>, what: &str) {
-        if self.quiet || self.told.elapsed() < self.every {
+    /// Prints the number of completed operations, if an update is due.
+    pub(crate) fn count(&mut self, done: u64, total: Option<u64>, unit: &str) {
+        if self.quiet || self.printed_at.elapsed() < self.interval {
             return;
         }
-        let of = all.map_or_else(String::new, |all| format!(" of {all}"));
-        self.tell(&format!("{done}{of} {what}"));
+        let of_total = total.map_or_else(String::new, |total| format!(" of {total}"));
+        self.print(&format!("{done}{of_total} {unit}"));
     }
 
-    /// Leaves the terminal's line empty for what comes next.
+    /// Clears the progress line on a terminal.
     pub(crate) fn end(&mut self) {
-        if std::mem::take(&mut self.line_open) {
-            let _nobody_left_to_tell = write!(std::io::stderr(), "\r\x1b[K");
+        if self.line_open {
+            self.line_open = false;
+            let _ = write!(std::io::stderr(), "\r\x1b[K");
         }
     }
 
-    fn tell(&mut self, text: &str) {
-        self.told = Instant::now();
+    fn print(&mut self, text: &str) {
+        self.printed_at = Instant::now();
         let label = &self.label;
-        // Where nobody reads it, the run goes on all the same.
+        // A closed standard error does not stop the run.
         let _ = if self.terminal {
             self.line_open = true;
             write!(std::io::stderr(), "\r{label}: {text}\x1b[K")
@@ -138,21 +141,21 @@ mod tests {
 
     #[test]
     fn a_phase_tells_the_rates_of_what_it_does() {
-        let grown = Counts {
+        let increase = Counts {
             published: 2000,
             delivered: 1000,
             ..Counts::default()
         };
-        let shown = |confirmed| Shown {
+        let shown = |confirmed| ShownRates {
             published: true,
             delivered: true,
             confirmed,
         };
         assert_eq!(
-            shown(false).rates(grown, 1.0),
+            shown(false).rates(increase, 1.0),
             "2.00 k/s published, 1.00 k/s delivered"
         );
-        // A confirming phase without a confirm has something to tell.
-        assert!(shown(true).rates(grown, 1.0).ends_with("0/s confirmed"));
+        // A phase with confirms shows their rate even if it is 0.
+        assert!(shown(true).rates(increase, 1.0).ends_with("0/s confirmed"));
     }
 }

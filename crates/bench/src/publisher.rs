@@ -1,10 +1,10 @@
-//! A publisher: writes messages that were encoded once, held back by window, rate and backlog.
+//! An AMQP publisher, which writes pre-encoded messages within its window, rate and backlog limits.
 //!
-//! Messages leave in *runs*: a run is a stretch of the template, which holds each message of the
-//! round (one per queue, say) and as many rounds as fit 64 KiB.
+//! A *round* has each distinct message once, for example one for each queue. The *template* holds
+//! as many rounds as fit into 64 KiB. A *run* is a range of the template that is sent at once.
 
 use crate::BenchError;
-use crate::connection::{Connection, refuse_closing};
+use crate::connection::{Connection, fail_if_closed};
 use crate::engine::Tally;
 use crate::numbers::{count, length, nanos};
 use crate::unconfirmed::Unconfirmed;
@@ -13,17 +13,17 @@ use std::ops::Range;
 use std::time::Duration;
 
 pub(crate) const TEMPLATE_BYTES: usize = 64 * 1024;
-/// The time a message was sent at, at the front of its body.
+/// The size of the timestamp at the start of a body.
 pub(crate) const STAMP_BYTES: usize = 8;
 
-/// What holds a publisher back.
+/// The limits on a publisher's sending.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Limits<Window = Option<u64>> {
     /// The maximum number of unconfirmed messages; `None` publishes without confirms.
     pub(crate) window: Window,
-    /// Messages per second over all publishers, and how many these are.
+    /// The messages per second of all publishers together, and the number of publishers.
     pub(crate) rate: Option<(u64, u64)>,
-    /// Messages in all.
+    /// The total number of messages to send.
     pub(crate) messages: Option<u64>,
 }
 
@@ -47,15 +47,15 @@ impl<Window> Limits<Window> {
     }
 }
 
-/// What is written into each body.
+/// The values that are written into each message.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Marks {
-    /// The time it is sent at.
+    /// Whether the body begins with the send time.
     pub(crate) stamped: bool,
-    /// The sender and the message's number, besides.
+    /// Whether the numbers of the publisher and the message follow the time.
     pub(crate) numbered: bool,
-    /// It is sent with a delay of so many milliseconds, from the least to the most; the time in
-    /// the body is then the one at which it is due.
+    /// The minimum and maximum delay in milliseconds. With a delay, the body has the time at which
+    /// the message is due.
     pub(crate) delay: Option<(u64, u64)>,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct Marks {
 pub(crate) struct Publisher {
     template: Vec<u8>,
     message_bytes: usize,
-    /// Every message is the same, so that a run may begin anywhere.
+    /// Whether all messages are equal, so that every run can begin at the template's start.
     uniform: bool,
     /// Which message of the template the next run begins with.
     cursor: u64,
@@ -102,7 +102,9 @@ impl Publisher {
             messages += 1;
             channel = publish.channel;
         }
-        offsets.body.take_if(|_| !marks.stamped && !marks.numbered);
+        if !marks.stamped && !marks.numbered {
+            offsets.body = None;
+        }
         if messages == 0 || template.len() != messages * message_bytes {
             return Err(BenchError::Malformed("no messages of one length to send"));
         }
@@ -110,6 +112,7 @@ impl Publisher {
             connection.queue(channel, id::CONFIRM_SELECT, |out| out.push(0));
             connection.wait_for(id::CONFIRM_SELECT_OK)?;
         }
+
         let one_round = template.clone();
         while template.len() + one_round.len() <= TEMPLATE_BYTES {
             template.extend_from_slice(&one_round);
@@ -133,8 +136,7 @@ impl Publisher {
         self.limits.window.is_some()
     }
 
-    /// How many messages it would send in one run now. `room` is how many more the run's backlog
-    /// allows.
+    /// Returns how many messages the next run may have. `room` is what the backlog limit allows.
     pub(crate) fn allowed(&self, now: u64, room: u64) -> u64 {
         let copies = count(self.template.len() / self.message_bytes) - self.cursor;
         let window = self.limits.window.map_or(copies, |size| {
@@ -144,18 +146,19 @@ impl Publisher {
         copies.min(window).min(limit).min(room)
     }
 
-    /// When the rate next allows a message, since the epoch.
+    /// Returns when the rate allows the next message, as a time since the epoch.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         self.limits.next_due(self.submitted)
     }
 
-    /// Takes the next `messages` for sent and returns where in the template they lie.
+    /// Prepares the next `messages` messages, counts them as sent, and returns their range in the
+    /// template.
     pub(crate) fn begin(&mut self, messages: u64, now: u64) -> Range<usize> {
         let start = length(self.cursor) * self.message_bytes;
         let run = start..start + length(messages) * self.message_bytes;
         if !self.uniform {
-            let all = count(self.template.len() / self.message_bytes);
-            self.cursor = (self.cursor + messages) % all;
+            let template_messages = count(self.template.len() / self.message_bytes);
+            self.cursor = (self.cursor + messages) % template_messages;
         }
         if self.limits.window.is_some() {
             self.unconfirmed.submit(messages, now);
@@ -175,13 +178,13 @@ impl Publisher {
         self.template.get(run).unwrap_or_default()
     }
 
-    /// What of a run must still leave so that its last begun message is whole.
+    /// Returns the bytes that complete a partly written message. `run` is the unwritten range.
     pub(crate) fn rest_of_message(&self, run: Range<usize>) -> &[u8] {
         let end = run.start.next_multiple_of(self.message_bytes);
         self.bytes(run.start..end.min(run.end))
     }
 
-    /// Takes one frame from the broker.
+    /// Handles a frame from the broker, and counts its confirms.
     pub(crate) fn handle(
         &mut self,
         frame: Frame<'_>,
@@ -196,16 +199,16 @@ impl Publisher {
         let (Some(id::BASIC_ACK | id::BASIC_NACK), Some(tag), Some(bits)) =
             (method, fields.u64(), fields.u8())
         else {
-            return refuse_closing(frame);
+            return fail_if_closed(frame);
         };
+
+        let multiple = bits & 1 == 1;
         let record_latency = !self.marks.stamped;
-        let settled = self
-            .unconfirmed
-            .settle(tag, bits & 1 == 1, |sent, messages| {
-                if record_latency {
-                    tally.latency.record(now.saturating_sub(sent), messages);
-                }
-            });
+        let settled = self.unconfirmed.settle(tag, multiple, |sent, messages| {
+            if record_latency {
+                tally.latency.record(now.saturating_sub(sent), messages);
+            }
+        });
         if method == Some(id::BASIC_ACK) {
             tally.confirmed += settled;
         } else {
@@ -214,13 +217,15 @@ impl Publisher {
         Ok(())
     }
 
+    /// Writes the delay, timestamp and numbers into each message of a run.
     fn mark(&mut self, run: Range<usize>, now: u64) {
         let messages = self.template.get_mut(run).unwrap_or_default();
         let messages = messages.chunks_exact_mut(self.message_bytes);
         for (message_number, message) in (self.submitted..).zip(messages) {
             let mut stamp = now;
-            if let (Some(at), Some(span)) = (self.offsets.delay, self.marks.delay) {
-                let delay = delay_of(span, u64::from(self.number) << 40 ^ message_number);
+            if let (Some(at), Some((min, max))) = (self.offsets.delay, self.marks.delay) {
+                let seed = (u64::from(self.number) << 40) ^ message_number;
+                let delay = delay_of(min, max, seed);
                 stamp += u64::from(delay) * 1_000_000;
                 fill(message, at, &delay.to_be_bytes());
             }
@@ -237,6 +242,7 @@ impl Publisher {
     }
 }
 
+/// Overwrites part of a message, starting at the offset `at`.
 #[inline]
 pub(crate) fn fill(message: &mut [u8], at: usize, bytes: &[u8]) {
     if let Some(slot) = message.get_mut(at..at + bytes.len()) {
@@ -244,12 +250,13 @@ pub(crate) fn fill(message: &mut [u8], at: usize, bytes: &[u8]) {
     }
 }
 
-/// The milliseconds that a message waits: any of the span, the same in every run.
-fn delay_of((least, most): (u64, u64), number: u64) -> u32 {
-    let mut mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+/// Returns a pseudorandom delay from `min` to `max` milliseconds, which depends only on `seed`.
+fn delay_of(min: u64, max: u64, seed: u64) -> u32 {
+    // This is the SplitMix64 mixing function.
+    let mut mixed = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     mixed = (mixed ^ mixed >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
-    let delay = least + (mixed ^ mixed >> 31) % (most - least + 1);
+    let delay = min + (mixed ^ mixed >> 31) % (max - min + 1);
     u32::try_from(delay).unwrap_or(u32::MAX)
 }
 
@@ -264,9 +271,9 @@ mod tests {
 
     #[test]
     fn delays_are_spread_over_their_span() {
-        let delays: Vec<u32> = (0..1000).map(|number| delay_of((5, 9), number)).collect();
-        assert!((5..=9).all(|delay| delays.iter().filter(|one| **one == delay).count() > 150));
+        let delays: Vec<u32> = (0..1000).map(|number| delay_of(5, 9, number)).collect();
+        assert!((5..=9).all(|delay| delays.iter().filter(|value| **value == delay).count() > 150));
         assert!(delays.iter().all(|delay| (5..=9).contains(delay)));
-        assert_eq!(delay_of((2000, 2000), 7), 2000);
+        assert_eq!(delay_of(2000, 2000, 7), 2000);
     }
 }

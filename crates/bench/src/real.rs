@@ -51,12 +51,14 @@ impl Values {
         let mut random = fastrand::Rng::new();
         for message in messages {
             let mut digits = || hexadecimal(random.u64(..));
+            // These are the two halves of the trace ID, and the parent ID.
             for at in [3, 19, 36] {
                 fill(message, self.traceparent + at, &digits());
             }
-            let [tenant @ .., _, _, _, _, _, _, _, _, _, _, _, _] = digits();
-            fill(message, self.tenant_digits, &tenant);
+            let [a, b, c, d, ..] = digits();
+            fill(message, self.tenant_digits, &[a, b, c, d]);
             for id in [self.correlation_id, self.message_id] {
+                // Three writes of 16 digits cover the UUID, whose hyphens are then restored.
                 for at in [0, 16, 20] {
                     fill(message, id + at, &digits());
                 }
@@ -69,10 +71,13 @@ impl Values {
     }
 }
 
-/// One digit for each four bits, in no particular order. All are computed at once.
+/// Converts each four bits to a hexadecimal digit, in no particular order. For speed, all digits
+/// are computed at once, each in one byte of a `u128`.
 fn hexadecimal(bits: u64) -> [u8; 16] {
+    /// The value 1 in every byte.
     const ONES: u128 = u128::MAX / 0xFF;
     let values = ((u128::from(bits >> 4) << 64) | u128::from(bits)) & (ONES * 0x0F);
+    // Adding 6 carries into the fifth bit exactly for the values 10 to 15.
     let letters = ((values + ONES * 6) >> 4) & ONES;
     (values + ONES * u128::from(b'0') + letters * u128::from(b'a' - b'9' - 1)).to_le_bytes()
 }

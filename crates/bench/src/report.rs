@@ -1,4 +1,4 @@
-//! Rows of figures, as a table for people and as JSON for programs.
+//! Formats the results of a run as a table or as JSON.
 
 mod json;
 
@@ -8,33 +8,33 @@ use crate::histogram::Histogram;
 use crate::numbers::{float, ratio};
 use crate::process::{Share, Usage};
 
-/// The settings and the outcome of one stretch of a run.
+/// The settings and the results of one phase of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Row {
     pub(crate) scenario: String,
-    /// What was loaded with, for people.
+    /// A description of the load.
     pub(crate) setup: String,
     pub(crate) seconds: f64,
-    /// What was counted in `done`: messages, connections, queues …
+    /// The unit of `done`, such as messages, connections or queues.
     pub(crate) unit: &'static str,
-    /// What rate and cost are given per.
+    /// The number of completed operations, on which the rate and the costs are based.
     pub(crate) done: u64,
     pub(crate) counts: Counts,
     pub(crate) latency: Option<Latency>,
     pub(crate) broker: Option<Cost>,
-    pub(crate) own: Option<Share>,
-    /// Bytes of the bodies of what was done.
+    pub(crate) generator: Option<Share>,
+    /// The total body size of the messages in `done`.
     pub(crate) body_bytes: Option<u64>,
-    /// What never came, or was refused, of the whole run; `None` where nothing tells.
+    /// The missing or refused operations of the whole run, or `None` if they cannot be detected.
     pub(crate) lost: Option<u64>,
-    /// What stays in the broker, so that its growth is given per one.
-    pub(crate) staying: Option<u64>,
+    /// The number of items that remain in the broker, by which its memory growth is divided.
+    pub(crate) items_kept: Option<u64>,
     pub(crate) folder: Option<Folder>,
-    /// Bytes written to the disk of the data folder, by whomever.
+    /// The bytes that all processes wrote to the disk of the data directory.
     pub(crate) device_written: Option<u64>,
 }
 
-/// In nanoseconds.
+/// Latency quantiles in nanoseconds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Latency {
     pub(crate) p50: u64,
@@ -60,7 +60,7 @@ pub(crate) struct Cost {
     pub(crate) cpu_seconds: f64,
     pub(crate) resident_before: u64,
     pub(crate) resident_after: u64,
-    /// The most since the broker began.
+    /// The peak resident memory since the broker started.
     pub(crate) resident_peak: Option<u64>,
     pub(crate) dirtied_bytes: Option<u64>,
     pub(crate) passed_bytes: Option<u64>,
@@ -78,7 +78,7 @@ impl Cost {
         }
     }
 
-    /// Bytes; negative where the broker shrank.
+    /// Returns the change of resident memory in bytes, which can be negative.
     fn growth(&self) -> f64 {
         float(self.resident_after) - float(self.resident_before)
     }
@@ -117,23 +117,24 @@ impl Row {
         Some(float(self.device_written?) / float(bodies))
     }
 
-    fn growth_per_staying(&self) -> Option<f64> {
-        let staying = self.staying.filter(|count| *count > 0)?;
-        Some(self.broker?.growth() / float(staying))
+    fn growth_per_item(&self) -> Option<f64> {
+        let items_kept = self.items_kept.filter(|count| *count > 0)?;
+        Some(self.broker?.growth() / float(items_kept))
     }
 
-    fn own_micros_per_done(&self) -> Option<f64> {
-        self.per_done(self.own?.cpu_seconds * 1e6)
+    fn generator_micros_per_done(&self) -> Option<f64> {
+        self.per_done(self.generator?.cpu_seconds * 1e6)
     }
 
     fn void(&self) -> Option<&'static str> {
-        self.own.and_then(Share::void)
+        self.generator.and_then(Share::void)
     }
 
+    /// Returns each column's title, and its text if the value was measured.
     fn cells(&self) -> [(&'static str, Option<String>); 22] {
         let mib = |bytes: f64| format!("{:.1}", bytes / 1_048_576.0);
         let micros = |nanos: u64| format!("{:.1}", float(nanos) / 1e3);
-        let two = |value: f64| format!("{value:.2}");
+        let two_decimals = |value: f64| format!("{value:.2}");
         [
             ("scenario", Some(self.scenario.clone())),
             (
@@ -150,10 +151,10 @@ impl Row {
                 "s/M",
                 self.cpu_per_million().map(|value| format!("{value:.3}")),
             ),
-            ("p50 µs", self.latency.map(|all| micros(all.p50))),
-            ("p99 µs", self.latency.map(|all| micros(all.p99))),
-            ("p99.9 µs", self.latency.map(|all| micros(all.p999))),
-            ("max µs", self.latency.map(|all| micros(all.max))),
+            ("p50 µs", self.latency.map(|latency| micros(latency.p50))),
+            ("p99 µs", self.latency.map(|latency| micros(latency.p99))),
+            ("p99.9 µs", self.latency.map(|latency| micros(latency.p999))),
+            ("max µs", self.latency.map(|latency| micros(latency.max))),
             (
                 "RSS MiB",
                 self.broker.map(|cost| mib(float(cost.resident_after))),
@@ -161,9 +162,10 @@ impl Row {
             ("grew MiB", self.broker.map(|cost| mib(cost.growth()))),
             (
                 "KiB each",
-                self.growth_per_staying().map(|bytes| two(bytes / 1024.0)),
+                self.growth_per_item()
+                    .map(|bytes| two_decimals(bytes / 1024.0)),
             ),
-            ("B/B", self.written_per_body_byte().map(two)),
+            ("B/B", self.written_per_body_byte().map(two_decimals)),
             (
                 "B each",
                 self.written_per_done().map(|bytes| format!("{bytes:.0}")),
@@ -179,12 +181,14 @@ impl Row {
             ("lost", self.lost.map(grouped)),
             (
                 "own CPU %",
-                self.own.map(|own| format!("{:.0}", own.cpu * 100.0)),
+                self.generator
+                    .map(|generator| format!("{:.0}", generator.cpu * 100.0)),
             ),
-            ("own µs", self.own_micros_per_done().map(two)),
+            ("own µs", self.generator_micros_per_done().map(two_decimals)),
             (
                 "no core %",
-                self.own.map(|own| format!("{:.0}", own.waited * 100.0)),
+                self.generator
+                    .map(|generator| format!("{:.0}", generator.waited * 100.0)),
             ),
             ("void", self.void().map(str::to_owned)),
         ]
@@ -200,17 +204,17 @@ pub(crate) fn render(rows: &[Row], as_json: bool) -> Result<String, BenchError> 
     })
 }
 
-/// One line per row under one line of titles, columns aligned; a column nobody fills is left out.
-/// Where that is wider than `columns`, the titles stand in a column and each row in one beside it.
+/// Formats the rows as a table without empty columns. A table that is wider than `columns`
+/// characters is transposed.
 fn table(rows: &[Row], columns: Option<usize>) -> String {
-    let lines = filled(rows);
+    let lines = table_lines(rows);
     let text = aligned(&lines, 2);
     let width = text.lines().map(|line| line.chars().count()).max();
     if columns.is_none_or(|columns| width.unwrap_or(0) <= columns) {
         return text;
     }
     let titles = lines.first().map_or(0, Vec::len);
-    let turned: Vec<Vec<String>> = (0..titles)
+    let transposed: Vec<Vec<String>> = (0..titles)
         .map(|title| {
             lines
                 .iter()
@@ -218,7 +222,7 @@ fn table(rows: &[Row], columns: Option<usize>) -> String {
                 .collect()
         })
         .collect();
-    aligned(&turned, usize::MAX)
+    aligned(&transposed, usize::MAX)
 }
 
 /// How wide the terminal on standard output is, if there is one.
@@ -227,26 +231,28 @@ fn terminal_columns() -> Option<usize> {
     (size.ws_col > 0).then(|| usize::from(size.ws_col))
 }
 
-/// The titles of the columns that anybody fills, and the cells below them.
-fn filled(rows: &[Row]) -> Vec<Vec<String>> {
+/// Returns a line of titles and a line for each row, without the columns that are empty in all
+/// rows.
+fn table_lines(rows: &[Row]) -> Vec<Vec<String>> {
     let mut lines: Vec<Vec<String>> = Vec::new();
-    let all: Vec<_> = rows.iter().map(Row::cells).collect();
-    let used = |column: usize| {
-        all.iter()
+    let cells_by_row: Vec<_> = rows.iter().map(Row::cells).collect();
+    let is_used = |column: usize| {
+        cells_by_row
+            .iter()
             .any(|cells| cells.get(column).is_some_and(|(_, cell)| cell.is_some()))
     };
-    let titles = all.first().into_iter().flatten().enumerate();
+    let titles = cells_by_row.first().into_iter().flatten().enumerate();
     lines.push(
         titles
-            .filter(|(column, _)| used(*column))
+            .filter(|(column, _)| is_used(*column))
             .map(|(_, (title, _))| (*title).to_owned())
             .collect(),
     );
-    for cells in &all {
+    for cells in &cells_by_row {
         let cells = cells.iter().enumerate();
         lines.push(
             cells
-                .filter(|(column, _)| used(*column))
+                .filter(|(column, _)| is_used(*column))
                 .map(|(_, (_, cell))| cell.clone().unwrap_or_else(|| "-".to_owned()))
                 .collect(),
         );
@@ -254,7 +260,7 @@ fn filled(rows: &[Row]) -> Vec<Vec<String>> {
     lines
 }
 
-/// The first columns, so many, start at one place; the others end at one.
+/// Pads the cells. The first `left_aligned` columns are aligned left, and the others right.
 fn aligned(lines: &[Vec<String>], left_aligned: usize) -> String {
     let mut widths = vec![0; lines.first().map_or(0, Vec::len)];
     for line in lines {
@@ -262,6 +268,7 @@ fn aligned(lines: &[Vec<String>], left_aligned: usize) -> String {
             *width = cell.chars().count().max(*width);
         }
     }
+
     let mut text = String::new();
     for line in lines {
         let padded: Vec<String> = line
@@ -282,7 +289,7 @@ fn aligned(lines: &[Vec<String>], left_aligned: usize) -> String {
     text
 }
 
-/// Digits in groups of three.
+/// Formats a number with commas between groups of three digits.
 fn grouped(count: u64) -> String {
     let digits = count.to_string();
     let mut text = String::new();
@@ -334,7 +341,7 @@ mod tests {
             unit: "messages",
             done: 1_000_000,
             body_bytes: Some(100_000_000),
-            staying: Some(1024),
+            items_kept: Some(1024),
             broker: Some(Cost {
                 cpu_seconds: 0.5,
                 resident_before: 1 << 20,
@@ -344,7 +351,7 @@ mod tests {
                 passed_bytes: None,
             }),
             device_written: Some(250_000_000),
-            own: Some(Share {
+            generator: Some(Share {
                 cpu_seconds: 1.9,
                 cpu: 0.95,
                 waited: 0.0,
@@ -360,8 +367,8 @@ mod tests {
         assert_eq!(row.cpu_per_million(), Some(0.5));
         assert_eq!(row.written_per_body_byte(), Some(2.5));
         assert_eq!(row.written_per_done(), Some(250.0));
-        assert_eq!(row.growth_per_staying(), Some(2048.0));
-        assert_eq!(row.own_micros_per_done(), Some(1.9));
+        assert_eq!(row.growth_per_item(), Some(2048.0));
+        assert_eq!(row.generator_micros_per_done(), Some(1.9));
         let nothing = Row::default();
         assert_eq!(
             (nothing.per_second(), nothing.cpu_per_million()),
@@ -396,9 +403,9 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(at(lines[1]), at(lines[2]));
         assert_eq!(table(&rows, Some(500)), text);
-        let turned = table(&rows, Some(80));
-        assert!(turned.lines().all(|line| line.chars().count() <= 80));
-        let first = turned.lines().next().unwrap();
+        let transposed = table(&rows, Some(80));
+        assert!(transposed.lines().all(|line| line.chars().count() <= 80));
+        let first = transposed.lines().next().unwrap();
         let words: Vec<&str> = first.split_whitespace().collect();
         assert_eq!(words, ["scenario", "transient", "confirm-one"]);
     }

@@ -1,43 +1,43 @@
-//! Named loads: each is a kind of run and the options it stands for.
+//! The AMQP scenarios. Each is a kind of run with default options.
 //!
-//! A scenario holds nothing that a command line could not say: its words are parsed before the
-//! user's own, so that every one of them can be overridden.
+//! A scenario's options are ordinary command-line arguments. They are parsed before the user's, so
+//! the user can override each of them.
 
-/// What is done in a run, in outline.
+/// The procedure that a scenario runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Messages flow for a time, or until so many went through.
+    /// Publishes for a set time or number of messages.
     Flow,
-    /// Messages flow for a time, while another publisher waits for each confirm.
+    /// Publishes in bulk while another publisher waits for each confirm.
     BesideBulk,
-    /// Messages are stored first; then something is done with them.
-    Backlog(Then),
-    /// Connections with a channel each that do nothing.
+    /// Stores messages, and then drains, purges or deletes them.
+    Backlog(AfterStore),
+    /// Opens idle connections with one channel each.
     IdleConnections,
-    /// Queues, exchanges and bindings are declared, pipelined.
+    /// Declares queues, exchanges and bindings with pipelined requests.
     Declare(Declared),
-    /// An exchange with many bindings goes while messages flow past it.
+    /// Deletes an exchange with many bindings while messages go to an unrelated queue.
     Deletion,
-    /// Something is opened and closed, or declared and deleted, over and over.
+    /// Repeatedly creates and removes a resource.
     Churn(Churned),
 }
 
 /// What happens to a stored backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Then {
+pub(crate) enum AfterStore {
     Delete,
     Drain,
     Purge,
 }
 
-/// What a declaring run counts.
+/// The resource that a [`Kind::Declare`] scenario counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Declared {
     Queues,
     Bindings,
 }
 
-/// What comes and goes.
+/// The resource that a [`Kind::Churn`] scenario creates and removes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Churned {
     Connections,
@@ -47,7 +47,7 @@ pub(crate) enum Churned {
 }
 
 impl Churned {
-    /// In the plural, for tables.
+    /// Returns the plural name for the report.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Connections => "connections",
@@ -64,7 +64,7 @@ pub(crate) struct Scenario<K> {
     pub(crate) name: &'static str,
     pub(crate) kind: K,
     /// Options as a user would write them.
-    pub(crate) words: &'static str,
+    pub(crate) options: &'static str,
     /// One line for `--help`.
     pub(crate) summary: &'static str,
 }
@@ -73,13 +73,13 @@ impl<K: Copy> Scenario<K> {
     pub(crate) const fn new(
         name: &'static str,
         kind: K,
-        words: &'static str,
+        options: &'static str,
         summary: &'static str,
     ) -> Self {
         Self {
             name,
             kind,
-            words,
+            options,
             summary,
         }
     }
@@ -89,14 +89,17 @@ impl<K: Copy> Scenario<K> {
         Self::new("load", kind, "", "")
     }
 
-    pub(crate) fn find(all: &[Self], name: Option<&str>) -> Option<Self> {
-        all.iter().copied().find(|one| Some(one.name) == name)
+    pub(crate) fn find(scenarios: &[Self], name: Option<&str>) -> Option<Self> {
+        scenarios
+            .iter()
+            .copied()
+            .find(|scenario| Some(scenario.name) == name)
     }
 
     /// The scenario's options followed by the user's, which therefore override them.
     pub(crate) fn before(self, args: &[String]) -> Vec<String> {
-        let own = self.words.split_whitespace().map(str::to_owned);
-        own.chain(args.iter().cloned()).collect()
+        let defaults = self.options.split_whitespace().map(str::to_owned);
+        defaults.chain(args.iter().cloned()).collect()
     }
 }
 
@@ -181,19 +184,19 @@ pub(crate) const SCENARIOS: &[Scenario<Kind>] = &[
     ),
     Scenario::new(
         "backlog",
-        Kind::Backlog(Then::Delete),
+        Kind::Backlog(AfterStore::Delete),
         "--persistent --confirm 1000 --messages 1000000",
         "Store a million messages and measure memory",
     ),
     Scenario::new(
         "drain",
-        Kind::Backlog(Then::Drain),
+        Kind::Backlog(AfterStore::Drain),
         "--persistent --confirm 1000 --messages 1000000 --ack-batch 1 --prefetch 200",
         "Store a million messages, then consume them",
     ),
     Scenario::new(
         "purge",
-        Kind::Backlog(Then::Purge),
+        Kind::Backlog(AfterStore::Purge),
         "--persistent --confirm 1000 --messages 1000000",
         "Store a million messages, then purge the queue",
     ),

@@ -1,4 +1,4 @@
-//! Load over STOMP 1.2: one publisher and one consumer on a queue of their own.
+//! The STOMP 1.2 load: one publisher and one consumer on a temporary queue.
 
 use std::io::Write as _;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,6 +14,7 @@ use crate::report::{Row, render};
 
 /// The publisher is at most this far ahead of the consumer.
 const BACKLOG: u32 = 10_000;
+/// The most messages without a receipt.
 const UNCONFIRMED: u32 = 1000;
 
 const HELP: &str = "\
@@ -65,15 +66,20 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let mut publisher = connect(&options)?;
     let mut consumer = connect(&options)?;
     // With `confirm`, the consumer only makes the broker delete the queue at the end.
-    let (confirms, acknowledges, mode) = match options.scenario.as_str() {
-        "confirm" => (true, false, "client\nprefetch-count:1"),
-        "manual-ack" => (false, true, "client-individual\nprefetch-count:200"),
-        _ => (false, false, "auto"),
+    let mode = match options.scenario.as_str() {
+        "confirm" => "client\nprefetch-count:1",
+        "manual-ack" => "client-individual\nprefetch-count:200",
+        _ => "auto",
     };
+
     let subscribe =
         format!("SUBSCRIBE\n{destination}\nauto-delete:true\nid:0\nack:{mode}\nreceipt:0\n\n\0");
     consumer.write(subscribe.as_bytes())?;
     expect(&mut consumer, "RECEIPT")?;
+
+    let confirms = options.scenario == "confirm";
+    let acknowledges = options.scenario == "manual-ack";
+    // The value `u32::MAX` means that the publisher need not wait for the consumer.
     let received = AtomicU32::new(if confirms { u32::MAX } else { 0 });
     let meter = Meter::of(options.pid, None)?;
     std::thread::scope(|scope| {
@@ -88,6 +94,7 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
         let published = publishing.join().unwrap_or(Err(BenchError::HungUp));
         published.and(consumed)
     })?;
+
     let done = u64::from(options.messages);
     let row = Row {
         setup: format!("{} B, STOMP", options.size),
@@ -117,11 +124,11 @@ fn expect<'a>(socket: &'a mut Socket, command: &str) -> Result<&'a [u8], BenchEr
     }
     let text = String::from_utf8_lossy(frame);
     let (_, detail) = text.split_once("\n\n").unwrap_or_default();
-    let why = format!("the broker sent no {command}: {}", detail.escape_debug());
-    Err(std::io::Error::other(why).into())
+    let reason = format!("the broker sent no {command}: {}", detail.escape_debug());
+    Err(std::io::Error::other(reason).into())
 }
 
-/// The end of the body of that message: 28 bits of its number, in bytes that are not NUL.
+/// Returns the last four bytes of a message's body, which encode 28 bits of its number without NUL.
 fn mark(number: u32) -> [u8; 4] {
     [0, 7, 14, 21].map(|shift| (number >> shift).to_le_bytes()[0] | 0x80)
 }
@@ -139,8 +146,8 @@ fn publish(
     let mut frame = Vec::new();
     let mut sent = 0;
     let mut confirmed = 0;
-    while sent < options.messages || confirms && confirmed < sent {
-        if sent == options.messages || confirms && sent - confirmed == UNCONFIRMED {
+    while sent < options.messages || (confirms && confirmed < sent) {
+        if sent == options.messages || (confirms && sent - confirmed == UNCONFIRMED) {
             // The window is refilled in batches, so that a receipt does not cost a write.
             for _ in 0..(sent - confirmed).min(UNCONFIRMED / 4) {
                 expect(socket, "RECEIPT")?;

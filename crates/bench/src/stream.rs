@@ -19,7 +19,7 @@ use std::time::Duration;
 const RECORD_BYTES: usize = 16 * 1024;
 const REPLY_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// With TLS, the buffer of a read must have at least 64 KiB.
+/// A socket with an optional TLS session. With TLS, a read needs a buffer of at least 64 KiB.
 #[derive(Debug)]
 pub(crate) struct Stream {
     pub(crate) socket: TcpStream,
@@ -110,7 +110,8 @@ impl Read for Stream {
         let Some(session) = &mut self.session else {
             return self.socket.read(buffer);
         };
-        // The front holds the plaintext of the back, plus a record that an earlier read began.
+        // Ciphertext is read into the back of the buffer and decrypted into the front. The front is
+        // larger by one record, which an earlier read may have begun.
         let (plaintext, ciphertext) = buffer.split_at_mut(buffer.len().midpoint(RECORD_BYTES));
         let mut filled = 0;
         while filled == 0 {

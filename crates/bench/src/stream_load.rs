@@ -2,7 +2,7 @@
 
 mod client;
 
-use self::client::{Client, Frame, key};
+use self::client::{Client, EMPTY_MAP, Frame, key};
 use crate::BenchError;
 use crate::cli::{self, refuse};
 use crate::engine::Counts;
@@ -18,6 +18,13 @@ const DATA_SECTION: [u8; 4] = [0x00, 0x53, 0x75, 0xB0];
 const CREDIT: u16 = 16;
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
+/// The key, version, publisher ID and message count of a `Publish` frame.
+const PUBLISH_HEADER_BYTES: usize = 9;
+/// The publishing ID, size and data section header of a published message.
+const MESSAGE_OVERHEAD_BYTES: usize = 20;
+const CHUNK_HEADER_BYTES: usize = 48;
+const SUBSCRIPTION_ID: u8 = 0;
+const OFFSET_TYPE_FIRST: u16 = 1;
 
 const HELP: &str = "\
 Publishes with confirms, to each stream in turn, then reads the first stream
@@ -74,7 +81,7 @@ pub(crate) struct Options {
     quiet: bool,
 }
 
-/// Runs it and returns the table or the JSON.
+/// Runs the benchmark and returns the table or the JSON.
 pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
     if !options.runs("publish") && options.name.is_none() {
@@ -86,25 +93,36 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     if options.batch > options.window {
         return refuse("--batch must not exceed --window");
     }
-    if length(options.batch) * (options.size + 20) + 9 > FRAME_BYTES_MAX {
+    if length(options.batch) * (options.size + MESSAGE_OVERHEAD_BYTES) + PUBLISH_HEADER_BYTES
+        > FRAME_BYTES_MAX
+    {
         return refuse("a Publish frame would exceed 1 MiB; lower --batch or --size");
     }
-    let stem = options
+
+    let prefix = options
         .name
         .clone()
         .unwrap_or_else(|| format!("bench.{:x}", fastrand::u64(..)));
     let names: Vec<_> = (0..options.streams)
-        .map(|one| format!("{stem}.{one}"))
+        .map(|index| format!("{prefix}.{index}"))
         .collect();
     let rows = measure(&options, &names);
     if options.name.is_none() {
-        let deleted = options.open().and_then(|mut client| {
-            let mut delete = |name| client.call(Frame::request(key::DELETE).text(name), "Delete");
-            names.iter().try_for_each(|name| delete(name))
-        });
-        rows.as_ref().map_or(Ok(()), |_| deleted)?;
+        let deleted = delete_streams(&options, &names);
+        // An error of the run itself is the one to report.
+        if rows.is_ok() {
+            deleted?;
+        }
     }
     render(&rows?, options.json)
+}
+
+fn delete_streams(options: &Options, names: &[String]) -> Result<(), BenchError> {
+    let mut client = options.open()?;
+    for name in names {
+        client.call(Frame::request(key::DELETE).text(name), "Delete")?;
+    }
+    Ok(())
 }
 
 impl Options {
@@ -137,7 +155,9 @@ fn measure(options: &Options, names: &[String]) -> Result<Vec<Row>, BenchError> 
     if options.runs("publish") {
         rows.push(publish(options, names)?);
     }
-    if let Some(name) = names.first().filter(|_| options.runs("replay")) {
+    if options.runs("replay")
+        && let Some(name) = names.first()
+    {
         rows.push(replay(options, name)?);
     }
     Ok(rows)
@@ -146,16 +166,18 @@ fn measure(options: &Options, names: &[String]) -> Result<Vec<Row>, BenchError> 
 fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
     let mut client = options.open()?;
     for (publisher, name) in (0..=u8::MAX).zip(names) {
-        let create = Frame::request(key::CREATE).text(name).bytes(&[0; 4]);
+        let create = Frame::request(key::CREATE).text(name).bytes(EMPTY_MAP);
         client.call(create, "Create (the stream must not exist)")?;
         let declare = Frame::request(key::DECLARE_PUBLISHER).bytes(&[publisher]);
         client.call(declare.text("").text(name), "DeclarePublisher")?;
     }
+
     let size = u32::try_from(options.size).unwrap_or_default();
     let head = [(size + 8).to_be_bytes(), DATA_SECTION, size.to_be_bytes()].concat();
     let padding = vec![b'm'; options.size - 8];
     let total = options.messages * u64::from(options.streams);
     let mut progress = Progress::new("publish", options.quiet);
+
     let meter = Meter::of(options.pid, None)?;
     let mut sent = 0;
     let mut confirmed = 0;
@@ -168,6 +190,7 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
             let entries = u32::try_from(batch).unwrap_or_default().to_be_bytes();
             let mut frame = Frame::new(key::PUBLISH).bytes(&[publisher]).bytes(&entries);
             for number in (first..first + batch).map(u64::to_be_bytes) {
+                // The number is both the publishing ID and the start of the body.
                 frame = frame
                     .bytes(&number)
                     .bytes(&head)
@@ -179,6 +202,7 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
         }
         progress.count(confirmed, Some(total), "confirmed");
     }
+
     while confirmed < total {
         confirmed += confirms(&mut client)?;
     }
@@ -194,6 +218,7 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
 /// Waits for the next frame, and returns how many messages it confirms.
 fn confirms(client: &mut Client) -> Result<u64, BenchError> {
     match client.next("confirms")? {
+        // The publisher ID and a count take 5 bytes, and each publishing ID takes 8.
         (key::PUBLISH_CONFIRM, content) => Ok(count(content.len().saturating_sub(5) / 8)),
         (key::PUBLISH_ERROR, [.., code]) => Err(BenchError::Denied {
             what: "Publish",
@@ -203,7 +228,7 @@ fn confirms(client: &mut Client) -> Result<u64, BenchError> {
     }
 }
 
-/// The row counts the deliveries to all readers.
+/// Reads the stream with all readers at once. The row counts the deliveries to all of them.
 fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
     let first = options.open()?;
     let others: Vec<Client> = (1..options.readers)
@@ -223,6 +248,7 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
         }
         Ok::<u64, BenchError>(received)
     })?;
+
     let counts = Counts {
         delivered: received,
         ..Counts::default()
@@ -231,7 +257,7 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
     if options.readers > 1 {
         row.setup = format!("{}, readers: {}", row.setup, options.readers);
         // The meter sees only this thread's share of the generator's work.
-        row.own = None;
+        row.generator = None;
     }
     Ok(row)
 }
@@ -239,12 +265,17 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
 /// Reads the stream from its start, and returns the number of messages.
 fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Result<u64, BenchError> {
     let mut progress = Progress::new("replay", quiet);
-    let subscribe = Frame::request(key::SUBSCRIBE).bytes(&[0]).text(name);
-    let from_first = subscribe.bytes(&[0, 1]).bytes(&CREDIT.to_be_bytes());
+    let subscribe = Frame::request(key::SUBSCRIBE)
+        .bytes(&[SUBSCRIPTION_ID])
+        .text(name)
+        .bytes(&OFFSET_TYPE_FIRST.to_be_bytes())
+        .bytes(&CREDIT.to_be_bytes())
+        .bytes(EMPTY_MAP);
     client.call(
-        from_first.bytes(&[0; 4]),
+        subscribe,
         "Subscribe (the stream NAME.0 of --name must exist)",
     )?;
+
     let mut received = 0;
     while received < options.messages {
         let (key::DELIVER, content) = client.next("messages")? else {
@@ -255,7 +286,11 @@ fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Resul
             return Err(BenchError::Misordered(messages));
         }
         received += messages;
-        client.send(Frame::new(key::CREDIT).bytes(&[0, 0, 1]))?;
+        client.send(
+            Frame::new(key::CREDIT)
+                .bytes(&[SUBSCRIPTION_ID])
+                .bytes(&1u16.to_be_bytes()),
+        )?;
         progress.count(received, Some(options.messages), "received");
     }
     progress.end();
@@ -264,8 +299,9 @@ fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Resul
 
 /// The number in the first message of a `Deliver` frame, and the count of its messages.
 fn numbers(content: &[u8]) -> Option<(u64, u64)> {
-    // After the subscription's number come the chunk's header, and the headers of the message.
+    // The chunk follows the one-byte subscription ID, and has its message count at offset 4. A body
+    // follows 12 bytes of entry size and data section header.
     let messages = u32::from_be_bytes(*content.get(1 + 4..)?.first_chunk()?);
-    let first = u64::from_be_bytes(*content.get(1 + 48 + 12..)?.first_chunk()?);
+    let first = u64::from_be_bytes(*content.get(1 + CHUNK_HEADER_BYTES + 12..)?.first_chunk()?);
     Some((first, messages.into()))
 }

@@ -1,9 +1,9 @@
-//! What is declared for a run, and deleted after it.
+//! Declares and deletes the exchange, queues and bindings of a run.
 //!
-//! All names of a run begin the same and have numbers of one width, so that messages to different
-//! queues have one length. Where an exchange has patterns, each queue is bound by one that matches
-//! every message, and all other bindings lead to a queue of their own, `….elsewhere`, and match
-//! none.
+//! All names of a run have the same prefix and numbers of equal width, so that messages to
+//! different queues have the same length. On a topic or headers exchange, each queue has one
+//! binding that matches every message. All other bindings match no message, and lead to the queue
+//! `NAME.elsewhere`.
 
 use crate::BenchError;
 use crate::connection::Connection;
@@ -18,28 +18,31 @@ const TOPIC_KEY: &str = "orders.eu.created";
 const REAL_QUEUE_MESSAGES_MAX: i32 = 100_000_000;
 const REAL_QUEUE_TTL_MILLISECONDS: i32 = 86_400_000;
 
-/// Where a message goes.
+/// The routing key and headers of a message.
 #[derive(Debug, Clone)]
 pub(crate) struct Address {
     pub(crate) routing_key: String,
     pub(crate) headers: Vec<(&'static str, String)>,
 }
 
-/// What a run declares.
+/// The exchange, queues and bindings of a run.
 #[derive(Debug)]
 pub(crate) struct Topology {
     name: String,
     kind: ExchangeKind,
-    /// It is an `x-delayed-message` exchange that routes as the kind.
+    /// Whether the exchange has the type `x-delayed-message`, and routes like `kind`.
     delays: bool,
     queue_type: Option<String>,
-    /// With `--real-queues`.
+    /// The dead-letter exchange that `--real-queues` adds.
     dead_letter_exchange: Option<String>,
     queue_count: u64,
+    /// The number of queues that get every message and have no consumer.
     dead_queue_count: u64,
     /// Bindings that match no message.
-    other_binding_count: u64,
+    non_matching_count: u64,
+    /// Whether non-matching topic bindings share no word with the routing key.
     apart: bool,
+    /// The average number of queues to which a direct exchange routes a message.
     reach: u64,
 }
 
@@ -58,7 +61,7 @@ impl Topology {
             queue_type: options.queue_type.clone(),
             queue_count: options.queue_count,
             dead_queue_count: options.dead_queue_count,
-            other_binding_count: options.binding_count.saturating_sub(options.queue_count),
+            non_matching_count: options.binding_count.saturating_sub(options.queue_count),
             apart: options.apart,
             reach: options.reach,
         }
@@ -75,7 +78,7 @@ impl Topology {
         }
     }
 
-    /// A queue that messages reach.
+    /// Returns the name of the destination queue with this index.
     pub(crate) fn queue(&self, index: u64) -> String {
         let width = (self.queue_count.max(2) - 1).ilog10() as usize + 1;
         format!("{}.{index:0width$}", self.name)
@@ -85,7 +88,7 @@ impl Topology {
         self.queue_count
     }
 
-    /// Where messages are sent, in turn.
+    /// Returns the addresses through which a publisher cycles.
     pub(crate) fn addresses(&self) -> Vec<Address> {
         let plain = |routing_key| Address {
             routing_key,
@@ -108,19 +111,19 @@ impl Topology {
         }
     }
 
-    /// Declares everything; what came into being before a refusal goes again.
+    /// Declares the topology. If that fails, it deletes the part that was created.
     pub(crate) fn declare(&self, options: &Options) -> Result<(), BenchError> {
         let mut connection = Connection::open(&options.target)?;
         if let Err(error) = self.declare_on(&mut connection) {
-            // The refusal is what is told.
-            drop(self.delete(options));
+            // The first error is the one to report.
+            let _ = self.delete(options);
             return Err(error);
         }
         connection.close(&[]);
         Ok(())
     }
 
-    /// The same on a connection that is there.
+    /// Declares the topology on an existing connection, and deletes nothing after an error.
     pub(crate) fn declare_on(&self, connection: &mut Connection) -> Result<(), BenchError> {
         let exchange = self.exchange();
         if !exchange.is_empty() {
@@ -130,6 +133,7 @@ impl Topology {
         if let Some(name) = &self.dead_letter_exchange {
             declare_exchange(connection, name, "fanout", &[])?;
         }
+
         let queues = self.all_queues();
         connection.call_all(
             count(queues.len()),
@@ -140,19 +144,20 @@ impl Topology {
         if exchange.is_empty() {
             return Ok(());
         }
+
         let reached = self.queue_count + self.dead_queue_count;
         connection.call_all(reached, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
             self.put_binding(out, name_at(&queues, index), &self.matching(index, &queues));
         })?;
         for key in 0..self.queue_count {
-            // The first of those that a key reaches has the binding above.
+            // The first queue of each key was bound above.
             let further = self.reached_by(key) - 1;
             connection.call_all(further, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
                 let queue = self.queue((key + 1 + index) % self.queue_count);
                 self.put_binding(out, &queue, &Binding::key(&self.queue(key)));
             })?;
         }
-        self.bind_others(connection, 0..self.other_binding_count)
+        self.bind_non_matching(connection, 0..self.non_matching_count)
     }
 
     fn type_and_arguments(&self) -> (&'static str, Vec<(&'static str, String)>) {
@@ -165,8 +170,8 @@ impl Topology {
         }
     }
 
-    /// How many queues the messages of that key go to: two more or less than the average, where
-    /// there is room, so that it is one only on average.
+    /// Returns the number of queues that are bound with `key`. If the queue count allows it, the
+    /// number varies by up to two around `reach`.
     fn reached_by(&self, key: u64) -> u64 {
         let uneven = self.reach > 2
             && self.reach + 2 <= self.queue_count
@@ -178,8 +183,8 @@ impl Topology {
         }
     }
 
-    /// Binds those that match nothing.
-    pub(crate) fn bind_others(
+    /// Creates the non-matching bindings with these indexes.
+    pub(crate) fn bind_non_matching(
         &self,
         connection: &mut Connection,
         indexes: std::ops::Range<u64>,
@@ -188,20 +193,20 @@ impl Topology {
         let first = indexes.start;
         let bindings = indexes.end - indexes.start;
         connection.call_all(bindings, id::QUEUE_BIND, id::QUEUE_BIND_OK, |index, out| {
-            self.put_binding(out, &elsewhere, &self.other(first + index));
+            self.put_binding(out, &elsewhere, &self.non_matching(first + index));
         })
     }
 
-    /// Takes one of those away.
-    pub(crate) fn unbind_other(
+    /// Removes the non-matching binding with this index.
+    pub(crate) fn unbind_non_matching(
         &self,
         connection: &mut Connection,
         index: u64,
     ) -> Result<(), BenchError> {
-        let binding = self.other(index);
+        let binding = self.non_matching(index);
         connection
             .call(id::QUEUE_UNBIND, id::QUEUE_UNBIND_OK, |out| {
-                out.extend_from_slice(&[0, 0]);
+                out.extend_from_slice(wire::RESERVED);
                 wire::put_short(out, &self.elsewhere());
                 wire::put_short(out, &self.exchange());
                 wire::put_short(out, &binding.key);
@@ -215,7 +220,7 @@ impl Topology {
         delete_exchange(connection, &self.exchange())
     }
 
-    /// Deletes everything, there or not.
+    /// Deletes all queues and exchanges of the run, whether or not they exist.
     pub(crate) fn delete(&self, options: &Options) -> Result<(), BenchError> {
         let mut connection = Connection::open(&options.target)?;
         let queues = self.all_queues();
@@ -224,9 +229,9 @@ impl Topology {
             id::QUEUE_DELETE,
             id::QUEUE_DELETE_OK,
             |index, out| {
-                out.extend_from_slice(&[0, 0]);
+                out.extend_from_slice(wire::RESERVED);
                 wire::put_short(out, name_at(&queues, index));
-                out.push(0);
+                out.push(wire::NO_FLAGS);
             },
         )?;
         if self.kind != ExchangeKind::Default {
@@ -239,11 +244,11 @@ impl Topology {
         Ok(())
     }
 
-    /// Arguments of a `queue.declare` of one of ours.
+    /// Appends the arguments of the `queue.declare` for a queue of this run.
     pub(crate) fn put_declare(&self, out: &mut Vec<u8>, queue: &str) {
-        out.extend_from_slice(&[0, 0]);
+        out.extend_from_slice(wire::RESERVED);
         wire::put_short(out, queue);
-        out.push(0b10);
+        out.push(wire::DURABLE);
         wire::put_long(out, |arguments| {
             if let Some(kind) = &self.queue_type {
                 wire::put_text_entry(arguments, "x-queue-type", kind);
@@ -258,18 +263,19 @@ impl Topology {
     }
 
     fn put_binding(&self, out: &mut Vec<u8>, queue: &str, binding: &Binding) {
-        out.extend_from_slice(&[0, 0]);
+        out.extend_from_slice(wire::RESERVED);
         wire::put_short(out, queue);
         wire::put_short(out, &self.exchange());
         wire::put_short(out, &binding.key);
-        out.push(0);
+        out.push(wire::NO_FLAGS);
         put_arguments(out, &binding.arguments);
     }
 
-    /// Queues that messages reach, those without consumers behind, then the one they do not reach.
+    /// Returns the names of the destination queues, then of the queues without consumers, and then
+    /// of the queue for non-matching bindings.
     fn all_queues(&self) -> Vec<String> {
         let dead = (0..self.dead_queue_count).map(|index| format!("{}.dead.{index}", self.name));
-        let has_elsewhere = self.kind.has_patterns() || self.other_binding_count > 0;
+        let has_elsewhere = self.kind.has_patterns() || self.non_matching_count > 0;
         let elsewhere = has_elsewhere.then(|| self.elsewhere());
         let alive = (0..self.queue_count).map(|index| self.queue(index));
         alive.chain(dead).chain(elsewhere).collect()
@@ -279,6 +285,7 @@ impl Topology {
         format!("{}.elsewhere", self.name)
     }
 
+    /// Returns the binding through which the queue at `index` gets its messages.
     fn matching(&self, index: u64, queues: &[String]) -> Binding {
         match self.kind {
             ExchangeKind::Default | ExchangeKind::Direct => Binding::key(name_at(queues, index)),
@@ -300,7 +307,8 @@ impl Topology {
         }
     }
 
-    fn other(&self, index: u64) -> Binding {
+    /// Returns a binding that matches no message.
+    fn non_matching(&self, index: u64) -> Binding {
         if self.kind == ExchangeKind::Headers {
             let value = format!("v{index}");
             return Binding::headers(if index.is_multiple_of(2) {
@@ -329,8 +337,9 @@ impl Topology {
                 _ => format!("invoice.step{index}.*"),
             });
         }
-        // Exact ones, one word open, the end open, the beginning open: none ends in `.created`
-        // with `orders` before it.
+
+        // These binding keys have no wildcard, or one in the middle, at the end or at the start.
+        // None of them matches `TOPIC_KEY`.
         Binding::key(&match index % 5 {
             0 => format!("orders.eu.step{index}"),
             1 => format!("orders.*.step{index}"),
@@ -341,7 +350,7 @@ impl Topology {
     }
 }
 
-/// What a queue is bound by.
+/// The binding key and arguments of a binding.
 #[derive(Debug)]
 struct Binding {
     key: String,
@@ -371,10 +380,10 @@ fn declare_exchange(
     arguments: &[(&'static str, String)],
 ) -> Result<(), BenchError> {
     let declared = connection.call(id::EXCHANGE_DECLARE, id::EXCHANGE_DECLARE_OK, |out| {
-        out.extend_from_slice(&[0, 0]);
+        out.extend_from_slice(wire::RESERVED);
         wire::put_short(out, name);
         wire::put_short(out, kind);
-        out.push(0b10);
+        out.push(wire::DURABLE);
         put_arguments(out, arguments);
     });
     declared.map(drop)
@@ -382,9 +391,9 @@ fn declare_exchange(
 
 fn delete_exchange(connection: &mut Connection, name: &str) -> Result<(), BenchError> {
     let deleted = connection.call(id::EXCHANGE_DELETE, id::EXCHANGE_DELETE_OK, |out| {
-        out.extend_from_slice(&[0, 0]);
+        out.extend_from_slice(wire::RESERVED);
         wire::put_short(out, name);
-        out.push(0);
+        out.push(wire::NO_FLAGS);
     });
     deleted.map(drop)
 }
@@ -416,7 +425,7 @@ mod tests {
             let mut keys: Vec<String> = topology
                 .addresses()
                 .into_iter()
-                .map(|one| one.routing_key)
+                .map(|address| address.routing_key)
                 .collect();
             assert!(keys.iter().all(|key| key.len() == keys[0].len()));
             keys.dedup();
@@ -436,8 +445,10 @@ mod tests {
     #[test]
     fn bindings_beyond_the_queues_match_no_message() {
         let topology = topology("--exchange topic --queues 4 --bindings 104");
-        assert_eq!(topology.other_binding_count, 100);
-        let keys: Vec<String> = (0..100).map(|index| topology.other(index).key).collect();
+        assert_eq!(topology.non_matching_count, 100);
+        let keys: Vec<String> = (0..100)
+            .map(|index| topology.non_matching(index).key)
+            .collect();
         for key in &keys {
             let words: Vec<&str> = key.split('.').collect();
             assert!(

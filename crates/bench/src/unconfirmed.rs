@@ -1,15 +1,17 @@
-//! Publishes without their confirm, in the order of their delivery tags.
+//! Tracks unconfirmed publishes by delivery tag.
 //!
-//! Messages written at one moment are one run, so that a cumulative confirm costs a step per run
-//! and not per message. Tags confirmed ahead of older ones are kept aside.
+//! Messages that are written together form a run, so that a cumulative confirm costs one step for
+//! each run instead of each message. Tags that are confirmed out of order are kept in a separate
+//! set.
 
 use std::collections::{BTreeSet, VecDeque};
 
 /// Messages that were written at one moment.
 #[derive(Debug, Clone, Copy)]
 struct Run {
-    /// Tag of the last of them.
+    /// The delivery tag of the last message.
     last: u64,
+    /// The send time, in nanoseconds since the run's epoch.
     sent: u64,
 }
 
@@ -36,9 +38,10 @@ impl Unconfirmed {
         });
     }
 
-    /// Settles one tag, or with `multiple` all up to it (0: all). `each` is told when messages were
-    /// sent and how many; returns how many that were. A tag that was settled before, or never
-    /// submitted, settles nothing.
+    /// Settles `tag`, or with `multiple` all tags up to it, where 0 means all tags. Returns the
+    /// number of newly settled messages, so a repeated or unknown tag counts for nothing.
+    ///
+    /// Calls `each` with the send time and the number of the settled messages of each run.
     pub(crate) fn settle(
         &mut self,
         tag: u64,
@@ -51,12 +54,14 @@ impl Unconfirmed {
             self.advance(last.min(self.submitted), &mut each);
         } else if tag == self.settled + 1 && tag <= self.submitted {
             self.advance(tag, &mut each);
-        } else if tag > self.settled && tag <= self.submitted && self.ahead.insert(tag) {
+        } else if tag > self.settled && tag <= self.submitted {
+            let is_new = self.ahead.insert(tag);
             let run = self.runs.partition_point(|run| run.last < tag);
-            if let Some(run) = self.runs.get(run) {
+            if is_new && let Some(run) = self.runs.get(run) {
                 each(run.sent, 1);
             }
         }
+
         while self.ahead.first() == Some(&(self.settled + 1)) {
             self.ahead.pop_first();
             self.settled += 1;
@@ -71,6 +76,7 @@ impl Unconfirmed {
         before - self.outstanding()
     }
 
+    /// Settles all tags up to `last`, and reports those that were not settled out of order.
     fn advance(&mut self, last: u64, each: &mut impl FnMut(u64, u64)) {
         while self.settled < last
             && let Some(run) = self.runs.front().copied()
@@ -138,12 +144,12 @@ mod tests {
                 let gone: Vec<u64> = open
                     .iter()
                     .copied()
-                    .filter(|one| *one == tag || multiple && *one < tag)
+                    .filter(|other| *other == tag || multiple && *other < tag)
                     .collect();
-                open.retain(|one| !gone.contains(one));
-                let mut told = 0;
-                let settled = unconfirmed.settle(tag, multiple, |_, count| told += count);
-                assert_eq!((settled, told), (gone.len() as u64, settled), "{case}");
+                open.retain(|other| !gone.contains(other));
+                let mut reported = 0;
+                let settled = unconfirmed.settle(tag, multiple, |_, count| reported += count);
+                assert_eq!((settled, reported), (gone.len() as u64, settled), "{case}");
                 assert_eq!(unconfirmed.outstanding(), open.len() as u64, "{case}");
             }
         }

@@ -1,11 +1,11 @@
-//! `amqp://user:password@host:port/vhost` or `amqps://…`, with percent escapes in every part.
+//! Parses `amqp://user:password@host:port/vhost` and `amqps://` URIs, with percent escapes.
 
 use crate::BenchError;
 use crate::cli::refuse;
 use crate::stream::Tls;
 use std::path::Path;
 
-/// Where and as whom to connect.
+/// The broker's address, and the credentials for it.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     pub(crate) user: String,
@@ -20,8 +20,8 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Parses a URI; what is absent is `guest:guest@…:5672/`. An empty path is the virtual host
-    /// `/`, as most clients have it.
+    /// Parses a URI. The defaults are `guest:guest` and the scheme's port. As in most clients, an
+    /// empty path means the virtual host `/`.
     pub(crate) fn parse(uri: &str) -> Result<Self, String> {
         let (rest, secure) = match uri.split_once("://") {
             Some(("amqp", rest)) => (rest, false),
@@ -41,6 +41,7 @@ impl Target {
         if host.is_empty() {
             return Err("missing host".to_owned());
         }
+
         let decoded = |part: &str| unescape(part).ok_or("invalid % escape");
         let virtual_host = if path.is_empty() {
             "/".to_owned()
@@ -68,7 +69,7 @@ impl Target {
         Ok(())
     }
 
-    /// `HOST:PORT`, for people.
+    /// Returns `HOST:PORT` for error messages.
     pub(crate) fn address(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)

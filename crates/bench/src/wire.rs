@@ -1,4 +1,4 @@
-//! Frames of AMQP 0-9-1 (§4.2.3), as few as a load generator needs.
+//! Encodes and decodes the AMQP 0-9-1 frames (§4.2.3) that the load generator needs.
 //!
 //! ```text
 //! type u8 │ channel u16 │ size u32 │ payload … │ 0xCE
@@ -13,6 +13,24 @@ const FRAME_OVERHEAD_BYTES: usize = 8;
 
 const FRAME_HEAD_BYTES: usize = 7;
 const FRAME_END: u8 = 0xCE;
+const FRAME_METHOD: u8 = 1;
+pub(crate) const FRAME_HEADER: u8 = 2;
+pub(crate) const FRAME_BODY: u8 = 3;
+const FRAME_HEARTBEAT: u8 = 8;
+
+/// An unused short field: the ticket of a method, or the weight of a content header.
+pub(crate) const RESERVED: &[u8] = &[0; 2];
+pub(crate) const EMPTY_TABLE: &[u8] = &[0; 4];
+
+// The bit fields of methods.
+pub(crate) const NO_FLAGS: u8 = 0;
+pub(crate) const DURABLE: u8 = 0b10;
+pub(crate) const NO_ACK: u8 = 0b10;
+
+// The delivery modes.
+const TRANSIENT: u8 = 1;
+pub(crate) const PERSISTENT: u8 = 2;
+
 pub(crate) const CLASS_BASIC: u16 = 60;
 const FLAG_CONTENT_TYPE: u16 = 1 << 15;
 const FLAG_HEADERS: u16 = 1 << 13;
@@ -22,7 +40,7 @@ const FLAG_EXPIRATION: u16 = 1 << 8;
 const FLAG_MESSAGE_ID: u16 = 1 << 7;
 const FLAG_TIMESTAMP: u16 = 1 << 6;
 
-/// `(class, method)` of the methods this program speaks.
+/// The class and method IDs of the methods that the generator uses.
 pub(crate) mod id {
     pub(crate) type Method = (u16, u16);
     pub(crate) const CONNECTION_START: Method = (10, 10);
@@ -82,7 +100,7 @@ pub(crate) struct Frame<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-/// Takes the first frame off `bytes`, or `None` where it is not all there yet.
+/// Removes the first frame from `bytes`. Returns `None` if the frame is incomplete.
 #[inline]
 pub(crate) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Result<Option<Frame<'a>>, BenchError> {
     let Some((&[kind, c0, c1, s0, s1, s2, s3], rest)) =
@@ -94,14 +112,15 @@ pub(crate) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Result<Option<Frame<'a>>,
     let Some((frame, rest)) = rest.split_at_checked(size.saturating_add(1)) else {
         return Ok(None);
     };
+
     let Some((&FRAME_END, payload)) = frame.split_last() else {
         return Err(BenchError::Malformed("a frame without its end octet"));
     };
     let kind = match kind {
-        1 => Kind::Method,
-        2 => Kind::Header,
-        3 => Kind::Body,
-        8 => Kind::Heartbeat,
+        FRAME_METHOD => Kind::Method,
+        FRAME_HEADER => Kind::Header,
+        FRAME_BODY => Kind::Body,
+        FRAME_HEARTBEAT => Kind::Heartbeat,
         _ => return Err(BenchError::Malformed("a frame of unknown type")),
     };
     *bytes = rest;
@@ -113,7 +132,7 @@ pub(crate) fn split_frame<'a>(bytes: &mut &'a [u8]) -> Result<Option<Frame<'a>>,
     }))
 }
 
-/// Fields of a payload in order; each read yields `None` past the end.
+/// A cursor over the fields of a payload. A read past the end returns `None`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
@@ -159,7 +178,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Appends a short string; one over 255 bytes is cut, which no caller's names reach.
+/// Appends a short string, truncated to 255 bytes.
 pub(crate) fn put_short(out: &mut Vec<u8>, text: &str) {
     let size = u8::try_from(text.len()).unwrap_or(u8::MAX);
     out.push(size);
@@ -197,14 +216,14 @@ pub(crate) fn put_method(
     (class, method): id::Method,
     arguments: impl FnOnce(&mut Vec<u8>),
 ) {
-    put_frame(out, 1, channel, |out| {
+    put_frame(out, FRAME_METHOD, channel, |out| {
         out.extend_from_slice(&class.to_be_bytes());
         out.extend_from_slice(&method.to_be_bytes());
         arguments(out);
     });
 }
 
-/// Appends one `basic.ack`, as many of which leave as there are deliveries.
+/// Appends a `basic.ack`. The frame is written in one step, because every delivery may need one.
 #[inline]
 pub(crate) fn put_ack(out: &mut Vec<u8>, channel: u16, delivery_tag: u64, multiple: bool) {
     let [c0, c1] = channel.to_be_bytes();
@@ -237,20 +256,20 @@ pub(crate) struct Offsets {
     pub(crate) real: Option<real::Values>,
 }
 
-/// One message as it is published over and over.
+/// The template of a message that is published repeatedly.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Publish<'a> {
     pub(crate) channel: u16,
     pub(crate) exchange: &'a str,
     pub(crate) routing_key: &'a str,
-    /// The `headers` property; left out where there are none.
+    /// The `headers` property, which is omitted if it is empty.
     pub(crate) headers: &'a [(&'static str, String)],
     pub(crate) persistent: bool,
     /// Whether it is mandatory and has the properties of [`real`].
     pub(crate) real: bool,
     /// Whether the last of the headers is `x-delay`, to be filled in.
     pub(crate) delayed: bool,
-    /// The `expiration` property; left out where it is empty.
+    /// The `expiration` property, which is omitted if it is empty.
     pub(crate) expiration: &'a str,
     pub(crate) body_bytes: usize,
     pub(crate) frame_bytes_max: usize,
@@ -264,14 +283,14 @@ impl Publish<'_> {
             ..Offsets::default()
         };
         put_method(out, self.channel, id::BASIC_PUBLISH, |out| {
-            out.extend_from_slice(&[0, 0]);
+            out.extend_from_slice(RESERVED);
             put_short(out, self.exchange);
             put_short(out, self.routing_key);
             out.push(u8::from(self.real));
         });
-        put_frame(out, 2, self.channel, |out| {
+        put_frame(out, FRAME_HEADER, self.channel, |out| {
             out.extend_from_slice(&CLASS_BASIC.to_be_bytes());
-            out.extend_from_slice(&[0, 0]);
+            out.extend_from_slice(RESERVED);
             out.extend_from_slice(&crate::numbers::count(self.body_bytes).to_be_bytes());
             self.put_properties(out, &mut offsets);
         });
@@ -279,7 +298,7 @@ impl Publish<'_> {
         let mut left = self.body_bytes;
         while left > 0 {
             let part = left.min(self.body_bytes_per_frame());
-            put_frame(out, 3, self.channel, |out| {
+            put_frame(out, FRAME_BODY, self.channel, |out| {
                 out.resize(out.len() + part, b'm');
             });
             left -= part;
@@ -292,10 +311,17 @@ impl Publish<'_> {
             FLAG_CONTENT_TYPE | FLAG_CORRELATION_ID | FLAG_MESSAGE_ID | FLAG_TIMESTAMP;
         let has_headers = !self.headers.is_empty() || self.delayed || self.real;
         let expires = !self.expiration.is_empty();
-        let flags = FLAG_DELIVERY_MODE
-            | (u16::from(has_headers) * FLAG_HEADERS)
-            | (u16::from(expires) * FLAG_EXPIRATION)
-            | (u16::from(self.real) * REAL);
+        let mut flags = FLAG_DELIVERY_MODE;
+        if has_headers {
+            flags |= FLAG_HEADERS;
+        }
+        if expires {
+            flags |= FLAG_EXPIRATION;
+        }
+        if self.real {
+            flags |= REAL;
+        }
+
         out.extend_from_slice(&flags.to_be_bytes());
         if self.real {
             put_short(out, real::CONTENT_TYPE);
@@ -314,7 +340,12 @@ impl Publish<'_> {
                 }
             });
         }
-        out.push(if self.persistent { 2 } else { 1 });
+
+        out.push(if self.persistent {
+            PERSISTENT
+        } else {
+            TRANSIENT
+        });
         if let Some(values) = &mut offsets.real {
             values.put_correlation_id(out);
         }

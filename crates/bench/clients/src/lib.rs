@@ -1,4 +1,5 @@
-//! Shared by the programs of `scripts/bench client`, which publish to `bench` and print their rate:
+//! The code that the programs of `scripts/bench client` share. Each publishes to the queue `bench`
+//! and prints its rate:
 //!
 //! ```text
 //! PROGRAM PORT MESSAGES WINDOW DELIVERY-MODE
@@ -54,17 +55,18 @@ impl Load {
         mut confirmed: impl AsyncFnMut(T) -> Outcome,
     ) -> Outcome {
         let start = Instant::now();
-let mut open = VecDeque::new();
+        let mut unconfirmed = VecDeque::new();
         for _ in 0..self.messages {
-            if open.len() == self.window
-                && let Some(oldest) = open.pop_front()
+            if unconfirmed.len() == self.window
+                && let Some(oldest) = unconfirmed.pop_front()
             {
                 confirmed(oldest).await?;
             }
-            open.push_back(publish().await?);
+            unconfirmed.push_back(publish().await?);
         }
-        for one in open {
-            confirmed(one).await?;
+
+        for confirm in unconfirmed {
+            confirmed(confirm).await?;
         }
         let rate = f64::from(self.messages) / start.elapsed().as_secs_f64();
         println!("{rate:.0}");

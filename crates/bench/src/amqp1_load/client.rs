@@ -11,10 +11,19 @@ use crate::blocking::Socket;
 /// The window that the broker is given. It is renewed with every grant of credit.
 const WINDOW: u32 = 1 << 30;
 
+const FRAME_HEADER_BYTES: usize = 8;
+/// The size of the frame header, in words of four bytes.
+const DATA_OFFSET: u8 = 2;
+const AMQP_FRAME: u8 = 0;
+const SASL_FRAME: u8 = 1;
+const ENCODED_TRUE: u8 = 0x41;
+const ENCODED_FALSE: u8 = 0x42;
+
 pub(super) struct Client {
     pub(super) socket: Socket,
-    /// Transfers sent, and the first that the broker's window excludes.
+    /// The number of transfers sent.
     pub(super) sent: u32,
+    /// The first transfer that the broker's window excludes.
     window_end: u32,
     /// The first delivery that the credit of the sending link excludes.
     credit_end: u32,
@@ -57,6 +66,7 @@ impl Client {
                 code,
             });
         }
+
         client.exchange_headers(*b"AMQP\0\x01\0\0")?;
         let host = format!("vhost:{}", options.vhost);
         client.send(
@@ -80,10 +90,12 @@ impl Client {
 
     fn exchange_headers(&mut self, header: [u8; 8]) -> Result<(), BenchError> {
         self.socket.write(&header)?;
-        let is_same = self.socket.read(header.len(), "a protocol header")? == header;
-        is_same.then_some(()).ok_or(BenchError::Malformed(
-            "another protocol header than that of AMQP 1.0",
-        ))
+        if self.socket.read(header.len(), "a protocol header")? != header {
+            return Err(BenchError::Malformed(
+                "another protocol header than that of AMQP 1.0",
+            ));
+        }
+        Ok(())
     }
 
     #[inline]
@@ -94,11 +106,12 @@ impl Client {
         payload: &[u8],
     ) -> Result<(), BenchError> {
         let performative = encoded(|out| write_list(out, code, fields));
-        self.send_encoded(
-            u8::from(code >= code::SASL_MECHANISMS),
-            &performative,
-            payload,
-        )
+        let kind = if code >= code::SASL_MECHANISMS {
+            SASL_FRAME
+        } else {
+            AMQP_FRAME
+        };
+        self.send_encoded(kind, &performative, payload)
     }
 
     #[inline]
@@ -108,9 +121,9 @@ impl Client {
         performative: &[u8],
         payload: &[u8],
     ) -> Result<(), BenchError> {
-        let size = u32::try_from(8 + performative.len() + payload.len());
+        let size = u32::try_from(FRAME_HEADER_BYTES + performative.len() + payload.len());
         let [a, b, c, d] = size.unwrap_or_default().to_be_bytes();
-        self.socket.write(&[a, b, c, d, 2, kind, 0, 0])?;
+        self.socket.write(&[a, b, c, d, DATA_OFFSET, kind, 0, 0])?;
         self.socket.write(performative)?;
         self.socket.write(payload)
     }
@@ -119,22 +132,40 @@ impl Client {
     #[inline]
     pub(super) fn transfer(&mut self, is_settled: bool, message: &[u8]) -> Result<(), BenchError> {
         let [a, b, c, d] = self.sent.to_be_bytes();
-        let settled = 0x42 - u8::from(is_settled);
+        let settled = if is_settled {
+            ENCODED_TRUE
+        } else {
+            ENCODED_FALSE
+        };
         self.sent += 1;
+        #[rustfmt::skip]
         let transfer = [
-            0, 0x53, 0x14, 0xC0, 15, 5, 0x43, 0x70, a, b, c, d, 0xA0, 4, a, b, c, d, 0x43, settled,
+            0, 0x53, 0x14,       // descriptor: transfer
+            0xC0, 15, 5,         // a list of 15 bytes with 5 fields
+            0x43,                // handle: 0
+            0x70, a, b, c, d,    // delivery-id
+            0xA0, 4, a, b, c, d, // delivery-tag
+            0x43,                // message-format: 0
+            settled,
         ];
-        self.send_encoded(0, &transfer, message)
+        self.send_encoded(AMQP_FRAME, &transfer, message)
     }
 
     /// Accepts and settles one delivery.
     #[inline]
     pub(super) fn accept(&mut self, id: u32) -> Result<(), BenchError> {
         let [a, b, c, d] = id.to_be_bytes();
+        #[rustfmt::skip]
         let disposition = [
-            0, 0x53, 0x15, 0xC0, 13, 5, 0x41, 0x70, a, b, c, d, 0x40, 0x41, 0, 0x53, 0x24, 0x45,
+            0, 0x53, 0x15,       // descriptor: disposition
+            0xC0, 13, 5,         // a list of 13 bytes with 5 fields
+            ENCODED_TRUE,        // role: receiver
+            0x70, a, b, c, d,    // first
+            0x40,                // last: null
+            ENCODED_TRUE,        // settled
+            0, 0x53, 0x24, 0x45, // state: accepted
         ];
-        self.send_encoded(0, &disposition, &[])
+        self.send_encoded(AMQP_FRAME, &disposition, &[])
     }
 
     pub(super) fn may_send(&self) -> bool {
@@ -155,7 +186,7 @@ impl Client {
         self.send(code::FLOW, &fields.map(Value::U32), &[])
     }
 
-    /// Attaches a link, whose messages are sent settled or not.
+    /// Attaches a link. `is_settled` says whether its messages are sent settled.
     pub(super) fn attach(
         &mut self,
         handle: u32,
@@ -166,18 +197,22 @@ impl Client {
         let [source, target] = [code::SOURCE, code::TARGET]
             .map(|end| encoded(|out| write_list(out, end, &[Value::string(address)])));
         let paired = encoded(|out| write_map(out, [(Value::symbol("paired"), Value::Bool(true))]));
-        let mut fields = [Value::Null; 14];
-        (fields[0], fields[1], fields[2]) = (
-            Value::string(address),
-            Value::U32(handle),
-            Value::Bool(is_receiver),
-        );
-        (fields[3], fields[5], fields[6]) = (
-            Value::U8(is_settled.into()),
-            Value::encoded(&source),
-            Value::encoded(&target),
-        );
-        (fields[9], fields[13]) = (Value::U32(0), Value::encoded(&paired));
+        let fields = [
+            Value::string(address),       // name
+            Value::U32(handle),           // handle
+            Value::Bool(is_receiver),     // role
+            Value::U8(is_settled.into()), // snd-settle-mode
+            Value::Null,                  // rcv-settle-mode
+            Value::encoded(&source),      // source
+            Value::encoded(&target),      // target
+            Value::Null,                  // unsettled
+            Value::Null,                  // incomplete-unsettled
+            Value::U32(0),                // initial-delivery-count
+            Value::Null,                  // max-message-size
+            Value::Null,                  // offered-capabilities
+            Value::Null,                  // desired-capabilities
+            Value::encoded(&paired),      // properties
+        ];
         self.send(code::ATTACH, &fields, &[])?;
         self.expect::<0>(code::ATTACH).map(drop)
     }
@@ -205,21 +240,23 @@ impl Client {
             write_value(out, body);
         });
         self.transfer(true, &request)?;
+
         loop {
             if let (code::TRANSFER, _, payload) = self.next("a management response")? {
                 let response = menzil_amqp1_codec::Sections::read(payload).unwrap_or_default();
                 let [_, _, _, status] = response.properties.fields().map(text);
                 let code = status.parse().unwrap_or_default();
                 let text = text(response.value().unwrap_or_default());
-                return (200..300)
-                    .contains(&code)
-                    .then_some(())
-                    .ok_or(BenchError::Closed { code, text });
+                if !(200..300).contains(&code) {
+                    return Err(BenchError::Closed { code, text });
+                }
+                return Ok(());
             }
         }
     }
 
-    /// Skips to a performative, and returns those of its first fields that are bytes.
+    /// Skips frames until the performative `wanted`, and returns its first `N` fields. Fields of
+    /// another type than `ubyte` are returned as null.
     fn expect<const N: usize>(&mut self, wanted: u16) -> Result<[Value<'static>; N], BenchError> {
         loop {
             let (code, fields, _) = self.next("an answer")?;
@@ -235,19 +272,23 @@ impl Client {
         }
     }
 
-    /// The next frame. An empty one has the descriptor 0.
+    /// Reads the next frame, and updates the window and the credit. An empty frame has the
+    /// descriptor 0.
     #[inline]
     pub(super) fn next(&mut self, awaited: &str) -> Result<Frame<'_>, BenchError> {
         let size = self.socket.read_size(awaited)?;
         let frame = self.socket.read(size.saturating_sub(4), awaited)?;
         let (code, fields, payload) = match read_composite(frame.get(4..).unwrap_or_default()) {
             Ok((code, fields, payload)) => (code.unwrap_or_default(), fields, payload),
-            _ if size == 8 => (0, Items::default(), frame),
+            _ if size == FRAME_HEADER_BYTES => (0, Items::default(), frame),
             _ => return Err(BenchError::Malformed("a frame without a performative")),
         };
         match code {
             code::TRANSFER => self.received += 1,
-            code::BEGIN => self.window_end = number(fields.fields::<3>()[2]).unwrap_or_default(),
+            code::BEGIN => {
+                let [_, _, incoming_window] = fields.fields();
+                self.window_end = number(incoming_window).unwrap_or_default();
+            }
             code::FLOW => {
                 let [next, window, _, _, handle, count, credit] = fields.fields().map(number);
                 self.window_end = next
@@ -259,7 +300,7 @@ impl Client {
                         .saturating_add(credit.unwrap_or_default());
                 }
             }
-            code::DETACH | code::END | code::CLOSE => return Err(ended(fields)),
+            code::DETACH | code::END | code::CLOSE => return Err(close_error(fields)),
             _ => {}
         }
         Ok((code, fields, payload))
@@ -270,18 +311,16 @@ fn text(value: Value<'_>) -> String {
     String::from_utf8_lossy(value.text().unwrap_or_default()).into_owned()
 }
 
-fn ended(mut fields: Items<'_>) -> BenchError {
-    let error = fields.find_map(|field| {
+/// Converts the fields of a `detach`, `end` or `close` into an error.
+fn close_error(fields: Items<'_>) -> BenchError {
+    for field in fields {
         if let Value::List(error) = field {
-            Some(error.fields().map(text))
-        } else {
-            None
+            let [condition, description] = error.fields().map(text);
+            return BenchError::Closed {
+                code: 0,
+                text: format!("{condition}: {description}"),
+            };
         }
-    });
-    error.map_or(BenchError::HungUp, |[condition, description]| {
-        BenchError::Closed {
-            code: 0,
-            text: format!("{condition}: {description}"),
-        }
-    })
+    }
+    BenchError::HungUp
 }

@@ -14,12 +14,24 @@ use crate::mqtt::link::Link;
 use crate::mqtt::wire::{Connect, Publish, Session, Version};
 
 /// Where a sensor is, and its usual temperature in °C.
-pub(super) struct Room(&'static str, f64);
+pub(super) struct Room {
+    place: &'static str,
+    usual_celsius: f64,
+}
 
 pub(super) const ROOMS: &[Room] = &[
-    Room("warehouse/freezer", -18.0),
-    Room("warehouse/dock", 12.0),
-    Room("office/lobby", 21.0),
+    Room {
+        place: "warehouse/freezer",
+        usual_celsius: -18.0,
+    },
+    Room {
+        place: "warehouse/dock",
+        usual_celsius: 12.0,
+    },
+    Room {
+        place: "office/lobby",
+        usual_celsius: 21.0,
+    },
 ];
 
 const VERSION: Version = Version::V5;
@@ -27,7 +39,7 @@ const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Publishes retained readings, and an occasional alert, until the connection fails.
 pub(super) fn measure(address: SocketAddr, room: &Room) -> Result<Infallible, BenchError> {
-    let Room(place, usual) = room;
+    let place = room.place;
     let client_id = format!("sensor-{}", place.replace('/', "-"));
     let link = connect(address, &client_id, Session::Clean)?;
     let mut packet_id = 0;
@@ -47,7 +59,11 @@ pub(super) fn measure(address: SocketAddr, room: &Room) -> Result<Infallible, Be
             let value = ((value + fastrand::f64() * 0.4) * 10.0).round() / 10.0;
             json!({"value": value, "unit": unit, "time": time})
         };
-        send("temperature", true, reading(usual + wave(600.0), "°C"));
+        send(
+            "temperature",
+            true,
+            reading(room.usual_celsius + wave(600.0), "°C"),
+        );
         send("humidity", true, reading(45.0 + 5.0 * wave(900.0), "%"));
         if fastrand::u8(..100) < 15 {
             send("alerts", false, json!({"alert": "door open", "time": time}));

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{TICK, now};
 use crate::BenchError;
-use crate::connection::{Connection, refuse_closing};
+use crate::connection::{Connection, fail_if_closed};
 use crate::numbers::count;
 use crate::uri::Target;
 use crate::wire::{self, Fields, Frame, Kind, id};
@@ -75,7 +75,9 @@ impl Service {
             }
             let mut messages = Vec::new();
             for _ in 0..self.capacity {
-                let Some(delivery) = deliveries.pop_front_if(|one| one.missing == Some(0)) else {
+                let Some(delivery) =
+                    deliveries.pop_front_if(|delivery| delivery.missing == Some(0))
+                else {
                     break;
                 };
                 let body = serde_json::from_slice(&delivery.body).unwrap_or_default();
@@ -92,26 +94,29 @@ impl Service {
         let target = Target::parse(&format!("amqp://{address}")).map_err(BenchError::Usage)?;
         let properties = [("product", "menzil-demo"), ("connection_name", self.name)];
         let mut connection = Connection::open_as(&target, &properties)?;
-        connection.call(id::CONFIRM_SELECT, id::CONFIRM_SELECT_OK, |out| out.push(0))?;
+        connection.call(id::CONFIRM_SELECT, id::CONFIRM_SELECT_OK, |out| {
+            out.push(wire::NO_FLAGS);
+        })?;
         let consumers = (PUBLISHING_CHANNEL + 1..).zip(self.queues);
+
         // Waiting for a reply discards deliveries, so all channels are opened first.
         for (channel, _) in consumers.clone() {
             connection.open_channel(channel)?;
         }
         for (channel, queue) in consumers {
             connection.queue(channel, id::BASIC_QOS, |out| {
-                out.extend_from_slice(&[0; 4]);
+                out.extend_from_slice(&[0; 4]); // No prefetch size.
                 out.extend_from_slice(&PREFETCH.to_be_bytes());
-                out.push(0);
+                out.push(wire::NO_FLAGS);
             });
             connection.queue(channel, id::BASIC_CONSUME, |out| {
-                out.extend_from_slice(&[0, 0]);
+                out.extend_from_slice(wire::RESERVED);
                 wire::put_short(out, queue);
                 wire::put_short(
                     out,
                     &format!("{}-{}", self.name, channel - PUBLISHING_CHANNEL),
                 );
-                out.push(0);
+                out.push(wire::NO_FLAGS);
                 wire::put_long(out, |_| ());
             });
         }
@@ -125,10 +130,10 @@ fn receive(frame: Frame<'_>, deliveries: &mut VecDeque<Delivery>) -> Result<(), 
     let mut fields = Fields(frame.payload);
     let latest = deliveries
         .iter_mut()
-        .rfind(|one| one.channel == frame.channel);
+        .rfind(|delivery| delivery.channel == frame.channel);
     match (frame.kind, latest) {
         (Kind::Method, _) if fields.method() == Some(id::BASIC_DELIVER) => {
-            let tag = fields.short_string().and_then(|_| fields.u64());
+            let tag = fields.short_string().and_then(|_consumer_tag| fields.u64());
             deliveries.push_back(Delivery {
                 channel: frame.channel,
                 tag: tag.ok_or(BenchError::Malformed("a truncated basic.deliver"))?,
@@ -136,9 +141,9 @@ fn receive(frame: Frame<'_>, deliveries: &mut VecDeque<Delivery>) -> Result<(), 
                 missing: None,
             });
         }
-        (Kind::Method, _) => refuse_closing(frame)?,
+        (Kind::Method, _) => fail_if_closed(frame)?,
         (Kind::Header, Some(delivery)) => {
-            delivery.missing = fields.u32().and_then(|_| fields.u64());
+            delivery.missing = fields.u32().and_then(|_class_and_weight| fields.u64());
         }
         (Kind::Body, Some(delivery)) => {
             let room = BODY_BYTES_MAX - delivery.body.len();
@@ -167,24 +172,24 @@ impl Message {
     fn put(&self, app_id: &str, out: &mut Vec<u8>) {
         let body = self.body.to_string();
         wire::put_method(out, PUBLISHING_CHANNEL, id::BASIC_PUBLISH, |out| {
-            out.extend_from_slice(&[0, 0]);
+            out.extend_from_slice(wire::RESERVED);
             wire::put_short(out, self.exchange);
             wire::put_short(out, self.routing_key);
-            out.push(0);
+            out.push(wire::NO_FLAGS);
         });
-        wire::put_frame(out, 2, PUBLISHING_CHANNEL, |out| {
+        wire::put_frame(out, wire::FRAME_HEADER, PUBLISHING_CHANNEL, |out| {
             out.extend_from_slice(&wire::CLASS_BASIC.to_be_bytes());
-            out.extend_from_slice(&[0, 0]);
+            out.extend_from_slice(wire::RESERVED);
             out.extend_from_slice(&count(body.len()).to_be_bytes());
             out.extend_from_slice(&PROPERTY_FLAGS.to_be_bytes());
             wire::put_short(out, "application/json");
             wire::put_long(out, |table| self.put_headers(table));
-            out.push(2);
+            out.push(wire::PERSISTENT);
             wire::put_short(out, &format!("{:016x}", fastrand::u64(..)));
             out.extend_from_slice(&now().as_secs().to_be_bytes());
             wire::put_short(out, app_id);
         });
-        wire::put_frame(out, 3, PUBLISHING_CHANNEL, |out| {
+        wire::put_frame(out, wire::FRAME_BODY, PUBLISHING_CHANNEL, |out| {
             out.extend_from_slice(body.as_bytes());
         });
     }

@@ -18,7 +18,7 @@ use super::{happens, now, wave};
 /// A failing payment succeeds after this time, so that a replayed dead letter is processed.
 const OUTAGE_SECONDS: u64 = 30;
 
-const PLAIN: Service = Service {
+const DEFAULTS: Service = Service {
     name: "",
     queues: &[],
     capacity: 40,
@@ -30,50 +30,50 @@ pub(super) const SERVICES: &[Service] = &[
     Service {
         name: "checkout",
         produce: checkout,
-        ..PLAIN
+        ..DEFAULTS
     },
     Service {
         name: "mobile-checkout",
         produce: mobile_checkout,
-        ..PLAIN
+        ..DEFAULTS
     },
     Service {
         name: "billing",
         queues: &["orders.billing"],
         handle: bill,
-        ..PLAIN
+        ..DEFAULTS
     },
     Service {
         name: "payments",
         queues: &["payments.charge"; 2],
         handle: charge,
-        ..PLAIN
+        ..DEFAULTS
     },
     Service {
         name: "shipping",
         queues: &["orders.shipping"; 2],
         handle: ship,
-        ..PLAIN
+        ..DEFAULTS
     },
     Service {
         name: "email",
         queues: &["orders.email", "reminders.due"],
-        ..PLAIN
+        ..DEFAULTS
     },
     Service {
         name: "audit",
         queues: &["orders.audit"],
-        ..PLAIN
+        ..DEFAULTS
     },
     Service {
         name: "analytics",
         queues: &["orders.analytics"],
         capacity: 1,
-        ..PLAIN
+        ..DEFAULTS
     },
 ];
 
-/// About 7 orders a second, and some cancellations and reminders.
+/// Publishes about 7 orders a second, and some cancellations and reminders.
 fn checkout(out: &mut Vec<Message>) {
     let per_second = 7.0 + 1.5 * wave(240.0) + wave(53.0);
     for _ in 0..3 {
@@ -99,7 +99,7 @@ fn mobile_checkout(out: &mut Vec<Message>) {
     }
 }
 
-/// Nobody consumes the payments that need a review, so they expire.
+/// Requests an order's payment. Payments that need a review have no consumer, so they expire.
 fn bill(order: &Value, out: &mut Vec<Message>) -> Outcome {
     let needs_review = number(order, "order_id").is_multiple_of(41);
     let routing_key = if needs_review { "review" } else { "charge" };
@@ -107,14 +107,14 @@ fn bill(order: &Value, out: &mut Vec<Message>) -> Outcome {
     Outcome::Ack
 }
 
-/// Some payments are invalid, some fail until the delivery limit, and some fail once.
+/// Handles a payment. Some are invalid, some fail until the delivery limit, and some fail once.
 fn charge(order: &Value, out: &mut Vec<Message>) -> Outcome {
     let id = number(order, "order_id");
     let age_seconds = now().as_secs().saturating_sub(number(order, "created_at"));
     if id.is_multiple_of(53) {
         return Outcome::Reject;
     }
-    if id.is_multiple_of(29) && age_seconds < OUTAGE_SECONDS || fastrand::u8(..100) < 4 {
+    if (id.is_multiple_of(29) && age_seconds < OUTAGE_SECONDS) || fastrand::u8(..100) < 4 {
         return Outcome::Requeue;
     }
     out.push(message("orders", "order.paid", order.clone()));

@@ -8,7 +8,7 @@ use super::link::{INPUT_BYTES, Link};
 use super::publisher::Publisher;
 use crate::BenchError;
 use crate::engine::{Activity, Counts, Engine, Tally, Until, poll_for, until_due};
-use crate::progress::{Progress, Shown};
+use crate::progress::{Progress, ShownRates};
 use crate::publisher::clock;
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll::{self, EventData, EventFlags};
@@ -16,9 +16,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, epoll::Event};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-/// How long nothing may move before what is missing is given up.
-const SILENCE: Duration = Duration::from_secs(1);
-/// Below that a millisecond more would be seen.
+/// Missing deliveries count as lost after this time without progress.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A shorter wait needs a timer that is more precise than a millisecond.
 const FINE_WAIT: Duration = Duration::from_millis(100);
 const EVENTS_AT_ONCE: usize = 256;
 
@@ -26,25 +26,25 @@ const EVENTS_AT_ONCE: usize = 256;
 pub(crate) struct MqttEngine {
     pub(crate) tally: Tally,
     links: Vec<Link>,
-    /// Which of them publish.
+    /// The indexes of the links that publish.
     publishers: Vec<usize>,
-    /// Whose turn among them is next.
+    /// The position in `publishers` at which the next round starts.
     next: usize,
-    /// Deliveries that one publish leads to; 0 where nobody is there.
+    /// The number of deliveries for each publish, or 0 without subscribers.
     deliveries_per_publish: u64,
     /// Deliveries that may be missing before publishers pause.
     backlog_max: u64,
-    /// Deliveries that were published before, by whomever.
-    owed: u64,
-    /// Deliveries that are not waited for any more.
-    written_off: u64,
-    /// Deliveries have to catch up before anything more is published.
+    /// The expected deliveries of messages that were published before this engine started.
+    stored_deliveries: u64,
+    /// The missing deliveries that no longer hold the publishers back.
+    presumed_lost: u64,
+    /// Whether publishers wait for the deliveries to catch up.
     paused: bool,
-    /// Nothing more is published.
+    /// Whether publishing has ended.
     stopped: bool,
     epoch: Instant,
     poll: OwnedFd,
-    /// Whether it is told when a link is writable.
+    /// For each link, whether `epoll` reports when it is writable.
     watched: Vec<bool>,
     events: Vec<Event>,
     input: Vec<u8>,
@@ -55,8 +55,8 @@ impl Engine for MqttEngine {
         &mut self.tally
     }
 
-    fn shown(&self) -> Shown {
-        Shown {
+    fn shown(&self) -> ShownRates {
+        ShownRates {
             published: !self.publishers.is_empty() && !self.stopped,
             delivered: self.deliveries_per_publish > 0,
             confirmed: self.all_publishers().any(Publisher::confirms),
@@ -67,7 +67,7 @@ impl Engine for MqttEngine {
         self.wait(wait_max)?;
         let mut events = std::mem::take(&mut self.events);
         for event in events.drain(..) {
-            // The fields of an event are not aligned.
+            // An event is a packed struct, so its fields are copied before use.
             let flags = event.flags;
             let data = event.data;
             let index = crate::numbers::length(data.u64());
@@ -87,8 +87,8 @@ impl Engine for MqttEngine {
     }
 
     fn after_step(&mut self, activity: &Activity<Counts>) {
-        if self.paused && activity.idle_for() >= SILENCE {
-            self.written_off += self.behind();
+        if self.paused && activity.idle_for() >= IDLE_TIMEOUT {
+            self.presumed_lost += self.behind();
         }
     }
 }
@@ -109,6 +109,7 @@ impl MqttEngine {
                 EventFlags::IN,
             )?;
         }
+
         let publishers = links
             .iter()
             .enumerate()
@@ -121,8 +122,8 @@ impl MqttEngine {
             next: 0,
             deliveries_per_publish,
             backlog_max,
-            owed: 0,
-            written_off: 0,
+            stored_deliveries: 0,
+            presumed_lost: 0,
             paused: false,
             stopped: false,
             epoch: Instant::now(),
@@ -134,32 +135,32 @@ impl MqttEngine {
         })
     }
 
-    /// Publishes no more, and waits until all is acknowledged and delivered, or nothing came for
-    /// `silence`.
+    /// Stops publishing, and waits for all acknowledgements and deliveries. Gives up after
+    /// `idle_timeout` without progress.
     pub(crate) fn settle(
         &mut self,
-        silence: Duration,
+        idle_timeout: Duration,
         progress: &mut Progress,
     ) -> Result<(), BenchError> {
         self.stopped = true;
-        self.written_off = 0;
-        self.wait_for_all(silence, progress)
+        self.presumed_lost = 0;
+        self.wait_for_all(idle_timeout, progress)
     }
 
-    /// Waits until `deliveries` have come, or nothing did for `silence`.
+    /// Waits for `deliveries` stored messages. Gives up after `idle_timeout` without progress.
     pub(crate) fn drain(
         &mut self,
         deliveries: u64,
-        silence: Duration,
+        idle_timeout: Duration,
         progress: &mut Progress,
     ) -> Result<(), BenchError> {
-        self.owed = deliveries;
-        self.wait_for_all(silence, progress)
+        self.stored_deliveries = deliveries;
+        self.wait_for_all(idle_timeout, progress)
     }
 
     fn wait_for_all(
         &mut self,
-        silence: Duration,
+        idle_timeout: Duration,
         progress: &mut Progress,
     ) -> Result<(), BenchError> {
         let target = Counts {
@@ -168,10 +169,11 @@ impl MqttEngine {
         };
         progress.begin(self.shown(), self.tally.counts(), Until::Done(target));
         let mut activity = Activity::new(self.tally.counts());
-        // What was put into the output before is sent now.
+
+        // The caller may have queued packets, such as a SUBSCRIBE.
         self.flush_all()?;
         while self.behind() > 0 || self.unacknowledged() > 0 || self.unwritten() {
-            let left = silence.saturating_sub(activity.idle_for());
+            let left = idle_timeout.saturating_sub(activity.idle_for());
             if left.is_zero() {
                 break;
             }
@@ -183,8 +185,8 @@ impl MqttEngine {
         Ok(())
     }
 
-    /// Deliveries that never came; where nobody is there, publishes that were not acknowledged.
-    /// `None` where nothing tells.
+    /// Returns the missing deliveries, or without subscribers the unacknowledged publishes. Returns
+    /// `None` for QoS 0 without subscribers, where a loss cannot be detected.
     pub(crate) fn lost(&self) -> Option<u64> {
         if self.deliveries_per_publish > 0 {
             Some(self.behind())
@@ -194,7 +196,7 @@ impl MqttEngine {
         }
     }
 
-    /// Deliveries more than there should be.
+    /// Returns the number of deliveries beyond the expected ones.
     pub(crate) fn surplus(&self) -> u64 {
         match self.deliveries_per_publish {
             0 => 0,
@@ -202,7 +204,7 @@ impl MqttEngine {
         }
     }
 
-    /// Ends every connection in good order.
+    /// Closes every connection normally.
     pub(crate) fn close(self) {
         Link::close_all(self.links);
     }
@@ -211,15 +213,16 @@ impl MqttEngine {
         self.links.iter().filter_map(Link::publisher)
     }
 
-    /// A refused publish is delivered to nobody.
+    /// Returns the number of expected deliveries, which excludes refused publishes.
     fn expected(&self) -> u64 {
-        (self.tally.published - self.tally.nacked) * self.deliveries_per_publish + self.owed
+        (self.tally.published - self.tally.nacked) * self.deliveries_per_publish
+            + self.stored_deliveries
     }
 
-    /// Deliveries that are still waited for.
+    /// Returns the number of deliveries that are still awaited.
     fn behind(&self) -> u64 {
         self.expected()
-            .saturating_sub(self.tally.delivered + self.written_off)
+            .saturating_sub(self.tally.delivered + self.presumed_lost)
     }
 
     fn unacknowledged(&self) -> u64 {
@@ -240,26 +243,26 @@ impl MqttEngine {
         self.links.iter().any(Link::has_output)
     }
 
-    /// A run of each publisher, beginning with another one each time.
+    /// Sends one run of each publisher. Each call starts with a different publisher.
     fn publish(&mut self) -> Result<(), BenchError> {
-        let all = self.publishers.len();
-        for turn in 0..all {
+        let publisher_count = self.publishers.len();
+        for turn in 0..publisher_count {
             let room = self.room();
             if room == 0 {
                 break;
             }
-            let position = (self.next + turn) % all;
+            let position = (self.next + turn) % publisher_count;
             let index = self.publishers.get(position).copied().unwrap_or_default();
             if let Some(link) = self.links.get_mut(index).filter(|link| !link.blocked) {
                 self.tally.published += link.publish(clock(self.epoch), room)?;
                 self.watch(index)?;
             }
         }
-        self.next = self.next.wrapping_add(1) % all.max(1);
+        self.next = self.next.wrapping_add(1) % publisher_count.max(1);
         Ok(())
     }
 
-    /// Asks to be told when a blocked socket takes more, and no longer than it is blocked.
+    /// Registers a socket for writability while it is blocked, and unregisters it afterwards.
     fn watch(&mut self, index: usize) -> Result<(), BenchError> {
         let (Some(link), Some(watched)) = (self.links.get(index), self.watched.get_mut(index))
         else {
@@ -275,11 +278,12 @@ impl MqttEngine {
         Ok(())
     }
 
-    /// Until a socket is ready, the next message is due, or `wait_max` is over.
+    /// Waits until a socket is ready, the next message is due, or `wait_max` has passed.
     fn wait(&mut self, wait_max: Duration) -> Result<(), BenchError> {
-        let mut wait = self.patience(wait_max);
+        let mut wait = self.time_until_publish(wait_max);
         if wait < FINE_WAIT && !wait.is_zero() {
-            // `epoll_wait` counts in milliseconds, `ppoll` in nanoseconds: so a rate has no bursts.
+            // `epoll_wait` counts in milliseconds, which would turn a steady rate into bursts.
+            // `ppoll` counts in nanoseconds.
             poll_for(&mut [PollFd::new(&self.poll, PollFlags::IN)], wait)?;
             wait = Duration::ZERO;
         }
@@ -291,7 +295,7 @@ impl MqttEngine {
         }
     }
 
-    fn patience(&mut self, wait_max: Duration) -> Duration {
+    fn time_until_publish(&mut self, wait_max: Duration) -> Duration {
         let room = self.room();
         if room == 0 {
             return wait_max;
@@ -301,7 +305,7 @@ impl MqttEngine {
         let links = self
             .publishers
             .iter()
-            .filter_map(|one| self.links.get(*one));
+            .filter_map(|index| self.links.get(*index));
         for link in links.filter(|link| !link.blocked) {
             let Some(publisher) = link.publisher() else {
                 continue;
@@ -353,7 +357,7 @@ mod tests {
         assert_eq!((engine.lost(), engine.surplus()), (Some(10), 0));
         engine.tally.delivered = 23;
         assert_eq!((engine.lost(), engine.surplus()), (Some(0), 3));
-        // Nobody is there: nothing to wait for.
+        // Without subscribers, there is no limit.
         assert_eq!(MqttEngine::new(Vec::new(), 0, 1).unwrap().room(), u64::MAX);
     }
 
@@ -363,7 +367,7 @@ mod tests {
         engine.tally.published = 20;
         assert_eq!(engine.room(), 0);
         engine.tally.nacked = 5;
-        engine.written_off = 15;
+        engine.presumed_lost = 15;
         assert_eq!(engine.room(), 20);
     }
 }

@@ -1,12 +1,13 @@
-//! Messages that flow: publishers and subscribers at work for a time, or until all went through.
+//! The MQTT flow scenarios, in which publishers and subscribers run for a set time or number of
+//! messages.
 
 use super::engine::MqttEngine;
 use super::link::{Link, Role};
 use super::names::Names;
 use super::options::Options;
-use super::publisher::{Limits, Publisher, Turn};
+use super::publisher::{Limits, Publisher, TopicCycle};
 use super::subscriber::Subscriber;
-use super::wire::{Accepted, Publish, Session, Version};
+use super::wire::{Connack, Publish, Session, Version};
 use crate::BenchError;
 use crate::engine::{Counts, Engine, Unit, Until};
 use crate::flow::share;
@@ -15,30 +16,32 @@ use crate::progress::Progress;
 use crate::report::Row;
 use std::time::Duration;
 
-/// How long nothing may come at the end before what is missing is lost.
-pub(super) const SILENCE: Duration = Duration::from_secs(2);
+/// At the end of a run, missing messages count as lost after this time without progress.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     let names = Names::of(options.name.as_deref());
-    // Subscribers first: the broker has them before the first message.
+    // Subscribers connect first, so that the broker knows them before the first message.
     let (mut links, granted) = subscribers(options, &names)?;
     let (publishers, window) = publishers(options, &names, Payload::Message)?;
     links.extend(publishers);
     let deliveries = options.deliveries_per_publish();
     let mut engine = MqttEngine::new(links, deliveries, options.backlog_max)?;
+
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     if options.common.message_count.is_none() {
         engine.run(Until::Elapsed(options.common.warmup), &mut progress)?;
     }
-    // Every delivery counts, not every message.
+    // The rate counts deliveries, so a message counts once for each subscriber that gets it.
     let unit = Unit::of(deliveries.min(1), options.publish_qos > 0);
     let row = phase(&mut engine, options, unit, &mut progress)?;
-    engine.settle(SILENCE, &mut progress)?;
+    engine.settle(IDLE_TIMEOUT, &mut progress)?;
     let row = Row {
         setup: setup(options, window, granted),
         lost: engine.lost(),
         ..row
     };
+
     let surplus = engine.surplus();
     engine.close();
     if surplus > 0 {
@@ -47,7 +50,7 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     Ok(vec![row])
 }
 
-/// Measures for the time that is given, or until all messages are through.
+/// Measures for `--seconds`, or until all of `--messages` are complete.
 pub(super) fn phase(
     engine: &mut MqttEngine,
     options: &Options,
@@ -63,14 +66,14 @@ pub(super) fn phase(
             ..Counts::default()
         };
         engine.run(Until::Done(target), progress)?;
-        engine.settle(SILENCE, progress)
+        engine.settle(IDLE_TIMEOUT, progress)
     };
     let mut row = engine.measure(&options.common, unit, options.payload_bytes, run)?;
     options.scenario.name.clone_into(&mut row.scenario);
     Ok(row)
 }
 
-/// The load in words.
+/// Describes the load for the report.
 pub(super) fn setup(options: &Options, window: Option<u16>, granted: Option<u8>) -> String {
     let mut parts = vec![version(options).to_owned()];
     parts.push(match granted {
@@ -93,11 +96,13 @@ pub(super) fn setup(options: &Options, window: Option<u16>, granted: Option<u8>)
     if options.filter_count > 0 {
         parts.push(format!("{} filters more", options.filter_count));
     }
+
     match options.group_count {
         0 => {}
         1 => parts.push("one shared group".to_owned()),
         groups => parts.push(format!("{groups} shared groups")),
     }
+
     parts.extend(window.map(|window| format!("window {window}")));
     parts.extend(options.rate.map(|rate| format!("{rate}/s")));
     parts.join(" · ")
@@ -110,14 +115,14 @@ pub(super) fn version(options: &Options) -> &'static str {
     }
 }
 
-/// Connects and subscribes all; returns the least QoS that was granted, if anybody is there.
+/// Connects and subscribes the subscribers. Also returns the lowest granted QoS, if there are any.
 fn subscribers(options: &Options, names: &Names) -> Result<(Vec<Link>, Option<u8>), BenchError> {
     let mut links = Vec::new();
     let mut granted = None;
     for number in 0..options.subscriber_count {
         let (mut link, _) = Link::open(options, &names.client('s', number), Session::Clean)?;
         let qos = link.subscribe(&filters(options, names, number), options.subscribe_qos)?;
-        granted = Some(granted.map_or(qos, |least: u8| least.min(qos)));
+        granted = Some(granted.map_or(qos, |lowest: u8| lowest.min(qos)));
         link.role = subscriber(options);
         links.push(link);
     }
@@ -131,12 +136,12 @@ pub(super) fn subscriber(options: &Options) -> Role {
     })
 }
 
-/// The filters of one subscriber: what it needs, and those that match nothing before it.
+/// Returns a subscriber's topic filters: first those that match nothing, then those for its topics.
 pub(super) fn filters(options: &Options, names: &Names, number: u64) -> Vec<String> {
     let mut filters: Vec<String> = (0..options.filter_count)
         .map(|index| names.other(number * options.filter_count + index))
         .collect();
-    let own = if options.apart {
+    let matching = if options.apart {
         let step = length(options.subscriber_count);
         let numbers = (number..options.topic_count).step_by(step);
         numbers.map(|topic| names.topic(topic)).collect()
@@ -145,10 +150,14 @@ pub(super) fn filters(options: &Options, names: &Names, number: u64) -> Vec<Stri
     } else {
         vec![names.topic(0)]
     };
-    filters.extend(own.into_iter().map(|filter| match options.group_count {
-        0 => filter,
-        groups => names.shared(number % groups, &filter),
-    }));
+    filters.extend(
+        matching
+            .into_iter()
+            .map(|filter| match options.group_count {
+                0 => filter,
+                groups => names.shared(number % groups, &filter),
+            }),
+    );
     filters
 }
 
@@ -158,11 +167,11 @@ pub(super) enum Payload {
     Message,
     /// A retained message to each topic once.
     Retained,
-    /// Nothing, which deletes them.
+    /// An empty retained message to each topic, which deletes the stored one.
     Clear,
 }
 
-/// Connects publishers; returns the window that the broker allows, if there is one.
+/// Connects the publishers. For QoS 1 and 2, also returns the window that the broker allows.
 pub(super) fn publishers(
     options: &Options,
     names: &Names,
@@ -171,20 +180,20 @@ pub(super) fn publishers(
     let mut links = Vec::new();
     let mut window = options.window;
     for number in 0..options.publisher_count {
-        let (mut link, accepted) = Link::open(options, &names.client('p', number), Session::Clean)?;
-        check_limits(options, accepted)?;
-        window = window.min(accepted.receive_max);
+        let (mut link, connack) = Link::open(options, &names.client('p', number), Session::Clean)?;
+        check_limits(options, connack)?;
+        window = window.min(connack.receive_max);
         link.role = Role::Publisher(Box::new(publisher(options, names, payload, number, window)));
         links.push(link);
     }
     Ok((links, (options.publish_qos > 0).then_some(window)))
 }
 
-fn check_limits(options: &Options, accepted: Accepted) -> Result<(), BenchError> {
-    if options.publish_qos > accepted.qos_max {
+fn check_limits(options: &Options, connack: Connack) -> Result<(), BenchError> {
+    if options.publish_qos > connack.qos_max {
         return Err(BenchError::Usage(format!(
             "the broker's maximum QoS is {}; use --pub-qos {0}",
-            accepted.qos_max
+            connack.qos_max
         )));
     }
     Ok(())
@@ -203,11 +212,12 @@ fn publisher(
     } else {
         options.topic_count
     };
-    let all = if retained {
+    let total = if retained {
         Some(options.retained_count)
     } else {
         options.common.message_count
     };
+
     let publishers = options.publisher_count;
     let topic = names.topic(0);
     let message = Publish {
@@ -220,20 +230,24 @@ fn publisher(
             Payload::Message | Payload::Retained => options.payload_bytes,
         },
     };
-    let turn = Turn {
+
+    let cycle = TopicCycle {
         first: if retained {
-            (0..number).map(|one| share(topics, one, publishers)).sum()
+            (0..number)
+                .map(|earlier| share(topics, earlier, publishers))
+                .sum()
         } else {
             number * topics / publishers
         },
         topics,
     };
+
     let limits = Limits {
         window,
         rate: options.rate.map(|rate| (rate, publishers)),
-        messages: all.map(|all| share(all, number, publishers)),
+        messages: total.map(|total| share(total, number, publishers)),
     };
-    Publisher::new(message, turn, limits, options.stamped)
+    Publisher::new(message, cycle, limits, options.stamped)
 }
 
 #[cfg(test)]

@@ -1,12 +1,12 @@
 //! One MQTT connection: blocking while it is set up, non-blocking under load.
 //!
-//! Bytes are read into a buffer that all connections share; what is left of a packet that is not
-//! whole yet is kept with the connection, so that thousands of idle ones stay small.
+//! All connections read into one shared buffer. A connection keeps only the start of an incomplete
+//! packet, so that thousands of idle connections use little memory.
 
 use super::options::Options;
 use super::publisher::Publisher;
 use super::subscriber::Subscriber;
-use super::wire::{self, Accepted, Connect, DISCONNECT, Packet, Session, Version, kind};
+use super::wire::{self, Connack, Connect, DISCONNECT, Packet, Session, Version, kind};
 use crate::BenchError;
 use crate::connection::Connection;
 use crate::engine::Tally;
@@ -16,10 +16,10 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// As much is read at once.
+/// The size of one read.
 pub(crate) const INPUT_BYTES: usize = 128 * 1024;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// What a SUBSCRIBE of filters carries at most; brokers limit it.
+/// The most topic filters in one SUBSCRIBE, because brokers limit their number.
 const FILTERS_AT_ONCE: usize = 100;
 
 /// What a connection is for.
@@ -27,8 +27,8 @@ const FILTERS_AT_ONCE: usize = 100;
 pub(crate) enum Role {
     Publisher(Box<Publisher>),
     Subscriber(Subscriber),
-    /// It is there.
-    Nobody,
+    /// The connection ignores the messages that it receives.
+    Idle,
 }
 
 /// A connection that the broker has accepted.
@@ -42,35 +42,35 @@ pub(crate) struct Link {
     output: Vec<u8>,
     /// How much of `output` the kernel has taken.
     written: usize,
-    /// What the socket did not take yet of a publisher's run.
+    /// The part of the publisher's current run that has not been written yet.
     run: Option<Range<usize>>,
-    /// The socket took less than it was given.
+    /// Whether the last write filled the socket.
     pub(crate) blocked: bool,
 }
 
 impl Link {
-    /// Connects and waits for the CONNACK. Blocking.
+    /// Connects, and blocks until the CONNACK arrives.
     pub(crate) fn open(
         options: &Options,
         client_id: &str,
         session: Session,
-    ) -> Result<(Self, Accepted), BenchError> {
+    ) -> Result<(Self, Connack), BenchError> {
         let connect = options.connect(client_id, session);
         Self::connect(options.address, options.tls.as_ref(), connect)
     }
 
-    /// As [`open`](Self::open), with this CONNECT.
+    /// Like [`open`](Self::open), but sends this CONNECT.
     pub(crate) fn connect(
         address: SocketAddr,
         tls: Option<&Tls>,
         connect: Connect<'_>,
-    ) -> Result<(Self, Accepted), BenchError> {
+    ) -> Result<(Self, Connack), BenchError> {
         let version = connect.version;
         let stream = Stream::new(TcpStream::connect(address), address.to_string(), tls)?;
         let mut link = Self {
             stream,
             version,
-            role: Role::Nobody,
+            role: Role::Idle,
             partial: Vec::new(),
             output: Vec::new(),
             written: 0,
@@ -78,21 +78,21 @@ impl Link {
             blocked: false,
         };
         connect.put(&mut link.output);
-        let accepted = link
-            .call(kind::CONNACK, |packet| Accepted::of(packet, version))
+        let connack = link
+            .call(kind::CONNACK, |packet| Connack::of(packet, version))
             .map_err(|error| refused(error, address))?;
-        if accepted.code != 0 {
+        if connack.code != 0 {
             return Err(BenchError::Denied {
                 what: "CONNECT",
-                code: accepted.code,
+                code: connack.code,
             });
         }
-        Ok((link, accepted))
+        Ok((link, connack))
     }
 
-    /// Subscribes to all of them and returns the least QoS that was granted. Blocking.
+    /// Subscribes to the filters, waits for the SUBACKs, and returns the lowest granted QoS.
     pub(crate) fn subscribe(&mut self, filters: &[String], qos: u8) -> Result<u8, BenchError> {
-        let mut least = qos;
+        let mut lowest = qos;
         for (id, filters) in (1..).zip(filters.chunks(FILTERS_AT_ONCE)) {
             let names = filters.iter().map(String::as_str);
             wire::put_subscribe(&mut self.output, self.version, id, names, qos);
@@ -100,15 +100,19 @@ impl Link {
             let codes = self.call(kind::SUBACK, |packet| {
                 wire::granted(packet, version).map(<[u8]>::to_vec)
             })?;
-            if let Some(code) = codes.iter().copied().find(|code| *code >= 0x80) {
+            if let Some(code) = codes
+                .iter()
+                .copied()
+                .find(|code| *code >= wire::FAILURE_CODE_MIN)
+            {
                 return Err(BenchError::Denied {
                     what: "SUBSCRIBE",
                     code,
                 });
             }
-            least = codes.into_iter().fold(least, u8::min);
+            lowest = codes.into_iter().fold(lowest, u8::min);
         }
-        Ok(least)
+        Ok(lowest)
     }
 
     /// Puts a SUBSCRIBE into the output without sending it.
@@ -132,11 +136,11 @@ impl Link {
     pub(crate) fn publisher(&self) -> Option<&Publisher> {
         match &self.role {
             Role::Publisher(publisher) => Some(publisher),
-            Role::Subscriber(_) | Role::Nobody => None,
+            Role::Subscriber(_) | Role::Idle => None,
         }
     }
 
-    /// Reads once and takes every whole packet. A socket with nothing to read is no error.
+    /// Reads once and handles every whole packet. It is not an error if there is no input.
     pub(crate) fn read(
         &mut self,
         input: &mut Vec<u8>,
@@ -154,12 +158,13 @@ impl Link {
             match &mut self.role {
                 Role::Subscriber(subscriber) => subscriber.handle(packet, now, output, tally)?,
                 Role::Publisher(publisher) => publisher.handle(packet, now, output, tally)?,
-                Role::Nobody => {}
+                Role::Idle => {}
             }
             if packet.kind() == kind::DISCONNECT {
-                return Err(ended(packet));
+                return Err(disconnect_error(packet));
             }
         }
+
         self.partial.clear();
         self.partial.extend_from_slice(rest);
         Ok(())
@@ -170,8 +175,8 @@ impl Link {
         self.run.is_some() || self.written < self.output.len() || self.stream.has_output()
     }
 
-    /// Writes what waits, as far as the socket takes it: first the rest of a run, for an answer
-    /// may not stand within a packet.
+    /// Writes as much pending output as the socket accepts. The rest of a run goes first, so that
+    /// no reply is written into the middle of a packet.
     pub(crate) fn flush(&mut self) -> Result<(), BenchError> {
         self.blocked = false;
         if let (Some(run), Role::Publisher(publisher)) = (&mut self.run, &self.role) {
@@ -186,6 +191,7 @@ impl Link {
                 return Ok(());
             }
         }
+
         while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
             let Some(size) = Connection::write(&mut self.stream, rest)? else {
                 self.blocked = true;
@@ -193,6 +199,7 @@ impl Link {
             };
             self.written += size;
         }
+
         self.output.clear();
         self.written = 0;
         self.stream.flush()?;
@@ -200,7 +207,7 @@ impl Link {
         Ok(())
     }
 
-    /// Sends the publisher's next run, if it may; returns how many messages that are.
+    /// Sends the publisher's next run if its limits allow one, and returns the number of messages.
     pub(crate) fn publish(&mut self, now: u64, room: u64) -> Result<u64, BenchError> {
         if self.has_output() {
             return Ok(0);
@@ -216,25 +223,25 @@ impl Link {
         Ok(messages)
     }
 
-    /// Ends the connection in good order. Blocking.
+    /// Disconnects, and waits for the broker to close the connection.
     pub(crate) fn close(self) {
         Self::close_all(vec![self]);
     }
 
-    /// The same with many at once: within two seconds, even where the broker does not end its side.
-    /// Failures are not told: the run is over and the sockets are dropped anyway.
+    /// Disconnects all links, and waits up to two seconds for the broker to close them. Errors are
+    /// ignored, because the run is over.
     pub(crate) fn close_all(mut links: Vec<Self>) {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         for link in &mut links {
-            drop(link.say_goodbye());
+            let _ = link.send_disconnect();
         }
         for link in &mut links {
-            drop(link.wait_for_end(deadline));
+            let _ = link.wait_for_end(deadline);
         }
     }
 
-    /// Sends a DISCONNECT after what is half out already.
-    fn say_goodbye(&mut self) -> Result<(), BenchError> {
+    /// Completes any partly written packet, and sends a DISCONNECT.
+    fn send_disconnect(&mut self) -> Result<(), BenchError> {
         self.stream.socket.set_nonblocking(false)?;
         self.stream.socket.set_write_timeout(Some(CLOSE_TIMEOUT))?;
         if let (Some(run), Role::Publisher(publisher)) = (&self.run, &self.role) {
@@ -247,7 +254,8 @@ impl Link {
         Ok(self.stream.socket.shutdown(Shutdown::Write)?)
     }
 
-    /// Reads what still comes, so that the end is none by a reset.
+    /// Discards input until the broker closes, because closing with unread input causes a TCP
+    /// reset.
     fn wait_for_end(&mut self, deadline: Instant) -> Result<(), BenchError> {
         let mut bytes = [0; 4096];
         loop {
@@ -262,12 +270,11 @@ impl Link {
         }
     }
 
-    /// Flushes, then reads until a packet of that kind and returns what `take` makes of it.
-    /// Blocking.
+    /// Flushes the output, blocks until a packet of the type `expected` arrives, and parses it.
     fn call<T>(
         &mut self,
         expected: u8,
-        take: impl Fn(Packet<'_>) -> Result<T, BenchError>,
+        parse: impl Fn(Packet<'_>) -> Result<T, BenchError>,
     ) -> Result<T, BenchError> {
         self.flush()?;
         let mut input = Vec::new();
@@ -279,9 +286,9 @@ impl Link {
                 && let Some(packet) = wire::split(&mut rest)?
             {
                 if packet.kind() == expected {
-                    found = Some(take(packet)?);
+                    found = Some(parse(packet)?);
                 } else if packet.kind() == kind::DISCONNECT {
-                    return Err(ended(packet));
+                    return Err(disconnect_error(packet));
                 }
             }
             self.partial.clear();
@@ -292,7 +299,7 @@ impl Link {
         }
     }
 
-    /// Puts what was left over and what comes into `input`; returns how much that is.
+    /// Copies the incomplete packet into `input`, and reads more after it. Returns the total size.
     fn fill(&mut self, input: &mut Vec<u8>) -> Result<usize, BenchError> {
         let kept = self.partial.len();
         let wanted = INPUT_BYTES.max(2 * kept);
@@ -324,15 +331,15 @@ impl Options {
     }
 }
 
-/// The error that a DISCONNECT of the broker's is.
-fn ended(packet: Packet<'_>) -> BenchError {
+/// Converts the broker's DISCONNECT into an error.
+fn disconnect_error(packet: Packet<'_>) -> BenchError {
     BenchError::Denied {
         what: "the connection",
         code: packet.body.first().copied().unwrap_or_default(),
     }
 }
 
-/// An end before the CONNACK is one of the whole connection.
+/// Reports a disconnection before the CONNACK as a refused connection.
 fn refused(error: BenchError, address: SocketAddr) -> BenchError {
     if matches!(error, BenchError::HungUp) {
         return BenchError::Refused {

@@ -1,22 +1,22 @@
 //! Topic names, filters and client identifiers of a run.
 //!
-//! A topic's number is part of its name with as many digits as any other, three levels of a
-//! thousand each: `bench/1a2b3c4d/000/000/007`. So all messages have one length, and a message is
-//! sent to another topic by writing nine digits.
+//! A topic name ends with its number in three levels of three digits, as in
+//! `bench/1a2b3c4d/000/000/007`. All messages therefore have the same length, and a publisher
+//! changes the topic by overwriting nine digits.
 
 use std::hash::{BuildHasher, RandomState};
 
-/// Topics that a name can number.
+/// The number of topics that nine digits can distinguish.
 pub(crate) const TOPICS_MAX: u64 = 1_000_000_000;
-/// Characters of a topic's number.
+/// The length of a topic's number, with its slashes.
 pub(crate) const NUMBER_BYTES: usize = 11;
 
-/// What all names of a run begin with.
+/// The name of a run, from which all its other names are built.
 #[derive(Debug, Clone)]
 pub(crate) struct Names(String);
 
 impl Names {
-    /// The given one, or one that nobody else has.
+    /// Uses `name`, or else a random one.
     pub(crate) fn of(name: Option<&str>) -> Self {
         let random = RandomState::new().hash_one(std::process::id()) & 0xFFFF_FFFF;
         Self(name.map_or_else(|| format!("{random:08x}"), str::to_owned))
@@ -42,18 +42,19 @@ impl Names {
         }
     }
 
-    /// The filter as a member of the group subscribes to it.
+    /// Returns the filter of a shared subscription of `group`.
     pub(crate) fn shared(&self, group: u64, filter: &str) -> String {
         format!("$share/{}{group}/{filter}", self.0)
     }
 
-    /// At most 23 bytes of letters and digits where the name is our own (MQTT-3.1.3-5).
-    pub(crate) fn client(&self, what: char, number: u64) -> String {
-        format!("b{}{what}{number}", self.0)
+    /// Returns a client identifier. With a random run name, it has at most 23 letters and digits
+    /// (MQTT-3.1.3-5).
+    pub(crate) fn client(&self, role: char, number: u64) -> String {
+        format!("b{}{role}{number}", self.0)
     }
 }
 
-/// `012/345/678`, as bytes.
+/// Formats a topic's number as in `012/345/678`.
 #[inline]
 pub(crate) fn number_bytes(number: u64) -> [u8; NUMBER_BYTES] {
     let mut text = *b"000/000/000";

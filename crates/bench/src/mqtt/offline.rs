@@ -1,4 +1,5 @@
-//! Durable sessions that are away while messages are published, and come back for them.
+//! The offline scenarios: messages are published to disconnected persistent sessions, which then
+//! reconnect and receive them.
 
 use super::engine::MqttEngine;
 use super::flow::{self, Payload};
@@ -13,22 +14,22 @@ use crate::progress::Progress;
 use crate::report::{Latency, Row};
 use std::time::Duration;
 
-/// How long a session that came back may get nothing before the rest is lost.
-const SILENCE: Duration = Duration::from_secs(5);
+/// Missing messages count as lost when the resumed sessions receive nothing for this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A row for what is stored, and one for what comes back.
+/// Returns a row for storing the messages, and one for delivering them.
 pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     let names = Names::of(options.name.as_deref());
-    let granted = leave(options, &names)?;
+    let granted = create_sessions(options, &names)?;
     let rows = run(options, &names, granted);
     if !options.keep {
-        forget(options, &names)?;
+        delete_sessions(options, &names)?;
     }
     rows
 }
 
-/// Subscribes durable sessions, which then go; returns the least QoS that was granted.
-pub(super) fn leave(options: &Options, names: &Names) -> Result<u8, BenchError> {
+/// Creates persistent sessions, subscribes them and disconnects. Returns the lowest granted QoS.
+pub(super) fn create_sessions(options: &Options, names: &Names) -> Result<u8, BenchError> {
     let mut granted = options.subscribe_qos;
     for number in 0..options.subscriber_count {
         let (mut link, _) = Link::open(options, &names.client('d', number), Session::Durable)?;
@@ -39,8 +40,8 @@ pub(super) fn leave(options: &Options, names: &Names) -> Result<u8, BenchError> 
     Ok(granted)
 }
 
-/// Ends the sessions.
-pub(super) fn forget(options: &Options, names: &Names) -> Result<(), BenchError> {
+/// Deletes the sessions by connecting each client with a clean session.
+pub(super) fn delete_sessions(options: &Options, names: &Names) -> Result<(), BenchError> {
     for number in 0..options.subscriber_count {
         let (link, _) = Link::open(options, &names.client('d', number), Session::Clean)?;
         link.close();
@@ -53,15 +54,16 @@ fn run(options: &Options, names: &Names, granted: u8) -> Result<Vec<Row>, BenchE
     let mut engine = MqttEngine::new(links, 0, 1)?;
     let mut progress = Progress::new("store", options.common.quiet);
     let stored = flow::phase(&mut engine, options, Unit::Settled, &mut progress)?;
-    engine.settle(flow::SILENCE, &mut progress)?;
+    engine.settle(flow::IDLE_TIMEOUT, &mut progress)?;
     let setup = flow::setup(options, window, Some(granted));
-    // What was refused is in no session, what was not acknowledged may be.
+
+    // A refused message is in no session, but an unacknowledged one may be.
     let accepted = engine.tally.published - engine.tally.nacked;
     let stored = Row {
         setup: setup.clone(),
         scenario: format!("{}: store", options.scenario.name),
         lost: engine.lost(),
-        staying: Some(accepted * options.deliveries_per_publish()),
+        items_kept: Some(accepted * options.deliveries_per_publish()),
         ..stored
     };
     engine.close();
@@ -72,7 +74,7 @@ fn run(options: &Options, names: &Names, granted: u8) -> Result<Vec<Row>, BenchE
     Ok(vec![stored, drained])
 }
 
-/// The sessions come back and get everything.
+/// Resumes the sessions, and measures the delivery of their messages.
 fn drain(options: &Options, names: &Names, accepted: u64) -> Result<Row, BenchError> {
     let deliveries = accepted * options.deliveries_per_publish();
     let mut progress = Progress::new("drain", options.common.quiet);
@@ -80,15 +82,16 @@ fn drain(options: &Options, names: &Names, accepted: u64) -> Result<Row, BenchEr
     let mut links = Vec::new();
     for number in 0..options.subscriber_count {
         let id = names.client('d', number);
-        let (mut link, accepted) = Link::open(options, &id, Session::Durable)?;
-        if !accepted.session_present {
+        let (mut link, connack) = Link::open(options, &id, Session::Durable)?;
+        if !connack.session_present {
             return Err(BenchError::Malformed("a CONNACK without Session Present"));
         }
         link.role = flow::subscriber(options);
         links.push(link);
     }
+
     let mut engine = MqttEngine::new(links, 1, options.backlog_max)?;
-    engine.drain(deliveries, SILENCE, &mut progress)?;
+    engine.drain(deliveries, IDLE_TIMEOUT, &mut progress)?;
     let reading = meter.stop()?;
     let row = Row {
         unit: "messages",
@@ -98,7 +101,8 @@ fn drain(options: &Options, names: &Names, accepted: u64) -> Result<Row, BenchEr
         latency: Latency::of(&engine.tally.latency),
         ..reading.row(format!("{}: drain", options.scenario.name))
     };
-    // The acknowledgements of the last ones are read by then.
+
+    // This gives the broker time to read the last acknowledgements.
     engine.run(Until::Elapsed(Duration::from_millis(100)), &mut progress)?;
     let surplus = engine.surplus();
     engine.close();

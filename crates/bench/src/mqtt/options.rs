@@ -139,19 +139,20 @@ pub(crate) struct Options {
     pub(crate) tls: Option<Tls>,
 }
 
-/// `localhost`, `localhost:1884` or `[::1]:1883`; the default port is 1883.
+/// Resolves an address such as `localhost`, `localhost:1884` or `[::1]:1883`. The default port is
+/// 1883.
 fn address(text: &str) -> Result<SocketAddr, &'static str> {
     const EXPECTED: &str = "expected HOST or HOST:PORT, without a scheme, and a host that resolves";
     if text.contains("://") {
         return Err(EXPECTED);
     }
     let with_port = || format!("{text}:1883").to_socket_addrs();
-    let all = text.to_socket_addrs().or_else(|_| with_port());
+    let addresses = text
+        .to_socket_addrs()
+        .or_else(|_| with_port())
+        .map_err(|_| EXPECTED)?;
     // `localhost` is both 127.0.0.1 and ::1, and brokers listen on the former more often.
-    all.into_iter()
-        .flatten()
-        .min_by_key(SocketAddr::is_ipv6)
-        .ok_or(EXPECTED)
+    addresses.min_by_key(SocketAddr::is_ipv6).ok_or(EXPECTED)
 }
 
 fn version(text: &str) -> Result<Version, &'static str> {
@@ -187,10 +188,13 @@ impl Options {
             return refuse(format!("scenario {scenario} does not support --tls"));
         }
         // The certificate must name the host as the user wrote it, not its resolved address.
-        let given = matches
-            .get_raw("address")
-            .filter(|_| matches.value_source("address") == Some(ValueSource::CommandLine))
-            .and_then(|mut values| values.next_back()?.to_str());
+        let given = if matches.value_source("address") == Some(ValueSource::CommandLine) {
+            matches
+                .get_raw("address")
+                .and_then(|mut values| values.next_back()?.to_str())
+        } else {
+            None
+        };
         let Some((host, port)) = split_port(given.unwrap_or("127.0.0.1"), TLS_PORT) else {
             return refuse("--connect needs brackets around an IPv6 address");
         };
@@ -201,18 +205,20 @@ impl Options {
 
     fn derive(&mut self, matches: &ArgMatches) {
         // Of `--qos` and `--pub-qos` or `--sub-qos`, the later one wins.
-        let later =
-            |id, own: Option<u8>| own.filter(|_| matches.index_of(id) > matches.index_of("qos"));
-        self.publish_qos = later("pub_qos", self.pub_qos).or(self.qos).unwrap_or(0);
-        self.subscribe_qos = later("sub_qos", self.sub_qos).or(self.qos).unwrap_or(0);
+        let effective_qos = |id, specific: Option<u8>| match specific {
+            Some(qos) if matches.index_of(id) > matches.index_of("qos") => qos,
+            Some(_) | None => self.qos.unwrap_or(0),
+        };
+        self.publish_qos = effective_qos("pub_qos", self.pub_qos);
+        self.subscribe_qos = effective_qos("sub_qos", self.sub_qos);
         if self.publish_qos == 0 {
             self.window = 0;
         }
-        self.rate.take_if(|rate| *rate == 0);
-        self.ramp.take_if(|ramp| *ramp == 0);
+        self.rate = self.rate.filter(|rate| *rate > 0);
+        self.ramp = self.ramp.filter(|ramp| *ramp > 0);
     }
 
-    /// Deliveries that one publish leads to; 0 where nobody is there.
+    /// Returns the number of deliveries for each publish, or 0 without subscribers.
     pub(crate) fn deliveries_per_publish(&self) -> u64 {
         match (self.subscriber_count, self.group_count) {
             (0, _) => 0,
@@ -324,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scenario_brings_its_words_and_the_users_override_them() {
+    fn user_options_override_a_scenarios_defaults() {
         let options = parse("--window=7 --scenario qos1 --json").unwrap();
         assert_eq!((options.window, options.common.json), (7, true));
         assert_eq!((options.publish_qos, options.subscribe_qos), (1, 1));
@@ -355,8 +361,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_with_a_way_out() {
-        for (line, way_out) in [
+    fn invalid_options_are_refused_with_a_hint() {
+        for (line, hint) in [
             ("--scenario nothing", "values: qos0"),
             ("--qos 3", "0 to 2"),
             ("--qos", "--qos <0|1|2>"),
@@ -380,7 +386,7 @@ mod tests {
             ("--data-dir /nowhere/at/all", "not a directory"),
         ] {
             let text = parse(line).unwrap_err().to_string();
-            assert!(text.contains(way_out), "{line}: {text}");
+            assert!(text.contains(hint), "{line}: {text}");
         }
     }
 }

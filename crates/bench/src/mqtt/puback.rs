@@ -1,5 +1,5 @@
-//! The price of a PUBACK: publishes one by one, without and with a durable session that is away and
-//! that they are stored for.
+//! The scenario `puback`: it measures the latency of single publishes, first without a subscriber
+//! and then with an offline session that stores them.
 
 use super::engine::MqttEngine;
 use super::flow::{self, Payload};
@@ -12,7 +12,7 @@ use crate::meter::Meter;
 use crate::progress::Progress;
 use crate::report::{Latency, Row};
 
-/// A row without the session, and one with it.
+/// Returns a row without the session, and one with it.
 pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
     let options = Options {
         window: 1,
@@ -20,18 +20,18 @@ pub(super) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
         ..options.clone()
     };
     let names = Names::of(options.name.as_deref());
-    let without = run(&options, &names, "no session")?;
-    offline::leave(&options, &names)?;
-    let with = run(&options, &names, "offline session");
-    offline::forget(&options, &names)?;
-    Ok(vec![without, with?])
+    let without_session = run(&options, &names, "no session")?;
+    offline::create_sessions(&options, &names)?;
+    let with_session = run(&options, &names, "offline session");
+    offline::delete_sessions(&options, &names)?;
+    Ok(vec![without_session, with_session?])
 }
 
-fn run(options: &Options, names: &Names, what: &str) -> Result<Row, BenchError> {
+fn run(options: &Options, names: &Names, label: &str) -> Result<Row, BenchError> {
     let messages = options.common.message_count.unwrap_or(1);
     let (links, _) = flow::publishers(options, names, Payload::Message)?;
     let mut engine = MqttEngine::new(links, 0, 1)?;
-    let mut progress = Progress::new(what, options.common.quiet);
+    let mut progress = Progress::new(label, options.common.quiet);
     let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let target = Counts {
         published: messages,
@@ -42,7 +42,7 @@ fn run(options: &Options, names: &Names, what: &str) -> Result<Row, BenchError> 
     let reading = meter.stop()?;
     let row = Row {
         setup: format!(
-            "{} · QoS {} · {} B · {what}",
+            "{} · QoS {} · {} B · {label}",
             flow::version(options),
             options.publish_qos,
             options.payload_bytes

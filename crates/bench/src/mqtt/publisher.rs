@@ -1,9 +1,10 @@
-//! A publisher: writes messages that were encoded once, held back by window, rate and backlog.
+//! An MQTT publisher, which writes pre-encoded messages within its window, rate and backlog limits.
 //!
-//! Messages leave in *runs*: a run is a stretch of the template, which holds the same message as
-//! often as fits 64 KiB. Identifier, topic number and time are written into it before it leaves.
+//! The *template* holds as many copies of the message as fit into 64 KiB. A *run* is a range of the
+//! template that is sent at once, after its packet identifiers, topic numbers and timestamps have
+//! been filled in.
 
-use super::flight::Flight;
+use super::in_flight::InFlight;
 use super::names::{NUMBER_BYTES, number_bytes};
 use super::wire::{self, Packet, Publish, Version, first, kind};
 use crate::BenchError;
@@ -13,12 +14,12 @@ use crate::publisher::{TEMPLATE_BYTES, fill};
 use std::ops::Range;
 use std::time::Duration;
 
-/// The window counts the publishes of QoS 1 and 2 that are not complete.
+/// The limits of a publisher. The window counts incomplete publishes with QoS 1 and 2.
 pub(crate) type Limits = crate::publisher::Limits<u16>;
 
-/// The topics that a publisher takes in turn.
+/// The topics through which a publisher cycles, and the number of its first one.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Turn {
+pub(crate) struct TopicCycle {
     pub(crate) first: u64,
     pub(crate) topics: u64,
 }
@@ -29,36 +30,42 @@ pub(crate) struct Publisher {
     template: Vec<u8>,
     message_bytes: usize,
     version: Version,
-    /// Where in a message its identifier lies, if it has one.
+    /// The offset of the packet identifier in a message, with QoS 1 and 2.
     id_at: Option<usize>,
-    /// Where in a message the number of its topic lies, if there is more than one.
+    /// The offset of the topic number in a message, if there are several topics.
     number_at: Option<usize>,
-    turn: Turn,
-    /// Where in a message the time lies, if it carries one.
+    cycle: TopicCycle,
+    /// The offset of the timestamp in a message, if it has one.
     stamp_at: Option<usize>,
     limits: Limits,
     submitted: u64,
-    flight: Flight,
+    in_flight: InFlight,
 }
 
 impl Publisher {
-    pub(crate) fn new(message: Publish<'_>, turn: Turn, limits: Limits, stamped: bool) -> Self {
-        let mut one = Vec::new();
-        message.put(&mut one);
-        let message_bytes = one.len();
+    pub(crate) fn new(
+        message: Publish<'_>,
+        cycle: TopicCycle,
+        limits: Limits,
+        stamped: bool,
+    ) -> Self {
+        let mut encoded = Vec::new();
+        message.put(&mut encoded);
+        let message_bytes = encoded.len();
         let copies = (TEMPLATE_BYTES / message_bytes).max(1);
         let from_end = message.distances();
         Self {
-            template: one.repeat(copies),
+            template: encoded.repeat(copies),
             message_bytes,
             version: message.version,
             id_at: (message.qos > 0).then(|| message_bytes - from_end.id),
-            number_at: (turn.topics > 1).then(|| message_bytes - from_end.topic_end - NUMBER_BYTES),
-            turn,
+            number_at: (cycle.topics > 1)
+                .then(|| message_bytes - from_end.topic_end - NUMBER_BYTES),
+            cycle,
             stamp_at: stamped.then(|| message_bytes - from_end.payload),
             limits,
             submitted: 0,
-            flight: Flight::new(limits.window),
+            in_flight: InFlight::new(limits.window),
         }
     }
 
@@ -67,17 +74,16 @@ impl Publisher {
         self.id_at.is_some()
     }
 
-    /// Messages whose exchange is not at its end.
+    /// Returns the number of messages that lack their final acknowledgement.
     pub(crate) fn outstanding(&self) -> u64 {
-        self.flight.outstanding()
+        self.in_flight.outstanding()
     }
 
-    /// How many messages it would send in one run now. `room` is how many more the run's backlog
-    /// allows.
+    /// Returns how many messages the next run may have. `room` is what the backlog limit allows.
     pub(crate) fn allowed(&self, now: u64, room: u64) -> u64 {
         let copies = count(self.template.len() / self.message_bytes);
         let window = if self.confirms() {
-            self.flight.free()
+            self.in_flight.free()
         } else {
             copies
         };
@@ -85,12 +91,13 @@ impl Publisher {
         copies.min(window).min(limit).min(room)
     }
 
-    /// When the rate next allows a message, since the epoch.
+    /// Returns when the rate allows the next message, as a time since the epoch.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         self.limits.next_due(self.submitted)
     }
 
-    /// Takes the next `messages` for sent and returns where in the template they lie.
+    /// Prepares the next `messages` messages, counts them as sent, and returns their range in the
+    /// template.
     pub(crate) fn begin(&mut self, messages: u64, now: u64) -> Range<usize> {
         let run = 0..length(messages) * self.message_bytes;
         let part = self.template.get_mut(run.clone()).unwrap_or_default();
@@ -100,10 +107,10 @@ impl Publisher {
         if id_at.is_some() || number_at.is_some() || stamp_at.is_some() {
             for message in part.chunks_exact_mut(self.message_bytes) {
                 if let Some(at) = id_at {
-                    fill(message, at, &self.flight.begin(now).to_be_bytes());
+                    fill(message, at, &self.in_flight.begin(now).to_be_bytes());
                 }
                 if let Some(at) = number_at {
-                    let number = (self.turn.first + self.submitted) % self.turn.topics;
+                    let number = (self.cycle.first + self.submitted) % self.cycle.topics;
                     fill(message, at, &number_bytes(number));
                 }
                 if let Some(at) = stamp_at {
@@ -121,13 +128,13 @@ impl Publisher {
         self.template.get(run).unwrap_or_default()
     }
 
-    /// What of a run must still leave so that its last begun message is whole.
+    /// Returns the bytes that complete a partly written message. `run` is the unwritten range.
     pub(crate) fn rest_of_message(&self, run: Range<usize>) -> &[u8] {
         let end = run.start.next_multiple_of(self.message_bytes);
         self.bytes(run.start..end.min(run.end))
     }
 
-    /// Takes one packet from the broker and answers it into `output`.
+    /// Handles a packet from the broker, and appends any reply to `output`.
     pub(crate) fn handle(
         &mut self,
         packet: Packet<'_>,
@@ -140,13 +147,14 @@ impl Publisher {
             return Ok(());
         }
         let (id, code) = packet.acknowledged(self.version)?;
-        let refused = code >= 0x80;
+        let refused = code >= wire::FAILURE_CODE_MIN;
         if kind == kind::PUBREC && !refused {
-            self.flight.release(id)?;
+            self.in_flight.release(id)?;
             wire::put_ack(output, first::PUBREL, id);
             return Ok(());
         }
-        let sent = self.flight.end(id)?;
+
+        let sent = self.in_flight.end(id)?;
         if refused {
             tally.nacked += 1;
         } else {
@@ -171,7 +179,7 @@ mod tests {
             retain: false,
             payload_bytes: 16,
         };
-        Publisher::new(message, Turn { first: 0, topics }, limits, true)
+        Publisher::new(message, TopicCycle { first: 0, topics }, limits, true)
     }
 
     /// Each message as identifier, topic and time.

@@ -1,11 +1,12 @@
-//! Retained messages: set, weighed, read by a subscriber of all, and deleted.
+//! The scenarios that store retained messages, measure the broker's memory, and can read them back
+//! with a wildcard subscription.
 
 use super::engine::MqttEngine;
 use super::flow::{self, Payload};
 use super::link::Link;
 use super::names::Names;
 use super::options::Options;
-use super::scenario::Then;
+use super::scenario::AfterStore;
 use super::wire::Session;
 use crate::BenchError;
 use crate::engine::{Counts, Engine, Until};
@@ -15,26 +16,26 @@ use crate::progress::Progress;
 use crate::report::{Latency, Row};
 use std::time::Duration;
 
-/// How long what was on its way may take to come to rest before memory is read.
-const REST: Duration = Duration::from_millis(500);
-/// How long the reader may get nothing before the rest is lost.
-const SILENCE: Duration = Duration::from_secs(5);
+/// The time that the broker gets to finish its pending work before its memory is read.
+const SETTLE_TIME: Duration = Duration::from_millis(500);
+/// Missing messages count as lost when the subscriber receives nothing for this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A row for the setting, and one for the reading if there is any.
-pub(super) fn measure(options: &Options, then: Then) -> Result<Vec<Row>, BenchError> {
+/// Returns a row for storing the messages, and one for reading them if the scenario does so.
+pub(super) fn measure(options: &Options, then: AfterStore) -> Result<Vec<Row>, BenchError> {
     let names = Names::of(options.name.as_deref());
     let mut rows = vec![publish(options, &names, Payload::Retained)?];
-    if then == Then::Read {
+    if then == AfterStore::Read {
         rows.push(read(options, &names)?);
     }
     if !options.keep {
-        let _figures = publish(options, &names, Payload::Clear)?;
+        publish(options, &names, Payload::Clear)?;
     }
     Ok(rows)
 }
 
 fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, BenchError> {
-    let all = options.retained_count;
+    let total = options.retained_count;
     let (links, window) = flow::publishers(options, names, payload)?;
     let mut engine = MqttEngine::new(links, 0, 1)?;
     let label = if payload == Payload::Clear {
@@ -42,31 +43,33 @@ fn publish(options: &Options, names: &Names, payload: Payload) -> Result<Row, Be
     } else {
         "set"
     };
+
     let mut progress = Progress::new(label, options.common.quiet);
     let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let target = Counts {
-        published: all,
-        confirmed: if options.publish_qos > 0 { all } else { 0 },
+        published: total,
+        confirmed: if options.publish_qos > 0 { total } else { 0 },
         ..Counts::default()
     };
     engine.run(Until::Done(target), &mut progress)?;
-    engine.settle(flow::SILENCE, &mut progress)?;
+    engine.settle(flow::IDLE_TIMEOUT, &mut progress)?;
     let counts = engine.tally.counts();
     let latency = Latency::of(&engine.tally.latency);
     let lost = engine.lost();
     let reading = meter.stop()?;
     engine.close();
+
     Ok(Row {
-        setup: words(options, window),
+        setup: describe_load(options, window),
         unit: "topics",
         done: counts.published - counts.nacked,
         counts,
         latency,
         lost,
-        staying: Some(all),
-        body_bytes: Some(all * count(options.payload_bytes)),
+        items_kept: Some(total),
+        body_bytes: Some(total * count(options.payload_bytes)),
         ..reading
-            .after_rest(REST)?
+            .after_settling(SETTLE_TIME)?
             .row(format!("{}: set", options.scenario.name))
     })
 }
@@ -76,13 +79,17 @@ fn read(options: &Options, names: &Names) -> Result<Row, BenchError> {
     let mut progress = Progress::new("read", options.common.quiet);
     let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     link.role = flow::subscriber(options);
-    // The first of them may come before the SUBACK.
+    // The SUBACK is not awaited, because retained messages may arrive before it.
     link.queue_subscribe(&names.all(), options.subscribe_qos);
     let mut engine = MqttEngine::new(vec![link], 1, 1)?;
-    engine.drain(options.retained_count, SILENCE, &mut progress)?;
+    engine.drain(options.retained_count, IDLE_TIMEOUT, &mut progress)?;
     let reading = meter.stop()?;
     let row = Row {
-        setup: format!("{}, by QoS {}", words(options, None), options.subscribe_qos),
+        setup: format!(
+            "{}, by QoS {}",
+            describe_load(options, None),
+            options.subscribe_qos
+        ),
         unit: "messages",
         done: engine.tally.delivered,
         counts: engine.tally.counts(),
@@ -93,7 +100,7 @@ fn read(options: &Options, names: &Names) -> Result<Row, BenchError> {
     Ok(row)
 }
 
-fn words(options: &Options, window: Option<u16>) -> String {
+fn describe_load(options: &Options, window: Option<u16>) -> String {
     let mut parts = vec![
         flow::version(options).to_owned(),
         format!("QoS {}", options.publish_qos),

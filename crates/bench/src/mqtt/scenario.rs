@@ -1,28 +1,28 @@
-//! Named loads: each is a kind of run and the options it stands for, parsed before the user's own.
+//! The MQTT scenarios. Each is a kind of run with default options, which the user can override.
 
 use crate::scenario::Scenario;
 
-/// What is done in a run, in outline.
+/// The procedure that a scenario runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Messages flow for a time, or until so many went through; with `--offline` into sessions that
-    /// are away, which then come back.
+    /// Publishes for a set time or number of messages. With `--offline`, the subscribers are
+    /// disconnected meanwhile, and receive the messages afterwards.
     Flow,
-    /// Retained messages are set, and perhaps read by one subscriber of all.
-    Retained(Then),
-    /// Connections that do nothing.
+    /// Stores retained messages, and can read them with one wildcard subscription.
+    Retained(AfterStore),
+    /// Opens idle connections.
     IdleConnections,
-    /// Durable sessions that nobody is connected to.
+    /// Creates persistent sessions and disconnects them.
     IdleSessions,
-    /// Durable sessions that all come back.
+    /// Reconnects many persistent sessions.
     Storm,
-    /// Publishes one by one without and with a durable session they are stored for.
+    /// Publishes single messages, without and with an offline session that stores them.
     Puback,
 }
 
 /// What happens to retained messages that were set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Then {
+pub(crate) enum AfterStore {
     Clear,
     Read,
 }
@@ -96,13 +96,13 @@ pub(crate) const SCENARIOS: &[Scenario<Kind>] = &[
     ),
     Scenario::new(
         "retained-load",
-        Kind::Retained(Then::Clear),
+        Kind::Retained(AfterStore::Clear),
         "--retained 1M --qos 1 --window 100",
         "Store a million retained messages and measure memory",
     ),
     Scenario::new(
         "retained-read",
-        Kind::Retained(Then::Read),
+        Kind::Retained(AfterStore::Read),
         "--retained 1M --qos 1 --window 100",
         "The same, then a subscriber to # receives them all",
     ),

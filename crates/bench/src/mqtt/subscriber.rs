@@ -1,4 +1,4 @@
-//! A subscriber: counts deliveries, takes latencies off stamped payloads, acknowledges.
+//! An MQTT subscriber, which counts and acknowledges deliveries, and measures their latency.
 
 use super::wire::{self, Packet, Version, first, kind};
 use crate::BenchError;
@@ -9,12 +9,12 @@ use crate::publisher::STAMP_BYTES;
 #[derive(Debug)]
 pub(crate) struct Subscriber {
     pub(crate) version: Version,
-    /// Payloads carry when they were sent.
+    /// Whether each payload begins with its send time.
     pub(crate) stamped: bool,
 }
 
 impl Subscriber {
-    /// Takes one packet from the broker and answers it into `output`.
+    /// Handles a packet from the broker, and appends any reply to `output`.
     #[inline]
     pub(crate) fn handle(
         &mut self,
@@ -46,6 +46,7 @@ impl Subscriber {
         if qos == 0 && !self.stamped {
             return Ok(());
         }
+
         let (id, rest) = packet.published()?;
         match qos {
             0 => {}

@@ -1,4 +1,4 @@
-//! MQTT packets: what is sent is encoded here, what comes is only walked over.
+//! Encodes outgoing MQTT packets, and scans incoming ones for the few fields that are needed.
 //!
 //! ```text
 //! ┌──────────────┬────────────────────────┬──────────────────────────┐
@@ -6,20 +6,20 @@
 //! └──────────────┴────────────────────────┴──────────────────────────┘
 //! ```
 //!
-//! Deliberately absent: every check that a broker under test should not need, and everything that
-//! is shared with a broker's codec.
+//! This module deliberately shares no code with the broker's codec, and does not validate the
+//! packets of the broker under test.
 
 use crate::BenchError;
 use crate::numbers::count;
 
-/// The protocol that is spoken.
+/// The MQTT protocol version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Version {
     V311,
     V5,
 }
 
-/// Packet types with the flags that the standard fixes (MQTT-2.1.3-1).
+/// The first byte of each packet: its type, with the flags that the standard fixes (MQTT-2.1.3-1).
 pub(crate) mod first {
     pub(crate) const CONNECT: u8 = 0x10;
     pub(crate) const PUBLISH: u8 = 0x30;
@@ -30,7 +30,7 @@ pub(crate) mod first {
     pub(crate) const SUBSCRIBE: u8 = 0x82;
 }
 
-/// Packet types alone, as they come.
+/// Packet types without flags, as [`Packet::kind`] returns them.
 pub(crate) mod kind {
     pub(crate) const CONNACK: u8 = 2;
     pub(crate) const PUBLISH: u8 = 3;
@@ -42,12 +42,25 @@ pub(crate) mod kind {
     pub(crate) const DISCONNECT: u8 = 14;
 }
 
-/// A DISCONNECT with nothing to say, of any version.
+/// A DISCONNECT without a reason code, which is valid in both versions.
 pub(crate) const DISCONNECT: &[u8] = &[0xE0, 0];
 /// The greatest value of four bytes of seven bits (MQTT 5.0 §1.5.5).
 const REMAINING_LENGTH_MAX: usize = 268_435_455;
+/// A reason code of this value or higher reports a failure.
+pub(crate) const FAILURE_CODE_MIN: u8 = 0x80;
 
-/// A whole packet, not looked into.
+// The flags of a CONNECT.
+const CLEAN_START: u8 = 1 << 1;
+const HAS_PASSWORD: u8 = 1 << 6;
+const HAS_USER_NAME: u8 = 1 << 7;
+
+// The identifiers of properties.
+const SESSION_EXPIRY_INTERVAL: u8 = 0x11;
+const RECEIVE_MAXIMUM: u8 = 0x21;
+const MAXIMUM_QOS: u8 = 0x24;
+const USER_PROPERTY: u8 = 0x26;
+
+/// A whole packet whose body has not been parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Packet<'a> {
     first: u8,
@@ -59,13 +72,13 @@ impl<'a> Packet<'a> {
         self.first >> 4
     }
 
-    /// Of a PUBLISH.
+    /// Returns the QoS of a PUBLISH.
     pub(crate) fn qos(self) -> u8 {
         self.first >> 1 & 3
     }
 
-    /// The packet identifier and the reason code of an acknowledgement; 3.1.1 has none, and 5.0
-    /// leaves out a 0.
+    /// Returns the packet identifier and the reason code of an acknowledgement. An absent code is
+    /// 0.
     pub(crate) fn acknowledged(self, version: Version) -> Result<(u16, u8), BenchError> {
         let [high, low, rest @ ..] = self.body else {
             return Err(BenchError::Malformed("a truncated acknowledgement"));
@@ -77,7 +90,7 @@ impl<'a> Packet<'a> {
         Ok((u16::from_be_bytes([*high, *low]), code))
     }
 
-    /// The packet identifier of a PUBLISH, 0 with QoS 0, and what follows it.
+    /// Returns the packet identifier of a PUBLISH, which is 0 with QoS 0, and the bytes after it.
     pub(crate) fn published(self) -> Result<(u16, &'a [u8]), BenchError> {
         let mut fields = Fields(self.body);
         let id = fields
@@ -103,7 +116,7 @@ pub(crate) fn payload(rest: &[u8], version: Version) -> Result<&[u8], BenchError
         .ok_or(BenchError::Malformed("a PUBLISH with malformed properties"))
 }
 
-/// Takes the first whole packet off `rest`; `None` where it is not whole yet.
+/// Removes the first packet from `rest`. Returns `None` if the packet is incomplete.
 #[inline]
 pub(crate) fn split<'a>(rest: &mut &'a [u8]) -> Result<Option<Packet<'a>>, BenchError> {
     let mut fields = Fields(rest);
@@ -120,7 +133,7 @@ pub(crate) fn split<'a>(rest: &mut &'a [u8]) -> Result<Option<Packet<'a>>, Bench
     Ok(Some(Packet { first, body }))
 }
 
-/// What is left of a packet's body.
+/// A cursor over the unread part of a packet.
 #[derive(Debug, Clone, Copy)]
 struct Fields<'a>(&'a [u8]);
 
@@ -153,7 +166,7 @@ impl<'a> Fields<'a> {
         self.take(length)
     }
 
-    /// A variable byte integer; `None` where it is not whole.
+    /// Reads a variable byte integer. Returns `None` if it is incomplete.
     fn varint(&mut self) -> Result<Option<usize>, BenchError> {
         let mut value = 0;
         for shift in [0, 7, 14, 21] {
@@ -169,10 +182,10 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// What a CONNACK says.
+/// The contents of a CONNACK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Accepted {
-    /// 0, or why not.
+pub(crate) struct Connack {
+    /// The reason code, which is 0 for success.
     pub(crate) code: u8,
     pub(crate) session_present: bool,
     /// Publishes that may be unacknowledged.
@@ -180,14 +193,14 @@ pub(crate) struct Accepted {
     pub(crate) qos_max: u8,
 }
 
-impl Accepted {
+impl Connack {
     pub(crate) fn of(packet: Packet<'_>, version: Version) -> Result<Self, BenchError> {
-        let short = BenchError::Malformed("a truncated CONNACK");
+        let truncated = BenchError::Malformed("a truncated CONNACK");
         let mut fields = Fields(packet.body);
         let (Some(flags), Some(code)) = (fields.u8(), fields.u8()) else {
-            return Err(short);
+            return Err(truncated);
         };
-        let mut accepted = Self {
+        let mut connack = Self {
             code,
             session_present: flags & 1 == 1,
             receive_max: u16::MAX,
@@ -196,23 +209,36 @@ impl Accepted {
         if version == Version::V5 {
             // A broker that does not speak 5.0 answers with a CONNACK that has no properties.
             let properties = fields.properties().unwrap_or_default();
-            accepted.limit(properties).ok_or(short)?;
+            connack.read_limits(properties).ok_or(truncated)?;
         }
-        Ok(accepted)
+        Ok(connack)
     }
 
-    /// Takes the limits out of properties (MQTT 5.0 §3.2.2.3).
-    fn limit(&mut self, properties: &[u8]) -> Option<()> {
+    /// Reads the broker's limits from the properties (MQTT 5.0 §3.2.2.3). Returns `None` if they
+    /// are malformed.
+    fn read_limits(&mut self, properties: &[u8]) -> Option<()> {
         let mut fields = Fields(properties);
         while let Some(name) = fields.u8() {
             match name {
-                0x21 => self.receive_max = fields.u16()?,
-                0x24 => self.qos_max = fields.u8()?,
-                0x25 | 0x28 | 0x29 | 0x2A => drop(fields.u8()?),
-                0x13 | 0x22 => drop(fields.u16()?),
-                0x11 | 0x27 => drop(fields.take(4)?),
-                0x12 | 0x15 | 0x16 | 0x1A | 0x1C | 0x1F => drop(fields.string()?),
-                0x26 => drop(fields.string().and_then(|_| fields.string())?),
+                RECEIVE_MAXIMUM => self.receive_max = fields.u16()?,
+                MAXIMUM_QOS => self.qos_max = fields.u8()?,
+                // The other properties are skipped according to their types.
+                0x25 | 0x28 | 0x29 | 0x2A => {
+                    fields.u8()?;
+                }
+                0x13 | 0x22 => {
+                    fields.u16()?;
+                }
+                0x11 | 0x27 => {
+                    fields.take(4)?;
+                }
+                0x12 | 0x15 | 0x16 | 0x1A | 0x1C | 0x1F => {
+                    fields.string()?;
+                }
+                USER_PROPERTY => {
+                    fields.string()?;
+                    fields.string()?;
+                }
                 _ => return None,
             }
         }
@@ -223,25 +249,24 @@ impl Accepted {
 /// The return codes of a SUBACK, in the order of the filters.
 pub(crate) fn granted(packet: Packet<'_>, version: Version) -> Result<&[u8], BenchError> {
     let mut fields = Fields(packet.body);
-    let codes = fields.u16().and_then(|_| match version {
-        Version::V311 => Some(()),
-        Version::V5 => fields.properties().map(drop),
-    });
-    codes
-        .map(|()| fields.0)
-        .ok_or(BenchError::Malformed("a truncated SUBACK"))
+    let truncated = || BenchError::Malformed("a truncated SUBACK");
+    let _packet_id = fields.u16().ok_or_else(truncated)?;
+    if version == Version::V5 {
+        fields.properties().ok_or_else(truncated)?;
+    }
+    Ok(fields.0)
 }
 
-/// Whether a session stays when its connection goes.
+/// Whether a session outlives its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Session {
-    /// It begins and ends with the connection, and what there was of it is forgotten.
+    /// The session replaces any earlier one, and ends with the connection.
     Clean,
-    /// It stays for as long as the broker keeps any.
+    /// The session is kept for as long as the broker allows.
     Durable,
 }
 
-/// Who connects, and how.
+/// The fields of a CONNECT.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Connect<'a> {
     pub(crate) version: Version,
@@ -252,19 +277,28 @@ pub(crate) struct Connect<'a> {
 }
 
 impl Connect<'_> {
-    /// Appends it; without keep alive, for a generator that is busy has no time for a PINGREQ.
+    /// Appends the packet. Keep Alive is off, because a busy generator sends no PINGREQ.
     pub(crate) fn put(self, out: &mut Vec<u8>) {
         let clean = self.session == Session::Clean;
-        let flags = u8::from(clean) << 1
-            | u8::from(self.user.is_some()) << 7
-            | u8::from(self.password.is_some()) << 6;
+        let mut flags = 0;
+        if clean {
+            flags |= CLEAN_START;
+        }
+        if self.user.is_some() {
+            flags |= HAS_USER_NAME;
+        }
+        if self.password.is_some() {
+            flags |= HAS_PASSWORD;
+        }
+
         put_packet(out, first::CONNECT, |body| {
             put_string(body, "MQTT");
+            // The protocol level, flags and Keep Alive are followed in 5.0 by the properties.
             match self.version {
                 Version::V311 => body.extend_from_slice(&[4, flags, 0, 0]),
                 Version::V5 if clean => body.extend_from_slice(&[5, flags, 0, 0, 0]),
                 Version::V5 => {
-                    body.extend_from_slice(&[5, flags, 0, 0, 5, 0x11]);
+                    body.extend_from_slice(&[5, flags, 0, 0, 5, SESSION_EXPIRY_INTERVAL]);
                     body.extend_from_slice(&u32::MAX.to_be_bytes());
                 }
             }
@@ -276,7 +310,7 @@ impl Connect<'_> {
     }
 }
 
-/// A message to send over and over; its identifier is filled in where it is sent.
+/// The template of a PUBLISH. The sender fills in the packet identifier.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Publish<'a> {
     pub(crate) version: Version,
@@ -301,10 +335,14 @@ impl Publish<'_> {
         });
     }
 
-    /// Where its parts lie, from the end of the packet.
+    /// Returns the offsets of the packet's parts, counted from its end.
     pub(crate) fn distances(self) -> FromEnd {
-        let properties = usize::from(self.version == Version::V5);
-        let id = self.payload_bytes + properties + 2 * usize::from(self.qos > 0);
+        let properties_bytes = match self.version {
+            Version::V311 => 0,
+            Version::V5 => 1,
+        };
+        let id_bytes = if self.qos > 0 { 2 } else { 0 };
+        let id = self.payload_bytes + properties_bytes + id_bytes;
         FromEnd {
             payload: self.payload_bytes,
             id,
@@ -356,15 +394,16 @@ fn put_packet(out: &mut Vec<u8>, first: u8, fill: impl FnOnce(&mut Vec<u8>)) {
     loop {
         let low = u8::try_from(left & 0x7F).unwrap_or(0);
         left >>= 7;
-        out.push(low | u8::from(left > 0) << 7);
         if left == 0 {
+            out.push(low);
             break;
         }
+        out.push(low | 0x80);
     }
     out.extend_from_slice(&body);
 }
 
-/// Texts here are names of our own and what an option gave, cut where the standard ends.
+/// Appends a string with its length, truncated to the standard's limit of 65,535 bytes.
 fn put_string(out: &mut Vec<u8>, text: &str) {
     let length = u16::try_from(count(text.len())).unwrap_or(u16::MAX);
     out.extend_from_slice(&length.to_be_bytes());
@@ -457,7 +496,7 @@ mod tests {
     #[test]
     fn a_connack_tells_its_limits() {
         let of = |bytes: &[u8], version| {
-            Accepted::of(split(&mut &*bytes).unwrap().unwrap(), version).unwrap()
+            Connack::of(split(&mut &*bytes).unwrap().unwrap(), version).unwrap()
         };
         let old = of(&[0x20, 2, 1, 0], Version::V311);
         assert!(old.session_present);

@@ -1,19 +1,19 @@
-//! Checks across options. An option that would have no effect is an error, because the user would
-//! read it into the results; a scenario's own defaults are exempt from that check.
+//! Checks combinations of options. An option that would have no effect is an error, because the
+//! user would assume that the results reflect it. A scenario's defaults are exempt from that check.
 
 use super::{Acks, ExchangeKind, LINKS_MAX, Options};
 use crate::BenchError;
 use crate::cli::{listed, refuse};
 use crate::consumer::ORDER_BYTES;
 use crate::publisher::STAMP_BYTES;
-use crate::scenario::{Churned, Kind, Then};
+use crate::scenario::{AfterStore, Churned, Kind};
 
 impl Options {
-    /// `given` names the options on the user's command line.
+    /// Validates the options. `given` names those on the user's command line.
     pub(super) fn check(&self, given: &[String]) -> Result<(), BenchError> {
         self.common.check()?;
         for name in given {
-            if let Some(reason) = self.why_unused(name, given) {
+            if let Some(reason) = self.unused_reason(name, given) {
                 return refuse(format!("--{name} has no effect: {reason}"));
             }
         }
@@ -54,7 +54,7 @@ impl Options {
 
     fn check_topology(&self) -> Result<(), BenchError> {
         let queues = self.queue_count;
-        if self.binding_count != queues && !self.exchange.has_others() {
+        if self.binding_count != queues && !self.exchange.allows_non_matching() {
             return refuse("--bindings needs --exchange topic, headers or direct");
         }
         if self.apart && self.exchange != ExchangeKind::Topic {
@@ -96,10 +96,10 @@ impl Options {
         let problem = match self.scenario.kind {
             Kind::Deletion | Kind::Backlog(_) if !confirms => "needs --confirm 1 or more",
             Kind::Deletion if consumes => "does not consume; remove --consumers",
-            Kind::Deletion if !self.exchange.has_others() => {
+            Kind::Deletion if !self.exchange.allows_non_matching() => {
                 "needs --exchange topic, headers or direct"
             }
-            Kind::Backlog(Then::Drain) if !consumes => "needs --consumers 1 or more",
+            Kind::Backlog(AfterStore::Drain) if !consumes => "needs --consumers 1 or more",
             Kind::IdleConnections | Kind::Declare(_) | Kind::Churn(_)
                 if consumes || self.publisher_count > 1 =>
             {
@@ -116,32 +116,37 @@ impl Options {
         refuse(format!("scenario {} {problem}", self.scenario.name))
     }
 
-    fn why_unused(&self, name: &str, given: &[String]) -> Option<String> {
-        let gave = |option: &str| given.iter().any(|one| one == option);
-        let is = |names: &str| listed(names, name);
+    /// Returns the reason that the option `name` has no effect, or `None` if it has one.
+    fn unused_reason(&self, name: &str, given: &[String]) -> Option<String> {
+        let has_message_count = given.iter().any(|option| option == "messages");
+        let is_one_of = |names: &str| listed(names, name);
         let kind = self.scenario.kind;
         let scenario = self.scenario.name;
-        let stores_only = matches!(kind, Kind::Backlog(Then::Delete | Then::Purge));
-        let reason = if is("scenario uri ca-file pid data-dir json quiet") {
+        let stores_only = matches!(kind, Kind::Backlog(AfterStore::Delete | AfterStore::Purge));
+        let reason = if is_one_of("scenario uri ca-file pid data-dir json quiet") {
             return None;
-        } else if is("seconds warmup") && gave("messages") {
+        } else if is_one_of("seconds warmup") && has_message_count {
             "--messages ends the run; remove one of them"
-        } else if is("matches") && !self.exchange.has_patterns() {
+        } else if is_one_of("matches") && !self.exchange.has_patterns() {
             "it is for --exchange topic or headers; use --queues N"
         } else if let Some(used) = only_options(kind) {
+            if is_one_of(used) {
+                return None;
+            }
             let options = used.replace(' ', ", --");
-            return (!is(used)).then(|| {
-                format!("scenario {scenario} uses only --{options}, and those for the broker and the output")
-            });
-        } else if matches!(kind, Kind::Backlog(_)) && is("seconds warmup hold backlog reach")
-            || stores_only && is("consumers ack ack-batch prefetch stamp check-order")
+            return Some(format!(
+                "scenario {scenario} uses only --{options}, and those for the broker and the output"
+            ));
+        } else if (matches!(kind, Kind::Backlog(_))
+            && is_one_of("seconds warmup hold backlog reach"))
+            || (stores_only && is_one_of("consumers ack ack-batch prefetch stamp check-order"))
         {
             "this scenario does not use it"
-        } else if self.consumer_count == 0 && is("ack ack-batch prefetch backlog") {
+        } else if self.consumer_count == 0 && is_one_of("ack ack-batch prefetch backlog") {
             "there are no consumers; add --consumers N"
-        } else if self.expiration.is_some() && is("backlog") {
+        } else if self.expiration.is_some() && is_one_of("backlog") {
             "expired messages are never delivered, so --expiration turns this limit off"
-        } else if self.acks == Acks::Auto && is("ack-batch prefetch") {
+        } else if self.acks == Acks::Auto && is_one_of("ack-batch prefetch") {
             "--ack auto sends no acknowledgements; use --ack manual"
         } else {
             return None;

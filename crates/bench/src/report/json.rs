@@ -1,10 +1,11 @@
-//! Rows as JSON.
+//! Formats the results as JSON.
 
 use super::Row;
 use serde::Serializer as _;
 use serde_json::Value;
 
-/// An array with one object per row and line; what was not measured is `null`.
+/// Returns an array with one object for each row, each on its own line. Unmeasured values are
+/// `null`.
 pub(super) fn json(rows: &[Row]) -> std::io::Result<String> {
     let mut objects = Vec::new();
     for row in rows {
@@ -17,7 +18,7 @@ pub(super) fn json(rows: &[Row]) -> std::io::Result<String> {
 
 #[rustfmt::skip]
 fn fields(row: &Row) -> [(&'static str, Value); 30] {
-    let Row { counts, broker, folder, latency, own, .. } = row;
+    let Row { counts, broker, folder, latency, generator, .. } = row;
     [
         ("scenario", row.scenario.as_str().into()),
         ("load", row.setup.as_str().into()),
@@ -34,20 +35,20 @@ fn fields(row: &Row) -> [(&'static str, Value); 30] {
         ("broker_resident_bytes_before", broker.map(|cost| cost.resident_before).into()),
         ("broker_resident_bytes", broker.map(|cost| cost.resident_after).into()),
         ("broker_resident_bytes_peak", broker.and_then(|cost| cost.resident_peak).into()),
-        ("broker_growth_bytes_per_each", row.growth_per_staying().into()),
+        ("broker_growth_bytes_per_each", row.growth_per_item().into()),
         ("broker_dirtied_bytes", broker.and_then(|cost| cost.dirtied_bytes).into()),
         ("broker_passed_bytes", broker.and_then(|cost| cost.passed_bytes).into()),
         ("disk_written_bytes", row.device_written.into()),
         ("disk_written_bytes_per_published_byte", row.written_per_body_byte().into()),
         ("folder_bytes", folder.map(|folder| folder.end_bytes).into()),
         ("folder_bytes_peak", folder.map(|folder| folder.peak_bytes).into()),
-        ("latency_p50_ns", latency.map(|all| all.p50).into()),
-        ("latency_p99_ns", latency.map(|all| all.p99).into()),
-        ("latency_p999_ns", latency.map(|all| all.p999).into()),
-        ("latency_max_ns", latency.map(|all| all.max).into()),
-        ("own_cpu_share", own.map(|own| own.cpu).into()),
-        ("own_cpu_micros_per_each", row.own_micros_per_done().into()),
-        ("own_waited_share", own.map(|own| own.waited).into()),
+        ("latency_p50_ns", latency.map(|latency| latency.p50).into()),
+        ("latency_p99_ns", latency.map(|latency| latency.p99).into()),
+        ("latency_p999_ns", latency.map(|latency| latency.p999).into()),
+        ("latency_max_ns", latency.map(|latency| latency.max).into()),
+        ("own_cpu_share", generator.map(|generator| generator.cpu).into()),
+        ("own_cpu_micros_per_each", row.generator_micros_per_done().into()),
+        ("own_waited_share", generator.map(|generator| generator.waited).into()),
         ("void", row.void().into()),
     ]
 }

@@ -3,6 +3,12 @@
 use crate::BenchError;
 use crate::blocking::Socket;
 
+const VERSION: u16 = 1;
+const CORRELATION_ID: u32 = 1;
+const RESPONSE_OK: u8 = 1;
+pub(super) const EMPTY_MAP: &[u8] = &[0; 4];
+
+/// The keys that identify commands.
 pub(super) mod key {
     pub(crate) const DECLARE_PUBLISHER: u16 = 0x01;
     pub(crate) const PUBLISH: u16 = 0x02;
@@ -29,12 +35,12 @@ impl Frame {
     pub(super) fn new(key: u16) -> Self {
         Self(Vec::with_capacity(16 << 10))
             .bytes(&key.to_be_bytes())
-            .bytes(&[0, 1])
+            .bytes(&VERSION.to_be_bytes())
     }
 
-    /// Requests go one at a time, so all have the same correlation number.
+    /// Begins a request. Requests are sent one at a time, so all have the same correlation ID.
     pub(super) fn request(key: u16) -> Self {
-        Self::new(key).bytes(&[0, 0, 0, 1])
+        Self::new(key).bytes(&CORRELATION_ID.to_be_bytes())
     }
 
     #[inline]
@@ -60,17 +66,20 @@ impl Client {
     ) -> Result<Self, BenchError> {
         let mut client = Self(Socket::connect(address, 5552)?);
         client.call(
-            Frame::request(key::PEER_PROPERTIES).bytes(&[0; 4]),
+            Frame::request(key::PEER_PROPERTIES).bytes(EMPTY_MAP),
             "PeerProperties",
         )?;
         client.call(Frame::request(key::SASL_HANDSHAKE), "SaslHandshake")?;
         let login = format!("\0{user}\0{password}");
         let plain = Frame::request(key::SASL_AUTHENTICATE).text("PLAIN");
+
+        // The SASL data has a four-byte length, of which `text` writes the lower half.
         client.call(plain.bytes(&[0, 0]).text(&login), "--user and --password")?;
         let (key::TUNE, &[a, b, c, d, ..]) = client.next("Tune")? else {
             return Err(BenchError::Malformed("no Tune frame"));
         };
-        // The broker's frame size, and no heartbeats.
+
+        // The reply accepts the broker's frame size, and turns heartbeats off.
         client.send(Frame::new(key::TUNE).bytes(&[a, b, c, d, 0, 0, 0, 0]))?;
         client.call(Frame::request(key::OPEN).text(virtual_host), "--vhost")?;
         Ok(client)
@@ -87,15 +96,17 @@ impl Client {
     pub(super) fn call(&mut self, request: Frame, what: &'static str) -> Result<(), BenchError> {
         self.send(request)?;
         loop {
+            // A response begins with a four-byte correlation ID and a two-byte code.
             if let (key::RESPONSE.., &[_, _, _, _, _, code, ..]) = self.next(what)? {
-                return (code == 1)
-                    .then_some(())
-                    .ok_or(BenchError::Denied { what, code });
+                if code != RESPONSE_OK {
+                    return Err(BenchError::Denied { what, code });
+                }
+                return Ok(());
             }
         }
     }
 
-    /// The key and the content of the next frame.
+    /// Reads the next frame, and returns its key and content. A `Close` frame is an error.
     pub(super) fn next(&mut self, awaited: &str) -> Result<(u16, &[u8]), BenchError> {
         let size = self.0.read_size(awaited)?;
         let [high, low, _, _, content @ ..] = self.0.read(size, awaited)? else {

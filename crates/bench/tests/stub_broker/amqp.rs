@@ -1,5 +1,5 @@
-//! Flows and backlogs against a stub of a broker: one store for all queues, every message to every
-//! consumer. It refuses to go on where a frame is not what the standard asks for.
+//! Runs the AMQP scenarios against a stub broker. The stub has one store for all queues, delivers
+//! every message to every consumer, and panics on a frame that violates the standard.
 
 use crate::{field, listen, report};
 use std::collections::HashMap;
@@ -40,7 +40,7 @@ fn read_frame(reader: &mut impl Read) -> Option<(u8, u16, Vec<u8>)> {
     Some((head[0], u16::from_be_bytes([head[1], head[2]]), payload))
 }
 
-/// One connection; returns when it ends. Write errors end it too: the peer is gone then.
+/// Serves one connection until a read or a write fails.
 fn serve(mut stream: TcpStream, stub: &Mutex<Stub>) -> Option<()> {
     stream.set_nodelay(true).unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
@@ -101,7 +101,7 @@ fn serve(mut stream: TcpStream, stub: &Mutex<Stub>) -> Option<()> {
     }
 }
 
-/// The header and body frames that follow a publish, as they came.
+/// Reads the header and body frames that follow a publish, and returns them unchanged.
 fn content(reader: &mut impl Read) -> Option<Vec<u8>> {
     let (kind, channel, header) = read_frame(reader)?;
     assert_eq!(kind, 2, "a content header follows");
@@ -148,15 +148,15 @@ impl Consumer {
 }
 
 /// Runs the command line and returns the JSON text and the methods the stub received.
-fn run(words: &str) -> (String, HashMap<(u8, u8), u64>) {
+fn run(args: &str) -> (String, HashMap<(u8, u8), u64>) {
     let (port, stub) = listen(Stub::default(), |stream, stub| _ = serve(stream, stub));
-    let times = if words.contains("--messages") {
+    let times = if args.contains("--messages") {
         ""
     } else {
         "--seconds 1 --warmup 0.05"
     };
     let line = format!(
-        "amqp --uri amqp://127.0.0.1:{port} {times} --json --quiet --pid {} {words}",
+        "amqp --uri amqp://127.0.0.1:{port} {times} --json --quiet --pid {} {args}",
         std::process::id(),
     );
     let text = report(&line).unwrap();
@@ -171,11 +171,11 @@ const BASIC_ACK: (u8, u8) = (60, 80);
 
 #[test]
 fn deliveries_are_counted_and_every_queue_is_deleted() {
-    for words in [
+    for args in [
         "--scenario transient --publishers 2",
         "--scenario fanout --queues 3",
     ] {
-        let (text, methods) = run(words);
+        let (text, methods) = run(args);
         assert!(field(&text, "done").unwrap() > 0.0, "{text}");
         assert!(field(&text, "delivered").unwrap() > 0.0, "{text}");
         assert!(
@@ -183,7 +183,7 @@ fn deliveries_are_counted_and_every_queue_is_deleted() {
             "{text}"
         );
         assert_eq!(field(&text, "confirmed"), Some(0.0));
-        assert_eq!(methods[&QUEUE_DECLARE], methods[&QUEUE_DELETE], "{words}");
+        assert_eq!(methods[&QUEUE_DECLARE], methods[&QUEUE_DELETE], "{args}");
         assert_eq!(methods.get(&BASIC_ACK), None);
     }
 }
@@ -207,11 +207,11 @@ fn manual_acks_are_sent_one_by_one_or_in_batches() {
 
 #[test]
 fn confirms_are_counted_and_timed() {
-    for words in [
+    for args in [
         "--scenario confirm --publishers 3 --confirm 10",
         "--scenario confirm-one",
     ] {
-        let (text, _) = run(words);
+        let (text, _) = run(args);
         assert!(field(&text, "confirmed").unwrap() > 0.0, "{text}");
         assert!(field(&text, "latency_p50_ns").unwrap() > 0.0, "{text}");
     }
@@ -237,8 +237,8 @@ fn delayed_messages_are_timed_from_when_they_are_due() {
 
 #[test]
 fn a_backlog_is_loaded_and_drained_to_the_last_message() {
-    for words in ["--publishers 2", "--ack auto"] {
-        let (text, _) = run(&format!("--scenario drain --messages 5000 {words}"));
+    for args in ["--publishers 2", "--ack auto"] {
+        let (text, _) = run(&format!("--scenario drain --messages 5000 {args}"));
         let (preload, drain) = text.split_once('\n').unwrap();
         assert_eq!(field(preload, "confirmed"), Some(5000.0), "{text}");
         assert_eq!(field(drain, "delivered"), Some(5000.0), "{text}");
@@ -247,7 +247,7 @@ fn a_backlog_is_loaded_and_drained_to_the_last_message() {
 
 #[test]
 fn an_address_where_nobody_answers_is_named() {
-    // Not one that was free a moment ago: another test's stub may get that.
+    // A port that was just freed would not do, because another test's stub could get it.
     let address = "127.0.0.1:1";
     let error = report(&format!("amqp --uri amqp://{address}")).unwrap_err();
     assert!(error.to_string().contains(address), "{error}");

@@ -1,4 +1,4 @@
-//! Loads against stub brokers.
+//! Tests of the load generator against stub brokers.
 
 #![expect(
     clippy::unwrap_used,
@@ -32,7 +32,7 @@ fn report(line: &str) -> Result<String, menzil_bench::BenchError> {
     menzil_bench::report(line.split_whitespace().map(str::to_owned))
 }
 
-/// The first value of a field; `None` where it is `null`.
+/// Returns the first value of a JSON field, or `None` if it is `null`.
 fn field(text: &str, name: &str) -> Option<f64> {
     let (_, rest) = text.split_once(&format!("\"{name}\":")).unwrap();
     rest.split([',', '}']).next().unwrap().parse().ok()

@@ -1,6 +1,6 @@
-//! MQTT loads against a stub of a broker: exact filters and those that end in `#`, durable sessions,
-//! retained messages. It refuses to go on where a packet is not what the standard asks for, and
-//! loses messages where a test wants it to.
+//! Runs the MQTT scenarios against a stub broker. The stub supports exact filters, filters that end
+//! in `#`, persistent sessions and retained messages. It panics on a packet that violates the
+//! standard, and can drop messages for a test.
 
 use crate::{field, listen, report};
 use std::collections::{BTreeMap, HashMap};
@@ -14,9 +14,9 @@ struct Stub {
     retained: BTreeMap<Vec<u8>, Vec<u8>>,
     /// How often each packet type was received.
     packets: HashMap<u8, u64>,
-    /// One of so many deliveries is lost.
+    /// Every Nth delivery is dropped.
     loses: Option<u64>,
-    /// Clients are refused after so many.
+    /// The number of clients after which further ones are refused.
     accepts: Option<u64>,
     delivered: u64,
     accepted: u64,
@@ -101,7 +101,7 @@ fn string<'a>(rest: &mut &'a [u8]) -> &'a [u8] {
     )
 }
 
-/// One connection; returns whose it was when it ends.
+/// Serves one connection until it ends, and returns its client identifier.
 fn serve(mut stream: TcpStream, stub: &Mutex<Stub>) -> Vec<u8> {
     stream.set_nodelay(true).unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
@@ -269,7 +269,8 @@ impl Session {
         self.write(&bytes);
     }
 
-    /// A client that is gone is noticed where its packets are read.
+    /// Writes to the client. Errors are ignored, because the reading thread notices a
+    /// disconnection.
     fn write(&mut self, bytes: &[u8]) {
         if let Some(stream) = &mut self.stream {
             drop(stream.write_all(bytes));
@@ -277,7 +278,7 @@ impl Session {
     }
 }
 
-/// Shared groups have one member here.
+/// Whether a filter matches a topic. Shared subscriptions have only one member in these tests.
 fn matches(filter: &[u8], topic: &[u8]) -> bool {
     let filter = match filter.strip_prefix(b"$share/") {
         Some(rest) => &rest[rest.iter().position(|byte| *byte == b'/').unwrap() + 1..],
@@ -290,9 +291,9 @@ fn matches(filter: &[u8], topic: &[u8]) -> bool {
 }
 
 /// Runs the command line and returns the rows as JSON and what the stub has seen.
-fn run(stub: Stub, words: &str) -> (Vec<String>, Arc<Mutex<Stub>>) {
+fn run(stub: Stub, args: &str) -> (Vec<String>, Arc<Mutex<Stub>>) {
     let (port, stub) = start(stub);
-    let line = format!("mqtt --connect 127.0.0.1:{port} --json --quiet {words}");
+    let line = format!("mqtt --connect 127.0.0.1:{port} --json --quiet {args}");
     let text = report(&line).unwrap();
     (text.lines().map(str::to_owned).collect(), stub)
 }
@@ -300,7 +301,7 @@ fn run(stub: Stub, words: &str) -> (Vec<String>, Arc<Mutex<Stub>>) {
 #[test]
 fn messages_of_every_qos_and_version_are_counted_and_none_is_lost() {
     for version in ["3.1.1", "5"] {
-        for words in [
+        for args in [
             "--scenario qos0",
             "--scenario qos1 --publishers 2",
             "--scenario qos2",
@@ -310,16 +311,16 @@ fn messages_of_every_qos_and_version_are_counted_and_none_is_lost() {
         ] {
             let (rows, _) = run(
                 Stub::default(),
-                &format!("{words} --version {version} --seconds 1 --warmup 0.05"),
+                &format!("{args} --version {version} --seconds 1 --warmup 0.05"),
             );
-            assert!(field(&rows[0], "done").unwrap() > 0.0, "{words}: {rows:?}");
-            assert_eq!(field(&rows[0], "lost"), Some(0.0), "{words}: {rows:?}");
+            assert!(field(&rows[0], "done").unwrap() > 0.0, "{args}: {rows:?}");
+            assert_eq!(field(&rows[0], "lost"), Some(0.0), "{args}: {rows:?}");
         }
     }
 }
 
 #[test]
-fn what_a_broker_loses_is_told() {
+fn lost_messages_are_reported() {
     let loses = |each| Stub {
         loses: Some(each),
         ..Stub::default()
@@ -327,7 +328,7 @@ fn what_a_broker_loses_is_told() {
     let (rows, _) = run(loses(10), "--scenario qos0 --messages 1000");
     assert_eq!(field(&rows[0], "delivered"), Some(900.0), "{rows:?}");
     assert_eq!(field(&rows[0], "lost"), Some(100.0), "{rows:?}");
-    // More is missing than the backlog allows: the run goes on all the same.
+    // The run continues even if more messages are lost than the backlog limit allows.
     let (rows, _) = run(loses(2), "--scenario qos1 --messages 100 --backlog 20");
     assert_eq!(field(&rows[0], "lost"), Some(50.0), "{rows:?}");
 }
@@ -344,7 +345,7 @@ fn latencies_are_of_deliveries_where_messages_have_their_time() {
 }
 
 #[test]
-fn sessions_that_were_away_come_back_for_everything() {
+fn offline_sessions_receive_all_messages() {
     let (rows, stub) = run(
         Stub::default(),
         "--scenario drain --messages 3000 --subscribers 2 --publishers 2",
@@ -379,16 +380,16 @@ fn retained_messages_are_set_read_and_deleted() {
 }
 
 #[test]
-fn crowds_come_stay_and_come_back() {
-    for words in [
+fn many_clients_connect_and_reconnect() {
+    for args in [
         "--scenario idle-connections --connections 100 --filters 3",
         "--scenario idle-sessions --sessions 100 --version 5",
         "--scenario storm --connections 100 --ramp 1000",
         "--scenario storm --connections 100 --ramp 1000 --version 5",
     ] {
-        let (rows, _) = run(Stub::default(), words);
-        assert_eq!(field(&rows[0], "done"), Some(100.0), "{words}: {rows:?}");
-        assert_eq!(field(&rows[0], "lost"), Some(0.0), "{words}: {rows:?}");
+        let (rows, _) = run(Stub::default(), args);
+        assert_eq!(field(&rows[0], "done"), Some(100.0), "{args}: {rows:?}");
+        assert_eq!(field(&rows[0], "lost"), Some(0.0), "{args}: {rows:?}");
         assert!(field(&rows[0], "latency_p50_ns").unwrap() > 0.0);
     }
     let refuses = Stub {
@@ -420,10 +421,10 @@ fn a_refusal_and_an_address_where_nobody_answers_are_named() {
     let answer = |line: String| report(&line).unwrap_err().to_string();
     let text = answer(format!("mqtt --connect 127.0.0.1:{port}"));
     assert!(text.contains("CONNECT") && text.contains("0x03"), "{text}");
-    // Not one that was free a moment ago: another test's stub may get that.
+    // A port that was just freed would not do, because another test's stub could get it.
     let address = "127.0.0.1:1";
-    for words in ["", "--scenario storm", "--scenario idle-connections"] {
-        let text = answer(format!("mqtt --connect {address} {words}"));
+    for args in ["", "--scenario storm", "--scenario idle-connections"] {
+        let text = answer(format!("mqtt --connect {address} {args}"));
         assert!(text.contains(address), "{text}");
     }
 }

@@ -1,4 +1,5 @@
-//! amqprs, without message IDs. It has no future per message, so only the last ack is kept.
+//! Publishes with amqprs, without message IDs. The library has no future for each message, so the
+//! program tracks the last acknowledged delivery tag.
 
 use amqprs::callbacks::ChannelCallback;
 use amqprs::channel::{BasicPublishArguments, Channel, ConfirmSelectArguments};
@@ -16,16 +17,21 @@ async fn main() -> Outcome {
     let channel = connection.open_channel(None).await?;
     let (sender, mut last_ack) = watch::channel(0);
     channel.register_callback(Acks(Some(sender))).await?;
-    channel.confirm_select(ConfirmSelectArguments::default()).await?;
+    channel
+        .confirm_select(ConfirmSelectArguments::default())
+        .await?;
     let mut sequence = 0;
     let publish = async || {
         let mut properties = BasicProperties::default();
         properties.with_delivery_mode(load.delivery_mode);
         let destination = BasicPublishArguments::new("", QUEUE);
-        channel.basic_publish(properties, BODY.to_vec(), destination).await?;
+        channel
+            .basic_publish(properties, BODY.to_vec(), destination)
+            .await?;
         sequence += 1;
         Ok(sequence)
     };
+
     let confirmed = async |sequence| {
         last_ack.wait_for(|last| *last >= sequence).await?;
         Ok(())
@@ -33,7 +39,8 @@ async fn main() -> Outcome {
     load.run(publish, confirmed).await
 }
 
-/// The sender is dropped at a failure.
+/// Reports the last acknowledged delivery tag. A nack or a close drops the sender, which ends the
+/// run.
 struct Acks(Option<watch::Sender<u64>>);
 
 #[async_trait::async_trait]

@@ -1,11 +1,11 @@
-//! What an ordinary client library sees of a broker: confirms pipelined and one by one, on one
-//! connection and on eight, and the way from end to end.
+//! Measures a broker through an ordinary client library: pipelined and single confirms, on one
+//! connection and on eight, and the latency and rate from publisher to consumer.
 //!
 //! ```text
 //! lapin-measures amqp://guest:guest@127.0.0.1:5672/%2f [SECONDS] [QUEUE-TYPE]
 //! ```
-//! Prints one JSON object. The client is most of the cost here: compare brokers, and do not take
-//! the rates for what a broker can do.
+//! It prints one JSON object. The client causes most of the cost, so the rates serve to compare
+//! brokers and are not a broker's maximum.
 
 use futures_lite::StreamExt as _;
 use lapin::options::{
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Confirms on their way per connection, as few clients allow more.
+/// The most unconfirmed messages on a connection. Few clients allow more.
 const WINDOW: usize = 1000;
 /// Messages published and not delivered yet.
 const BACKLOG: usize = 10_000;
@@ -38,17 +38,18 @@ struct Load {
 
 #[tokio::main]
 async fn main() -> Result<(), Failure> {
-    let mut words = std::env::args().skip(1);
-    let uri = words
+    let mut args = std::env::args().skip(1);
+    let uri = args
         .next()
         .unwrap_or_else(|| "amqp://guest:guest@127.0.0.1:5672/%2f".to_owned());
-    let seconds = words.next().map_or(Ok(3.0), |text| text.parse())?;
+    let seconds = args.next().map_or(Ok(3.0), |text| text.parse())?;
     let load = Arc::new(Load {
         uri,
         time: Duration::try_from_secs_f64(seconds)?,
-        queue_type: words.next(),
+        queue_type: args.next(),
         queue: format!("bench.lapin.{}", std::process::id()).into(),
     });
+
     let setup = load.channel().await?;
     load.declare(&setup).await?;
     let figures = load.clone().measure().await;
@@ -126,7 +127,7 @@ impl Load {
             .await?)
     }
 
-    /// Confirmed messages per second, pipelined on each of so many connections.
+    /// Measures confirmed messages per second, with pipelined publishes on each connection.
     async fn confirm_rate(self: Arc<Self>, connections: u32, mode: u8) -> Result<f64, Failure> {
         let mut channels = Vec::new();
         for _ in 0..connections {
@@ -150,27 +151,27 @@ impl Load {
         mode: u8,
         start: Instant,
     ) -> Result<u32, Failure> {
-        let mut open = VecDeque::new();
+        let mut unconfirmed = VecDeque::new();
         let mut confirmed = 0;
         while start.elapsed() < self.time {
-            open.push_back(self.publish(&channel, mode).await?);
-            if open.len() >= WINDOW
-                && let Some(oldest) = open.pop_front()
+            unconfirmed.push_back(self.publish(&channel, mode).await?);
+            if unconfirmed.len() >= WINDOW
+                && let Some(oldest) = unconfirmed.pop_front()
             {
                 confirmed += acknowledged(oldest.await?)?;
             }
         }
-        for rest in open {
-            confirmed += acknowledged(rest.await?)?;
+        for confirm in unconfirmed {
+            confirmed += acknowledged(confirm.await?)?;
         }
         Ok(confirmed)
     }
 
-    /// From publish to confirm of a durable message, one at a time; µs.
+    /// Measures the median time in µs from the publish of one persistent message to its confirm.
     async fn confirm_p50(&self) -> Result<f64, Failure> {
         let channel = self.confirming().await?;
         let start = Instant::now();
-let mut times = Vec::new();
+        let mut times = Vec::new();
         while start.elapsed() < self.time {
             let sent = Instant::now();
             acknowledged(self.publish(&channel, PERSISTENT).await?.await?)?;
@@ -195,12 +196,13 @@ let mut times = Vec::new();
             .await?)
     }
 
-    /// From publish to delivery on another connection, one at a time; µs.
+    /// Measures the median time in µs from the publish of one message to its delivery on another
+    /// connection.
     async fn end_to_end_p50(&self) -> Result<f64, Failure> {
         let mut consumer = self.consumer().await?;
         let channel = self.channel().await?;
         let start = Instant::now();
-let mut times = Vec::new();
+        let mut times = Vec::new();
         while start.elapsed() < self.time {
             let sent = Instant::now();
             let _unconfirmed = self.publish(&channel, TRANSIENT).await?;
@@ -217,28 +219,30 @@ let mut times = Vec::new();
     async fn end_to_end_rate(self: &Arc<Self>) -> Result<f64, Failure> {
         let mut consumer = self.consumer().await?;
         let channel = self.channel().await?;
-        let room = Arc::new(Semaphore::new(BACKLOG));
+        let permits = Arc::new(Semaphore::new(BACKLOG));
         let load = self.clone();
-let taken = room.clone();
+        let publisher_permits = permits.clone();
         let publisher = tokio::spawn(async move {
-            while let Ok(place) = taken.acquire().await {
-                place.forget();
+            while let Ok(permit) = publisher_permits.acquire().await {
+                permit.forget();
                 let _unconfirmed = load.publish(&channel, TRANSIENT).await?;
             }
             Ok::<(), Failure>(())
         });
+
         let start = Instant::now();
-let mut delivered = 0u32;
+        let mut delivered = 0u32;
         while start.elapsed() < self.time {
             consumer
                 .next()
                 .await
                 .ok_or("the consumer was cancelled")??;
             delivered += 1;
-            room.add_permits(1);
+            permits.add_permits(1);
         }
+
         let rate = f64::from(delivered) / start.elapsed().as_secs_f64();
-        room.close();
+        permits.close();
         publisher.await??;
         Ok(rate)
     }

@@ -1,4 +1,4 @@
-//! lapin, without message IDs.
+//! Publishes with lapin, without message IDs.
 
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::{BasicProperties, Connection, ConnectionProperties, PublisherConfirm};
@@ -9,7 +9,9 @@ async fn main() -> Outcome {
     let load = Load::from_arguments()?;
     let connection = Connection::connect(&load.url(), ConnectionProperties::default()).await?;
     let channel = connection.create_channel().await?;
-    channel.confirm_select(ConfirmSelectOptions::default()).await?;
+    channel
+        .confirm_select(ConfirmSelectOptions::default())
+        .await?;
     let publish = async || {
         let properties = BasicProperties::default().with_delivery_mode(load.delivery_mode);
         let options = BasicPublishOptions::default();
@@ -17,8 +19,10 @@ async fn main() -> Outcome {
         Ok(sent.await?)
     };
     let confirmed = async |confirm: PublisherConfirm| {
-        let is_ack = confirm.await?.is_ack();
-        is_ack.then_some(()).ok_or_else(|| "got a nack".into())
+        if !confirm.await?.is_ack() {
+            return Err("got a nack".into());
+        }
+        Ok(())
     };
     load.run(publish, confirmed).await
 }

@@ -1,5 +1,5 @@
-//! `menzil-client` with its defaults: every message is mandatory, gets an ID and is kept until its
-//! confirm.
+//! Publishes with the defaults of `menzil-client`: every message is mandatory, gets an ID and is
+//! kept until its confirm.
 
 use menzil_bench_clients::{BODY, Load, Outcome, QUEUE};
 use menzil_client::{ConnectOptions, Message, Publisher, PublisherOptions};

@@ -1,8 +1,8 @@
-//! Many clients that each shake hands, perhaps subscribe, and stay or go: all at once as far as the
-//! rate and the number of open handshakes let them.
+//! Connects many clients concurrently, within limits on the rate and on open handshakes. Each
+//! client can subscribe, and then stays connected or disconnects.
 
 use super::options::Options;
-use super::wire::{self, Accepted, DISCONNECT, Session, kind};
+use super::wire::{self, Connack, DISCONNECT, Session, kind};
 use crate::BenchError;
 use crate::connection::Connection;
 use crate::engine::Activity;
@@ -18,39 +18,39 @@ use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-/// Handshakes that are open at once. Brokers listen with a backlog of a hundred and more, and a
-/// client that finds it full waits for a second.
+/// The most concurrent handshakes. It is below brokers' usual listen backlog of 100 or more,
+/// because a client that finds the backlog full waits for a second.
 const OPEN_MAX: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const EVENTS_AT_ONCE: usize = 256;
 
-/// What every client of a crowd does.
+/// The number of clients, and what each of them does.
 pub(crate) struct Plan<'a> {
     pub(crate) clients: u64,
     pub(crate) client_id: &'a dyn Fn(u64) -> String,
     pub(crate) session: Session,
-    /// The filters it subscribes to; none of nothing.
+    /// Returns a client's topic filters. Without any, the client sends no SUBSCRIBE.
     pub(crate) filters: &'a dyn Fn(u64) -> Vec<String>,
-    /// It keeps its connection.
-    pub(crate) stays: bool,
-    /// Its session must be there.
-    pub(crate) returns: bool,
+    /// Whether the clients keep their connections.
+    pub(crate) stays_connected: bool,
+    /// Whether the broker must already have each client's session.
+    pub(crate) expects_session: bool,
 }
 
-/// What came of a crowd.
+/// The result of connecting all clients.
 pub(crate) struct Outcome {
-    /// The connections of those that stay.
+    /// The connections that were kept open.
     pub(crate) held: Vec<TcpStream>,
     pub(crate) done: u64,
-    /// Refused, ended or left without an answer; or, where they return, without their session.
+    /// The clients that were refused, disconnected or not answered, or whose session was missing.
     pub(crate) refused: u64,
-    /// The last reason code that refused one.
+    /// The reason code of the last refusal.
     pub(crate) code: Option<u8>,
-    /// From the begin of a connection to its CONNACK.
+    /// The time from the start of a connection to its CONNACK.
     pub(crate) latency: Histogram,
 }
 
-/// How far a client is.
+/// The stage of a client's handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Connecting,
@@ -67,24 +67,25 @@ struct Client {
     written: usize,
 }
 
-struct Crowd<'a> {
+struct Connector<'a> {
     options: &'a Options,
     plan: Plan<'a>,
     poll: OwnedFd,
-    /// Those whose handshake is open, each at its place.
+    /// The clients whose handshake is in progress, by slot.
     open: Vec<Option<Client>>,
+    /// The unused slots of `open`.
     free: Vec<usize>,
     begun: u64,
     outcome: Outcome,
 }
 
-/// Lets all of them come.
+/// Connects all clients of the plan.
 pub(crate) fn run(
     options: &Options,
     plan: Plan<'_>,
     progress: &mut Progress,
 ) -> Result<Outcome, BenchError> {
-    let mut crowd = Crowd {
+    let mut connector = Connector {
         options,
         plan,
         poll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
@@ -99,48 +100,51 @@ pub(crate) fn run(
             latency: Histogram::new(),
         },
     };
+
     let start = Instant::now();
-    let mut activity = Activity::new(crowd.finished());
+    let mut activity = Activity::new(connector.finished());
     let mut events = Vec::with_capacity(EVENTS_AT_ONCE);
-    while crowd.finished() < crowd.plan.clients {
-        let due = crowd.due(start.elapsed());
-        while crowd.begun < due && !crowd.free.is_empty() {
-            crowd.begin()?;
+    while connector.finished() < connector.plan.clients {
+        let due = connector.due(start.elapsed());
+        while connector.begun < due && !connector.free.is_empty() {
+            connector.begin()?;
         }
-        crowd.wait(&mut events, start.elapsed())?;
+        connector.wait(&mut events, start.elapsed())?;
         for event in events.drain(..) {
             let data = event.data;
-            crowd.advance(length(data.u64()));
+            connector.advance(length(data.u64()));
         }
-        activity.update(crowd.finished());
-        if activity.idle_for() >= TIMEOUT && crowd.free.len() < OPEN_MAX {
-            crowd.give_up();
+        activity.update(connector.finished());
+        if activity.idle_for() >= TIMEOUT && connector.free.len() < OPEN_MAX {
+            connector.give_up();
         }
-        let finished = crowd.finished();
-        progress.count(finished, Some(crowd.plan.clients), "clients");
+        let finished = connector.finished();
+        progress.count(finished, Some(connector.plan.clients), "clients");
     }
     progress.end();
-    Ok(crowd.outcome)
+    Ok(connector.outcome)
 }
 
-impl Crowd<'_> {
+impl Connector<'_> {
     fn finished(&self) -> u64 {
         self.outcome.done + self.outcome.refused
     }
 
-    /// How many may have begun by then.
+    /// Returns how many clients the rate allows to have started after `elapsed`.
     fn due(&self, elapsed: Duration) -> u64 {
-        let all = self.plan.clients;
-        self.options.ramp.map_or(all, |per_second| {
+        let total = self.plan.clients;
+        self.options.ramp.map_or(total, |per_second| {
             let due = u128::from(nanos(elapsed)) * u128::from(per_second) / 1_000_000_000;
-            u64::try_from(due + 1).unwrap_or(all).min(all)
+            u64::try_from(due + 1).unwrap_or(total).min(total)
         })
     }
 
-    /// Until a socket is ready or the next client is due.
+    /// Waits until a socket is ready or the next client is due.
     fn wait(&mut self, events: &mut Vec<Event>, elapsed: Duration) -> Result<(), BenchError> {
         let mut wait = Duration::from_secs(1);
-        if let Some(per_second) = self.options.ramp.filter(|_| self.begun < self.plan.clients) {
+        if let Some(per_second) = self.options.ramp
+            && self.begun < self.plan.clients
+        {
             let next = u128::from(self.begun) * 1_000_000_000 / u128::from(per_second);
             let next = Duration::from_nanos(u64::try_from(next).unwrap_or(u64::MAX));
             if !self.free.is_empty() {
@@ -161,7 +165,7 @@ impl Crowd<'_> {
         self.begun += 1;
         let stream = match self.connect() {
             Ok(stream) => stream,
-            // The first one tells whether anybody listens there.
+            // If the first client fails, the address is probably wrong.
             Err(error) if number == 0 => {
                 return Err(BenchError::Connect {
                     address: self.options.address.to_string(),
@@ -173,17 +177,18 @@ impl Crowd<'_> {
                 return Ok(());
             }
         };
+
         let id = (self.plan.client_id)(number);
         let mut output = Vec::new();
         self.options
             .connect(&id, self.plan.session)
             .put(&mut output);
-        let Some(place) = self.free.pop() else {
+        let Some(slot) = self.free.pop() else {
             return Ok(());
         };
         let flags = EventFlags::IN | EventFlags::OUT | EventFlags::ET;
-        epoll::add(&self.poll, &stream, EventData::new_u64(count(place)), flags)?;
-        if let Some(open) = self.open.get_mut(place) {
+        epoll::add(&self.poll, &stream, EventData::new_u64(count(slot)), flags)?;
+        if let Some(open) = self.open.get_mut(slot) {
             *open = Some(Client {
                 stream,
                 number,
@@ -197,7 +202,7 @@ impl Crowd<'_> {
         Ok(())
     }
 
-    /// A connection whose handshake goes on by itself.
+    /// Starts a TCP connection without waiting for it to be established.
     fn connect(&self) -> std::io::Result<TcpStream> {
         let family = if self.options.address.is_ipv4() {
             AddressFamily::INET
@@ -215,13 +220,13 @@ impl Crowd<'_> {
         Ok(stream)
     }
 
-    fn advance(&mut self, place: usize) {
-        let Some(mut client) = self.open.get_mut(place).and_then(Option::take) else {
+    fn advance(&mut self, slot: usize) {
+        let Some(mut client) = self.open.get_mut(slot).and_then(Option::take) else {
             return;
         };
         match self.exchange(&mut client) {
             Ok(false) => {
-                if let Some(open) = self.open.get_mut(place) {
+                if let Some(open) = self.open.get_mut(slot) {
                     *open = Some(client);
                 }
                 return;
@@ -234,10 +239,10 @@ impl Crowd<'_> {
                 self.outcome.refused += 1;
             }
         }
-        self.free.push(place);
+        self.free.push(slot);
     }
 
-    /// Writes and reads what there is; true once the client is through.
+    /// Writes and reads as much as possible. Returns true once the client's handshake is complete.
     fn exchange(&mut self, client: &mut Client) -> Result<bool, BenchError> {
         if !client.flush()? {
             return Ok(false);
@@ -248,8 +253,8 @@ impl Crowd<'_> {
         while let Some(packet) = wire::split(&mut rest)? {
             match (client.step, packet.kind()) {
                 (Step::Connecting, kind::CONNACK) => {
-                    let accepted = Accepted::of(packet, self.options.version)?;
-                    self.greet(client, accepted)?;
+                    let connack = Connack::of(packet, self.options.version)?;
+                    self.check_connack(client, connack)?;
                     let filters = (self.plan.filters)(client.number);
                     if filters.is_empty() {
                         return Ok(true);
@@ -263,7 +268,7 @@ impl Crowd<'_> {
                 }
                 (Step::Subscribing, kind::SUBACK) => {
                     let codes = wire::granted(packet, self.options.version)?;
-                    return match codes.iter().find(|code| **code >= 0x80) {
+                    return match codes.iter().find(|code| **code >= wire::FAILURE_CODE_MIN) {
                         None => Ok(true),
                         Some(code) => Err(BenchError::Denied {
                             what: "SUBSCRIBE",
@@ -274,6 +279,7 @@ impl Crowd<'_> {
                 _ => {}
             }
         }
+
         client.input = rest.to_vec();
         if ended {
             return Err(BenchError::HungUp);
@@ -281,14 +287,14 @@ impl Crowd<'_> {
         Ok(false)
     }
 
-    fn greet(&mut self, client: &Client, accepted: Accepted) -> Result<(), BenchError> {
-        if accepted.code != 0 {
+    fn check_connack(&mut self, client: &Client, connack: Connack) -> Result<(), BenchError> {
+        if connack.code != 0 {
             return Err(BenchError::Denied {
                 what: "CONNECT",
-                code: accepted.code,
+                code: connack.code,
             });
         }
-        if self.plan.returns && !accepted.session_present {
+        if self.plan.expects_session && !connack.session_present {
             return Err(BenchError::Malformed("a CONNACK without Session Present"));
         }
         self.outcome
@@ -299,29 +305,30 @@ impl Crowd<'_> {
 
     fn finish(&mut self, client: Client) {
         self.outcome.done += 1;
-        if self.plan.stays {
-            // An error leaves it watched, which does no harm.
+        if self.plan.stays_connected {
+            // After an error the socket stays registered, which is harmless.
             let _ = epoll::delete(&self.poll, &client.stream);
             self.outcome.held.push(client.stream);
         } else {
-            // A socket that just answered takes two bytes.
+            // The send buffer has room for these two bytes, because the broker has just answered.
             let _ = Connection::write(&client.stream, DISCONNECT);
         }
     }
 
-    /// Those that got no answer are taken for refused.
+    /// Counts all unanswered clients as refused.
     fn give_up(&mut self) {
-        for (place, open) in self.open.iter_mut().enumerate() {
-            if open.take().is_some() {
+        for (slot, open) in self.open.iter_mut().enumerate() {
+            if open.is_some() {
+                *open = None;
                 self.outcome.refused += 1;
-                self.free.push(place);
+                self.free.push(slot);
             }
         }
     }
 }
 
 impl Client {
-    /// Whether all is written.
+    /// Writes the pending output. Returns true if all of it was written.
     fn flush(&mut self) -> Result<bool, BenchError> {
         while let Some(rest @ [_, ..]) = self.output.get(self.written..) {
             match Connection::write(&self.stream, rest) {
@@ -336,7 +343,7 @@ impl Client {
         Ok(true)
     }
 
-    /// Reads what there is; true at the end of the connection.
+    /// Reads the available input. Returns true if the broker has closed the connection.
     fn fill(&mut self) -> Result<bool, BenchError> {
         let mut bytes = [0; 512];
         loop {

@@ -1,27 +1,29 @@
-//! Publishes that are on their way with QoS 1 or 2, by packet identifier.
+//! Tracks unacknowledged publishes with QoS 1 or 2, by packet identifier.
 
 use crate::BenchError;
 use crate::numbers::count;
 use std::collections::VecDeque;
 
-/// How far the exchange of one identifier is.
+/// The state of one packet identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Free,
-    /// Sent; PUBACK or PUBREC is to come.
+    /// The PUBLISH was sent, and a PUBACK or PUBREC is expected.
     Published,
-    /// PUBREC came and PUBREL went; PUBCOMP is to come.
+    /// The PUBREL was sent, and a PUBCOMP is expected.
     Released,
 }
 
-/// As many identifiers as the window has, from 1, each taken again in turn.
+/// The packet identifiers from 1 to the window size, which are reused in the order of their
+/// release.
 #[derive(Debug)]
-pub(crate) struct Flight {
+pub(crate) struct InFlight {
+    /// The state and the send time of each identifier.
     steps: Vec<(Step, u64)>,
     free: VecDeque<u16>,
 }
 
-impl Flight {
+impl InFlight {
     pub(crate) fn new(window: u16) -> Self {
         Self {
             steps: vec![(Step::Free, 0); usize::from(window)],
@@ -38,7 +40,7 @@ impl Flight {
         count(self.steps.len() - self.free.len())
     }
 
-    /// Takes an identifier for a message that is sent `now`; 0 where there is none.
+    /// Allocates an identifier for a message that is sent at `now`. Returns 0 if none is free.
     pub(crate) fn begin(&mut self, now: u64) -> u16 {
         let Some(id) = self.free.pop_front() else {
             return 0;
@@ -49,7 +51,7 @@ impl Flight {
         id
     }
 
-    /// PUBREC came: the PUBREL is to go.
+    /// Records a PUBREC, which the caller answers with a PUBREL.
     pub(crate) fn release(&mut self, id: u16) -> Result<(), BenchError> {
         let (step, _) = self.step(id)?;
         match step {
@@ -59,7 +61,7 @@ impl Flight {
         Ok(())
     }
 
-    /// Its last acknowledgement came, or one that refuses it. Returns when it was sent.
+    /// Frees an identifier after its final acknowledgement or a refusal. Returns the send time.
     pub(crate) fn end(&mut self, id: u16) -> Result<u64, BenchError> {
         let (step, sent) = self.step(id)?;
         if *step == Step::Free {
@@ -85,19 +87,19 @@ mod tests {
 
     #[test]
     fn an_identifier_is_free_again_after_its_last_acknowledgement() {
-        let mut flight = Flight::new(2);
+        let mut in_flight = InFlight::new(2);
         assert_eq!(
-            (flight.begin(5), flight.begin(6), flight.begin(7)),
+            (in_flight.begin(5), in_flight.begin(6), in_flight.begin(7)),
             (1, 2, 0)
         );
-        assert_eq!((flight.free(), flight.outstanding()), (0, 2));
-        flight.release(2).unwrap();
-        assert!(flight.release(2).is_err());
-        assert_eq!(flight.end(2).unwrap(), 6);
-        assert_eq!(flight.begin(8), 2);
-        assert_eq!(flight.end(1).unwrap(), 5);
+        assert_eq!((in_flight.free(), in_flight.outstanding()), (0, 2));
+        in_flight.release(2).unwrap();
+        assert!(in_flight.release(2).is_err());
+        assert_eq!(in_flight.end(2).unwrap(), 6);
+        assert_eq!(in_flight.begin(8), 2);
+        assert_eq!(in_flight.end(1).unwrap(), 5);
         for id in [0, 1, 3] {
-            assert!(flight.end(id).is_err(), "{id}");
+            assert!(in_flight.end(id).is_err(), "{id}");
         }
     }
 }

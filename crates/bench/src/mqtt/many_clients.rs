@@ -1,6 +1,7 @@
-//! Clients that come and stay, sessions that stay alone, and clients that all come back.
+//! The MQTT scenarios with many clients: idle connections, offline sessions and a reconnection
+//! storm.
 
-use super::crowd::{self, Outcome, Plan};
+use super::connector::{self, Outcome, Plan};
 use super::flow;
 use super::link::Link;
 use super::names::Names;
@@ -15,19 +16,20 @@ use std::io::ErrorKind;
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// How long what was on its way may take to come to rest before memory is read.
-const REST: Duration = Duration::from_secs(1);
+/// The time that the broker gets to finish its pending work before its memory is read.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Opens connections and keeps them until the end.
 pub(super) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
     let names = Names::of(options.name.as_deref());
-    let all = options.connection_count;
-    allow_files(all)?;
+    let total = options.connection_count;
+    allow_files(total)?;
     probe(options, &names)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
+
     let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let plan = Plan {
-        clients: all,
+        clients: total,
         client_id: &|number| names.client('i', number),
         session: Session::Clean,
         filters: &|number| {
@@ -35,16 +37,17 @@ pub(super) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
             let numbers = first..first + options.filter_count;
             numbers.map(|topic| names.topic(topic)).collect()
         },
-        stays: true,
-        returns: false,
+        stays_connected: true,
+        expects_session: false,
     };
-    let outcome = crowd::run(options, plan, &mut progress)?;
-    let reading = meter.stop()?.after_rest(REST)?;
-    // Whoever is still there at the end was not disconnected meanwhile.
+
+    let outcome = connector::run(options, plan, &mut progress)?;
+    let reading = meter.stop()?.after_settling(SETTLE_TIME)?;
+    // Connections that the broker has closed meanwhile count as lost.
     let ended = outcome.held.iter().filter(|stream| has_ended(stream));
     let ended = crate::numbers::count(ended.count());
     Ok(vec![Row {
-        staying: Some(outcome.done),
+        items_kept: Some(outcome.done),
         lost: Some(outcome.refused + ended),
         ..row(
             options,
@@ -55,17 +58,17 @@ pub(super) fn connections(options: &Options) -> Result<Vec<Row>, BenchError> {
     }])
 }
 
-/// Durable sessions that subscribe and leave.
+/// Creates persistent sessions that subscribe and disconnect.
 pub(super) fn sessions(options: &Options) -> Result<Vec<Row>, BenchError> {
     let names = Names::of(options.name.as_deref());
     allow_files(1000)?;
     probe(options, &names)?;
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
-    let outcome = store(options, &names, options.session_count, false, &mut progress)?;
-    let reading = meter.stop()?.after_rest(REST)?;
+    let outcome = create_sessions(options, &names, options.session_count, false, &mut progress)?;
+    let reading = meter.stop()?.after_settling(SETTLE_TIME)?;
     let row = Row {
-        staying: Some(outcome.done),
+        items_kept: Some(outcome.done),
         lost: Some(outcome.refused),
         ..row(
             options,
@@ -75,42 +78,45 @@ pub(super) fn sessions(options: &Options) -> Result<Vec<Row>, BenchError> {
         )
     };
     if !options.keep {
-        forget(options, &names, options.session_count, &mut progress)?;
+        delete_sessions(options, &names, options.session_count, &mut progress)?;
     }
     Ok(vec![row])
 }
 
-/// All clients lose their connections, and come back to their sessions.
+/// Drops the connections of all clients, and measures how they resume their sessions.
 pub(super) fn storm(options: &Options) -> Result<Vec<Row>, BenchError> {
     let names = Names::of(options.name.as_deref());
-    let all = options.connection_count;
-    allow_files(all)?;
+    let total = options.connection_count;
+    allow_files(total)?;
     probe(options, &names)?;
     let mut progress = Progress::new("connect", options.common.quiet);
     let unpaced = Options {
         ramp: None,
         ..options.clone()
     };
-    let before = store(&unpaced, &names, all, true, &mut progress)?;
+
+    let before = create_sessions(&unpaced, &names, total, true, &mut progress)?;
     if before.refused > 0 {
         return Err(BenchError::Usage(format!(
-            "{} of {all} clients were refused before the storm; check the broker's \
+            "{} of {total} clients were refused before the storm; check the broker's \
              connection limit",
             before.refused
         )));
     }
+
     drop(before.held);
     let mut progress = Progress::new(options.scenario.name, options.common.quiet);
     let meter = Meter::of(options.common.pid, options.common.data_dir.as_deref())?;
     let plan = Plan {
-        clients: all,
+        clients: total,
         client_id: &|number| names.client('d', number),
         session: Session::Durable,
         filters: &|_| Vec::new(),
-        stays: true,
-        returns: true,
+        stays_connected: true,
+        expects_session: true,
     };
-    let outcome = crowd::run(options, plan, &mut progress)?;
+
+    let outcome = connector::run(options, plan, &mut progress)?;
     let reading = meter.stop()?;
     let row = Row {
         lost: Some(outcome.refused),
@@ -123,24 +129,25 @@ pub(super) fn storm(options: &Options) -> Result<Vec<Row>, BenchError> {
     };
     drop(outcome.held);
     if !options.keep {
-        forget(options, &names, all, &mut progress)?;
+        delete_sessions(options, &names, total, &mut progress)?;
     }
     Ok(vec![row])
 }
 
-/// Whether anybody is there and takes clients such as these: else all of them would only be counted
-/// as refused.
+/// Checks that the broker accepts one client. Otherwise a wrong address or password would show only
+/// as refused clients.
 fn probe(options: &Options, names: &Names) -> Result<(), BenchError> {
     let (link, _) = Link::open(options, &names.client('c', 0), Session::Clean)?;
     link.close();
     Ok(())
 }
 
-fn store(
+/// Creates a persistent session with subscriptions for each client.
+fn create_sessions(
     options: &Options,
     names: &Names,
     clients: u64,
-    stays: bool,
+    stays_connected: bool,
     progress: &mut Progress,
 ) -> Result<Outcome, BenchError> {
     let filters = |number| {
@@ -155,13 +162,14 @@ fn store(
         client_id: &|number| names.client('d', number),
         session: Session::Durable,
         filters: &filters,
-        stays,
-        returns: false,
+        stays_connected,
+        expects_session: false,
     };
-    crowd::run(options, plan, progress)
+    connector::run(options, plan, progress)
 }
 
-fn forget(
+/// Deletes the sessions by connecting each client with a clean session.
+fn delete_sessions(
     options: &Options,
     names: &Names,
     clients: u64,
@@ -176,20 +184,19 @@ fn forget(
         client_id: &|number| names.client('d', number),
         session: Session::Clean,
         filters: &|_| Vec::new(),
-        stays: false,
-        returns: false,
+        stays_connected: false,
+        expects_session: false,
     };
-    crowd::run(&unpaced, plan, progress).map(drop)
+    connector::run(&unpaced, plan, progress).map(drop)
 }
 
 fn row(options: &Options, outcome: &Outcome, unit: &'static str, row: Row) -> Row {
     let mut parts = vec![flow::version(options).to_owned()];
-    parts.extend(
-        (options.filter_count > 0).then(|| match options.filter_count {
-            1 => "1 filter".to_owned(),
-            filters => format!("{filters} filters"),
-        }),
-    );
+    match options.filter_count {
+        0 => {}
+        1 => parts.push("1 filter".to_owned()),
+        filters => parts.push(format!("{filters} filters")),
+    }
     parts.extend(options.ramp.map(|ramp| format!("{ramp}/s")));
     parts.extend(
         outcome
