@@ -1,5 +1,7 @@
 //! Runs a route that reads messages within the readers' budget ([`menzil_node::inspection::reader`]).
 //!
+//! A turn is the budget's permission to load messages into memory.
+//!
 //! Invariant: the handler starts in a turn, and its response is charged until it is sent or dropped.
 
 mod charged;
@@ -19,7 +21,7 @@ use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
 use crate::http::response::answer::KeptBytes;
 use crate::http::routes::effect::Effect;
-use crate::http::transport::quota::Place;
+use crate::http::transport::quota::RequestPermit;
 
 /// How long a request waits for its first turn.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -84,16 +86,19 @@ async fn charge<F: Future<Output = Response>>(
     } else {
         None
     };
+
     let caller = parts.extensions.get::<Caller>();
     let reader = admit(node, caller.ok_or_else(ApiError::login_needed)?).await?;
     if let Some(removal) = removal {
         removal.check(&reader)?;
     }
-    let place = parts.extensions.get::<Place>();
-    let slot = place.map(|place| Arc::downgrade(&place.slot));
+
+    let permit = parts.extensions.get::<RequestPermit>();
+    let slot = permit.map(|permit| Arc::downgrade(&permit.slot));
     let request = Request::from_parts(parts, body.into());
     let response = READER.scope(Arc::clone(&reader), handler(request)).await;
     reader.keep(kept_by(&response));
+
     let (head, body) = response.into_parts();
     let body = Charged::new(body, reader);
     if head.extensions.get::<OnlyCopy>().is_none() {
@@ -102,7 +107,8 @@ async fn charge<F: Future<Output = Response>>(
     Ok(Response::from_parts(head, axum::body::Body::new(body)))
 }
 
-/// The reader of the running handler. It fails if the route is declared without this budget.
+/// Returns the reader of the running handler. It fails if the route is declared without this
+/// budget.
 pub(crate) fn reader() -> Result<Arc<Reader>, ApiError> {
     READER.try_with(Arc::clone).map_err(|_| {
         ApiError::internal("this route has no budget for messages; please report this as a bug")
@@ -118,7 +124,7 @@ pub(crate) async fn wait_for_room() -> Result<(), Stopping> {
     Ok(())
 }
 
-/// The memory that a response keeps until it is sent.
+/// Returns the memory that a response keeps until it is sent.
 pub(crate) fn kept_by(response: &Response) -> u64 {
     match response.extensions().get() {
         Some(KeptBytes(bytes)) => *bytes,
@@ -126,6 +132,7 @@ pub(crate) fn kept_by(response: &Response) -> u64 {
     }
 }
 
+/// Creates the caller's reader and waits for its first turn.
 async fn admit(node: &Arc<Node>, caller: &Caller) -> Result<Arc<Reader>, ApiError> {
     let reader = Arc::new(Reader::new(node, &caller.identity));
     timeout(WAIT_MAX, reader.take_turn()).await.map_err(|_| {
@@ -134,7 +141,7 @@ async fn admit(node: &Arc<Node>, caller: &Caller) -> Result<Arc<Reader>, ApiErro
              responses that are open, and try again",
         )
     })??;
-    caller.confirm(node)?;
+    caller.revalidate(node)?;
     Ok(reader)
 }
 

@@ -45,7 +45,8 @@ fn handlers(admin: Admin) -> Router {
         .with_state(admin)
 }
 
-/// The router adds the header `Allow`, which is all that `OPTIONS` asks for.
+/// Answers a method that the path does not support. The router adds the `Allow` header, which is
+/// all that `OPTIONS` needs.
 async fn other_method(method: Method) -> reply::Reply {
     if method == Method::OPTIONS {
         return Ok(StatusCode::OK.into_response());

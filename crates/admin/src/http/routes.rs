@@ -127,6 +127,7 @@ impl Route {
                 check_feature_level(&admin.node, field.feature_level, "with", field.name)?;
             }
         }
+
         let bytes = body.size_hint().upper().unwrap_or(u64::MAX);
         if action.is_streamed() && bytes > INLINE_BODY_BYTES_MAX as u64 {
             parts.extensions.insert(check.run(&[])?);
@@ -153,9 +154,9 @@ impl Route {
         let caller = Caller::from_request_parts(parts, admin).await?;
         match self.access {
             Access::Public | Access::Login => Ok(()),
-            Access::Monitoring => caller.monitor(),
-            Access::Policymaker => caller.policymaker(),
-            Access::Administrator => caller.administrator(),
+            Access::Monitoring => caller.require_monitoring(),
+            Access::Policymaker => caller.require_policymaker(),
+            Access::Administrator => caller.require_administrator(),
         }
     }
 
@@ -176,7 +177,8 @@ impl Route {
         }
     }
 
-    /// The record of an admitted request, unless it has no effect or other code records it.
+    /// Prepares the audit record of an admitted request. Returns `None` if the request has no
+    /// effect or other code records it.
     fn audit_record(&self, node: &Arc<Node>, parts: &Parts) -> Option<PendingRecord> {
         let action = self.effect.action()?;
         let options: &Options = parts.extensions.get()?;
@@ -205,7 +207,8 @@ fn check_feature_level(
     )))
 }
 
-/// Whether a path matches a pattern. `{name}` matches one segment, and `**` any number of them.
+/// Returns whether a path matches a pattern. `{name}` matches one segment, and `**` any number of
+/// them.
 pub(crate) fn matches(pattern: &str, path: &str) -> bool {
     let mut segments = path.split('/');
     for part in pattern.split('/') {

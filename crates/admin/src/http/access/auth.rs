@@ -122,7 +122,7 @@ pub(crate) async fn hash_password(
     caller: Caller,
     Path(password): Path<String>,
 ) -> Reply {
-    // Nothing is changed; the catalog's turn sees to it that one is made at a time.
+    // The catalog does not change. Its lock ensures that only one hash is computed at a time.
     let hash = change(node, caller, move |draft| {
         Ok(StoredPassword::of(
             &Secret::new(password),
@@ -136,8 +136,8 @@ pub(crate) async fn hash_password(
 /// Makes all open connections ask their authentication backend for permissions again.
 #[cfg_attr(test, utoipa::path(delete, path = "/api/auth/cache", tag = "service"))]
 pub(crate) async fn clear_cache(State(node): State<Arc<Node>>) -> Reply {
-    for link in node.connections.lock().values() {
-        link.request_permission_check();
+    for connection in node.connections.lock().values() {
+        connection.request_permission_check();
     }
     no_content()
 }

@@ -26,17 +26,17 @@ use crate::http::cluster::{delegate, dispatch};
 use crate::http::response::error::ApiError;
 use crate::http::transport::access_log::LoggedUser;
 use crate::http::transport::browser;
-use crate::http::transport::quota::{Party, Place, Quota};
+use crate::http::transport::quota::{Party, Quota, RequestPermit};
 use crate::http::transport::site::FromAnyOrigin;
 
-/// Somebody who has logged in and has a tag that allows the API.
+/// An authenticated user who has a tag that allows the API.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) identity: Identity,
-    /// Virtual hosts that a back-end had to be asked about, and allowed.
+    /// The virtual hosts to which an external backend has granted access.
     granted: Vec<Name>,
     pub(crate) quota: Arc<Quota>,
-    /// In one node's part of a cluster's answer: the virtual hosts that it covers.
+    /// The virtual hosts to cover, if this node supplies one part of a cluster-wide response.
     pub(crate) scope: Option<Arc<[Arc<ShardDriver>]>>,
     /// The client's address, also if another node has forwarded the request.
     pub(crate) address: Option<SocketAddr>,
@@ -49,7 +49,7 @@ impl Caller {
         text_of(self.identity.name.as_bytes())
     }
 
-    /// The caller as the audit trail records it.
+    /// Returns the caller as the audit trail records it.
     pub(crate) fn actor(&self) -> Actor {
         let is_local = self.identity.is_owner;
         Actor {
@@ -64,51 +64,58 @@ impl Caller {
         self.identity.tags.has(tag)
     }
 
-    pub(crate) fn administrator(&self) -> Result<(), ApiError> {
+    pub(crate) fn require_administrator(&self) -> Result<(), ApiError> {
         allowed(self.has(Tag::Administrator), "Not administrator user")
     }
 
-    pub(crate) fn monitor(&self) -> Result<(), ApiError> {
+    pub(crate) fn require_monitoring(&self) -> Result<(), ApiError> {
         allowed(self.has(Tag::Monitoring), "Not monitor user")
     }
 
-    pub(crate) fn policymaker(&self) -> Result<(), ApiError> {
+    pub(crate) fn require_policymaker(&self) -> Result<(), ApiError> {
         allowed(
             self.has(Tag::Policymaker),
             "User not authorised to access object",
         )
     }
 
-    /// That of an anonymous client is nobody's, whichever user it counts as.
+    /// Returns whether the caller opened the connection. An anonymous connection belongs to no
+    /// user, even if it runs under a user's name.
     pub(crate) fn owns(&self, connection: &ConnectionView) -> bool {
         self.identity.name == connection.opened.user
             && connection
                 .link
                 .identity()
-                .is_some_and(|who| !who.is_anonymous)
+                .is_some_and(|identity| !identity.is_anonymous)
     }
 
-    /// Whether it may look into that virtual host.
+    /// Returns whether the virtual host is visible to the caller.
     pub(crate) fn sees(&self, vhost: impl AsRef<[u8]>) -> bool {
-        self.has(Tag::Monitoring) || self.enters(vhost)
+        self.has(Tag::Monitoring) || self.may_access(vhost)
     }
 
-    /// Whether it has permissions there, or could give itself some.
-    pub(crate) fn enters(&self, vhost: impl AsRef<[u8]>) -> bool {
+    /// Returns whether the caller has permissions in the virtual host, or is an administrator and
+    /// could grant them.
+    pub(crate) fn may_access(&self, vhost: impl AsRef<[u8]>) -> bool {
         let vhost = vhost.as_ref();
         self.has(Tag::Administrator)
             || self.identity.may_now(PermissionCheck::virtual_host(vhost))
-            || self.granted.iter().any(|one| one.as_bytes() == vhost)
+            || self
+                .granted
+                .iter()
+                .any(|granted| granted.as_bytes() == vhost)
     }
 
-    /// A virtual host that it [enters](Caller::enters), to change something there.
+    /// Returns a virtual host for a change. Fails unless the caller [may
+    /// access](Caller::may_access) it.
     pub(crate) fn shard(&self, node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, ApiError> {
-        let shard = self.seen_shard(node, vhost)?;
-        allowed(self.enters(vhost), NOT_THAT_VHOST).map(|()| shard)
+        let shard = self.visible_shard(node, vhost)?;
+        allowed(self.may_access(vhost), VHOST_DENIED)?;
+        Ok(shard)
     }
 
-    /// One that it [sees](Caller::sees).
-    pub(crate) fn seen_shard(
+    /// Returns a virtual host for reading. Fails unless the caller [sees](Caller::sees) it.
+    pub(crate) fn visible_shard(
         &self,
         node: &Node,
         vhost: &str,
@@ -117,39 +124,42 @@ impl Caller {
             .shards
             .get(vhost.as_bytes())
             .ok_or_else(ApiError::not_found)?;
-        allowed(self.sees(vhost), NOT_THAT_VHOST).map(|()| shard)
+        allowed(self.sees(vhost), VHOST_DENIED)?;
+        Ok(shard)
     }
 
-    /// All of those that this node answers for, by name.
-    pub(crate) fn seen_shards(&self, node: &Node) -> Vec<Arc<ShardDriver>> {
-        let scope = self.scope.as_deref();
-        let mut all = scope.map_or_else(|| node.shards.all().collect(), <[_]>::to_vec);
-        all.retain(|shard| self.sees(&shard.name));
-        all
+    /// Returns the visible virtual hosts that this node serves, ordered by name.
+    pub(crate) fn visible_shards(&self, node: &Node) -> Vec<Arc<ShardDriver>> {
+        let mut shards = match &self.scope {
+            Some(scope) => scope.to_vec(),
+            None => node.shards.all().collect(),
+        };
+        shards.retain(|shard| self.sees(&shard.name));
+        shards
     }
 
     /// As [`Caller::shard`], for a request that needs only the catalog.
-    pub(crate) fn check_enters(&self, node: &Node, vhost: &str) -> Result<(), ApiError> {
-        self.check_sees(node, vhost)?;
-        allowed(self.enters(vhost), NOT_THAT_VHOST)
+    pub(crate) fn check_vhost_access(&self, node: &Node, vhost: &str) -> Result<(), ApiError> {
+        self.check_vhost_visible(node, vhost)?;
+        allowed(self.may_access(vhost), VHOST_DENIED)
     }
 
-    /// As [`Caller::seen_shard`], for a request that needs only the catalog.
-    pub(crate) fn check_sees(&self, node: &Node, vhost: &str) -> Result<(), ApiError> {
+    /// As [`Caller::visible_shard`], for a request that needs only the catalog.
+    pub(crate) fn check_vhost_visible(&self, node: &Node, vhost: &str) -> Result<(), ApiError> {
         if !node.has_vhost(vhost.as_bytes()) {
             return Err(ApiError::not_found());
         }
-        allowed(self.sees(vhost), NOT_THAT_VHOST)
+        allowed(self.sees(vhost), VHOST_DENIED)
     }
 
-    /// The virtual hosts that it sees, whichever nodes lead them.
-    pub(crate) fn seen_vhosts(&self, node: &Node) -> Vec<Name> {
-        let mut all = node.vhost_names();
-        all.retain(|name| self.sees(name));
-        all
+    /// Returns the names of all visible virtual hosts, whichever nodes lead them.
+    pub(crate) fn visible_vhosts(&self, node: &Node) -> Vec<Name> {
+        let mut names = node.vhost_names();
+        names.retain(|name| self.sees(name));
+        names
     }
 
-    /// Without a user, the password is a token of a back-end.
+    /// Authenticates a user. If `user` is empty, the password is an access token for a backend.
     pub(crate) async fn log_in(
         node: &Node,
         parts: &Parts,
@@ -161,18 +171,20 @@ impl Caller {
             "HTTP access denied: basic auth disabled",
         )?;
         wait_for_first_catalog(node).await?;
+
         let peer = match parts.extensions.get() {
             Some(Peer::Tcp(peer)) => peer.ip(),
             Some(Peer::Owner) | None => IpAddr::V4(Ipv4Addr::LOCALHOST),
         };
         let is_from_elsewhere = browser::is_from_elsewhere(&parts.headers)
             || parts.extensions.get::<FromAnyOrigin>().is_some();
-        let is_borrowed = peer.to_canonical().is_loopback() && is_from_elsewhere;
-        let from = if is_borrowed {
+        let is_untrusted_loopback = peer.to_canonical().is_loopback() && is_from_elsewhere;
+        let from = if is_untrusted_loopback {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED)
         } else {
             peer
         };
+
         let attempt = Attempt {
             user,
             password,
@@ -200,10 +212,10 @@ impl Caller {
         let mut granted = Vec::new();
         if !identity.tags.has(Tag::Administrator) {
             for vhost in node.vhost_names() {
-                let ask = PermissionCheck::virtual_host(vhost.as_bytes());
-                if !identity.may_now(ask)
+                let check = PermissionCheck::virtual_host(vhost.as_bytes());
+                if !identity.may_now(check)
                     && identity
-                        .may(&node.users, ask)
+                        .may(&node.users, check)
                         .await
                         .ok_or(LoginRefused::Unreachable)?
                 {
@@ -233,20 +245,21 @@ impl Caller {
         }
     }
 
-    /// 401 where the login holds no more, or a tag was taken away since.
-    pub(crate) fn confirm(&self, node: &Node) -> Result<(), ApiError> {
-        let now = self
+    /// Fails with 401 if the login is no longer valid, or if the user has lost a tag since.
+    pub(crate) fn revalidate(&self, node: &Node) -> Result<(), ApiError> {
+        let current = self
             .identity
             .renewed(&node.users, &node.clock)
             .ok_or_else(ApiError::login_refused)?;
-        let mut before = self.identity.tags.names().iter();
+        let mut original_tags = self.identity.tags.names().iter();
         allowed(
-            before.all(|tag| now.tags.names().contains(tag)),
+            original_tags.all(|tag| current.tags.names().contains(tag)),
             "A tag was removed from the user during the request",
         )
     }
 
-    /// The caller of a long request, with its current rights. 401 once its login has ended.
+    /// Returns the caller of a long request with its current rights. Fails with 401 once its login
+    /// has ended.
     pub(crate) async fn renewed(&self, parts: &Parts, admin: &Admin) -> Result<Self, ApiError> {
         let node = &admin.node;
         let token = credentials(&parts.headers, "bearer");
@@ -257,7 +270,7 @@ impl Caller {
         Self::of(node, identity.ok_or_else(ApiError::login_refused)?).await
     }
 
-    /// Of a session that this node opened.
+    /// Returns the caller of a session that this node opened.
     pub(crate) async fn of_session(admin: &Admin, token: &str) -> Result<Self, ApiError> {
         let node = &admin.node;
         let identity = admin
@@ -282,12 +295,11 @@ impl Caller {
             };
         }
         let encoded = credentials(&parts.headers, "basic").ok_or_else(ApiError::login_needed)?;
-        let both = Base64::decode_vec(encoded).map_err(|_| ApiError::login_refused())?;
-        let mut halves = both.splitn(2, |byte| *byte == b':');
-        let (user, password) = halves
-            .next()
-            .zip(halves.next())
-            .ok_or_else(ApiError::login_refused)?;
+        let decoded = Base64::decode_vec(encoded).map_err(|_| ApiError::login_refused())?;
+        let mut halves = decoded.splitn(2, |byte| *byte == b':');
+        let (Some(user), Some(password)) = (halves.next(), halves.next()) else {
+            return Err(ApiError::login_refused());
+        };
         Self::log_in(node, parts, user, Secret::new(password)).await
     }
 }
@@ -307,18 +319,19 @@ impl FromRequestParts<Admin> for Caller {
         if let Some(LoggedUser(user)) = parts.extensions.get() {
             user.get_or_init(|| caller.name());
         }
-        if let Some(place) = parts.extensions.get::<Place>() {
-            place.slot.keep();
-            place.take(&caller.quota, &parts.method).await;
-            caller.confirm(&admin.node)?;
+        if let Some(permit) = parts.extensions.get::<RequestPermit>() {
+            permit.slot.keep();
+            permit.acquire(&caller.quota, &parts.method).await;
+            caller.revalidate(&admin.node)?;
         }
-        // For `read_body` and further extractors.
+        // `read_body` and later extractors reuse the caller.
         parts.extensions.insert(caller.clone());
         Ok(caller)
     }
 }
 
-/// A catalog from before this node joined may still have `guest`, or other deleted users.
+/// Waits until this node has the cluster's catalog. A catalog from before the node joined may still
+/// have `guest` or other deleted users.
 async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
     let Some(cluster) = &node.cluster else {
         return Ok(());
@@ -330,7 +343,7 @@ async fn wait_for_first_catalog(node: &Node) -> Result<(), ApiError> {
     Ok(cluster.wait_for(dispatch::TIMEOUT, has_joined).await?)
 }
 
-/// Of the header `Authorization`, if it has that scheme.
+/// Returns the credentials in the `Authorization` header, if it uses the given scheme.
 pub(crate) fn credentials<'h>(headers: &'h HeaderMap, scheme: &str) -> Option<&'h str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (given, credentials) = value.split_once(' ')?;
@@ -339,7 +352,7 @@ pub(crate) fn credentials<'h>(headers: &'h HeaderMap, scheme: &str) -> Option<&'
         .then(|| credentials.trim())
 }
 
-/// 401 with that reason, unless it is.
+/// Fails with 401 and the reason unless `is_allowed` is true.
 pub(crate) fn allowed(is_allowed: bool, reason: &str) -> Result<(), ApiError> {
     if is_allowed {
         Ok(())
@@ -348,4 +361,4 @@ pub(crate) fn allowed(is_allowed: bool, reason: &str) -> Result<(), ApiError> {
     }
 }
 
-const NOT_THAT_VHOST: &str = "User not authorised to access virtual host";
+const VHOST_DENIED: &str = "User not authorised to access virtual host";

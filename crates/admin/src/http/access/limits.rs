@@ -42,7 +42,7 @@ pub(crate) async fn list_of_vhosts(
     caller: Caller,
     query: Query,
 ) -> Reply {
-    query.list(of_vhosts(&node, &caller.seen_vhosts(&node)))
+    query.list(vhost_limits(&node, &caller.visible_vhosts(&node)))
 }
 
 /// Lists the limits of a virtual host.
@@ -54,11 +54,11 @@ pub(crate) async fn show_of_vhost(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    caller.check_sees(&node, &vhost)?;
-    query.list(of_vhosts(&node, &[Name::cut(vhost.as_bytes())]))
+    caller.check_vhost_visible(&node, &vhost)?;
+    query.list(vhost_limits(&node, &[Name::cut(vhost.as_bytes())]))
 }
 
-fn of_vhosts(node: &Node, names: &[Name]) -> Vec<Value> {
+fn vhost_limits(node: &Node, names: &[Name]) -> Vec<Value> {
     let catalog = node.catalog.read();
     names
         .iter()
@@ -89,7 +89,9 @@ pub(crate) async fn put_of_vhost(
     Body(body): Body<LimitBody>,
 ) -> Reply {
     change(node, caller, move |draft| {
-        draft.change_vhost(&vhost, |vhost| vhost.limits.0.extend([(name, body.value)]))
+        draft.change_vhost(&vhost, |vhost| {
+            vhost.limits.0.insert(name, body.value);
+        })
     })
     .await?;
     no_content()
@@ -119,9 +121,10 @@ pub(crate) async fn delete_of_vhost(
     responses((status = 200, body = Listing<UserLimits>))))]
 pub(crate) async fn list_of_users(State(node): State<Arc<Node>>, query: Query) -> Reply {
     blocking(move || {
-        query.list(node.users.look(|all| {
-            all.accounts()
-                .filter_map(|(user, _)| of_user(all, user))
+        query.list(node.users.look(|directory| {
+            directory
+                .accounts()
+                .filter_map(|(user, _)| user_limits(directory, user))
                 .collect()
         }))
     })
@@ -138,17 +141,22 @@ pub(crate) async fn show_of_user(
     query: Query,
 ) -> Reply {
     if caller.name() != user {
-        caller.administrator()?;
+        caller.require_administrator()?;
     }
-    node.users.look(|all| {
-        all.account(user.as_bytes())
+    node.users.look(|directory| {
+        directory
+            .account(user.as_bytes())
             .ok_or_else(ApiError::not_found)?;
-        query.list(of_user(all, user.as_bytes()).into_iter().collect())
+        query.list(
+            user_limits(directory, user.as_bytes())
+                .into_iter()
+                .collect(),
+        )
     })
 }
 
-fn of_user(all: Directory<'_>, user: &[u8]) -> Option<Value> {
-    let limits = all.catalog.user_limits.get([user])?;
+fn user_limits(directory: Directory<'_>, user: &[u8]) -> Option<Value> {
+    let limits = directory.catalog.user_limits.get([user])?;
     Some(json!(UserLimits {
         user: text_of(user),
         value: limits.0.clone()
@@ -169,9 +177,11 @@ pub(crate) async fn put_of_user(
     Body(body): Body<LimitBody>,
 ) -> Reply {
     change(node, caller, move |draft| {
-        let done = draft.change_user_limits(&user, |limits| limits.0.extend([(name, body.value)]));
+        let result = draft.change_user_limits(&user, |limits| {
+            limits.0.insert(name, body.value);
+        });
         // An unknown user is 400 here, as in RabbitMQ.
-        done.map_err(|why| why.to_string().into())
+        result.map_err(|error| error.to_string().into())
     })
     .await?;
     no_content()

@@ -12,7 +12,7 @@ use crate::http::prelude::*;
 #[cfg_attr(test, utoipa::path(get, path = "/api/whoami", tag = "login",
     responses((status = 200, body = CurrentUser))))]
 pub(crate) async fn whoami(caller: Caller, query: Query) -> Reply {
-    query.one(json!(user(&caller)))
+    query.object(json!(user(&caller)))
 }
 
 #[derive(Serialize)]
@@ -32,7 +32,7 @@ struct LoginMethods {
 pub(crate) async fn methods(State(node): State<Arc<Node>>) -> Reply {
     let mut backends = match node.settings.http_auth_backends.as_slice() {
         [] => node.settings.auth_backends.iter(),
-        own => own.iter(),
+        http_backends => http_backends.iter(),
     };
     ok(&LoginMethods {
         options: super::oauth2::SignOnOptions::of(&node),
@@ -57,16 +57,16 @@ struct Login {
     responses((status = 200, body = LoginSession))))]
 pub(crate) async fn log_in(State(admin): State<Admin>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
-    // It is short and becomes no tree: a stranger takes nothing of what users share.
+    // The body is small and flat, so an unauthenticated client needs no share of the memory budget.
     let body = crate::http::request::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
     let form = Query::parse(&body);
     let is_form = !body.trim_ascii().starts_with(b"{");
-    let Login { username, password } = match form.text("username").filter(|_| is_form) {
-        Some(username) => Login {
+    let Login { username, password } = match form.text("username") {
+        Some(username) if is_form => Login {
             username: username.to_owned(),
             password: form.text("password").unwrap_or_default().to_owned(),
         },
-        None => crate::http::request::body::parse(&body)?,
+        _ => crate::http::request::body::parse(&body)?,
     };
     let user = username.as_bytes();
     let password = Secret::new(password);
@@ -77,13 +77,13 @@ pub(crate) async fn log_in(State(admin): State<Admin>, request: Request) -> Repl
 pub(crate) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSession, ApiError> {
     let Admin { node, sessions, .. } = admin;
     let now_ms = node.clock.now_ms();
-    let proof_ends_ms = caller.identity.expires_at_ms.unwrap_or(u64::MAX);
-    let lasts_ms = proof_ends_ms
+    let credentials_expire_ms = caller.identity.expires_at_ms.unwrap_or(u64::MAX);
+    let lifetime_ms = credentials_expire_ms
         .saturating_sub(now_ms)
         .min(node.settings.http_session_seconds * 1000);
     let issuer = node.cluster.as_ref().map(Cluster::me);
     let token = sessions
-        .open(caller.identity.clone(), issuer, now_ms, lasts_ms)
+        .open(caller.identity.clone(), issuer, now_ms, lifetime_ms)
         .ok_or_else(|| ApiError::unavailable("too many sessions are open"))?;
     Ok(LoginSession {
         user: user(caller),
@@ -91,7 +91,7 @@ pub(crate) fn open_session(admin: &Admin, caller: &Caller) -> Result<LoginSessio
             r#type: "bearer",
             value: token,
         },
-        expires_in: lasts_ms / 1000,
+        expires_in: lifetime_ms / 1000,
     })
 }
 

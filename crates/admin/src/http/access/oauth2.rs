@@ -43,11 +43,11 @@ impl SignOnOptions {
         let settings = &node.settings.oauth2;
         let sign_on: Vec<_> = settings
             .each()
-            .filter(|one| one.client_id.is_some() || one.portal_url.is_some())
-            .map(|one| SignOn {
-                resource_server: one.resource_server_id.unwrap_or_default(),
-                label: one.login_label,
-                portal_url: one.portal_url,
+            .filter(|server| server.client_id.is_some() || server.portal_url.is_some())
+            .map(|server| SignOn {
+                resource_server: server.resource_server_id.unwrap_or_default(),
+                label: server.login_label,
+                portal_url: server.portal_url,
             })
             .collect();
         Self {
@@ -74,9 +74,9 @@ struct Authorization {
     ("resource_server" = Option<String>, Query, description = "The first by default"),
 ), responses((status = 200, body = Authorization))))]
 pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply {
-    let redirect_uri = query.text("redirect_uri");
-    let redirect_uri =
-        redirect_uri.ok_or_else(|| ApiError::bad_request("redirect_uri: missing"))?;
+    let redirect_uri = query
+        .text("redirect_uri")
+        .ok_or_else(|| ApiError::bad_request("redirect_uri: missing"))?;
     let random = || random_text().ok_or_else(|| ApiError::unavailable("no random numbers"));
     let state = random()?;
     let code_verifier = random()?;
@@ -110,6 +110,19 @@ enum OAuth2Login {
     },
 }
 
+impl OAuth2Login {
+    fn resource_server(&self) -> Option<&str> {
+        match self {
+            Self::Code {
+                resource_server, ..
+            }
+            | Self::Refresh {
+                resource_server, ..
+            } => resource_server.as_deref(),
+        }
+    }
+}
+
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct OAuth2Session {
@@ -130,13 +143,8 @@ pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Repl
     let (parts, body) = request.into_parts();
     let body = crate::http::request::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
     let login: OAuth2Login = crate::http::request::body::parse(&body)?;
-    let (OAuth2Login::Code {
-        resource_server, ..
-    }
-    | OAuth2Login::Refresh {
-        resource_server, ..
-    }) = &login;
-    let server = server(&admin.node, resource_server.as_deref())?;
+    let server = server(&admin.node, login.resource_server())?;
+
     let tokens = match &login {
         OAuth2Login::Code {
             code,
@@ -164,6 +172,7 @@ pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Repl
             ApiError::unavailable("the authorization server is unavailable; see the broker's log")
         }
     })?;
+
     let logout_url = server.logout_url(&tokens);
     let caller = Caller::log_in(&admin.node, &parts, b"", Secret::new(tokens.access_token)).await?;
     ok(&OAuth2Session {
@@ -187,7 +196,7 @@ pub(crate) async fn log_in_from_portal(State(admin): State<Admin>, request: Requ
         .settings
         .oauth2
         .each()
-        .any(|one| one.portal_url.is_some())
+        .any(|server| server.portal_url.is_some())
     {
         return Err(ApiError::not_found());
     }
@@ -227,7 +236,7 @@ pub(crate) async fn add_signing_key(
 ) -> Reply {
     require_socket(&peer, SOCKET_ONLY)?;
     menzil_node::auth::login::add_signing_key(&node, &id, &body.key)
-        .map_err(|why| ApiError::bad_request(format_args!("the key is not added: {why}")))?;
+        .map_err(|error| ApiError::bad_request(format_args!("the key is not added: {error}")))?;
     log::warn("signing key added", &[("kid", &id)]);
     no_content()
 }
@@ -235,13 +244,13 @@ pub(crate) async fn add_signing_key(
 fn server<'n>(node: &'n Node, id: Option<&str>) -> Result<&'n AuthorizationServer, ApiError> {
     menzil_node::auth::login::authorization_servers(node)
         .iter()
-        .find(|one| id.is_none() || one.settings.resource_server_id.as_deref() == id)
+        .find(|server| id.is_none() || server.settings.resource_server_id.as_deref() == id)
         .ok_or_else(|| {
             ApiError::bad_request("OAuth 2 login is not configured; set oauth2.client_id")
         })
 }
 
-/// The redirect URI for the console at that address.
+/// Returns the redirect URI for the console at that address.
 fn callback_uri(server: &AuthorizationServer, console: &str) -> String {
     if server.settings.rabbitmq_callback == Some(true) && console.ends_with('/') {
         return format!("{console}js/oidc-oauth/login-callback.html");

@@ -84,7 +84,7 @@ pub(crate) async fn show(
     query: Query,
 ) -> Reply {
     let mut found = find(node, &caller, Kind::Resources, Some(vhost), Some(user)).await?;
-    query.one(found.pop().ok_or_else(ApiError::not_found)?)
+    query.object(found.pop().ok_or_else(ApiError::not_found)?)
 }
 
 /// Regular expressions matched against queue and exchange names.
@@ -126,7 +126,7 @@ pub(crate) async fn put(
         change(node, caller, move |draft| {
             draft
                 .set_permission(&user, &vhost, body.into())
-                .map_err(as_mistake)
+                .map_err(into_bad_request)
         })
         .await?,
     )
@@ -190,7 +190,7 @@ pub(crate) async fn put_topic(
     Path((vhost, user)): Path<(String, String)>,
     Body(body): Body<TopicPermissionBody>,
 ) -> Reply {
-    // A slip of the pen would leave the exchange that was meant open to all keys.
+    // With a mistyped name, the intended exchange would stay open to all routing keys.
     let shard = node.shards.get(vhost.as_bytes());
     if shard.is_some_and(|shard| {
         shard.inspect(|shard| {
@@ -212,7 +212,7 @@ pub(crate) async fn put_topic(
                 [&user, &vhost, &body.exchange],
                 TopicPermission { write, read },
             )
-            .map_err(as_mistake)
+            .map_err(into_bad_request)
     });
     created(is_new.await?)
 }
@@ -232,9 +232,9 @@ pub(crate) async fn delete_topics(
     Path((vhost, user)): Path<(String, String)>,
 ) -> Reply {
     change(node, caller, move |draft| {
-        let all = &mut draft.catalog.topic_permissions;
-        removed(all.remove_where(|[whose, place, _]| {
-            whose.as_bytes() == user.as_bytes() && place.as_bytes() == vhost.as_bytes()
+        let permissions = &mut draft.catalog.topic_permissions;
+        removed(permissions.remove_where(|[entry_user, entry_vhost, _]| {
+            entry_user.as_bytes() == user.as_bytes() && entry_vhost.as_bytes() == vhost.as_bytes()
         }))
     })
     .await?;
@@ -277,7 +277,7 @@ pub(crate) async fn show_topic(
     query: Query,
 ) -> Reply {
     let mut found = find(node, &caller, Kind::Topics, Some(vhost), Some(user)).await?;
-    found.retain(|one| has(one, "exchange", &exchange));
+    found.retain(|permission| field_equals(permission, "exchange", &exchange));
     if found.is_empty() {
         Err(ApiError::not_found())
     } else {
@@ -291,7 +291,8 @@ enum Kind {
     Topics,
 }
 
-/// All of a kind, or those of a virtual host or user, which must be there.
+/// Returns the permissions of one kind, optionally limited to a virtual host or a user. Fails with
+/// 404 if either does not exist.
 async fn find(
     node: Arc<Node>,
     caller: &Caller,
@@ -300,32 +301,39 @@ async fn find(
     user: Option<String>,
 ) -> Result<Vec<Value>, ApiError> {
     if let Some(vhost) = &vhost {
-        caller.check_enters(&node, vhost)?;
+        caller.check_vhost_access(&node, vhost)?;
     }
     blocking(move || {
-        node.users.look(|all| {
+        node.users.look(|directory| {
             let users = match user.as_deref().map(str::as_bytes) {
-                Some(user) => vec![(user, all.account(user).ok_or_else(ApiError::not_found)?)],
-                None => all.accounts().collect(),
+                Some(user) => vec![(
+                    user,
+                    directory.account(user).ok_or_else(ApiError::not_found)?,
+                )],
+                None => directory.accounts().collect(),
             };
             let found = users.into_iter().flat_map(|(user, _)| match kind {
-                Kind::Resources => export::permissions(&node, all, user),
-                Kind::Topics => export::topic_permissions(all, user),
+                Kind::Resources => export::permissions(&node, directory, user),
+                Kind::Topics => export::topic_permissions(directory, user),
             });
             Ok(found
-                .filter(|one| vhost.as_ref().is_none_or(|vhost| has(one, "vhost", vhost)))
+                .filter(|permission| {
+                    vhost
+                        .as_ref()
+                        .is_none_or(|vhost| field_equals(permission, "vhost", vhost))
+                })
                 .collect())
         })
     })
     .await
 }
 
-fn has(object: &Value, field: &str, text: &str) -> bool {
+fn field_equals(object: &Value, field: &str, text: &str) -> bool {
     object.get(field).is_some_and(|value| value == text)
 }
 
-/// RabbitMQ answers 400 here, not 404.
-fn as_mistake(error: ChangeError) -> ChangeError {
+/// Reports an unknown user or virtual host with 400 instead of 404, as RabbitMQ does.
+fn into_bad_request(error: ChangeError) -> ChangeError {
     if matches!(
         error,
         ChangeError::NoUser(_) | ChangeError::NoVirtualHost(_)

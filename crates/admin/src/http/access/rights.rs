@@ -32,7 +32,7 @@ pub(crate) async fn show(
     Path(vhost): Path<String>,
     query: Query,
 ) -> Reply {
-    caller.check_sees(&node, &vhost)?;
+    caller.check_vhost_visible(&node, &vhost)?;
     let identity = &caller.identity;
     let vhost = vhost.as_bytes();
     let target = Target::of(&query)?;
@@ -44,7 +44,7 @@ pub(crate) async fn show(
                 .await?,
         write: has_access && target.allows(&node, identity, vhost, Right::Write).await?,
         read: has_access && target.allows(&node, identity, vhost, Right::Read).await?,
-        policies: caller.has(Tag::Policymaker) && caller.enters(vhost),
+        policies: caller.has(Tag::Policymaker) && caller.may_access(vhost),
     })
 }
 
@@ -96,12 +96,12 @@ async fn may(
     vhost: &[u8],
     subject: Subject<'_>,
 ) -> Result<bool, ApiError> {
-    let ask = PermissionCheck {
+    let check = PermissionCheck {
         subject,
         ..PermissionCheck::virtual_host(vhost)
     };
     Ok(identity
-        .may(&node.users, ask)
+        .may(&node.users, check)
         .await
         .ok_or(LoginRefused::Unreachable)?)
 }

@@ -8,48 +8,56 @@ use menzil_node::auth::access::Identity;
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
-/// By the digest of the token, so that the time of a look-up tells nothing of one.
+/// The open sessions. They are keyed by the token's digest, so that the duration of a lookup
+/// reveals nothing about a token.
 #[derive(Default)]
 pub(crate) struct Sessions(Mutex<HashMap<[u8; 32], Session>>);
 
 struct Session {
     identity: Identity,
-    ends_ms: u64,
+    expires_at_ms: u64,
 }
 
 impl Sessions {
-    /// A new token. Of a user who has many the oldest ends; `None` where all together have too many.
+    /// Opens a session and returns its token. At the per-user limit, the session that expires first
+    /// is closed. Returns `None` at the total limit.
     pub(crate) fn open(
         &self,
         identity: Identity,
         issuer: Option<NodeId>,
         now_ms: u64,
-        lasts_ms: u64,
+        lifetime_ms: u64,
     ) -> Option<String> {
         let issuer = issuer.map(|node| format!(".{node}")).unwrap_or_default();
         let token = format!("{PREFIX}{}{issuer}", random_text()?);
-        let mut open = self.0.lock();
-        open.retain(|_, session| session.ends_ms > now_ms);
-        let own = open
+        let mut sessions = self.0.lock();
+        sessions.retain(|_, session| session.expires_at_ms > now_ms);
+        let user_sessions = sessions
             .iter()
-            .filter(|(_, one)| one.identity.name == identity.name);
-        if own.clone().count() >= PER_USER_MAX {
-            let oldest = *own.min_by_key(|(_, one)| one.ends_ms)?.0;
-            open.remove(&oldest);
+            .filter(|(_, session)| session.identity.name == identity.name);
+        if user_sessions.clone().count() >= PER_USER_MAX {
+            let (&oldest, _) = user_sessions.min_by_key(|(_, session)| session.expires_at_ms)?;
+            sessions.remove(&oldest);
         }
-        if open.len() >= SESSIONS_MAX {
+        if sessions.len() >= SESSIONS_MAX {
             return None;
         }
-        let ends_ms = now_ms.saturating_add(lasts_ms);
-        open.insert(digest(&token), Session { identity, ends_ms });
+        let expires_at_ms = now_ms.saturating_add(lifetime_ms);
+        sessions.insert(
+            digest(&token),
+            Session {
+                identity,
+                expires_at_ms,
+            },
+        );
         Some(token)
     }
 
-    /// Who logged in, as of then.
+    /// Returns the identity that was stored at login, unless the session has expired.
     pub(crate) fn find(&self, token: &str, now_ms: u64) -> Option<Identity> {
-        let open = self.0.lock();
-        let session = open.get(&digest(token))?;
-        (session.ends_ms > now_ms).then(|| session.identity.clone())
+        let sessions = self.0.lock();
+        let session = sessions.get(&digest(token))?;
+        (session.expires_at_ms > now_ms).then(|| session.identity.clone())
     }
 
     pub(crate) fn close(&self, token: &str) {
@@ -57,12 +65,13 @@ impl Sessions {
     }
 }
 
-/// The node of a cluster that has a token's session.
+/// Returns the cluster node that holds the token's session.
 pub(crate) fn issuer(token: &str) -> Option<NodeId> {
-    token.strip_prefix(PREFIX)?.split_once('.')?.1.parse().ok()
+    let (_, node) = token.strip_prefix(PREFIX)?.split_once('.')?;
+    node.parse().ok()
 }
 
-/// 256 random bits, safe in a URL.
+/// Returns 256 random bits as URL-safe text.
 pub(crate) fn random_text() -> Option<String> {
     let mut secret = [0; 32];
     getrandom::fill(&mut secret).ok()?;
@@ -73,7 +82,7 @@ fn digest(token: &str) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
-/// Tells these tokens from those of a back-end.
+/// Distinguishes session tokens from the access tokens of a backend.
 pub(crate) const PREFIX: &str = "menzil_";
 const PER_USER_MAX: usize = 100;
 const SESSIONS_MAX: usize = 10_000;

@@ -5,7 +5,7 @@ use menzil_model::fact::ExchangeKind;
 use menzil_node::auth::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
 
-/// Whether the user's topic permissions allow a routing key. It blocks.
+/// Returns whether the user's topic permissions allow a routing key. Blocks the thread.
 pub(crate) fn may_use_key(
     user: &Owner,
     shard: &ShardDriver,

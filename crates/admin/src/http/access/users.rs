@@ -17,10 +17,12 @@ use crate::http::request::fields::Rest;
     responses((status = 200, body = Listing<schemas::User>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     blocking(move || {
-        query.list(
-            node.users
-                .look(|all| all.accounts().map(|one| export::user(all, one)).collect()),
-        )
+        query.list(node.users.look(|directory| {
+            directory
+                .accounts()
+                .map(|account| export::user(directory, account))
+                .collect()
+        }))
     })
     .await
 }
@@ -30,11 +32,15 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
     responses((status = 200, body = Listing<schemas::User>))))]
 pub(crate) async fn without_permissions(State(node): State<Arc<Node>>, query: Query) -> Reply {
     blocking(move || {
-        node.users.look(|all| {
-            let without = all
+        node.users.look(|directory| {
+            let accounts = directory
                 .accounts()
-                .filter(|(name, _)| export::permissions(&node, all, name).is_empty());
-            query.list(without.map(|one| export::user(all, one)).collect())
+                .filter(|(name, _)| export::permissions(&node, directory, name).is_empty());
+            query.list(
+                accounts
+                    .map(|account| export::user(directory, account))
+                    .collect(),
+            )
         })
     })
     .await
@@ -51,8 +57,8 @@ pub(crate) async fn show(
     let name = user.as_bytes();
     let found = node
         .users
-        .look(|all| Some(export::user(all, (name, all.account(name)?))));
-    query.one(found.ok_or_else(ApiError::not_found)?)
+        .look(|directory| Some(export::user(directory, (name, directory.account(name)?))));
+    query.object(found.ok_or_else(ApiError::not_found)?)
 }
 
 #[derive(Deserialize)]
@@ -73,9 +79,11 @@ pub(crate) struct UserBody {
     _rest: Rest,
 }
 
-/// Some clients send an empty text for what is not set.
-fn unless_empty<'de, D: serde::Deserializer<'de>>(given: D) -> Result<Option<Hashing>, D::Error> {
-    let name = Option::<String>::deserialize(given)?.filter(|name| !name.is_empty());
+/// Treats an empty string as absent, because some clients send it for an unset field.
+fn unless_empty<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Hashing>, D::Error> {
+    let name = Option::<String>::deserialize(deserializer)?.filter(|name| !name.is_empty());
     serde_json::from_value(name.into()).map_err(serde::de::Error::custom)
 }
 
@@ -101,7 +109,7 @@ pub(crate) async fn put(
             return Err(ChangeError::UserExists(user));
         }
         check_unprotected(draft, &user, is_owner)?;
-        body.enter(draft, &user, (StoredPassword::None, Vec::new()))
+        body.apply(draft, &user, StoredPassword::None, Vec::new())
     });
     created(is_new.await?)
 }
@@ -121,21 +129,26 @@ pub(crate) async fn patch(
             .directory()
             .account(user.as_bytes())
             .ok_or(ChangeError::Absent)?;
-        let before = (account.password(), account.tags());
-        body.enter(draft, &user, before)
+        let password = account.password();
+        let tags = account.tags();
+        body.apply(draft, &user, password, tags)
     })
     .await?;
     no_content()
 }
 
 impl UserBody {
-    /// The given password and tags stand for those that the body leaves out. True if the user is
-    /// new. Passwords are hashed in the catalog's turn, so one at a time: each takes 19 MiB.
-    fn enter(
+    /// Stores the user, and returns whether it is new. `password` and `tags` are used if the body
+    /// omits them.
+    ///
+    /// Each password hash takes 19 MiB, so hashes are computed one at a time under the catalog's
+    /// lock.
+    fn apply(
         self,
         draft: &mut CatalogDraft<'_>,
         user: &str,
-        (mut password, tags): (StoredPassword, Vec<String>),
+        mut password: StoredPassword,
+        tags: Vec<String>,
     ) -> Result<bool, ChangeError> {
         if let Some(password) = &self.password {
             draft.check_password(password)?;
@@ -189,8 +202,8 @@ pub(crate) async fn bulk_delete(
     let is_owner = caller.identity.is_owner;
     change(node, caller, move |draft| {
         for user in &body.users {
-            let is_there = draft.directory().account(user.as_bytes()).is_some();
-            if is_there && check_unprotected(draft, user, is_owner).is_ok() {
+            let exists = draft.directory().account(user.as_bytes()).is_some();
+            if exists && check_unprotected(draft, user, is_owner).is_ok() {
                 draft.delete_user(user)?;
             }
         }
@@ -200,13 +213,16 @@ pub(crate) async fn bulk_delete(
     no_content()
 }
 
-/// A user with the tag `protected` is changed over the data folder's socket only.
+/// Refuses to change a user with the `protected` tag, except through the data directory's socket.
 fn check_unprotected(
     draft: &CatalogDraft<'_>,
     user: &str,
     is_owner: bool,
 ) -> Result<(), ChangeError> {
-    let user = draft.catalog.users.get([user]).filter(|_| !is_owner);
+    if is_owner {
+        return Ok(());
+    }
+    let user = draft.catalog.users.get([user]);
     if user.is_some_and(|user| user.tags.iter().any(|tag| tag == "protected")) {
         return Err("Protected users cannot be modified via the HTTP API"
             .to_owned()

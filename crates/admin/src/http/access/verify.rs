@@ -18,10 +18,10 @@ pub(crate) struct Verify {
 
 /// Checks whether a user could log in from localhost with a password. Counts as a login attempt.
 #[cfg_attr(test, utoipa::path(post, path = "/api/auth/verify", tag = "service", request_body = Verify))]
-pub(crate) async fn verify(State(node): State<Arc<Node>>, Body(asked): Body<Verify>) -> Reply {
+pub(crate) async fn verify(State(node): State<Arc<Node>>, Body(body): Body<Verify>) -> Reply {
     let attempt = Attempt {
-        user: asked.username.as_bytes(),
-        password: Secret::new(asked.password),
+        user: body.username.as_bytes(),
+        password: Secret::new(body.password),
         from: Ipv4Addr::LOCALHOST.into(),
         // Like `rabbitmqctl authenticate_user`, this asks the backends of messaging clients.
         protocol: if node.settings.http_auth_backends.is_empty() {
@@ -30,11 +30,9 @@ pub(crate) async fn verify(State(node): State<Arc<Node>>, Body(asked): Body<Veri
             Protocol::Amqp
         },
     };
-    ok(
-        &match menzil_node::auth::login::login(&node, attempt).await {
-            Ok(_) => json!({"authenticated": true}),
-            Err(refused) if refused.is_temporary() => return Err(refused.into()),
-            Err(refused) => json!({"authenticated": false, "reason": refused.advice()}),
-        },
-    )
+    match menzil_node::auth::login::login(&node, attempt).await {
+        Ok(_) => ok(&json!({"authenticated": true})),
+        Err(refused) if refused.is_temporary() => Err(refused.into()),
+        Err(refused) => ok(&json!({"authenticated": false, "reason": refused.advice()})),
+    }
 }

@@ -26,7 +26,7 @@ pub(crate) struct PendingRecord {
 }
 
 impl PendingRecord {
-    /// `None` if the audit trail is off.
+    /// Prepares a record without writing it. Returns `None` if the audit trail is off.
     pub(crate) fn new(
         node: &Arc<Node>,
         caller: &Caller,
@@ -44,7 +44,8 @@ impl PendingRecord {
                 .actor()
                 .record(action, vhost.map(str::as_bytes), object)?,
             recording: Recording::Committed,
-            is_outside_vhost: vhost.is_some_and(|vhost| caller.check_enters(node, vhost).is_err()),
+            is_outside_vhost: vhost
+                .is_some_and(|vhost| caller.check_vhost_access(node, vhost).is_err()),
             is_deferred: false,
         })
     }
@@ -57,7 +58,8 @@ impl PendingRecord {
         }
     }
 
-    /// Writes the record ahead of the action. Nodes below feature level 3 could not update it.
+    /// Writes the record ahead of the action. This is skipped below feature level 3, where the
+    /// record could not be updated.
     pub(crate) async fn begin(&mut self) {
         if self.is_outside_vhost || !self.node.has_feature_level(3) {
             return;
@@ -70,6 +72,7 @@ impl PendingRecord {
         self.write(first).await;
     }
 
+    /// Records that the action succeeded.
     pub(crate) async fn finish(mut self) {
         if self.recording != Recording::Final || self.record.revision.is_none() {
             self.write_stage(Stage::Finished).await;

@@ -15,7 +15,8 @@ use crate::http::routes::effect::{Action, Recording};
 use crate::http::routes::fields::{Field, Source, Usage};
 use crate::http::routes::options::Options;
 
-/// The record of a request, with the path's parameters and the options that the row lists.
+/// Prepares the record of a request, with the path's parameters and the options that its route
+/// lists.
 pub(crate) fn record_of(
     node: &Arc<Node>,
     caller: &Caller,
@@ -92,7 +93,7 @@ async fn add_outcome(mut record: PendingRecord, action: &Action, response: Respo
     Ok(response)
 }
 
-/// The response and its JSON; null if it is streamed or large.
+/// Returns the response with its parsed body, which is null if the body is streamed or large.
 async fn with_json(response: Response) -> Result<(Response, Value), ApiError> {
     let bytes = response.body().size_hint().exact();
     if bytes.is_none_or(|bytes| bytes > JSON_BYTES_MAX as u64) {
@@ -116,7 +117,7 @@ fn add_field(record: &mut PendingRecord, field: &Field, value: Option<Value>) {
     }
 }
 
-/// Whether the value holds nothing but nulls and empty collections.
+/// Returns whether the value holds nothing but nulls and empty collections.
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,

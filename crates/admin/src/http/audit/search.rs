@@ -37,18 +37,21 @@ struct AuditRecord {
     details: Value,
 }
 
-struct Found<'a>(u64, &'a Record);
+struct Item<'a> {
+    id: u64,
+    record: &'a Record,
+}
 
-impl Listed for Found<'_> {
+impl Listed for Item<'_> {
     const SEARCHED: &'static [&'static str] =
         &["action", "user", "vhost", "protocol", "address", "details"];
 
     fn name(&self) -> Cow<'_, str> {
-        Cow::from(&self.1.object)
+        Cow::from(&self.record.object)
     }
 
     fn json(&self) -> Value {
-        let Self(id, record) = *self;
+        let Self { id, record } = *self;
         json!(AuditRecord {
             id,
             time: timestamp(record.time_ms),
@@ -64,7 +67,7 @@ impl Listed for Found<'_> {
     }
 
     fn field(&self, path: &str) -> Option<Value> {
-        let record = self.1;
+        let record = self.record;
         Some(match path {
             "time" => json!(record.time_ms),
             "action" => json!(record.action),
@@ -101,27 +104,28 @@ pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
             .audit
             .records()
             .filter(|(_, record)| times.contains(&record.time_ms) && is_selected(&query, record))
-            .map(|(id, record)| Found(id, record))
+            .map(|(id, record)| Item { id, record })
             .collect();
-        found.sort_unstable_by_key(|Found(id, record)| Reverse((record.time_ms, *id)));
+        found.sort_unstable_by_key(|item| Reverse((item.record.time_ms, item.id)));
         query.list(found)
     })
     .await
 }
 
 fn is_selected(query: &Query, record: &Record) -> bool {
-    let is = |name, value: Option<&str>| query.text(name).is_none_or(|one| Some(one) == value);
+    let option_matches =
+        |name, value: Option<&str>| query.text(name).is_none_or(|wanted| Some(wanted) == value);
     let is_action = |wanted: &str| {
         let rest = record.action.strip_prefix(wanted);
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
     };
-    is("user", Some(record.user.as_str()))
-        && is("object", Some(record.object.as_str()))
-        && is("vhost", record.vhost.as_deref())
+    option_matches("user", Some(record.user.as_str()))
+        && option_matches("object", Some(record.object.as_str()))
+        && option_matches("vhost", record.vhost.as_deref())
         && query.text("action").is_none_or(is_action)
 }
 
-/// A time parameter, in milliseconds since 1970.
+/// Returns a time parameter, in milliseconds since 1970.
 fn time_of(query: &Query, name: &str) -> Result<Option<u64>, ApiError> {
     let Some(text) = query.text(name) else {
         return Ok(None);

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::http::response::answer::PIECE_BYTES;
 use crate::http::transport::slots::Slot;
 
-/// The content is `None` after an eviction.
+/// A body that is charged to its reader. The content is `None` after an eviction.
 pub(super) struct Charged(Arc<Mutex<Option<Content>>>);
 
 struct Content {
@@ -39,7 +39,8 @@ impl Charged {
         }))))
     }
 
-    /// An eviction also closes the client's connection, if this node has it.
+    /// Lets the budget discard this body to make room. An eviction also closes the client's
+    /// connection, if it is on this node.
     pub(super) fn allow_eviction(&self, slot: Weak<Slot>) {
         let shared = Arc::downgrade(&self.0);
         let evict = move || {
@@ -59,7 +60,8 @@ impl Charged {
 impl Content {
     fn poll_piece(&mut self, cx: &mut Context<'_>) -> Polled {
         // Encoding for a fast client would otherwise keep other connections from this thread.
-        if !std::mem::replace(&mut self.has_yielded, true) {
+        if !self.has_yielded {
+            self.has_yielded = true;
             // Unlike a plain wake, this lets the runtime poll its sockets first.
             ready!(pin!(tokio::task::yield_now()).poll(cx));
         }

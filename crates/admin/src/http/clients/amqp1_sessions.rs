@@ -78,42 +78,42 @@ pub(crate) async fn list(request: ReadRequest, Path(name): Path<String>) -> Repl
                 .ok_or_else(|| ApiError::bad_request("only AMQP 1.0 connections have sessions"))?;
             let sessions: Vec<_> = sessions
                 .iter()
-                .map(|one| session(&connection, one))
+                .map(|view| session(&connection, view))
                 .collect();
-            request.query.one(json!(sessions))
+            request.query.object(json!(sessions))
         })
         .await
 }
 
 fn session(connection: &ConnectionView, view: &SessionView) -> Session {
-    let link = |one: &LinkView| Link {
-        handle: one.handle,
-        link_name: one.name.to_string(),
-        channel_name: connection.channel_name(one.id),
-        max_message_size: one.message_bytes_max,
-        delivery_count: one.delivery_count,
-        credit: one.credit,
+    let common_fields = |link_view: &LinkView| Link {
+        handle: link_view.handle,
+        link_name: link_view.name.to_string(),
+        channel_name: connection.channel_name(link_view.id),
+        max_message_size: link_view.message_bytes_max,
+        delivery_count: link_view.delivery_count,
+        credit: link_view.credit,
     };
     let incoming = view
         .links
         .iter()
-        .filter(|one| one.is_incoming)
-        .map(|one| IncomingLink {
-            link: link(one),
-            target_address: Some(one.address.clone()).filter(|address| !address.is_empty()),
-            snd_settle_mode: one.sender_settle_mode,
-            unconfirmed_messages: connection.unconfirmed(one.id),
+        .filter(|link_view| link_view.is_incoming)
+        .map(|link_view| IncomingLink {
+            link: common_fields(link_view),
+            target_address: Some(link_view.address.clone()).filter(|address| !address.is_empty()),
+            snd_settle_mode: link_view.sender_settle_mode,
+            unconfirmed_messages: connection.unconfirmed(link_view.id),
         });
     let outgoing = view
         .links
         .iter()
-        .filter(|one| !one.is_incoming)
-        .map(|one| OutgoingLink {
-            link: link(one),
-            source_address: one.address.clone(),
-            queue_name: one.queue(),
-            send_settled: one.sender_settle_mode == "settled",
-            filter: one.filters.iter().cloned().collect(),
+        .filter(|link_view| !link_view.is_incoming)
+        .map(|link_view| OutgoingLink {
+            link: common_fields(link_view),
+            source_address: link_view.address.clone(),
+            queue_name: link_view.queue(),
+            send_settled: link_view.sender_settle_mode == "settled",
+            filter: link_view.filters.iter().cloned().collect(),
         });
     Session {
         channel_number: view.channel,

@@ -20,7 +20,7 @@ use crate::http::response::rates::Rates;
     responses((status = 200, body = Listing<schemas::Channel>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, rates| listed(request, rates, connections::seen(request)))
+        .answer(|request, rates| list_channels(request, rates, connections::seen(request)))
         .await
 }
 
@@ -36,7 +36,9 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     responses((status = 200, body = Listing<schemas::Channel>))))]
 pub(crate) async fn list_of(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
-        .answer(move |request, rates| listed(request, rates, [connections::find(request, &name)?]))
+        .answer(move |request, rates| {
+            list_channels(request, rates, [connections::find(request, &name)?])
+        })
         .await
 }
 
@@ -46,41 +48,49 @@ pub(crate) async fn list_of(request: ReadRequest, Path(name): Path<String>) -> R
     responses((status = 200, body = schemas::Channel))))]
 pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
     request
-        .answer(move |request, rates| one(request, rates, &name))
+        .answer(move |request, rates| channel_reply(request, rates, &name))
         .await
 }
 
-fn one(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply {
-    let connection = connections::find(request, found(name.rsplit_once(' '))?.0)?;
+fn channel_reply(request: &ReadRequest, rates: &Rates<'_>, name: &str) -> Reply {
+    // A channel's name is its connection's name, a space and its number.
+    let (connection_name, _) = found(name.rsplit_once(' '))?;
+    let connection = connections::find(request, connection_name)?;
     let shard = &connection.shard;
-    let mut own = views::channels(shard).filter(|one| one.key.connection == connection.link.id);
-    let channel = found(own.find(|one| connection.channel_name(one.key.channel) == name))?;
-    let has_consumers = request.query.text("consumer_details") != Some("false");
-    let all = has_consumers.then(|| views::consumers_with_progress(shard));
-    let details: Value = all
-        .into_iter()
-        .flatten()
-        .filter(|(one, _)| one.channel == channel.key)
-        .map(|one| consumers::json(request, shard, one))
-        .collect();
+    let mut channels =
+        views::channels(shard).filter(|channel| channel.key.connection == connection.link.id);
+    let channel =
+        found(channels.find(|channel| connection.channel_name(channel.key.channel) == name))?;
+
+    let mut details = Vec::new();
+    if request.query.text("consumer_details") != Some("false") {
+        for (consumer, progress) in views::consumers_with_progress(shard) {
+            if consumer.channel == channel.key {
+                details.push(consumers::json(request, shard, consumer, &progress));
+            }
+        }
+    }
     let mut object = json(&connection, &channel, rates);
     extend(&mut object, json!({ "consumer_details": details }));
-    request.query.one(object)
+    request.query.object(object)
 }
 
-fn listed(
+fn list_channels(
     request: &ReadRequest,
     rates: &Rates<'_>,
-    of: impl IntoIterator<Item = ConnectionView>,
+    connections: impl IntoIterator<Item = ConnectionView>,
 ) -> Reply {
-    let of: Map<ConnectionId, _> = of.into_iter().map(|one| (one.link.id, one)).collect();
+    let connections: Map<ConnectionId, _> = connections
+        .into_iter()
+        .map(|connection| (connection.link.id, connection))
+        .collect();
     let mut items = Vec::new();
     for channel in request
         .shards
         .iter()
         .flat_map(|shard| views::channels(shard))
     {
-        if let Some(connection) = of.get(&channel.key.connection) {
+        if let Some(connection) = connections.get(&channel.key.connection) {
             let name = connection.channel_name(channel.key.channel);
             items.push(Item {
                 name,

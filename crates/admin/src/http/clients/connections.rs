@@ -52,7 +52,7 @@ pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Repl
         .answer(move |request, rates| {
             request
                 .query
-                .one(json(request, &find(request, &name)?, rates))
+                .object(json(request, &find(request, &name)?, rates))
         })
         .await
 }
@@ -69,7 +69,7 @@ pub(crate) async fn close(
     request
         .answer(move |request, _| {
             let connection = find(request, &name)?;
-            allowed(may_close(&request.caller, &connection), NOT_OWN)?;
+            allowed(may_close(&request.caller, &connection), ACCESS_DENIED)?;
             record_close(request, &connection);
             close_all(&request.caller, [connection], &headers)
         })
@@ -88,7 +88,7 @@ pub(crate) async fn close_of_user(
 ) -> Reply {
     allowed(
         request.caller.has(Tag::Administrator) || request.caller.name() == user,
-        NOT_OWN,
+        ACCESS_DENIED,
     )?;
     request
         .answer(move |request, _| {
@@ -105,7 +105,8 @@ pub(crate) async fn close_of_user(
         .await
 }
 
-/// Every node of a cluster gets the request, and only the connection's records it. Blocks the thread.
+/// Writes the audit record of a close. Every node gets the request, but only the node that has the
+/// connection records it. Blocks the thread.
 fn record_close(request: &ReadRequest, connection: &ConnectionView) {
     let vhost = text_of(connection.shard.name.as_bytes());
     let name = connection.name();
@@ -124,11 +125,14 @@ fn record_close(request: &ReadRequest, connection: &ConnectionView) {
 
 fn close_all(
     caller: &Caller,
-    all: impl IntoIterator<Item = ConnectionView>,
+    connections: impl IntoIterator<Item = ConnectionView>,
     headers: &HeaderMap,
 ) -> Reply {
     let reason = close_reason(headers);
-    for ConnectionView { link, .. } in all.into_iter().filter(|one| may_close(caller, one)) {
+    for ConnectionView { link, .. } in connections
+        .into_iter()
+        .filter(|connection| may_close(caller, connection))
+    {
         log::info(
             "connection closed by an operator",
             &[("connection", &link.id), ("by", &caller.name())],
@@ -150,29 +154,33 @@ fn may_close(caller: &Caller, connection: &ConnectionView) -> bool {
 }
 
 pub(crate) fn seen(request: &ReadRequest) -> impl Iterator<Item = ConnectionView> {
-    views::connections(&request.node).filter(|one| request.sees(one))
+    views::connections(&request.node).filter(|connection| request.sees(connection))
 }
 
 fn of_user(request: &ReadRequest, user: &str) -> impl Iterator<Item = ConnectionView> {
-    seen(request).filter(|one| one.opened.user.as_bytes() == user.as_bytes())
+    seen(request).filter(|connection| connection.opened.user.as_bytes() == user.as_bytes())
 }
 
 pub(crate) fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, ApiError> {
     let peer = name.split(' ').next().and_then(|peer| peer.parse().ok());
-    let mut all = views::connections(&request.node);
-    let connection = found(all.find(|one| Some(one.link.peer) == peer && one.name() == name))?;
-    allowed(request.sees(&connection), NOT_OWN).map(|()| connection)
+    let mut connections = views::connections(&request.node);
+    let connection = found(
+        connections
+            .find(|connection| Some(connection.link.peer) == peer && connection.name() == name),
+    )?;
+    allowed(request.sees(&connection), ACCESS_DENIED)?;
+    Ok(connection)
 }
 
 pub(crate) fn listed(
     request: &ReadRequest,
     rates: &Rates<'_>,
-    all: impl Iterator<Item = ConnectionView>,
+    connections: impl Iterator<Item = ConnectionView>,
 ) -> Reply {
-    let mut items: Vec<_> = all
-        .map(|one| Item {
-            name: one.name(),
-            connection: one,
+    let mut items: Vec<_> = connections
+        .map(|connection| Item {
+            name: connection.name(),
+            connection,
             request,
             rates,
         })
@@ -228,12 +236,12 @@ impl Listed for Item<'_> {
     }
 }
 
-/// A client property if it is a string, null if it is absent, and otherwise `None`.
+/// Returns a client property if it is a string, null if it is absent, and otherwise `None`.
 fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
     match &connection.opened.handshake.client {
         ClientInfo::Id(id) => Some((key == "client_id").then(|| text_of(id)).into()),
-        ClientInfo::Properties(all) | ClientInfo::Container(_, all) => {
-            match all.find(key.as_bytes()) {
+        ClientInfo::Properties(properties) | ClientInfo::Container(_, properties) => {
+            match properties.find(key.as_bytes()) {
                 Some(menzil_model::Value::LongString(value)) => Some(text_of(value).into()),
                 None if !key.contains('.') => Some(Value::Null),
                 Some(_) | None => None,
@@ -242,7 +250,7 @@ fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
     }
 }
 
-/// What other objects say of their connection.
+/// Returns the fields that identify a connection in other objects.
 pub(crate) fn details(connection: &ConnectionView) -> Value {
     let link = &connection.link;
     json!({ "name": connection.name(), "peer_host": link.peer_host(), "peer_port": link.peer.port() })
@@ -289,26 +297,32 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
     };
     let client = json!({ "timeout": handshake.timeout_seconds, "client_properties": properties });
     extend(&mut object, client);
-    extend(&mut object, of_tls(link.tls()));
+    extend(&mut object, tls_fields(link.tls()));
     extend(&mut object, details(connection));
     rates.add(&mut object, Reading::of_connection(connection));
     object
 }
 
-fn of_tls(tls: Option<&tls::Details>) -> Value {
+fn tls_fields(tls: Option<&tls::Details>) -> Value {
     let peer = tls.and_then(|tls| tls.peer.as_ref());
     let time = |seconds: u64| log::timestamp(seconds * 1000).replace(".000", "");
-    let validity = peer.map(|one| format!("{} - {}", time(one.not_before), time(one.not_after)));
+    let validity = peer.map(|certificate| {
+        format!(
+            "{} - {}",
+            time(certificate.not_before),
+            time(certificate.not_after)
+        )
+    });
     json!({
         "ssl": tls.is_some(),
         "ssl_protocol": tls.map(|tls| tls.protocol),
         "ssl_key_exchange": tls.map(|tls| &tls.key_exchange),
         "ssl_cipher": tls.map(|tls| &tls.cipher),
         "ssl_hash": tls.map(|tls| &tls.hash),
-        "peer_cert_subject": peer.map(|one| &one.subject),
-        "peer_cert_issuer": peer.map(|one| &one.issuer),
+        "peer_cert_subject": peer.map(|certificate| &certificate.subject),
+        "peer_cert_issuer": peer.map(|certificate| &certificate.issuer),
         "peer_cert_validity": validity,
     })
 }
 
-const NOT_OWN: &str = "User not authorised to access object";
+const ACCESS_DENIED: &str = "User not authorised to access object";

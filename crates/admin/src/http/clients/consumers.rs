@@ -21,7 +21,7 @@ use crate::http::response::list::Listed;
 #[cfg_attr(test, utoipa::path(get, path = "/api/consumers", tag = "channels", params(Selection),
     responses((status = 200, body = Listing<schemas::Consumer>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(|request, _| all(request)).await
+    request.answer(|request, _| list_consumers(request)).await
 }
 
 /// Lists the consumers of a virtual host.
@@ -45,7 +45,7 @@ struct Selection {
     state: Option<String>,
 }
 
-fn all(request: &ReadRequest) -> Reply {
+fn list_consumers(request: &ReadRequest) -> Reply {
     let given = |key| request.query.text(key).map(str::to_owned);
     let selection = Selection {
         queue: given("queue"),
@@ -57,24 +57,28 @@ fn all(request: &ReadRequest) -> Reply {
         .connection
         .map(|name| connections::find(request, &name))
         .transpose()?
-        .map(|one| one.link.id);
+        .map(|connection| connection.link.id);
+
     let mut items = Vec::new();
     for shard in &request.shards {
-        let mut all: Vec<_> = match &selection.queue {
+        let mut consumers: Vec<_> = match &selection.queue {
             Some(queue) => views::consumers_of(shard, queue.as_bytes()).collect(),
             None => views::consumers_with_progress(shard).collect(),
         };
         let stream = selection.queue.as_deref().map(str::as_bytes);
-        all.extend(streams::as_consumers(&request.node, shard, stream));
-        all.retain(|(ConsumerView { channel: key, .. }, _)| {
+        consumers.extend(streams::as_consumers(&request.node, shard, stream));
+        consumers.retain(|(ConsumerView { channel: key, .. }, _)| {
             connection.is_none_or(|id| id == key.connection)
                 && selection
                     .channel
                     .is_none_or(|number| number == u64::from(key.channel.number()))
         });
-        all.sort_by(|(a, _), (b, _)| (&a.queue, &a.tag).cmp(&(&b.queue, &b.tag)));
-        items.extend(all.into_iter().map(|one| Item::new(request, shard, one)));
+        consumers.sort_by(|(a, _), (b, _)| (&a.queue, &a.tag).cmp(&(&b.queue, &b.tag)));
+        for (consumer, progress) in consumers {
+            items.push(Item::new(request, shard, consumer, &progress));
+        }
     }
+
     if let Some(state) = selection.state {
         let state = serde_json::from_value::<ConsumerState>(state.into())
             .map_err(|error| ApiError::bad_request(format_args!("state: {error}")))?;
@@ -86,9 +90,10 @@ fn all(request: &ReadRequest) -> Reply {
 pub(crate) fn json(
     request: &ReadRequest,
     shard: &ShardDriver,
-    consumer: (ConsumerView, ConsumerProgress),
+    consumer: ConsumerView,
+    progress: &ConsumerProgress,
 ) -> Value {
-    Item::new(request, shard, consumer).json()
+    Item::new(request, shard, consumer, progress).json()
 }
 
 struct Item<'a> {
@@ -103,14 +108,15 @@ impl<'a> Item<'a> {
     fn new(
         request: &'a ReadRequest,
         shard: &'a ShardDriver,
-        (consumer, progress): (ConsumerView, ConsumerProgress),
+        consumer: ConsumerView,
+        progress: &ConsumerProgress,
     ) -> Self {
         Self {
             node: &request.node,
             shard,
             consumer,
             unacknowledged: progress.unsettled,
-            activity: request.doctor.activity(&request.node, shard.id, &progress),
+            activity: request.doctor.activity(&request.node, shard.id, progress),
         }
     }
 
@@ -131,7 +137,10 @@ impl Listed for Item<'_> {
             "name" | "consumer_tag" => self.name().into(),
             "queue.name" => text(&self.consumer.queue).into(),
             "queue.vhost" => text(&self.shard.name).into(),
-            "client_name" => self.connection().and_then(|one| one.client_name()).into(),
+            "client_name" => self
+                .connection()
+                .and_then(|connection| connection.client_name())
+                .into(),
             "state" => (self.activity.state as u8).into(),
             "messages_unacknowledged" => self.unacknowledged.into(),
             "prefetch_count" => self.consumer.prefetch.into(),
@@ -178,7 +187,7 @@ impl Listed for Item<'_> {
             "state": self.activity.state,
             "messages_unacknowledged": self.unacknowledged,
             "seconds_since_ack": self.activity.seconds_since_ack,
-            "client_name": connection.and_then(|one| one.client_name()),
+            "client_name": connection.and_then(|connection| connection.client_name()),
         })
     }
 }

@@ -32,13 +32,13 @@ pub(crate) struct Removal {
 pub(crate) async fn begin_removal(
     State(node): State<Arc<Node>>,
     caller: Caller,
-    Body(asked): Body<Removal>,
+    Body(body): Body<Removal>,
 ) -> Reply {
     blocking(move || {
         let cluster = cluster_of(&node)?;
-        let by = &caller.identity.name;
-        let is_forced = asked.force.unwrap_or_default();
-        let begun = removal::begin(&node, cluster, by, &asked.node, is_forced)?;
+        let user = &caller.identity.name;
+        let is_forced = body.force.unwrap_or_default();
+        let begun = removal::begin(&node, cluster, user, &body.node, is_forced)?;
         ok(&json!({
             "id": begun.id,
             "is_this_node": begun.id == cluster.me(),
@@ -54,11 +54,9 @@ pub(crate) async fn begin_removal(
     utoipa::path(get, path = "/api/cluster/removals/{id}", tag = "service")
 )]
 pub(crate) async fn show_removal(State(node): State<Arc<Node>>, Path(id): Path<String>) -> Reply {
-    let progress = node
-        .cluster
-        .as_ref()
-        .zip(id.parse().ok())
-        .and_then(|(cluster, id)| removal::progress(&node.catalog.read(), &cluster.view(), id));
+    let cluster = node.cluster.as_ref().ok_or_else(ApiError::not_found)?;
+    let id = id.parse().map_err(|_| ApiError::not_found())?;
+    let progress = removal::progress(&node.catalog.read(), &cluster.view(), id);
     ok(&match progress.ok_or_else(ApiError::not_found)? {
         Progress::Leaving(groups) => json!({"removed": false, "waiting_for": groups}),
         Progress::Removed => json!({"removed": true}),
@@ -82,12 +80,12 @@ pub(crate) struct VhostRecovery {
 pub(crate) async fn recover_vhost(
     State(node): State<Arc<Node>>,
     caller: Caller,
-    Body(asked): Body<VhostRecovery>,
+    Body(body): Body<VhostRecovery>,
 ) -> Reply {
     let cluster = cluster_of(&node)?;
-    let vhost = &asked.vhost;
+    let vhost = &body.vhost;
     let plan = recovery::plan(&node, cluster, vhost).await?;
-    let is_accepted = asked.accept_data_loss.unwrap_or_default();
+    let is_accepted = body.accept_data_loss.unwrap_or_default();
     if is_accepted {
         recovery::carry_out(&node, cluster, &caller.identity.name, &plan).await?;
         // The election continues if it takes longer.
@@ -100,12 +98,12 @@ pub(crate) async fn recover_vhost(
         "node": plan.node,
         "last_change": log::timestamp(plan.last_change_ms),
         "lost_nodes": plan.lost_nodes,
-        "warnings": losses(vhost, &plan),
+        "warnings": loss_warnings(vhost, &plan),
     }))
 }
 
-fn losses(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
-    let mut all = vec![format!(
+fn loss_warnings(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
+    let mut warnings = vec![format!(
         "vhost '{vhost}' continues from its replica on {}, whose last change is from {}. Messages, \
          documents and declarations that were confirmed and had not reached it are lost, and \
          acknowledged messages can be delivered again",
@@ -113,15 +111,15 @@ fn losses(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
         log::timestamp(plan.last_change_ms)
     )];
     if !plan.lost_nodes.is_empty() {
-        all.push(format!(
+        warnings.push(format!(
             "these nodes are removed from the cluster, and their data can no longer be used: {}",
             plan.lost_nodes.join(", ")
         ));
     }
-    all.extend(plan.other_groups.iter().map(|groups| {
+    warnings.extend(plan.other_groups.iter().map(|groups| {
         format!("these have no leader either, and need a recovery of their own: {groups}")
     }));
-    all
+    warnings
 }
 
 /// Takes one step towards evenly spread replicas and leaders. Repeat it until `balanced` is true.
@@ -145,11 +143,11 @@ pub(crate) struct LeaderSelection {
 #[cfg_attr(test, utoipa::path(post, path = "/api/cluster/rebalance/leaders", tag = "service", request_body = LeaderSelection))]
 pub(crate) async fn rebalance_leaders(
     State(node): State<Arc<Node>>,
-    Body(asked): Body<LeaderSelection>,
+    Body(body): Body<LeaderSelection>,
 ) -> Reply {
     blocking(move || {
         progress(match &node.cluster {
-            Some(cluster) => rebalance::step_of(&node, cluster, &asked.vhosts)?,
+            Some(cluster) => rebalance::step_of(&node, cluster, &body.vhosts)?,
             None => Step::Balanced(Balance::default()),
         })
     })
@@ -172,19 +170,17 @@ fn progress(step: Step) -> Reply {
 #[cfg_attr(test, utoipa::path(post, path = "/api/rebalance/queues", tag = "node"))]
 pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     static RUNNING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let by = caller.identity.name.clone();
-    if let Step::Waiting(_) = step(Arc::clone(&node), by.clone()).await?
+    let user = caller.identity.name.clone();
+    if let Step::Waiting(_) = step(Arc::clone(&node), user.clone()).await?
         && let Ok(running) = RUNNING.try_lock()
     {
         tokio::spawn(async move {
             let _running = running;
             for _ in 0..STEPS_MAX {
-                if !node.sleep(STEP_PAUSE).await
-                    || matches!(
-                        step(Arc::clone(&node), by.clone()).await,
-                        Ok(Step::Balanced(_))
-                    )
-                {
+                if !node.sleep(STEP_PAUSE).await {
+                    break;
+                }
+                if let Ok(Step::Balanced(_)) = step(Arc::clone(&node), user.clone()).await {
                     break;
                 }
             }
@@ -206,26 +202,33 @@ pub(crate) struct LeaderTransfer {
 #[cfg_attr(test, utoipa::path(post, path = "/api/cluster/transfers", tag = "service", request_body = LeaderTransfer))]
 pub(crate) async fn transfer_leader(
     State(node): State<Arc<Node>>,
-    Body(asked): Body<LeaderTransfer>,
+    Body(body): Body<LeaderTransfer>,
 ) -> Reply {
     blocking(move || {
         let cluster = cluster_of(&node)?;
-        let name = &asked.node;
-        let status = vhost_status(&node, asked.vhost.as_bytes());
+        let name = &body.node;
+        let status = vhost_status(&node, body.vhost.as_bytes());
         let (group, status) = status.ok_or_else(ApiError::not_found)?;
         let is_moved = status.leader.as_ref() == Some(name);
-        let to = cluster
+        let target = cluster
             .peers
             .members()
             .into_iter()
             .find(|peer| peer.name == *name && status.members.contains(name));
-        let ask = |to: menzil_peers::Peer| rebalance::move_leader(&node, cluster, group, to.id);
-        let stays = |why| {
-            let reason = format!("the leader of vhost {:?} cannot move: {why}", asked.vhost);
-            ApiError::new(StatusCode::CONFLICT, "not_movable", reason)
-        };
-        if is_moved || to.map_or(Ok(false), ask).map_err(stays)? {
-            return ok(&json!({ "moved": is_moved }));
+        if is_moved {
+            return ok(&json!({ "moved": true }));
+        }
+
+        if let Some(target) = target {
+            let is_moving =
+                rebalance::move_leader(&node, cluster, group, target.id).map_err(|error| {
+                    let reason =
+                        format!("the leader of vhost {:?} cannot move: {error}", body.vhost);
+                    ApiError::new(StatusCode::CONFLICT, "not_movable", reason)
+                })?;
+            if is_moving {
+                return ok(&json!({ "moved": false }));
+            }
         }
         Err(ApiError::bad_request(format_args!(
             "node: it must be running, not drained, without an alarm, and one of {}",
@@ -235,9 +238,9 @@ pub(crate) async fn transfer_leader(
     .await
 }
 
-async fn step(node: Arc<Node>, by: menzil_model::Name) -> Result<Step, ApiError> {
+async fn step(node: Arc<Node>, user: menzil_model::Name) -> Result<Step, ApiError> {
     blocking(move || match &node.cluster {
-        Some(cluster) => Ok(rebalance::step(&node, cluster, &by)?),
+        Some(cluster) => Ok(rebalance::step(&node, cluster, &user)?),
         None => Ok(Step::Balanced(Balance::default())),
     })
     .await
@@ -249,7 +252,7 @@ fn cluster_of(node: &Node) -> Result<&Cluster, ApiError> {
         .ok_or_else(|| ApiError::bad_request("this node is not in a cluster"))
 }
 
-/// 409, for a drain or a stop that was not forced.
+/// Returns the 409 for an unforced drain or stop that would break a quorum.
 pub(crate) fn quorum_critical(reason: String) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, "quorum_critical", reason)
 }

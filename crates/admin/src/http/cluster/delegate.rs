@@ -23,6 +23,12 @@ const SERVICE: &str = "http-identity";
 static SESSION_CALLS: Semaphore = Semaphore::const_new(8);
 const RIGHTS: [Right; 3] = [Right::Configure, Right::Write, Right::Read];
 
+// The codes of the kinds of subject in requests between nodes.
+const SUBJECT_VHOST: u8 = 0;
+const SUBJECT_QUEUE: u8 = 1;
+const SUBJECT_EXCHANGE: u8 = 2;
+const SUBJECT_TOPIC: u8 = 3;
+
 /// A [`Caller`] as it is sent to another node.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Delegate {
@@ -32,10 +38,10 @@ pub(crate) struct Delegate {
     expires_in_ms: Option<u64>,
     has_account: bool,
     is_owner: bool,
-    /// Of a backend's user: the key under which the sender answers permission checks, and the
-    /// virtual hosts that the user may enter.
+    /// For a user of an external backend, the key under which the sender answers permission checks,
+    /// and the virtual hosts that the user may access.
     backend: Option<(String, Vec<Vec<u8>>)>,
-    /// Of a backend's user: the virtual hosts in which every permission check passes.
+    /// For a user of an external backend, the virtual hosts in which every permission check passes.
     #[serde(default)]
     unrestricted: Vec<Vec<u8>>,
     #[serde(default)]
@@ -49,33 +55,43 @@ pub(crate) struct Delegate {
 pub(crate) struct Loans(Mutex<HashMap<String, Identity>>);
 
 /// Keeps an identity in [`Loans`] until it is dropped.
-pub(crate) struct Loan(Arc<Loans>, String);
+pub(crate) struct Loan {
+    loans: Arc<Loans>,
+    key: String,
+}
 
 impl Drop for Loan {
     fn drop(&mut self) {
-        self.0.0.lock().remove(&self.1);
+        self.loans.0.lock().remove(&self.key);
     }
 }
 
 impl Delegate {
-    /// For one request, which must keep the loan until its response has ended.
+    /// Prepares a caller for forwarding. The request must keep the loan until its response has
+    /// ended.
     pub(crate) fn lend(admin: &Admin, caller: &Caller) -> Option<(Self, Loan)> {
         let key = random_text()?;
         let loans = Arc::clone(&admin.loans);
         loans.0.lock().insert(key.clone(), caller.identity.clone());
-        Some((Self::of(&admin.node, caller, &key), Loan(loans, key)))
+        Some((Self::of(&admin.node, caller, &key), Loan { loans, key }))
     }
 
     fn of(node: &Node, caller: &Caller, key: &str) -> Self {
         let identity = &caller.identity;
         // Only the catalog's authority has tags of its own.
-        let is_of_backend = !identity.is_owner && identity.authority.tags().is_none();
+        let is_external = !identity.is_owner && identity.authority.tags().is_none();
         let vhosts = |is_wanted: &dyn Fn(&[u8]) -> bool| -> Vec<Vec<u8>> {
-            let all = is_of_backend.then(|| node.vhost_names());
-            let all = all.iter().flatten().map(Name::as_bytes);
-            all.filter(|name| is_wanted(name)).map(Vec::from).collect()
+            if !is_external {
+                return Vec::new();
+            }
+            node.vhost_names()
+                .iter()
+                .map(Name::as_bytes)
+                .filter(|name| is_wanted(name))
+                .map(Vec::from)
+                .collect()
         };
-        let entered = vhosts(&|name| caller.enters(name));
+        let accessible = vhosts(&|name| caller.may_access(name));
         Self {
             name: identity.name.as_bytes().to_vec(),
             tags: identity.tags.names().to_vec(),
@@ -84,14 +100,15 @@ impl Delegate {
                 .map(|at| at.saturating_sub(node.clock.now_ms())),
             has_account: identity.stamp.is_some(),
             is_owner: identity.is_owner,
-            backend: is_of_backend.then(|| (key.to_owned(), entered)),
+            backend: is_external.then(|| (key.to_owned(), accessible)),
             unrestricted: vhosts(&|name| identity.authority.allows_everything(name)),
             address: caller.address,
             system_user: caller.system_user.as_deref().cloned(),
         }
     }
 
-    /// 401 if its account does not exist on this node.
+    /// Rebuilds the caller on the receiving node. Fails with 401 if its account does not exist
+    /// here.
     pub(crate) fn accept(
         self,
         node: &Node,
@@ -116,15 +133,15 @@ impl Delegate {
             );
         }
         let mut granted = Vec::new();
-        if let Some((key, entered)) = self.backend {
+        if let Some((key, accessible)) = self.backend {
             let peers = Arc::clone(&cluster.peers);
-            identity.authority = Arc::new(Remote {
+            identity.authority = Arc::new(RemoteAuthority {
                 peers,
                 from,
                 key,
                 unrestricted: self.unrestricted,
             });
-            granted.extend(entered.iter().map(|name| Name::cut(name)));
+            granted.extend(accessible.iter().map(|name| Name::cut(name)));
         }
         let mut caller = Caller::new(node, identity, granted);
         caller.address = self.address;
@@ -134,19 +151,19 @@ impl Delegate {
 
 #[derive(Deserialize, Serialize)]
 enum Question {
-    /// A token. The answer is a [`Delegate`], or null.
+    /// Looks up a session token. The answer is a [`Delegate`], or null.
     Session(String),
     LogOut(String),
-    /// A key or token, a virtual host, a client ID, and the parts of a [`Subject`].
-    May(
-        String,
-        Vec<u8>,
-        Option<Vec<u8>>,
-        (u8, Vec<u8>, Vec<u8>, usize),
-    ),
+    /// Checks a permission. The fields are a loan key or session token, a virtual host, a client ID
+    /// and the subject.
+    May(String, Vec<u8>, Option<Vec<u8>>, EncodedSubject),
 }
 
-/// The caller of another node's session; `None` if the token is not of another node.
+/// A [`Subject`] on the wire: its kind, name, routing key, and the index of its right in
+/// [`RIGHTS`].
+type EncodedSubject = (u8, Vec<u8>, Vec<u8>, usize);
+
+/// Returns the caller of another node's session, or `None` if no other node issued the token.
 pub(crate) async fn session_elsewhere(
     node: &Node,
     token: &str,
@@ -175,7 +192,8 @@ fn other_issuer<'a>(node: &'a Node, token: &str) -> Option<(&'a Cluster, NodeId)
         .then_some((cluster, issuer))
 }
 
-/// The sessions of a node that is down count as ended, so that their clients log in again.
+/// Sends a question to the node that issued a token. If that node is down, its sessions count as
+/// ended, so that their clients log in again.
 async fn ask_issuer(
     cluster: &Cluster,
     issuer: NodeId,
@@ -213,35 +231,38 @@ async fn answer(admin: &Admin, question: Question) -> Option<Value> {
             let identity = lent.or_else(|| admin.sessions.find(&key, admin.node.clock.now_ms()))?;
             let right = *RIGHTS.get(right)?;
             let subject = match kind {
-                0 => Subject::VirtualHost,
-                1 => Subject::Queue(&name, right),
-                2 => Subject::Exchange(&name, right),
-                3 => Subject::Topic {
+                SUBJECT_VHOST => Subject::VirtualHost,
+                SUBJECT_QUEUE => Subject::Queue(&name, right),
+                SUBJECT_EXCHANGE => Subject::Exchange(&name, right),
+                SUBJECT_TOPIC => Subject::Topic {
                     exchange: &name,
                     key: &topic,
                     right,
                 },
                 _ => return None,
             };
-            let ask = PermissionCheck {
+            let check = PermissionCheck {
                 vhost: &vhost,
                 subject,
                 client_id: client_id.as_deref(),
             };
-            identity.may(&admin.node.users, ask).await.map(Value::Bool)
+            identity
+                .may(&admin.node.users, check)
+                .await
+                .map(Value::Bool)
         }
     }
 }
 
 /// Asks the node on which the user logged in.
-struct Remote {
+struct RemoteAuthority {
     peers: Arc<menzil_peers::Peers>,
     from: NodeId,
     key: String,
     unrestricted: Vec<Vec<u8>>,
 }
 
-impl Authority for Remote {
+impl Authority for RemoteAuthority {
     fn allows_everything(&self, vhost: &[u8]) -> bool {
         self.unrestricted.iter().any(|name| name == vhost)
     }
@@ -252,23 +273,24 @@ impl Authority for Remote {
 
     fn look_up<'a>(
         &'a self,
-        ask: PermissionCheck<'a>,
+        check: PermissionCheck<'a>,
     ) -> Pin<Box<dyn Future<Output = Option<bool>> + Send + 'a>> {
-        let (kind, name, topic, right): (u8, &[u8], &[u8], _) = match ask.subject {
-            Subject::VirtualHost => (0, b"", b"", Right::Read),
-            Subject::Queue(name, right) => (1, name, b"", right),
-            Subject::Exchange(name, right) => (2, name, b"", right),
+        let (kind, name, topic, right): (u8, &[u8], &[u8], _) = match check.subject {
+            Subject::VirtualHost => (SUBJECT_VHOST, b"", b"", Right::Read),
+            Subject::Queue(name, right) => (SUBJECT_QUEUE, name, b"", right),
+            Subject::Exchange(name, right) => (SUBJECT_EXCHANGE, name, b"", right),
             Subject::Topic {
                 exchange,
                 key,
                 right,
-            } => (3, exchange, key, right),
+            } => (SUBJECT_TOPIC, exchange, key, right),
         };
         Box::pin(async move {
-            let right = RIGHTS.iter().position(|one| *one == right)?;
+            let right = RIGHTS.iter().position(|known| *known == right)?;
             let subject = (kind, name.to_vec(), topic.to_vec(), right);
-            let client_id = ask.client_id.map(<[u8]>::to_vec);
-            let question = Question::May(self.key.clone(), ask.vhost.to_vec(), client_id, subject);
+            let client_id = check.client_id.map(<[u8]>::to_vec);
+            let question =
+                Question::May(self.key.clone(), check.vhost.to_vec(), client_id, subject);
             let answer: Value = self.peers.call(self.from, SERVICE, &question).await.ok()?;
             answer.as_bool()
         })

@@ -44,88 +44,89 @@ pub(crate) const MISSING_VHOSTS: &str = "menzil-missing-vhosts";
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The router of a single node stays as it is.
+/// Wraps the handlers in the cluster's dispatcher. On a single node, returns them unchanged.
 pub(crate) fn around(admin: &Admin, handlers: Router) -> Router {
     let Some(cluster) = &admin.node.cluster else {
         return handlers;
     };
-    let front = Front {
+    let dispatcher = Dispatcher {
         admin: admin.clone(),
         handlers,
     };
-    forward::serve(&front, cluster);
+    forward::serve(&dispatcher, cluster);
     super::delegate::serve(admin, cluster);
-    Router::new().fallback(dispatch).with_state(front)
+    Router::new().fallback(dispatch).with_state(dispatcher)
 }
 
 #[derive(Clone)]
-struct Front {
+struct Dispatcher {
     admin: Admin,
     handlers: Router,
 }
 
-async fn dispatch(State(front): State<Front>, request: Request) -> Reply {
+async fn dispatch(State(dispatcher): State<Dispatcher>, request: Request) -> Reply {
     let (mut parts, mut body) = request.into_parts();
-    front.check_catalog(&parts).await?;
+    dispatcher.check_catalog(&parts).await?;
     let (rule, name) = rule::classify(&parts.method, &parts.uri);
     if rule != Rule::Local {
-        Caller::from_request_parts(&mut parts, &front.admin).await?;
+        Caller::from_request_parts(&mut parts, &dispatcher.admin).await?;
         // The node that answers may run an earlier release, or may not be sent the body.
         if let Some(route) = Route::find(&parts.method, parts.uri.path()) {
-            body = route.admit(&front.admin, &mut parts, body).await?;
+            body = route.admit(&dispatcher.admin, &mut parts, body).await?;
         }
     }
     match rule {
-        Rule::Local => Ok(front.call(parts, body).await),
-        Rule::Leader | Rule::Committing => to_leader(&front, &name, parts, body).await,
+        Rule::Local => Ok(dispatcher.call(parts, body).await),
+        Rule::Leader | Rule::Committing => to_leader(&dispatcher, &name, parts, body).await,
         Rule::LeaderOfBody => {
-            let (vhost, body) = vhost_of_body(&front, &parts, body).await?;
-            to_leader(&front, &vhost, parts, body).await
+            let (vhost, body) = vhost_of_body(&dispatcher, &parts, body).await?;
+            to_leader(&dispatcher, &vhost, parts, body).await
         }
-        Rule::Node => to_node(&front, &name, parts, body).await,
-        Rule::All(merge) => gather::answer(&front, merge, parts).await,
+        Rule::Node => to_node(&dispatcher, &name, parts, body).await,
+        Rule::All(merge) => gather::answer(&dispatcher, merge, parts).await,
     }
 }
 
-async fn to_node(front: &Front, name: &str, mut parts: Parts, body: Content) -> Reply {
-    let cluster = front.cluster()?;
+async fn to_node(dispatcher: &Dispatcher, name: &str, mut parts: Parts, body: Content) -> Reply {
+    let cluster = dispatcher.cluster()?;
     let Some(other) = cluster
         .peers
         .members()
         .into_iter()
-        .find(|one| one.name == name && one.id != cluster.me())
+        .find(|peer| peer.name == name && peer.id != cluster.me())
     else {
-        return Ok(front.call(parts, body).await);
+        return Ok(dispatcher.call(parts, body).await);
     };
     // Every release has this path, so a node can be drained during a rolling upgrade.
     if matches("/api/nodes/{node}/maintenance", parts.uri.path()) {
         parts.uri = Uri::from_static("/api/maintenance");
     }
-    front
+    dispatcher
         .ask(other.id, &[], &parts, &mut Some(body))
         .await
         .ok_or_else(|| ApiError::unavailable(format_args!("node {name} does not answer")))
 }
 
-/// A read is repeated if the leader changes meanwhile. A change is sent once.
-async fn to_leader(front: &Front, vhost: &str, parts: Parts, body: Content) -> Reply {
-    let cluster = front.cluster()?;
-    let deadline = Instant::now() + patience(&parts);
+/// Sends a request to the leader of a virtual host. A read is repeated if the leader changes
+/// meanwhile, but a change is sent only once.
+async fn to_leader(dispatcher: &Dispatcher, vhost: &str, parts: Parts, body: Content) -> Reply {
+    let cluster = dispatcher.cluster()?;
+    let deadline = Instant::now() + wait_timeout(&parts);
     if vhost.len() > Name::BYTES_MAX {
-        return Ok(front.call(parts, body).await);
+        return Ok(dispatcher.call(parts, body).await);
     }
     let vhosts = [Name::cut(vhost.as_bytes())];
     let mut body = Some(body);
     loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let found = cluster.wait_for(left, || cluster.leader_of(vhost.as_bytes()));
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let found = cluster.wait_for(remaining, || cluster.leader_of(vhost.as_bytes()));
         let leader = match found.await {
             Err(Unavailable::NoVirtualHost) => {
-                return Ok(front.call(parts, body.unwrap_or_default()).await);
+                return Ok(dispatcher.call(parts, body.unwrap_or_default()).await);
             }
             leader => leader?,
         };
-        if let Some(mut response) = front.ask(leader, &vhosts, &parts, &mut body).await {
+        if let Some(mut response) = dispatcher.ask(leader, &vhosts, &parts, &mut body).await {
             here::charge_for(response.headers_mut());
             return Ok(response);
         }
@@ -141,9 +142,10 @@ async fn to_leader(front: &Front, vhost: &str, parts: Parts, body: Content) -> R
     }
 }
 
-/// The field `vhost`, which is `/` by default. The handler reports what is wrong with a body.
+/// Returns the body's `vhost` field, which defaults to `/`, and the body. The handler reports an
+/// invalid body.
 async fn vhost_of_body(
-    front: &Front,
+    dispatcher: &Dispatcher,
     parts: &Parts,
     body: Content,
 ) -> Result<(String, Content), ApiError> {
@@ -158,7 +160,7 @@ async fn vhost_of_body(
         JSON_BYTES_MAX
     };
     let bytes = read_body(
-        &front.admin.node,
+        &dispatcher.admin.node,
         Request::from_parts(parts.clone(), body),
         bytes_max,
     )
@@ -173,7 +175,7 @@ async fn vhost_of_body(
     .await
 }
 
-impl Front {
+impl Dispatcher {
     fn cluster(&self) -> Result<&Cluster, ApiError> {
         let cluster = self.admin.node.cluster.as_ref();
         cluster.ok_or_else(|| ApiError::internal("this node is not in a cluster"))
@@ -185,7 +187,8 @@ impl Front {
         response
     }
 
-    /// That node's response for these virtual hosts; `None` if it is lost or does not lead them all.
+    /// Runs the request on `node` for these virtual hosts. Returns `None` if the node is
+    /// unreachable or does not lead them all.
     /// The body is taken only if the request is sent.
     async fn ask(
         &self,
@@ -211,7 +214,7 @@ impl Front {
         (response.status() != here::DEPOSED).then_some(response)
     }
 
-    /// 503 if this node may have missed the deletion of a user or a permission.
+    /// Fails with 503 if this node may have missed the deletion of a user or a permission.
     async fn check_catalog(&self, parts: &Parts) -> Result<(), ApiError> {
         let is_owner = matches!(parts.extensions.get(), Some(Peer::Owner))
             || caller_of(parts).is_ok_and(|caller| caller.identity.is_owner);
@@ -220,8 +223,9 @@ impl Front {
         }
         let cluster = self.cluster()?;
         let clock = &self.admin.node.clock;
-        let current =
-            cluster.wait_for(patience(parts), || cluster.check_catalog(clock.uptime_ms()));
+        let current = cluster.wait_for(wait_timeout(parts), || {
+            cluster.check_catalog(clock.uptime_ms())
+        });
         Ok(current.await?)
     }
 }
@@ -230,8 +234,9 @@ fn caller_of(parts: &Parts) -> Result<&Caller, ApiError> {
     parts.extensions.get().ok_or_else(ApiError::login_needed)
 }
 
-/// A live stream does not wait: it asks again in a second, and has other routes to check.
-fn patience(parts: &Parts) -> Duration {
+/// Returns how long a request may wait for a leader or the catalog. A live stream does not wait,
+/// because it retries every second and has other routes to check.
+fn wait_timeout(parts: &Parts) -> Duration {
     if parts.extensions.get::<Watched>().is_some() {
         Duration::ZERO
     } else {

@@ -35,7 +35,7 @@ pub(crate) async fn of_queue(
     Path((vhost, name)): Path<(String, Short)>,
 ) -> Reply {
     cluster_of(&node)?;
-    queues::find(&*caller.seen_shard(&node, &vhost)?, &name)?;
+    queues::find(&*caller.visible_shard(&node, &vhost)?, &name)?;
     replicas(&node, &vhost).await
 }
 
@@ -53,7 +53,10 @@ async fn replicas(node: &Arc<Node>, vhost: &str) -> Reply {
     peers.retain(|peer| status.has_replica_on(&peer.name));
     let ids: Vec<_> = peers.iter().map(|peer| peer.id).collect();
     let mut answers = ask(node, &ids, SERVICE, &group.0.into()).await;
-    answers.extend(replica(cluster, group).map(|own| (cluster.me(), own)));
+    if let Some(local) = replica(cluster, group) {
+        answers.insert(cluster.me(), local);
+    }
+
     let rows = peers.iter().map(|peer| {
         let is_voter = status.members.contains(&peer.name);
         let mut row = json!({

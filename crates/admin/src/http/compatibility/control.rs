@@ -18,7 +18,7 @@ use crate::policies;
 
 #[derive(Deserialize)]
 struct PolicyOf {
-    #[serde(default = "slash")]
+    #[serde(default = "default_vhost")]
     vhost: String,
     name: String,
     #[serde(default)]
@@ -29,14 +29,14 @@ struct PolicyOf {
 
 #[derive(Deserialize)]
 struct QueueOf {
-    #[serde(default = "slash")]
+    #[serde(default = "default_vhost")]
     vhost: String,
     queue: String,
 }
 
 #[derive(Deserialize)]
 struct EffectiveOf {
-    #[serde(default = "slash")]
+    #[serde(default = "default_vhost")]
     vhost: String,
     queue: Option<String>,
     exchange: Option<String>,
@@ -44,7 +44,7 @@ struct EffectiveOf {
 
 #[derive(Deserialize)]
 struct ListOf {
-    #[serde(default = "slash")]
+    #[serde(default = "default_vhost")]
     vhost: String,
     exchange: Option<String>,
     #[serde(default)]
@@ -54,7 +54,7 @@ struct ListOf {
 
 #[derive(Deserialize)]
 struct CancelOf {
-    #[serde(default = "slash")]
+    #[serde(default = "default_vhost")]
     vhost: String,
     exchange: String,
     ids: Vec<u64>,
@@ -91,11 +91,11 @@ pub(crate) async fn ask(
 }
 
 fn changeable_policy(node: &Node, caller: &Caller, body: &[u8]) -> Result<PolicyOf, ApiError> {
-    let of: PolicyOf = read(body)?;
-    if of.operator {
+    let arguments: PolicyOf = read(body)?;
+    if arguments.operator {
         check_operators_changeable(node, caller)?;
     }
-    Ok(of)
+    Ok(arguments)
 }
 
 fn answer(
@@ -106,73 +106,87 @@ fn answer(
     body: &[u8],
 ) -> Result<Value, ApiError> {
     match operation {
-        "stats" => Ok(crate::stats::all(node, &caller.seen_shards(node))),
-        "queue" => read(body).and_then(|of: QueueOf| stats::of_queue(node, &of.vhost, &of.queue)),
+        "stats" => Ok(crate::stats::all(node, &caller.visible_shards(node))),
+        "queue" => read(body).and_then(|arguments: QueueOf| {
+            stats::of_queue(node, &arguments.vhost, &arguments.queue)
+        }),
         "explain" => explain::of(node, caller, &read(body)?),
         "policies" => {
-            let all = caller.seen_shards(node).into_iter().flat_map(|shard| {
+            let items = caller.visible_shards(node).into_iter().flat_map(|shard| {
                 shard.policies().into_iter().map(move |policy| {
-                    let mut shown = policies::json(&shard.name, &policy);
-                    extend(&mut shown, json!({ "operator": policy.is_operator }));
-                    shown
+                    let mut object = policies::json(&shard.name, &policy);
+                    extend(&mut object, json!({ "operator": policy.is_operator }));
+                    object
                 })
             });
-            Ok(json!({ "policies": all.collect::<Vec<_>>() }))
+            Ok(json!({ "policies": items.collect::<Vec<_>>() }))
         }
         "set-policy" => {
-            let of = changeable_policy(node, caller, body)?;
-            let shard = existing_shard(node, &of.vhost)?;
-            let set = policies::set(node, &shard, &of.name, of.operator, &of.parts)?;
+            let arguments = changeable_policy(node, caller, body)?;
+            let shard = existing_shard(node, &arguments.vhost)?;
+            let set = policies::set(
+                node,
+                &shard,
+                &arguments.name,
+                arguments.operator,
+                &arguments.parts,
+            )?;
             let set = crate::http::objects::policies::described(&shard, set)?;
             Ok(json!({ "set": set }))
         }
         "clear-policy" => {
-            let of = changeable_policy(node, caller, body)?;
+            let arguments = changeable_policy(node, caller, body)?;
             if policies::clear(
                 node,
-                &*existing_shard(node, &of.vhost)?,
-                &of.name,
-                of.operator,
+                &*existing_shard(node, &arguments.vhost)?,
+                &arguments.name,
+                arguments.operator,
             )? {
-                return Ok(json!({ "cleared": of.name }));
+                return Ok(json!({ "cleared": arguments.name }));
             }
-            let kind = if of.operator { "operator " } else { "" };
+            let kind = if arguments.operator { "operator " } else { "" };
             Err(ApiError::bad_request(format_args!(
                 "there is no {kind}policy {:?} in virtual host {:?}",
-                of.name, of.vhost
+                arguments.name, arguments.vhost
             )))
         }
         "effective" => {
-            let of: EffectiveOf = read(body)?;
-            let object = match (of.queue, of.exchange) {
+            let arguments: EffectiveOf = read(body)?;
+            let object = match (arguments.queue, arguments.exchange) {
                 (Some(name), None) => Object::Queue(Name::cut(name.as_bytes())),
                 (None, Some(name)) => Object::Exchange(Name::cut(name.as_bytes())),
                 _ => return Err(ApiError::bad_request("name a queue or an exchange")),
             };
-            effective::of(node, &of.vhost, &object)
+            effective::of(node, &arguments.vhost, &object)
         }
         "import" => {
             let mut parsed = definitions::parse(body, query.text("vhost"))?;
             parsed.keeps_operator_policies = check_operators_changeable(node, caller).is_err();
-            let by = &caller.actor();
+            let actor = &caller.actor();
             Ok(json!(definitions::import(
                 node,
-                by,
+                actor,
                 parsed,
                 &mut |_, _| ()
             )?))
         }
-        "delays" => read(body).and_then(|of: ListOf| {
-            delays::page(node, &of.vhost, of.exchange.as_deref(), of.after, of.limit)
-                .map(|page| json!(page))
+        "delays" => read(body).and_then(|arguments: ListOf| {
+            delays::page(
+                node,
+                &arguments.vhost,
+                arguments.exchange.as_deref(),
+                arguments.after,
+                arguments.limit,
+            )
+            .map(|page| json!(page))
         }),
         "cancel-delays" => {
-            let of: CancelOf = read(body)?;
+            let arguments: CancelOf = read(body)?;
             Ok(json!(delays::cancel_all(
                 node,
-                &of.vhost,
-                &of.exchange,
-                &of.ids
+                &arguments.vhost,
+                &arguments.exchange,
+                &arguments.ids
             )?))
         }
         _ => Err(ApiError::bad_request(format_args!(
@@ -182,7 +196,7 @@ fn answer(
     }
 }
 
-/// The audit record that the aliased route would have. An import records itself.
+/// Returns the audit record that the aliased route would have. An import records itself.
 fn record_of(
     node: &Arc<Node>,
     caller: &Caller,
@@ -193,9 +207,15 @@ fn record_of(
         "set-policy" => policy_record(node, caller, &read(body).ok()?, "set"),
         "clear-policy" => policy_record(node, caller, &read(body).ok()?, "cleared"),
         "cancel-delays" => {
-            let of: CancelOf = read(body).ok()?;
-            let exchange = of.exchange.as_bytes();
-            PendingRecord::new(node, caller, "delayed.deleted", Some(&of.vhost), exchange)
+            let arguments: CancelOf = read(body).ok()?;
+            let exchange = arguments.exchange.as_bytes();
+            PendingRecord::new(
+                node,
+                caller,
+                "delayed.deleted",
+                Some(&arguments.vhost),
+                exchange,
+            )
         }
         _ => None,
     }
@@ -204,18 +224,23 @@ fn record_of(
 fn policy_record(
     node: &Arc<Node>,
     caller: &Caller,
-    of: &PolicyOf,
+    arguments: &PolicyOf,
     verb: &str,
 ) -> Option<PendingRecord> {
-    let kind = if of.operator { "operator." } else { "" };
+    let kind = if arguments.operator { "operator." } else { "" };
     let action = format!("policy.{kind}{verb}");
-    let mut record =
-        PendingRecord::new(node, caller, &action, Some(&of.vhost), of.name.as_bytes())?;
+    let mut record = PendingRecord::new(
+        node,
+        caller,
+        &action,
+        Some(&arguments.vhost),
+        arguments.name.as_bytes(),
+    )?;
     if verb == "set" {
-        record.add_detail("pattern", json!(of.parts.pattern));
-        record.add_detail("apply-to", json!(of.parts.apply_to));
-        record.add_detail("priority", json!(of.parts.priority));
-        record.add_detail("definition", json!(of.parts.definition));
+        record.add_detail("pattern", json!(arguments.parts.pattern));
+        record.add_detail("apply-to", json!(arguments.parts.apply_to));
+        record.add_detail("priority", json!(arguments.parts.priority));
+        record.add_detail("definition", json!(arguments.parts.definition));
     }
     Some(record)
 }
@@ -235,6 +260,6 @@ fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ApiError> {
     serde_json::from_slice(body).map_err(ApiError::bad_request)
 }
 
-fn slash() -> String {
+fn default_vhost() -> String {
     "/".to_owned()
 }

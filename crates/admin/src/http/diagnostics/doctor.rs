@@ -19,15 +19,15 @@ use crate::http::prelude::*;
     responses((status = 200, body = Diagnosis)),
 ))]
 pub(crate) async fn diagnose(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
-    let only = query.text("vhost");
-    if let Some(name) = only {
-        caller.check_sees(&admin.node, name)?;
+    let vhost_filter = query.text("vhost");
+    if let Some(name) = vhost_filter {
+        caller.check_vhost_visible(&admin.node, name)?;
     }
     let report = admin.doctor.report().await.ok_or_else(|| {
         ApiError::unavailable("the node has not finished its first examination; try again")
     })?;
     let mut diagnosis = report.diagnosis(caller.has(Tag::Monitoring), |vhost| {
-        only.is_none_or(|name| name.as_bytes() == vhost.as_bytes()) && caller.sees(vhost)
+        vhost_filter.is_none_or(|name| name.as_bytes() == vhost.as_bytes()) && caller.sees(vhost)
     });
     if caller.has(Tag::Monitoring) {
         return ok(&diagnosis);

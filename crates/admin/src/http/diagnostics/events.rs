@@ -85,7 +85,8 @@ async fn check_permissions(change: &Change) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Parsed headers can be many times as large, so only one event has them at a time.
-fn headers_as_json<S: Serializer>(headers: &Table, to: S) -> Result<S::Ok, S::Error> {
-    json_of(headers).serialize(to)
+/// Converts headers during serialization. Parsed headers can be many times as large, so only one
+/// event is converted at a time.
+fn headers_as_json<S: Serializer>(headers: &Table, serializer: S) -> Result<S::Ok, S::Error> {
+    json_of(headers).serialize(serializer)
 }

@@ -11,7 +11,7 @@ use crate::http::prelude::*;
 use crate::http::request::body::{JSON_BYTES_MAX, parse};
 use crate::http::request::read_request::ReadRequest;
 
-/// Lines in `keys`, for a caller that is not an administrator.
+/// The maximum number of lines in `keys` for a caller who is not an administrator.
 const KEYS_MAX: usize = 1000;
 
 /// Explains which queues, streams, collections and links a message would reach, without publishing it.
@@ -36,8 +36,15 @@ pub(crate) async fn route(
     admin.links.refresh().await;
     let links = admin.links.list();
     if is_administrator {
-        return blocking(move || ok(&among(&read.node, &read.caller, links, &parse(&body)?)?))
-            .await;
+        return blocking(move || {
+            ok(&explain_with_links(
+                &read.node,
+                &read.caller,
+                links,
+                &parse(&body)?,
+            )?)
+        })
+        .await;
     }
     read.answer(move |read, _| {
         let question: Question = parse(&body)?;
@@ -50,36 +57,51 @@ pub(crate) async fn route(
                 "keys: more than {KEYS_MAX} lines need the administrator tag; split the list"
             )));
         }
-        ok(&among(&read.node, &read.caller, links, &question)?)
+        ok(&explain_with_links(
+            &read.node,
+            &read.caller,
+            links,
+            &question,
+        )?)
     })
     .await
 }
 
-/// For an administrator, without links.
+/// Explains a route without considering links. Only administrators may call this.
 pub(crate) fn of(node: &Node, caller: &Caller, question: &Question) -> Result<Value, ApiError> {
-    Ok(json!(among(node, caller, Vec::new(), question)?))
+    Ok(json!(explain_with_links(
+        node,
+        caller,
+        Vec::new(),
+        question
+    )?))
 }
 
-fn among(
+fn explain_with_links(
     node: &Node,
     caller: &Caller,
     links: Vec<Arc<Link>>,
     question: &Question,
 ) -> Result<Explained, ApiError> {
-    let shard = caller.seen_shard(node, &question.vhost).ok();
-    let vhosts = caller.seen_vhosts(node);
-    with_surroundings(node, caller, (question.vhost.as_bytes(), links), |around| {
-        of_server(shard.as_deref(), &vhosts, around, question)
-    })
+    let shard = caller.visible_shard(node, &question.vhost).ok();
+    let vhosts = caller.visible_vhosts(node);
+    with_surroundings(
+        node,
+        caller,
+        question.vhost.as_bytes(),
+        links,
+        |surroundings| of_server(shard.as_deref(), &vhosts, surroundings, question),
+    )
     .map_err(ApiError::bad_request)
 }
 
-/// Calls `work` with the links and the collections of a virtual host that the caller may see. It
-/// blocks the thread.
+/// Calls `work` with the links and the collections of a virtual host that the caller may see.
+/// Blocks the thread.
 pub(super) fn with_surroundings<T>(
     node: &Node,
     caller: &Caller,
-    (vhost, mut links): (&[u8], Vec<Arc<Link>>),
+    vhost: &[u8],
+    mut links: Vec<Arc<Link>>,
     work: impl FnOnce(&Surroundings<'_>) -> T,
 ) -> T {
     links.retain(|link| caller.sees(&link.key.vhost));

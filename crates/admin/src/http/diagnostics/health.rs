@@ -36,11 +36,11 @@ pub(crate) async fn check_local_alarms(State(node): State<Arc<Node>>) -> Reply {
 }
 
 fn alarms(node: &Node, others: &Reports, reason: &str) -> Reply {
-    let own = Arc::new(Report::of(node));
+    let local = Arc::new(Report::of(node));
     let mut alarms = Vec::new();
-    for report in std::iter::once(&own).chain(others.values()) {
+    for report in std::iter::once(&local).chain(others.values()) {
         let resources = report.alarms.iter();
-        alarms.extend(resources.map(|one| json!({"node": report.name, "resource": one})));
+        alarms.extend(resources.map(|resource| json!({"node": report.name, "resource": resource})));
     }
     if alarms.is_empty() {
         return passed();
@@ -59,7 +59,7 @@ pub(crate) async fn check_port(State(node): State<Arc<Node>>, Path(port): Path<S
         .listening
         .lock()
         .iter()
-        .map(|one| one.address.port())
+        .map(|listener| listener.address.port())
         .collect();
     if ports.contains(&port) {
         return ok(&json!({"status": "ok", "port": port}));
@@ -72,27 +72,27 @@ pub(crate) async fn check_port(State(node): State<Arc<Node>>, Path(port): Path<S
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_protocols(
     State(node): State<Arc<Node>>,
-    Path(asked): Path<String>,
+    Path(requested): Path<String>,
 ) -> Reply {
-    let mut spoken: Vec<_> = node
+    let mut available: Vec<_> = node
         .listening
         .lock()
         .iter()
-        .map(|one| one.protocol.api_name(one.is_tls))
+        .map(|listener| listener.protocol.api_name(listener.is_tls))
         .collect();
-    spoken.sort_unstable();
-    spoken.dedup();
-    let asked = asked.to_lowercase();
-    let missing: Vec<_> = asked
+    available.sort_unstable();
+    available.dedup();
+    let requested = requested.to_lowercase();
+    let missing: Vec<_> = requested
         .split(',')
         .map(|name| Protocol::resolve_alias(name).unwrap_or(name))
-        .filter(|name| !spoken.contains(name))
+        .filter(|name| !available.contains(name))
         .collect();
     if missing.is_empty() {
-        return ok(&json!({"status": "ok", "protocols": spoken}));
+        return ok(&json!({"status": "ok", "protocols": available}));
     }
     failed(&json!({
-        "status": "failed", "reason": NO_LISTENER, "missing": missing, "protocols": spoken,
+        "status": "failed", "reason": NO_LISTENER, "missing": missing, "protocols": available,
     }))
 }
 
@@ -113,16 +113,21 @@ pub(crate) async fn check_certificates(
         "years" => 365,
         _ => return Err(ApiError::bad_request(NO_UNIT)),
     };
-    let then = menzil_base::clock::system_ms() / 1000 + u64::from(within) * days * 86_400;
-    let ending = node
+    let deadline_seconds =
+        menzil_base::clock::system_ms() / 1000 + u64::from(within) * days * 86_400;
+    let expiring = node
         .tls
         .certificates()
         .into_iter()
-        .filter(|one| one.not_after <= then);
-    let expired: Vec<_> = ending
-        .map(|one| {
-            let on = log::timestamp(one.not_after.saturating_mul(1000));
-            json!({"node": host::node_name(), "subject": one.subject, "certfile_expires_on": [on]})
+        .filter(|certificate| certificate.not_after <= deadline_seconds);
+    let expired: Vec<_> = expiring
+        .map(|certificate| {
+            let expires_on = log::timestamp(certificate.not_after.saturating_mul(1000));
+            json!({
+                "node": host::node_name(),
+                "subject": certificate.subject,
+                "certfile_expires_on": [expires_on],
+            })
         })
         .collect();
     if expired.is_empty() {
@@ -141,7 +146,7 @@ pub(crate) async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
     let members = node
         .cluster
         .as_ref()
-        .map_or(1, |one| one.peers.members().len());
+        .map_or(1, |cluster| cluster.peers.members().len());
     if members >= target {
         return passed();
     }
@@ -166,7 +171,7 @@ pub(crate) async fn check_service(State(node): State<Arc<Node>>) -> Reply {
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/below-node-connection-limit", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
-    crowded(&node).unwrap_or_else(passed)
+    at_connection_limit(&node).unwrap_or_else(passed)
 }
 
 /// Fails if the node is out of service, is at its connection limit, has no quorum, or lacks the
@@ -176,8 +181,10 @@ pub(crate) async fn check_connections(State(node): State<Arc<Node>>) -> Reply {
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_readiness(State(admin): State<Admin>) -> Reply {
     let node = &admin.node;
-    let known = out_of_service(node).or_else(|| cut_off(node));
-    if let Some(failure) = known.or_else(|| crowded(node)) {
+    let failure = out_of_service(node)
+        .or_else(|| cluster_unavailable(node))
+        .or_else(|| at_connection_limit(node));
+    if let Some(failure) = failure {
         return failure;
     }
     let Some(cluster) = &node.cluster else {
@@ -196,20 +203,22 @@ fn out_of_service(node: &Node) -> Option<Reply> {
     })
 }
 
-fn cut_off(node: &Node) -> Option<Reply> {
+fn cluster_unavailable(node: &Node) -> Option<Reply> {
     let reason = availability(node, node.cluster.as_ref()?)
         .err()?
         .to_string();
     Some(failed(&json!({"status": "failed", "reason": reason})))
 }
 
-fn crowded(node: &Node) -> Option<Reply> {
-    let (count, reason) = (
-        node.connections.lock().len(),
-        "node connection limit is reached",
-    );
-    (count >= node.settings.connections_max)
-        .then(|| failed(&json!({"status": "failed", "reason": reason, "connections": count})))
+fn at_connection_limit(node: &Node) -> Option<Reply> {
+    let count = node.connections.lock().len();
+    if count < node.settings.connections_max {
+        return None;
+    }
+    let reason = "node connection limit is reached";
+    Some(failed(
+        &json!({"status": "failed", "reason": reason, "connections": count}),
+    ))
 }
 
 fn passed() -> Reply {

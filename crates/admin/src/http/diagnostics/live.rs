@@ -66,7 +66,7 @@ pub(crate) async fn live(
     // Streams have their own limit, and must not keep the user's other requests waiting.
     parts
         .extensions
-        .remove::<crate::http::transport::quota::Place>();
+        .remove::<crate::http::transport::quota::RequestPermit>();
     let uris = query
         .all("watch")
         .map(watchable)
@@ -76,6 +76,7 @@ pub(crate) async fn live(
             "watch: give 1 to {WATCHES_MAX} paths, such as watch=/api/overview"
         )));
     }
+
     let permit = Arc::clone(&caller.quota.streams)
         .try_acquire_owned()
         .map_err(|_| {
@@ -90,8 +91,8 @@ pub(crate) async fn live(
     let watches = uris.into_iter().map(|uri| Watch {
         uri,
         share: admin.pace.share(),
-        checked: None,
-        sent: None,
+        checked_at: None,
+        sent_hash: None,
     });
     let stream = Stream {
         watches: watches.collect(),
@@ -101,6 +102,7 @@ pub(crate) async fn live(
         caller,
         events,
     };
+
     tokio::spawn(async move {
         let mut stopping = stream.admin.node.stopping.subscribe();
         tokio::select! {
@@ -118,16 +120,17 @@ pub(crate) async fn live(
 }
 
 fn watchable(path: &str) -> Result<Uri, ApiError> {
-    let rest = path.strip_prefix("/api/");
-    rest.filter(|rest| !UNWATCHABLE.iter().any(|start| rest.starts_with(start)))
-        .and_then(|_| path.parse().ok())
-        .filter(only_reads)
-        .ok_or_else(|| {
-            ApiError::bad_request(format_args!(
-                "watch: expected a percent-encoded path under /api/, except exports, downloads, {}",
-                UNWATCHABLE.join(", ")
-            ))
-        })
+    if let Some(rest) = path.strip_prefix("/api/")
+        && !UNWATCHABLE.iter().any(|prefix| rest.starts_with(prefix))
+        && let Ok(uri) = path.parse()
+        && only_reads(&uri)
+    {
+        return Ok(uri);
+    }
+    Err(ApiError::bad_request(format_args!(
+        "watch: expected a percent-encoded path under /api/, except exports, downloads, {}",
+        UNWATCHABLE.join(", ")
+    )))
 }
 
 fn only_reads(uri: &Uri) -> bool {
@@ -146,9 +149,9 @@ struct Stream {
 struct Watch {
     uri: Uri,
     share: Share,
-    checked: Option<Instant>,
+    checked_at: Option<Instant>,
     /// The hash of the last answer that was sent.
-    sent: Option<u64>,
+    sent_hash: Option<u64>,
 }
 
 #[derive(Hash)]
@@ -170,22 +173,25 @@ impl Stream {
             let now = Instant::now();
             for (number, watch) in self.watches.iter_mut().enumerate() {
                 if watch
-                    .checked
-                    .is_some_and(|checked| now < checked + watch.share.interval())
+                    .checked_at
+                    .is_some_and(|checked_at| now < checked_at + watch.share.interval())
                 {
                     continue;
                 }
                 // No answer is built while a slow client has not read the previous one.
-                let room = self.events.reserve().await.ok()?;
+                let permit = self.events.reserve().await.ok()?;
                 let answer = answer(&mut self.router, &self.caller, &watched, &watch.uri);
                 let (answer, cost) = metered(answer).await;
                 // The first response cannot use shared copies, so its cost says little.
-                if watch.checked.replace(now).is_some() {
+                if watch.checked_at.is_some() {
                     watch.share.record(cost + UNMEASURED_COST);
                 }
+                watch.checked_at = Some(now);
+
                 let hash = hasher.hash_one(&answer);
-                if watch.sent.replace(hash) != Some(hash) {
-                    room.send(event(number, &answer));
+                if watch.sent_hash != Some(hash) {
+                    watch.sent_hash = Some(hash);
+                    permit.send(event(number, &answer));
                 }
             }
             sleep(INTERVAL_MIN).await;
@@ -224,7 +230,7 @@ async fn answer(router: &mut Router, caller: &Caller, watched: &Watched, uri: &U
     }
 }
 
-/// Compact JSON has no line breaks, so it is one `data` line.
+/// Formats a server-sent event. Compact JSON has no line breaks, so it fits in one `data` line.
 fn event(watch: usize, answer: &Answer) -> Vec<u8> {
     let status = answer.status.as_u16();
     let missing = answer

@@ -11,42 +11,49 @@ use axum::{Extension, Router};
 use menzil_base::config::url_path;
 
 use crate::http::prelude::*;
-use crate::http::transport::quota::{Party, Place, Quota};
+use crate::http::transport::quota::{Party, Quota, RequestPermit};
 use crate::metrics::{self, Detail, Scope};
 
-/// All that the port of metrics serves.
+/// Returns the router of the metrics port.
 pub fn metrics_router(admin: &Admin) -> Router {
-    let usual = async |_: Scraper, State(admin): State<Admin>| {
-        let scope = if admin.node.settings.metrics_per_object {
-            Scope::PerObject
-        } else {
-            Scope::Aggregated
-        };
-        scrape(admin, scope).await
-    };
-    let of_scope = async |_: Scraper,
-                          State(admin): State<Admin>,
-                          place: Extension<Place>,
-                          Path(name): Path<String>,
-                          query: Query| {
-        place
-            .take(&Quota::of(&admin.node, Party::Scrapers), &Method::GET)
-            .await;
-        scrape(admin, scope(&name, &query)?).await
-    };
     let mut router = Router::new()
-        .route("/metrics", get(usual))
-        .route("/metrics/{scope}", get(of_scope));
-    let given = &admin.node.settings.metrics_path;
-    let path = url_path(given);
-    if !given.is_empty() && path != "/metrics" {
+        .route("/metrics", get(default_metrics))
+        .route("/metrics/{scope}", get(scoped_metrics));
+    let configured_path = &admin.node.settings.metrics_path;
+    let path = url_path(configured_path);
+    if !configured_path.is_empty() && path != "/metrics" {
         router = router
-            .route(if path.is_empty() { "/" } else { &path }, get(usual))
-            .route(&format!("{path}/{{scope}}"), get(of_scope));
+            .route(
+                if path.is_empty() { "/" } else { &path },
+                get(default_metrics),
+            )
+            .route(&format!("{path}/{{scope}}"), get(scoped_metrics));
     }
     router
         .fallback(async || ApiError::not_found())
         .with_state(admin.clone())
+}
+
+async fn default_metrics(_: Scraper, State(admin): State<Admin>) -> Reply {
+    let scope = if admin.node.settings.metrics_per_object {
+        Scope::PerObject
+    } else {
+        Scope::Aggregated
+    };
+    scrape(admin, scope).await
+}
+
+async fn scoped_metrics(
+    _: Scraper,
+    State(admin): State<Admin>,
+    permit: Extension<RequestPermit>,
+    Path(name): Path<String>,
+    query: Query,
+) -> Reply {
+    permit
+        .acquire(&Quota::of(&admin.node, Party::Scrapers), &Method::GET)
+        .await;
+    scrape(admin, scope(&name, &query)?).await
 }
 
 /// A request that may read the metrics port.
@@ -57,7 +64,9 @@ impl FromRequestParts<Admin> for Scraper {
 
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
         if admin.node.settings.metrics_login {
-            Caller::from_request_parts(parts, admin).await?.monitor()?;
+            Caller::from_request_parts(parts, admin)
+                .await?
+                .require_monitoring()?;
         }
         Ok(Self)
     }
@@ -80,13 +89,13 @@ pub(crate) async fn metrics_of_scope(
 }
 
 fn scope(name: &str, query: &Query) -> Result<Scope, ApiError> {
-    let all = |key| query.all(key).map(str::to_owned).collect();
+    let values = |key| query.all(key).map(str::to_owned).collect();
     match name {
         "per-object" => Ok(Scope::PerObject),
         "detailed" => Ok(Scope::Detailed(Detail {
-            groups: all("family"),
-            virtual_hosts: all("vhost"),
-            queues: all("queue"),
+            groups: values("family"),
+            virtual_hosts: values("vhost"),
+            queues: values("queue"),
         })),
         _ => Err(ApiError::not_found()),
     }

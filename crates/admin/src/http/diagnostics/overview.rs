@@ -11,7 +11,7 @@ use crate::history::{Group, Reading};
 use crate::http::clients::connections;
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
-use crate::http::request::read_request::{ReadRequest, extend, found};
+use crate::http::request::read_request::{ReadRequest, extend};
 use crate::http::response::rates::Rates;
 
 /// Returns versions, listeners, and totals for the virtual hosts visible to the user.
@@ -20,11 +20,11 @@ use crate::http::response::rates::Rates;
     responses((status = 200, body = schemas::Overview))))]
 pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadRequest) -> Reply {
     if let Some(vhost) = request.query.text("vhost") {
-        request.shards = vec![request.caller.seen_shard(&request.node, vhost)?];
+        request.shards = vec![request.caller.visible_shard(&request.node, vhost)?];
     }
     let others = admin.survey.recent(&admin.node).await;
     request
-        .answer(move |request, rates| request.query.one(overview_of(request, rates, &others)))
+        .answer(move |request, rates| request.query.object(overview_of(request, rates, &others)))
         .await
 }
 
@@ -43,13 +43,14 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
         oldest.extend(
             lengths
                 .oldest
-                .and_then(|one| one.describe(shard, rates.now_ms(shard))),
+                .and_then(|message| message.describe(shard, rates.now_ms(shard))),
         );
         queues += lengths.queues;
         exchanges += objects.exchanges;
         channels += objects.channels;
         consumers += objects.consumers;
     }
+
     let mut churn = rates.sum(&readings, Group::Churn);
     churn.extend(rates.sum(&[Reading::of_node(node)], Group::Churn));
     let settings = &node.settings;
@@ -69,7 +70,7 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
         "statistics_db_event_queue": 0,
         "message_stats": rates.sum(&readings, Group::Messages),
         "queue_totals": rates.sum(&readings, Group::Length),
-        "oldest_message": oldest.iter().max_by_key(|one| one.seconds),
+        "oldest_message": oldest.iter().max_by_key(|message| message.seconds),
         "churn_rates": churn,
         "object_totals": {
             "connections": connections::seen(request).count(),
@@ -88,25 +89,34 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
 
 pub(crate) fn product(node: &Node) -> Value {
     let kinds = ExchangeKind::ALL.map(|kind| json!({ "name": kind.name(), "enabled": true }));
-    let given = |text: &String| (!text.is_empty()).then(|| text.clone());
     let settings = &node.settings;
+    let name = if settings.product_name.is_empty() {
+        &settings.product
+    } else {
+        &settings.product_name
+    };
+    let version = if settings.product_version.is_empty() {
+        env!("CARGO_PKG_VERSION")
+    } else {
+        &settings.product_version
+    };
     json!({
-        "product_name": given(&settings.product_name).as_ref().unwrap_or(&settings.product),
-        "product_version": given(&settings.product_version).as_deref().unwrap_or(env!("CARGO_PKG_VERSION")),
+        "product_name": name,
+        "product_version": version,
         "rabbitmq_version": RABBITMQ_VERSION,
         "rates_mode": if node.settings.history_bytes_max.0 > 0 { "basic" } else { "none" },
         "exchange_types": kinds,
     })
 }
 
-/// Those of this node, then those of the other reachable nodes.
+/// Returns the listeners of this node, followed by those of the other reachable nodes.
 fn listeners(node: &Node, others: &Reports) -> Value {
-    let mut own = Report::of(node);
+    let mut report = Report::of(node);
     for other in others.values() {
-        own.listeners.extend_from_slice(&other.listeners);
-        own.contexts.extend_from_slice(&other.contexts);
+        report.listeners.extend_from_slice(&other.listeners);
+        report.contexts.extend_from_slice(&other.contexts);
     }
-    json!({ "node": own.name, "listeners": own.listeners, "contexts": own.contexts })
+    json!({ "node": report.name, "listeners": report.listeners, "contexts": report.contexts })
 }
 
 /// Returns the RabbitMQ version whose API is implemented.
@@ -120,7 +130,7 @@ pub(crate) async fn version() -> Reply {
 #[cfg_attr(test, utoipa::path(get, path = "/api/aliveness-test/{vhost}", tag = "node",
     responses((status = 200, body = schemas::HealthCheck))))]
 pub(crate) async fn aliveness(change: Change) -> Reply {
-    change.carry_out(|_| async { Ok(()) }).await?;
+    change.execute(|_| async { Ok(()) }).await?;
     ok(&json!({ "status": "ok" }))
 }
 
@@ -142,8 +152,11 @@ pub(crate) async fn reset_node(request: ReadRequest, Path(name): Path<String>) -
     reset(request).await
 }
 
-/// That the caller may look at nodes, and that this is the one.
+/// Requires the `monitoring` tag, and fails with 404 unless `name` is this node's name.
 pub(crate) fn check_node(caller: &Caller, name: &str) -> Result<(), ApiError> {
-    caller.monitor()?;
-    found((name == host::node_name()).then_some(()))
+    caller.require_monitoring()?;
+    if name != host::node_name() {
+        return Err(ApiError::not_found());
+    }
+    Ok(())
 }

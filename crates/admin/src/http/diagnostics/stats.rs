@@ -7,7 +7,7 @@ use crate::stats;
 /// Counters of the connections, the journal, and every virtual host and queue.
 #[cfg_attr(test, utoipa::path(get, path = "/api/stats", tag = "node"))]
 pub(crate) async fn all(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    blocking(move || ok(&stats::all(&node, &caller.seen_shards(&node)))).await
+    blocking(move || ok(&stats::all(&node, &caller.visible_shards(&node)))).await
 }
 
 /// Counters of one queue.

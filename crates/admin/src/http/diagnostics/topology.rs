@@ -12,15 +12,15 @@ use std::collections::BTreeMap;
 use menzil_model::Name;
 use serde::Serialize;
 
-use self::fold::{Folded, Unit};
-use self::graph::{Graph, Link, LinkKind, Point, Role};
+use self::fold::{Focus, Folded, Unit};
+use self::graph::{Graph, Link, LinkKind, Role, Vertex};
 use super::explain::with_surroundings;
 use crate::http::prelude::*;
 use crate::http::request::change::missing;
 use crate::http::request::read_request::{ReadRequest, text};
 use crate::links::LinkSummary;
 
-/// Binding keys that an edge lists.
+/// The maximum number of binding keys that an edge lists.
 const KEYS_MAX: usize = 5;
 
 #[derive(Serialize)]
@@ -108,22 +108,30 @@ pub(crate) async fn show(State(admin): State<Admin>, request: ReadRequest) -> Re
             let shard = request.shard()?;
             let mut graph = Graph::of(shard, &request.history, rates.now_ms(shard));
             let node = &request.node;
-            let scope = (shard.name.as_bytes(), admin.links.list());
-            with_surroundings(node, &request.caller, scope, |around| {
-                graph.add_collections(node, shard, around.may_read);
-                graph.add_links(&shard.name, around);
-            });
+            with_surroundings(
+                node,
+                &request.caller,
+                shard.name.as_bytes(),
+                admin.links.list(),
+                |surroundings| {
+                    graph.add_collections(node, shard, surroundings.may_read);
+                    graph.add_links(&shard.name, surroundings);
+                },
+            );
             graph.add_default_links();
             let focus = request.query.text("focus").map(|id| focus_of(&graph, id));
-            ok(&map(&graph, &Folded::of(&graph, focus.transpose()?)))
+            ok(&topology_map(
+                &graph,
+                &Folded::of(&graph, focus.transpose()?),
+            ))
         })
         .await
 }
 
-/// The point, and whether its whole group is meant.
-fn focus_of(graph: &Graph<'_>, id: &str) -> Result<(usize, bool), ApiError> {
+/// Resolves the node ID in the `focus` option.
+fn focus_of(graph: &Graph<'_>, id: &str) -> Result<Focus, ApiError> {
     let (kind, name) = id.split_once(':').unwrap_or_default();
-    let (point, what) = match kind {
+    let (vertex, object_kind) = match kind {
         "exchange" => (graph.exchanges.get(name.as_bytes()), kind),
         "queue" | "group" => (graph.queues.get(name.as_bytes()), "queue"),
         "collection" | "link" => (graph.others.get(id), kind),
@@ -133,33 +141,34 @@ fn focus_of(graph: &Graph<'_>, id: &str) -> Result<(usize, bool), ApiError> {
             ));
         }
     };
-    let point = point.ok_or_else(|| {
+    let vertex = vertex.ok_or_else(|| {
         missing(&format!(
-            "focus: there is no {what} '{}'",
+            "focus: there is no {object_kind} '{}'",
             Name::cut(name.as_bytes())
         ))
     })?;
-    Ok((*point, kind == "group"))
+    Ok(Focus {
+        vertex: *vertex,
+        is_group: kind == "group",
+    })
 }
 
-fn map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
-    let nodes: BTreeMap<usize, TopologyNode> = folded
-        .shown
-        .iter()
-        .filter_map(|index| Some((*index, node(graph, folded.units.get(*index)?)?)))
-        .collect();
+/// Combines the links between the shown nodes into edges. `nodes` is keyed by unit index.
+fn edges_between(
+    graph: &Graph<'_>,
+    folded: &Folded,
+    nodes: &BTreeMap<usize, TopologyNode>,
+) -> Vec<TopologyEdge> {
     let mut edges = BTreeMap::new();
     for link in &graph.links {
         let from = folded.unit_of(link.from);
         let to = folded.unit_of(link.to);
-        let Some((source, destination)) =
-            nodes.get(&to).and_then(|to| Some((nodes.get(&from)?, to)))
-        else {
+        let (Some(source), Some(destination)) = (nodes.get(&from), nodes.get(&to)) else {
             continue;
         };
         let edge = edges.entry((from, to, link.kind)).or_insert_with(|| {
             let inputs = folded.units.get(to).map_or(0, |unit| unit.inputs);
-            let is_known = destination.queues > 0
+            let has_rate = destination.queues > 0
                 && inputs == 1
                 && (link.kind == LinkKind::Default || !graph.is_default_busy);
             TopologyEdge {
@@ -168,13 +177,27 @@ fn map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
                 kind: link.kind,
                 count: 0,
                 keys: Vec::new(),
-                rate: is_known.then_some(destination.rate_in),
+                rate: has_rate.then_some(destination.rate_in),
             }
         });
         edge.add(link);
     }
+    edges.into_values().collect()
+}
+
+fn topology_map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
+    let mut nodes = BTreeMap::new();
+    for &index in &folded.shown {
+        if let Some(unit) = folded.units.get(index)
+            && let Some(node) = node(graph, unit)
+        {
+            nodes.insert(index, node);
+        }
+    }
+    let edges = edges_between(graph, folded, &nodes);
     let mut nodes: Vec<_> = nodes.into_values().collect();
     nodes.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+
     let exchanges = folded
         .units
         .iter()
@@ -191,7 +214,7 @@ fn map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
             .len()
             .saturating_sub(nodes.iter().map(|node| node.queues).sum()),
         nodes,
-        edges: edges.into_values().collect(),
+        edges,
     }
 }
 
@@ -211,8 +234,8 @@ impl TopologyEdge {
 }
 
 fn node(graph: &Graph<'_>, unit: &Unit) -> Option<TopologyNode> {
-    let members = || unit.members().filter_map(|index| graph.points.get(index));
-    let first: &Point = members().min_by_key(|point| &point.name)?;
+    let members = || unit.members().filter_map(|index| graph.vertices.get(index));
+    let first: &Vertex = members().min_by_key(|vertex| &vertex.name)?;
     let count = unit.members().count();
     let name = text(&first.name);
     let (kind, id, queues) = match &first.role {
@@ -224,7 +247,7 @@ fn node(graph: &Graph<'_>, unit: &Unit) -> Option<TopologyNode> {
         ),
         Role::Link(_) => {
             let index = unit.members().next()?;
-            let (id, _) = graph.others.iter().find(|(_, point)| **point == index)?;
+            let (id, _) = graph.others.iter().find(|(_, vertex)| **vertex == index)?;
             (TopologyNodeKind::Link, id.clone(), 0)
         }
         Role::Queue | Role::Stream if count == 1 => {
@@ -252,8 +275,8 @@ fn node(graph: &Graph<'_>, unit: &Unit) -> Option<TopologyNode> {
             None
         },
         queues,
-        messages: members().map(|point| point.messages).sum(),
-        consumers: members().map(|point| point.consumers).sum(),
+        messages: members().map(|vertex| vertex.messages).sum(),
+        consumers: members().map(|vertex| vertex.consumers).sum(),
         rate_in: graph.rate_in(members()),
         rate_out: graph.rate_out(members()),
         rate_unroutable: first.rate_unroutable,

@@ -65,19 +65,19 @@ struct UnroutableDetails {
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
-            let mut all: Vec<_> = request
+            let mut rows: Vec<_> = request
                 .shards
                 .iter()
                 .flat_map(|shard| summaries(request, shard, rates.now_ms(shard)))
                 .collect();
-            all.sort_by(|a, b| {
+            rows.sort_by(|a, b| {
                 b.dropped_rate.total_cmp(&a.dropped_rate).then_with(|| {
                     (b.dropped, &a.vhost, &a.name).cmp(&(a.dropped, &b.vhost, &b.name))
                 })
             });
             request
                 .query
-                .list(all.iter().map(|one| json!(one)).collect())
+                .list(rows.iter().map(|row| json!(row)).collect())
         })
         .await
 }
@@ -102,13 +102,14 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
             let shard = request.shard()?;
             let name = &exchange.name;
             let now_ms = rates.now_ms(shard);
-            let mut seen = shard.inspect(|shard| shard.unroutable_of(now_ms, name.as_bytes()));
-            withhold_keys(request, shard, seen.as_mut_slice());
+            let mut unroutable =
+                shard.inspect(|shard| shard.unroutable_of(now_ms, name.as_bytes()));
+            withhold_keys(request, shard, unroutable.as_mut_slice());
             ok(&UnroutableDetails {
-                summary: summary(shard, name, seen.as_ref()),
-                keys: seen
+                summary: summary(shard, name, unroutable.as_ref()),
+                keys: unroutable
                     .as_ref()
-                    .map_or_else(Vec::new, |seen| keys::of(shard, seen)),
+                    .map_or_else(Vec::new, |unroutable| keys::of(shard, unroutable)),
                 samples,
             })
         })
@@ -116,48 +117,52 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
 }
 
 /// Removes the keys that the caller's topic permissions exclude, unless it has the `monitoring` tag.
-fn withhold_keys(request: &ReadRequest, shard: &ShardDriver, seen: &mut [UnroutableExchange]) {
+fn withhold_keys(
+    request: &ReadRequest,
+    shard: &ShardDriver,
+    unroutable: &mut [UnroutableExchange],
+) {
     if request.caller.has(Tag::Monitoring) {
         return;
     }
     let user = Owner::present(&request.node.users, &request.caller.identity);
-    for UnroutableExchange { exchange, keys, .. } in seen {
+    for UnroutableExchange { exchange, keys, .. } in unroutable {
         let exchange = exchange.as_bytes();
-        keys.retain(|one| {
-            may_use_key(&user, shard, exchange, one.key.as_bytes(), Right::Read).unwrap_or(false)
+        keys.retain(|entry| {
+            may_use_key(&user, shard, exchange, entry.key.as_bytes(), Right::Read).unwrap_or(false)
         });
     }
 }
 
 fn summaries(request: &ReadRequest, shard: &ShardDriver, now_ms: u64) -> Vec<UnroutableSummary> {
-    let mut seen = shard.inspect(|shard| shard.unroutable(now_ms));
-    withhold_keys(request, shard, &mut seen);
-    let mut all: Vec<_> = seen
+    let mut unroutable = shard.inspect(|shard| shard.unroutable(now_ms));
+    withhold_keys(request, shard, &mut unroutable);
+    let mut rows: Vec<_> = unroutable
         .iter()
-        .map(|one| summary(shard, &one.exchange, Some(one)))
+        .map(|entry| summary(shard, &entry.exchange, Some(entry)))
         .collect();
     // Captures outlast a restart, and the counts do not.
     let (captures, mut others): (Set<Name>, Set<Name>) = views::exchanges(shard)
         .map(|exchange| exchange.definition.name)
         .partition(|name| name.as_bytes().starts_with(CAPTURE_PREFIX.as_bytes()));
     if !captures.is_empty() {
-        for one in &seen {
-            others.remove(&one.exchange);
+        for entry in &unroutable {
+            others.remove(&entry.exchange);
         }
         others.retain(|name| captures.contains(&capture_name(name)));
         let quiet = others.iter().map(|name| summary(shard, name, None));
-        all.extend(quiet.filter(|one| one.capture.active || one.capture.messages > Some(0)));
+        rows.extend(quiet.filter(|row| row.capture.active || row.capture.messages > Some(0)));
     }
-    all
+    rows
 }
 
 fn summary(
     shard: &ShardDriver,
     name: &Name,
-    seen: Option<&UnroutableExchange>,
+    unroutable: Option<&UnroutableExchange>,
 ) -> UnroutableSummary {
-    let (counts, recent): (UnroutableCounts, UnroutableCounts) = seen
-        .map(|seen| (seen.counts, seen.recent))
+    let (counts, recent): (UnroutableCounts, UnroutableCounts) = unroutable
+        .map(|unroutable| (unroutable.counts, unroutable.recent))
         .unwrap_or_default();
     UnroutableSummary {
         vhost: text(&shard.name),
@@ -168,10 +173,10 @@ fn summary(
         dropped_rate: rate(recent.dropped),
         returned_rate: rate(recent.returned),
         captured_rate: rate(recent.captured),
-        first_at: seen.map(|seen| seen.first_at),
-        last_at: seen.map(|seen| seen.last_at),
-        top_key: seen
-            .and_then(|seen| seen.keys.first())
+        first_at: unroutable.map(|unroutable| unroutable.first_at),
+        last_at: unroutable.map(|unroutable| unroutable.last_at),
+        top_key: unroutable
+            .and_then(|unroutable| unroutable.keys.first())
             .map(|top| text(&top.key)),
         capture: shard.inspect(|shard| Capture::of(shard, name)),
     }

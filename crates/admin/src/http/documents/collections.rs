@@ -166,18 +166,19 @@ pub(crate) async fn delete_index(
     .await
 }
 
-/// The collections of the sink and of the rules, by name. It blocks.
+/// Returns the readable collections of the sink and of the rules, ordered by name. Blocks the
+/// thread.
 fn readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
     let stored = collections.sink().and_then(|sink| sink.collections());
     let failure = stored.as_ref().err().cloned();
-    let mut all = BTreeMap::<CollectionName, Collection>::new();
+    let mut by_name = BTreeMap::<CollectionName, Collection>::new();
     let mut flaws = collections.ingest.flaws(&collections.change.shard);
     for backlog in collections.ingest.backlogs(&collections.change.shard) {
         let flaws = flaws.remove(&backlog.collection).unwrap_or_default();
-        let empty = failure.is_none().then_some(0);
-        let one = Collection {
-            count: empty,
-            bytes: empty,
+        let default_size = failure.is_none().then_some(0);
+        let collection = Collection {
+            count: default_size,
+            bytes: default_size,
             backlog: backlog.messages,
             refused: backlog.refused,
             dropped: backlog.dropped,
@@ -189,19 +190,21 @@ fn readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
                 .or_else(|| failure.as_ref().map(Error::to_string)),
             ..Collection::default()
         };
-        all.insert(backlog.collection, one);
+        by_name.insert(backlog.collection, collection);
     }
+
     for info in stored.unwrap_or_default() {
-        let one = all.entry(info.name).or_default();
-        one.count = Some(info.count);
-        one.bytes = Some(info.bytes);
-        one.indexes = info.indexes;
+        let collection = by_name.entry(info.name).or_default();
+        collection.count = Some(info.count);
+        collection.bytes = Some(info.bytes);
+        collection.indexes = info.indexes;
     }
+
     let mut listed = Vec::new();
-    for (name, mut one) in all {
+    for (name, mut collection) in by_name {
         if collections.may_read_blocking(&name)? {
-            one.name = name.to_string();
-            listed.push(json!(one));
+            collection.name = name.to_string();
+            listed.push(json!(collection));
         }
     }
     match failure {

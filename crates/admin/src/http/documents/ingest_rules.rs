@@ -17,9 +17,9 @@ use crate::http::request::change::Change;
     responses((status = 200, body = Listing<schemas::IngestRule>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
     let shards = caller
-        .seen_shards(&node)
+        .visible_shards(&node)
         .into_iter()
-        .filter(|shard| caller.enters(&shard.name));
+        .filter(|shard| caller.may_access(&shard.name));
     query.list(shards.flat_map(|shard| find(&node, &shard)).collect())
 }
 
@@ -48,8 +48,8 @@ pub(crate) async fn show(
     let shard = caller.shard(&node, &vhost)?;
     let rule = find(&node, &shard)
         .into_iter()
-        .find(|rule| rule.get("name").is_some_and(|own| *own == name));
-    query.one(rule.ok_or_else(ApiError::not_found)?)
+        .find(|rule| rule.get("name").is_some_and(|rule_name| *rule_name == name));
+    query.object(rule.ok_or_else(ApiError::not_found)?)
 }
 
 fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
@@ -65,7 +65,9 @@ fn find(node: &Node, shard: &ShardDriver) -> Vec<Value> {
         let mut fields = json!(IngestRule { vhost, ..rule });
         if let Some(fields) = fields.as_object_mut() {
             fields.insert(FROM_SETTINGS.to_owned(), from_settings.into());
-            fields.extend(denial.map(|(_, why)| (SUSPENDED.to_owned(), why.to_string().into())));
+            if let Some((_, reason)) = denial {
+                fields.insert(SUSPENDED.to_owned(), reason.to_string().into());
+            }
         }
         fields
     });
@@ -83,12 +85,13 @@ const SUSPENDED: &str = "suspended";
 #[cfg_attr(test, utoipa::path(put, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents",
     request_body = schemas::IngestRule))]
 pub(crate) async fn put(
-    at: Change,
+    request: Change,
     Path((vhost, name)): Path<(String, String)>,
     Body(mut fields): Body<serde_json::Map<String, Value>>,
 ) -> Reply {
-    let invalid = |why: String| ApiError::bad_request(format_args!("ingest rule {name:?}: {why}"));
-    // What GET returns can be sent back.
+    let invalid =
+        |reason: String| ApiError::bad_request(format_args!("ingest rule {name:?}: {reason}"));
+    // A client may send back the response of a `GET`, so its read-only fields are ignored.
     fields.remove(FROM_SETTINGS);
     fields.remove(SUSPENDED);
     let rule: IngestRule = serde_path_to_error::deserialize(Value::Object(fields))
@@ -99,21 +102,23 @@ pub(crate) async fn put(
         ..rule
     };
     rule.check().map_err(invalid)?;
-    let asked = rule.clone();
-    let host = at.shard.name.clone();
-    let creator = creator(&at.node, &at.caller, move |node, owner| {
-        rule_checker(node).check(owner, &host, &asked)
+
+    let checked_rule = rule.clone();
+    let vhost_name = request.shard.name.clone();
+    let creator = creator(&request.node, &request.caller, move |node, owner| {
+        rule_checker(node).check(owner, &vhost_name, &checked_rule)
     })
     .await?;
-    check_current(&at, &name).await?;
+    check_current(&request, &name).await?;
     let collection = [rule.collection.as_str()];
-    if let Some((_, why)) = at
+    if let Some((_, reason)) = request
         .shard
         .inspect(|shard| ingest_rules::case_conflict(shard, collection))
     {
-        return Err(invalid(why));
+        return Err(invalid(reason));
     }
-    let is_new = change(at.node, at.caller, move |draft| {
+
+    let is_new = change(request.node, request.caller, move |draft| {
         let is_new = draft.set_ingest_rule(rule, creator)?;
         draft.check_ingest_rule(&vhost, &name)?;
         Ok(is_new)
@@ -126,9 +131,9 @@ pub(crate) async fn put(
     test,
     utoipa::path(delete, path = "/api/ingest-rules/{vhost}/{name}", tag = "documents")
 )]
-pub(crate) async fn delete(at: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
-    check_current(&at, &name).await?;
-    change(at.node, at.caller, move |draft| {
+pub(crate) async fn delete(request: Change, Path((vhost, name)): Path<(String, String)>) -> Reply {
+    check_current(&request, &name).await?;
+    change(request.node, request.caller, move |draft| {
         draft.delete_ingest_rule(&vhost, &name)
     })
     .await?;
@@ -136,20 +141,20 @@ pub(crate) async fn delete(at: Change, Path((vhost, name)): Path<(String, String
 }
 
 /// Checks that the caller may replace or delete the rule of that name, if there is one.
-async fn check_current(at: &Change, name: &str) -> Result<(), ApiError> {
-    let catalog = at.node.catalog.read();
+async fn check_current(request: &Change, name: &str) -> Result<(), ApiError> {
+    let catalog = request.node.catalog.read();
     match catalog
         .ingest_rules
-        .get([at.shard.name.as_bytes(), name.as_bytes()])
+        .get([request.shard.name.as_bytes(), name.as_bytes()])
     {
-        Some(rule) => check_collection(at, rule).await,
+        Some(rule) => check_collection(request, rule).await,
         None => Ok(()),
     }
 }
 
-async fn check_collection(at: &Change, rule: &IngestRule) -> Result<(), ApiError> {
+async fn check_collection(request: &Change, rule: &IngestRule) -> Result<(), ApiError> {
     let name = &rule.collection;
-    let may = at.may(Subject::Queue(name.as_bytes(), Right::Configure));
+    let may_configure = request.may(Subject::Queue(name.as_bytes(), Right::Configure));
     let reason = format!("the user has no configure permission on collection '{name}'");
-    allowed(may.await?, &reason)
+    allowed(may_configure.await?, &reason)
 }

@@ -14,7 +14,7 @@ use super::message_filter::Filter;
 use super::payload::{Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
 use super::peek::{COUNT_DEFAULT, format_of};
 use super::scan;
-use crate::http::mqtt::mqtt_sessions::reach;
+use crate::http::mqtt::mqtt_sessions::session_access;
 use crate::http::mqtt::retained_payloads::{TopicReader, is_allowed};
 use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing_object};
@@ -126,7 +126,9 @@ pub(crate) async fn of_session(
         .shard
         .inspect(|shard| shard.view_session(id).zip(shard.session_queue(id)));
     let (_, queue) = found
-        .filter(|(session, _)| reach(&change.node, &change.caller, Tag::Monitoring)(session))
+        .filter(|(session, _)| {
+            session_access(&change.node, &change.caller, Tag::Monitoring)(session)
+        })
         .ok_or_else(|| missing_object("MQTT session", id, &text(&change.shard.name)))?;
     let [qos1, qos0] = [1, 0].map(|qos| format!("mqtt-subscription-{client_id}qos{qos}"));
     let may_read = change
@@ -151,7 +153,7 @@ pub(crate) async fn of_session(
 }
 
 fn respond(page: &BacklogPage) -> Reply {
-    ok_with_payloads(page, page.messages.iter().map(|one| &one.message.payload))
+    ok_with_payloads(page, page.messages.iter().map(|item| &item.message.payload))
 }
 
 pub(super) fn cursor_of(change: &Change, queue: QueueId) -> Cursor {
@@ -169,7 +171,8 @@ fn topic_of(message: &Message) -> &[u8] {
     TopicNotes::read(message.notes()).unwrap_or_default().topic
 }
 
-/// Merges the entries of both states, up to where the shorter of the two scans ended.
+/// Reads a page. It scans the unacknowledged and the ready entries separately, and merges them up
+/// to where the shorter scan ended.
 fn page(
     start: &mut Cursor,
     query: &Query,
@@ -180,46 +183,51 @@ fn page(
     let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
     let count = usize::try_from(count.clamp(1, MESSAGES_MAX)).unwrap_or(1);
     start.after = Sequence(query.number("after")?.unwrap_or(0));
-    let shown_bytes = format.truncate.filter(|_| !filter.reads_bodies());
-    start.body_bytes = shown_bytes.unwrap_or(u64::MAX);
+    start.body_bytes = filter.body_bytes_needed(format);
+
     let mut page = BacklogPage::default();
-    let mut last = u64::MAX;
+    let mut last_sequence = u64::MAX;
     let mut failure = None;
     for state in [EntryState::Unacknowledged, EntryState::Ready] {
         let mut cursor = start.clone();
         let mut found = 0;
         let mut bytes = 0;
         cursor.state = state;
-        let at_once = if filter.is_empty() { count } else { usize::MAX };
-        let progress = scan::walk(&mut cursor, at_once as u64, |entry, message| {
+        let batch_size = if filter.is_empty() { count } else { usize::MAX };
+        let progress = scan::walk(&mut cursor, batch_size as u64, |entry, message| {
             match may_read(message) {
                 Ok(true) if filter.matches(message, None, entry.body_bytes()) => {
-                    let one = shown(start, entry, state, message, format);
+                    let item = backlog_message(start, entry, state, message, format);
                     found += 1;
-                    bytes += one.message.payload.bytes() + message.properties().len();
-                    page.messages.push(one);
+                    bytes += item.message.payload.bytes() + message.properties().len();
+                    page.messages.push(item);
                 }
-                Ok(is_readable) => page.withheld += u64::from(!is_readable),
+                Ok(true) => {}
+                Ok(false) => page.withheld += 1,
                 Err(error) => failure = Some(error),
             }
             failure.is_none() && found < count && bytes < MESSAGES_BYTES_MAX / 2
         });
         page.scanned += progress.scanned;
         let end = progress.next.map(|entry| entry.sequence().0);
-        last = last.min(end.unwrap_or(u64::MAX));
+        last_sequence = last_sequence.min(end.unwrap_or(u64::MAX));
     }
-    failure.map_or(Ok(()), Err)?;
-    page.messages.sort_by_key(|one| one.sequence);
-    page.messages.dedup_by_key(|one| one.sequence);
+    if let Some(error) = failure {
+        return Err(error);
+    }
+
+    page.messages.sort_by_key(|item| item.sequence);
+    page.messages.dedup_by_key(|item| item.sequence);
+    // If more than `count` messages were found, the page ends with the last one that fits.
     if let Some([kept, _, ..]) = page.messages.get(count - 1..) {
-        last = last.min(kept.sequence);
+        last_sequence = last_sequence.min(kept.sequence);
     }
-    page.messages.retain(|one| one.sequence <= last);
-    page.next = (last < u64::MAX).then(|| last.to_string());
+    page.messages.retain(|item| item.sequence <= last_sequence);
+    page.next = (last_sequence < u64::MAX).then(|| last_sequence.to_string());
     Ok(page)
 }
 
-fn shown(
+fn backlog_message(
     cursor: &Cursor,
     entry: &PeekedEntry,
     state: EntryState,

@@ -48,21 +48,38 @@ impl Capture {
         let name = capture_name(exchange);
         let topology = shard.topology();
         let definition = topology.exchange(exchange.as_bytes());
-        let alternate = definition.and_then(|one| topology.alternate_of(one.id));
-        let is_argument =
-            definition.is_some_and(|one| one.arguments.find(b"alternate-exchange").is_some());
-        let exists = alternate.is_some_and(|one| topology.exchange(one.as_bytes()).is_some());
+        let alternate = definition.and_then(|definition| topology.alternate_of(definition.id));
+        let is_argument = definition
+            .is_some_and(|definition| definition.arguments.find(b"alternate-exchange").is_some());
+        let exists =
+            alternate.is_some_and(|alternate| topology.exchange(alternate.as_bytes()).is_some());
         let queue = shard.view_queue(name.as_bytes());
         let is_reserved = ["amq.rabbitmq.", CAPTURE_PREFIX]
             .iter()
             .any(|prefix| exchange.as_bytes().starts_with(prefix.as_bytes()));
-        let obstacle = match alternate.filter(|other| **other != name) {
-            _ if exchange.is_empty() => Some("the default exchange cannot have an alternate exchange; declare the missing queue, or publish to a named exchange".to_owned()),
-            _ if is_reserved => Some(format!("clients do not publish to exchange '{exchange}'")),
-            Some(other) if exists => Some(format!("exchange '{exchange}' already has the alternate exchange '{other}'; bind a queue to that exchange, or capture its unroutable messages")),
-            Some(other) if is_argument => Some(format!("exchange '{exchange}' has an alternate-exchange argument, which a policy cannot override; declare the missing exchange '{other}' and bind a queue to it")),
-            _ => None,
+        let other_alternate = alternate.filter(|other| **other != name);
+        let obstacle = if exchange.is_empty() {
+            Some(
+                "the default exchange cannot have an alternate exchange; declare the missing \
+                 queue, or publish to a named exchange"
+                    .to_owned(),
+            )
+        } else if is_reserved {
+            Some(format!("clients do not publish to exchange '{exchange}'"))
+        } else if exists && let Some(other) = other_alternate {
+            Some(format!(
+                "exchange '{exchange}' already has the alternate exchange '{other}'; bind a queue \
+                 to that exchange, or capture its unroutable messages"
+            ))
+        } else if is_argument && let Some(other) = other_alternate {
+            Some(format!(
+                "exchange '{exchange}' has an alternate-exchange argument, which a policy cannot \
+                 override; declare the missing exchange '{other}' and bind a queue to it"
+            ))
+        } else {
+            None
         };
+
         let is_bound = topology
             .probe(&name, &Name::empty(), None)
             .is_some_and(|probe| probe.is_routed);
@@ -90,8 +107,8 @@ pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>
     let node = Arc::clone(&change.node);
     let shard = Arc::clone(&change.shard);
     let vhost = shard.name.clone();
-    let asked = exchange.clone();
-    let check = move |_: &Node, owner: &Owner| check_capture(owner, &vhost, &asked);
+    let checked_exchange = exchange.clone();
+    let check = move |_: &Node, owner: &Owner| check_capture(owner, &vhost, &checked_exchange);
     let creator = creator(&node, &change.caller, check).await?;
     if let Some(obstacle) = shard
         .inspect(|shard| Capture::of(shard, &exchange))
@@ -99,8 +116,9 @@ pub(crate) async fn start(change: Change, Path((_, name)): Path<(String, Short)>
     {
         return Err(ApiError::bad_request(obstacle));
     }
+
     set_creator(&change, &exchange, creator).await?;
-    ask_all(change, declarations(&capture_name(&exchange)).into()).await?;
+    execute_all(change, declarations(&capture_name(&exchange)).into()).await?;
     blocking(move || {
         let state = || shard.inspect(|shard| Capture::of(shard, &exchange));
         if !state().active {
@@ -131,31 +149,29 @@ pub(crate) async fn stop(change: Change, Path((_, name)): Path<(String, Short)>)
     let owner = Owner::present(&node.users, &change.caller.identity);
     let driver = Arc::clone(&shard);
     let policy = text(&name);
-    let asked = exchange.clone();
+    let checked_exchange = exchange.clone();
     blocking(move || {
-        check_capture(&owner, &driver.name, &asked)?;
+        check_capture(&owner, &driver.name, &checked_exchange)?;
         Ok(policies::clear(&node, &driver, &policy, false)?)
     })
     .await?;
     set_creator(&change, &exchange, None).await?;
     let state = || shard.inspect(|shard| Capture::of(shard, &exchange));
     if state().messages.unwrap_or(0) == 0 {
-        let if_unused = false;
-        let nowait = false;
         let deletions = vec![
             Request::QueueDelete {
                 queue: name.clone(),
-                if_unused,
+                if_unused: false,
                 if_empty: true,
-                nowait,
+                nowait: false,
             },
             Request::ExchangeDelete {
                 exchange: name,
-                if_unused,
-                nowait,
+                if_unused: false,
+                nowait: false,
             },
         ];
-        ask_all(change, deletions).await?;
+        execute_all(change, deletions).await?;
     }
     ok(&state())
 }
@@ -181,14 +197,14 @@ async fn set_creator(
     .await
 }
 
-async fn ask_all(change: Change, requests: Vec<Request>) -> Result<(), ApiError> {
+async fn execute_all(change: Change, requests: Vec<Request>) -> Result<(), ApiError> {
     let work = |mut client: Client| async move {
         for request in requests {
             client.ask(request).await?;
         }
         Ok(())
     };
-    change.carry_out(work).await
+    change.execute(work).await
 }
 
 fn declarations(name: &Name) -> [Request; 3] {
@@ -239,8 +255,8 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
     let current = shard
         .policies()
         .into_iter()
-        .find(|one| !one.is_operator && Some(&one.name) == applied.as_ref());
-    let above = current.map_or(0, |policy| policy.priority.saturating_add(1));
+        .find(|policy| !policy.is_operator && Some(&policy.name) == applied.as_ref());
+    let priority = current.map_or(0, |policy| policy.priority.saturating_add(1));
     let mut pattern = String::from("^");
     for character in text(exchange).chars() {
         if r"\.+*?()|[]{}^$".contains(character) {
@@ -252,7 +268,7 @@ fn set_policy(node: &Node, shard: &ShardDriver, exchange: &Name) -> Result<(), A
     let parts = PolicyParts {
         pattern: Some(json!(pattern + "$")),
         apply_to: Some(json!("exchanges")),
-        priority: Some(json!(above.max(PRIORITY_MIN))),
+        priority: Some(json!(priority.max(PRIORITY_MIN))),
         definition: Some(json!({"alternate-exchange": name, "layered": true})),
     };
     let set = policies::set(node, shard, &name, false, &parts)?;

@@ -1,4 +1,4 @@
-//! The cause of a dead letter: what groups, filters and replays have in common.
+//! The cause of a dead letter, by which dead letters are grouped, filtered and replayed.
 
 use menzil_core::LastDeath;
 use menzil_model::text_of;
@@ -35,6 +35,7 @@ impl DeadLetterCause {
     }
 }
 
+/// Replaces the numbers and identifiers in a routing key with `*`.
 fn key_pattern(key: &str) -> String {
     let varies = |word: &str| {
         let digits = word.bytes().filter(u8::is_ascii_digit).count();

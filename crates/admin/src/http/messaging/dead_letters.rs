@@ -18,10 +18,10 @@ use crate::http::request::fields::Short;
 use crate::http::request::read_request::{ReadRequest, text};
 use crate::http::response::list::Listed;
 
-/// Groups in one response.
+/// The maximum number of groups in one response.
 const GROUPS_MAX: usize = 200;
 
-/// First messages that one request reads from disk, in all virtual hosts together.
+/// The maximum number of queue heads that one request reads from disk, over all virtual hosts.
 const HEADS_READ_MAX: usize = 200;
 
 /// A queue that holds or receives dead letters.
@@ -104,7 +104,7 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
         for shard in &request.shards {
             queues.extend(queues_of(&request.node, shard, &mut reads_left));
         }
-        queues.sort_by_key(|one| Reverse((one.is_holding(), one.messages_ready)));
+        queues.sort_by_key(|queue| Reverse((queue.is_holding(), queue.messages_ready)));
         request.query.list(queues)
     };
     request.answer(move |request, _| work(request)).await
@@ -159,6 +159,7 @@ fn queues_of(node: &Node, shard: &ShardDriver, reads_left: &mut usize) -> Vec<De
     queues
 }
 
+/// Returns whether the queue's first message is a dead letter, or `None` if it was not read.
 fn has_dead_letters(
     node: &Node,
     shard: &ShardDriver,
@@ -192,8 +193,12 @@ fn grouped(cursor: &mut Cursor) -> DeadLetterGroups {
             let tally = tallies.entry(DeadLetterCause::of(&death)).or_default();
             tally.count += 1;
             tally.oldest = tally.oldest.into_iter().chain(death.time).min();
-            tally.failed_again += u64::from(death.replays > 0);
-            tally.from_clients += u64::from(death.is_from_client);
+            if death.replays > 0 {
+                tally.failed_again += 1;
+            }
+            if death.is_from_client {
+                tally.from_clients += 1;
+            }
         }
         tallies.len() < GROUPS_MAX
     });

@@ -22,8 +22,9 @@ use crate::http::response::list::Lazy;
 /// Messages per page. Messages that share an ID in several exchanges may exceed it.
 const LISTED_MAX: usize = 1000;
 
-/// Messages per cancel request, and per lock of the shard.
+/// The maximum number of messages in one cancel request.
 const CANCELLED_MAX: usize = 10_000;
+/// The number of messages that are cancelled each time the shard is locked.
 const CANCELLED_AT_ONCE: usize = 100;
 
 #[derive(Deserialize)]
@@ -90,21 +91,24 @@ pub(crate) struct CancelResult {
     responses((status = 200, body = Listing<DelayedExchange>))))]
 pub(crate) async fn list_exchanges(request: ReadRequest) -> Reply {
     let work = |request: &ReadRequest| {
-        let all = request.shards.iter().flat_map(|shard| {
-            let due_at = move |at| timestamp(shard.to_system_time(&request.node, at));
-            shard.delays().into_iter().map(move |one| {
+        let exchanges = request.shards.iter().flat_map(|shard| {
+            let due_at = move |time| timestamp(shard.to_system_time(&request.node, time));
+            shard.delays().into_iter().map(move |summary| {
                 let exchange = DelayedExchange {
                     vhost: text(&shard.name),
-                    name: text(&one.exchange),
-                    waiting: one.count,
-                    waiting_bytes: one.body_bytes,
-                    refused: one.refused,
-                    next_due_at: one.next_due_at.map(due_at),
+                    name: text(&summary.exchange),
+                    waiting: summary.count,
+                    waiting_bytes: summary.body_bytes,
+                    refused: summary.refused,
+                    next_due_at: summary.next_due_at.map(due_at),
                 };
-                Lazy(exchange.name.clone(), move || json!(exchange))
+                Lazy {
+                    name: exchange.name.clone(),
+                    to_json: move || json!(exchange),
+                }
             })
         });
-        request.query.list(all.collect())
+        request.query.list(exchanges.collect())
     };
     request.answer(move |request, _| work(request)).await
 }
@@ -139,9 +143,9 @@ pub(crate) async fn list(
     let after = query.number("after")?.unwrap_or(0);
     let limit = query.number("limit")?;
     let mut readable = Vec::new();
-    for one in exchanges_of(&change.shard, name)? {
-        if has_any(&change, one.exchange.as_bytes(), &[Right::Read]).await? {
-            readable.push(one);
+    for summary in exchanges_of(&change.shard, name)? {
+        if has_any_right(&change, summary.exchange.as_bytes(), &[Right::Read]).await? {
+            readable.push(summary);
         }
     }
     blocking(move || {
@@ -195,15 +199,16 @@ struct RestrictedUser<'a> {
 }
 
 impl RestrictedUser<'_> {
-    /// A message of a topic exchange is refused if its routing key cannot be read.
-    fn may(&self, listed: &Listed, right: Right) -> Result<bool, ApiError> {
+    /// Returns whether topic permissions allow the message. For a topic exchange, the result is
+    /// false if the routing key cannot be read.
+    fn may(&self, entry: &DelayEntry, right: Right) -> Result<bool, ApiError> {
         let shard = &self.change.shard;
-        let exchange = listed.exchange.as_bytes();
+        let exchange = entry.exchange.as_bytes();
         let kind = shard.inspect(|shard| Some(shard.topology().exchange(exchange)?.routes_as()));
         if kind.is_some_and(|kind| kind != ExchangeKind::Topic) {
             return Ok(true);
         }
-        let Some(key) = listed.routing_key.clone().or_else(|| self.read_key(listed)) else {
+        let Some(key) = entry.routing_key.clone().or_else(|| self.read_key(entry)) else {
             return Ok(false);
         };
         Ok(may_use_key(
@@ -216,9 +221,9 @@ impl RestrictedUser<'_> {
     }
 
     /// Reads the routing key of a message that is not in the journal.
-    fn read_key(&self, listed: &Listed) -> Option<Name> {
+    fn read_key(&self, entry: &DelayEntry) -> Option<Name> {
         let queue = self.change.shard.inspect(|shard| {
-            let exchange = shard.topology().view_exchange(listed.exchange.as_bytes())?;
+            let exchange = shard.topology().view_exchange(entry.exchange.as_bytes())?;
             Some(QueueId::store_of(
                 exchange.definition.id,
                 StorePurpose::Delay,
@@ -230,13 +235,13 @@ impl RestrictedUser<'_> {
             .into_iter()
             .find_map(|state| {
                 cursor.state = state;
-                cursor.find(listed.delay.id)?.message
+                cursor.find(entry.delay.id)?.message
             })?;
         Some(Name::cut(message.routing_key()))
     }
 }
 
-/// The caller, unless it is an administrator.
+/// Returns the caller, unless it is an administrator.
 fn restricted_user(change: &Change) -> Option<RestrictedUser<'_>> {
     let is_restricted = !change.caller.has(Tag::Administrator);
     is_restricted.then(|| RestrictedUser {
@@ -254,18 +259,18 @@ fn check_keys(change: &Change, exchange: &str, ids: &[u64]) -> Result<Set<u64>, 
     let name = Name::cut(exchange.as_bytes());
     let mut listed: Vec<_> = ids
         .iter()
-        .filter_map(|id| Listed::find(shard, &name, *id))
+        .filter_map(|id| DelayEntry::find(shard, &name, *id))
         .collect();
     read_keys(&change.node, shard, &mut listed);
     let mut permitted = Set::default();
-    for one in &listed {
-        if user.may(one, Right::Write)? {
-            permitted.insert(one.delay.id.0);
-        } else if Listed::find(shard, &name, one.delay.id.0).is_some() {
+    for entry in &listed {
+        if user.may(entry, Right::Write)? {
+            permitted.insert(entry.delay.id.0);
+        } else if DelayEntry::find(shard, &name, entry.delay.id.0).is_some() {
             return Err(ApiError::not_authorised(format_args!(
                 "nothing was cancelled: message {} needs the topic permission to write its \
                  routing key to exchange {exchange:?}",
-                one.delay.id.0
+                entry.delay.id.0
             )));
         }
     }
@@ -283,17 +288,25 @@ fn enter(node: Arc<Node>, caller: Caller, vhost: &str) -> Result<Change, ApiErro
     })
 }
 
-async fn has_any(change: &Change, exchange: &[u8], rights: &[Right]) -> Result<bool, ApiError> {
-    let mut has = change.caller.has(Tag::Administrator);
-    for right in rights {
-        has = has || change.may(Subject::exchange(exchange, *right)).await?;
+async fn has_any_right(
+    change: &Change,
+    exchange: &[u8],
+    rights: &[Right],
+) -> Result<bool, ApiError> {
+    if change.caller.has(Tag::Administrator) {
+        return Ok(true);
     }
-    Ok(has)
+    for right in rights {
+        if change.may(Subject::exchange(exchange, *right)).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
-/// 401 unless the caller has one of the permissions.
+/// Fails with 401 unless the caller has one of the permissions.
 async fn check(change: &Change, exchange: &str, rights: &[Right]) -> Result<(), ApiError> {
-    if has_any(change, exchange.as_bytes(), rights).await? {
+    if has_any_right(change, exchange.as_bytes(), rights).await? {
         return Ok(());
     }
     let names: Vec<_> = rights.iter().map(|right| right.name()).collect();
@@ -303,13 +316,13 @@ async fn check(change: &Change, exchange: &str, rights: &[Right]) -> Result<(), 
     )))
 }
 
-struct Listed {
+struct DelayEntry {
     exchange: Name,
     delay: Delay,
     routing_key: Option<Name>,
 }
 
-impl Listed {
+impl DelayEntry {
     fn find(shard: &ShardDriver, exchange: &Name, id: u64) -> Option<Self> {
         let after = Sequence(id.checked_sub(1)?);
         let delay = shard.list_delays(exchange.as_bytes(), after, 1)?.pop()?;
@@ -333,11 +346,11 @@ pub(crate) fn page(
     page_of(node, shard, None, &exchanges, after, limit)
 }
 
-/// All exchanges that delay, or the one with that name.
+/// Returns the delayed exchange with the given name, or all of them.
 fn exchanges_of(shard: &ShardDriver, name: Option<&str>) -> Result<Vec<DelaySummary>, ApiError> {
     let mut exchanges = shard.delays();
     if let Some(name) = name {
-        exchanges.retain(|one| one.exchange.as_bytes() == name.as_bytes());
+        exchanges.retain(|summary| summary.exchange.as_bytes() == name.as_bytes());
         if exchanges.is_empty() {
             return Err(no_exchange(name, &text(&shard.name)));
         }
@@ -358,91 +371,102 @@ fn page_of(
         .unwrap_or(LISTED_MAX)
         .clamp(1, LISTED_MAX);
     let after = Sequence(after);
-    let mut listed: Vec<Listed> = Vec::new();
-    for one in exchanges {
-        // One more than are shown tells whether there are more.
+    let mut listed: Vec<DelayEntry> = Vec::new();
+    for summary in exchanges {
+        // One extra entry shows whether there is another page.
         let delays = shard
-            .list_delays(one.exchange.as_bytes(), after, limit + 1)
+            .list_delays(summary.exchange.as_bytes(), after, limit + 1)
             .unwrap_or_default()
             .into_iter();
-        listed.extend(delays.map(|delay| Listed {
-            exchange: one.exchange.clone(),
+        listed.extend(delays.map(|delay| DelayEntry {
+            exchange: summary.exchange.clone(),
             delay,
             routing_key: None,
         }));
-        // Stable: those of one place stay in the order of the exchanges' names.
-        listed.sort_by_key(|one| one.delay.id);
-        listed.truncate(whole_places(&listed, limit + 1));
+        // The sort is stable, so entries with the same ID stay in the order of their exchanges.
+        listed.sort_by_key(|entry| entry.delay.id);
+        listed.truncate(page_end(&listed, limit + 1));
     }
-    let shown = whole_places(&listed, limit);
-    let has_more = listed.len() > shown;
-    listed.truncate(shown);
+
+    let page_length = page_end(&listed, limit);
+    let has_more = listed.len() > page_length;
+    listed.truncate(page_length);
     read_keys(node, shard, &mut listed);
     let now = shard.now_ms(node);
-    let next = listed.last().filter(|_| has_more);
+    let next = if has_more { listed.last() } else { None };
     let mut delays = Vec::new();
-    for one in &listed {
-        if user.map_or(Ok(true), |user| user.may(one, Right::Read))? {
-            delays.push(of_listed(node, shard, one, now));
+    for entry in &listed {
+        if user.map_or(Ok(true), |user| user.may(entry, Right::Read))? {
+            delays.push(delayed_message(node, shard, entry, now));
         }
     }
     Ok(DelayPage {
         delays,
-        next: next.map(|one| one.delay.id.0.to_string()),
-        refused: exchanges.iter().map(|one| one.refused).sum(),
-        waiting: exchanges.iter().map(|one| one.count).sum(),
-        waiting_bytes: exchanges.iter().map(|one| one.body_bytes).sum(),
+        next: next.map(|entry| entry.delay.id.0.to_string()),
+        refused: exchanges.iter().map(|summary| summary.refused).sum(),
+        waiting: exchanges.iter().map(|summary| summary.count).sum(),
+        waiting_bytes: exchanges.iter().map(|summary| summary.body_bytes).sum(),
     })
 }
 
-/// How many of them make so many or some more: pages end where a number does.
-fn whole_places(listed: &[Listed], count: usize) -> usize {
-    let Some(last) = count.checked_sub(1).and_then(|at| listed.get(at)) else {
+/// Returns the length of a page of `count` entries. The page is extended so that it does not
+/// separate entries with the same ID.
+fn page_end(listed: &[DelayEntry], count: usize) -> usize {
+    let Some(last) = count
+        .checked_sub(1)
+        .and_then(|position| listed.get(position))
+    else {
         return listed.len();
     };
-    listed.partition_point(|one| one.delay.id <= last.delay.id)
+    listed.partition_point(|entry| entry.delay.id <= last.delay.id)
 }
 
-fn of_listed(node: &Node, shard: &ShardDriver, one: &Listed, now: u64) -> DelayedMessage {
-    let delay = &one.delay;
+fn delayed_message(
+    node: &Node,
+    shard: &ShardDriver,
+    entry: &DelayEntry,
+    now: u64,
+) -> DelayedMessage {
+    let delay = &entry.delay;
     DelayedMessage {
         body_bytes: delay.body_bytes,
         due_at: timestamp(shard.to_system_time(node, delay.due_at)),
         due_in_ms: delay.due_at.saturating_sub(now),
-        exchange: text(&one.exchange),
+        exchange: text(&entry.exchange),
         id: delay.id.0.to_string(),
         refused: delay.refused,
-        routing_key: one.routing_key.as_ref().map(text),
+        routing_key: entry.routing_key.as_ref().map(text),
     }
 }
 
-fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [Listed]) {
-    let mut by_record: Vec<&mut Listed> = listed.iter_mut().collect();
-    by_record.retain(|one| one.delay.origin.index > 0);
-    by_record.sort_by_key(|one| one.delay.origin.index);
+/// Fills in the routing keys from the journal, reading each record once.
+fn read_keys(node: &Node, shard: &ShardDriver, listed: &mut [DelayEntry]) {
+    let mut by_record: Vec<&mut DelayEntry> = listed.iter_mut().collect();
+    by_record.retain(|entry| entry.delay.origin.index > 0);
+    by_record.sort_by_key(|entry| entry.delay.origin.index);
     let mut indexes: Vec<_> = by_record
         .iter()
-        .map(|one| one.delay.origin.fact())
+        .map(|entry| entry.delay.origin.fact())
         .collect();
     indexes.dedup();
     let last = indexes.last().copied();
     let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, last) else {
         return;
     };
-    facts.read_each(indexes.iter().copied(), &mut |at, record| {
-        // What was sent on meanwhile may be gone.
-        let (Some(index), Ok(record)) = (indexes.get(at), record) else {
+    facts.read_each(indexes.iter().copied(), &mut |position, record| {
+        // The record may be gone if its message became due meanwhile.
+        let (Some(index), Ok(record)) = (indexes.get(position), record) else {
             return;
         };
-        let first = by_record.partition_point(|one| one.delay.origin.fact() < *index);
-        let of_record = by_record.iter_mut().skip(first);
-        for one in of_record.take_while(|one| one.delay.origin.fact() == *index) {
-            one.routing_key = read_routing_key(record, one.delay.origin.part).ok();
+        let first = by_record.partition_point(|entry| entry.delay.origin.fact() < *index);
+        let entries = by_record.iter_mut().skip(first);
+        for entry in entries.take_while(|entry| entry.delay.origin.fact() == *index) {
+            entry.routing_key = read_routing_key(record, entry.delay.origin.part).ok();
         }
     });
 }
 
-/// Cancels, and returns when that is on disk. Not for tasks.
+/// Cancels the messages, and blocks the thread until that is on disk.
 pub(crate) fn cancel_all(
     node: &Node,
     vhost: &str,
@@ -457,12 +481,16 @@ pub(crate) fn cancel_all(
     }
     let mut cancelled = Vec::new();
     let mut absent = Vec::new();
-    for some in ids.chunks(CANCELLED_AT_ONCE) {
+    for chunk in ids.chunks(CANCELLED_AT_ONCE) {
         let mut touched = FlushList::new();
         let mut batch = shard.batch(node);
-        for id in some {
-            let done = batch.cancel_delay(exchange, Sequence(*id), &mut touched);
-            let list = if done { &mut cancelled } else { &mut absent };
+        for id in chunk {
+            let is_cancelled = batch.cancel_delay(exchange, Sequence(*id), &mut touched);
+            let list = if is_cancelled {
+                &mut cancelled
+            } else {
+                &mut absent
+            };
             list.push(id.to_string());
         }
         drop(batch);

@@ -40,7 +40,7 @@ struct Export {
     reader: Arc<Reader>,
     selection: Selection,
     /// How many more messages may be read; 0 at the end of the selection.
-    left: u64,
+    remaining: u64,
     has_begun: bool,
     chunk: Answer,
     /// Whether a last line reports the messages that could not be examined.
@@ -107,7 +107,7 @@ pub(crate) async fn export(
         unexamined: queue.ready,
         destroyed_at_start: destroyed_count(&queue),
         selection,
-        left: count,
+        remaining: count,
         has_begun: false,
         chunk: Answer::default(),
     });
@@ -139,12 +139,13 @@ impl Export {
         export.reader.keep(export.chunk.memory_bytes());
         let change = &export.change;
         change.node.log.sync(&change.shard.marks).await?;
-        change.caller.confirm(&change.node)?;
+        change.caller.revalidate(&change.node)?;
         selection::check_may_read(change, &export.name).await?;
         Ok(export)
     }
 
-    /// Logs the reason of a failure, because the response has begun.
+    /// Reads a later chunk. A failure is logged, because the response has begun and cannot report
+    /// it.
     async fn resume(self: Box<Self>) -> io::Result<Box<Self>> {
         let vhost = self.change.shard.name.clone();
         let queue = self.name.name();
@@ -163,7 +164,7 @@ impl Export {
 
     fn read_chunk(&mut self) -> Result<(), ApiError> {
         let mut scanned = 0;
-        while self.left > 0
+        while self.remaining > 0
             && self.chunk.memory_bytes() < CHUNK_BYTES
             && scanned < CHUNK_SCANNED_MAX
         {
@@ -175,9 +176,9 @@ impl Export {
             self.has_begun = true;
             scanned += run.scanned;
             self.unexamined = self.unexamined.saturating_sub(run.scanned - run.skipped);
-            let count = usize::try_from(self.left).unwrap_or(usize::MAX);
-            for one in run.selected.into_iter().take(count) {
-                self.push_line(&one.message, one.is_durable)?;
+            let count = usize::try_from(self.remaining).unwrap_or(usize::MAX);
+            for selected in run.selected.into_iter().take(count) {
+                self.push_line(&selected.message, selected.is_durable)?;
             }
             match run.next {
                 Some(after) => self.selection.cursor.after = after,
@@ -187,8 +188,9 @@ impl Export {
         Ok(())
     }
 
+    /// Ends the export, with a line that counts the missing messages if the client asked for it.
     fn finish(&mut self) {
-        if self.reports_missing && self.left > 0 && self.unexamined > 0 {
+        if self.reports_missing && self.remaining > 0 && self.unexamined > 0 {
             let id = self.selection.cursor.queue;
             let queue = self
                 .change
@@ -203,9 +205,10 @@ impl Export {
             let line = format!("{{\"missing\":{missing},\"destroyed\":{destroyed}}}\n");
             self.chunk.push(Payload::verbatim([Bytes::from(line)]));
         }
-        self.left = 0;
+        self.remaining = 0;
     }
 
+    /// Fails if messages of the run were unreadable, or were discarded before they were read.
     fn check_complete(&self, run: &Run) -> Result<(), ApiError> {
         if let Some(id) = run.unreadable {
             return Err(ApiError::unavailable(format_args!(
@@ -246,14 +249,14 @@ impl Export {
         self.chunk.push_json(&line, [&line.payload])?;
         self.chunk
             .push(Payload::verbatim([Bytes::from_static(b"\n")]));
-        self.left -= 1;
+        self.remaining -= 1;
         Ok(())
     }
 }
 
 impl Serialize for Line<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut line = to.serialize_map(None)?;
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut line = serializer.serialize_map(None)?;
         line.serialize_entry("menzil", &self.mark)?;
         self.head.serialize_head(&mut line)?;
         line.serialize_entry("payload", &self.payload)?;
@@ -276,14 +279,16 @@ impl hyper::body::Body for Lines {
                     if let Some(piece) = export.chunk.next_piece() {
                         return Poll::Ready(Some(Ok(Frame::data(piece))));
                     }
-                    if let Self::Sending(export) = std::mem::replace(&mut *self, Self::Ended)
-                        && export.left > 0
+                    let sent = std::mem::replace(&mut *self, Self::Ended);
+                    if let Self::Sending(export) = sent
+                        && export.remaining > 0
                     {
                         *self = Self::Reading(Box::pin(export.resume()));
                     }
                 }
                 Self::Reading(next) => {
                     let next = ready!(next.as_mut().poll(cx));
+                    // The body stays ended if the read has failed.
                     *self = Self::Ended;
                     *self = Self::Sending(next?);
                 }

@@ -35,7 +35,7 @@ struct Parser {
     first_line: u64,
 }
 
-/// A line's number, and what imports it.
+/// A line number, and the publish that imports the line.
 type Line = (u64, Result<Publish, ImportError>);
 
 /// Imports the lines of an export into a queue, in order and unchanged.
@@ -69,6 +69,7 @@ pub(crate) async fn import_messages(
             "first_line: the limit is {FIRST_LINE_MAX}"
         )));
     }
+
     let allows_discard = query.condition("allow_discard")?;
     let mut upload = Upload::new(&change, request.into_body());
     let mut result = resume(&change, &query, queue, parser.first_line)?;
@@ -105,7 +106,8 @@ pub(crate) async fn import_messages(
     }
 }
 
-/// The result before the request's first line. It has stopped if earlier lines may be gone.
+/// Returns the initial result of a request. It is already stopped if the messages of earlier
+/// requests may be gone.
 fn resume(
     change: &Change,
     query: &Query,
@@ -140,7 +142,8 @@ fn respond(result: &MessagesImported) -> Reply {
     Ok(response)
 }
 
-/// The batch that begins at `line` has an unknown outcome, which a result cannot express.
+/// Adds the progress so far to a 503. The batch that begins at `line` has an unknown outcome, which
+/// a result cannot express.
 fn with_progress(error: ApiError, stored: u64, line: u64) -> ApiError {
     if stored == 0 || error.status() != StatusCode::SERVICE_UNAVAILABLE {
         return error;
@@ -161,7 +164,8 @@ async fn check_destination(change: &Change, name: &Short) -> Result<QueueId, Api
     find_destination(change, name)
 }
 
-/// Each batch has its own client, and so the permissions that the caller has now.
+/// Stores a batch of lines. Each batch opens its own client, so the caller's current permissions
+/// apply.
 async fn store(
     change: &Change,
     name: Name,
@@ -206,18 +210,18 @@ async fn store(
         }
         Ok(result)
     };
-    change.clone().carry_out(work).await
+    change.clone().execute(work).await
 }
 
 impl Parser {
-    /// Blank lines are left out.
+    /// Parses consecutive lines, and skips blank ones.
     fn parse_all(&self, first: u64, texts: Vec<Result<Vec<u8>, ApiError>>) -> Vec<Line> {
         (first..)
             .zip(texts)
             .filter_map(|(number, text)| match text {
                 Ok(text) if text.trim_ascii().is_empty() => None,
                 Ok(text) => Some((number, self.parse(number, &text))),
-                Err(error) => Some((number, Err(unread(&error)))),
+                Err(error) => Some((number, Err(upload_error(&error)))),
             })
             .collect()
     }
@@ -252,7 +256,8 @@ impl Parser {
     }
 }
 
-/// The import header is larger than the envelope and the metadata that are stored from it.
+/// Returns an upper bound of a message's stored size. The import header is larger than the envelope
+/// and the metadata that are stored from it.
 fn stored_bytes_max(publish: &Publish) -> u64 {
     publish
         .body
@@ -262,7 +267,7 @@ fn stored_bytes_max(publish: &Publish) -> u64 {
         .sum()
 }
 
-fn unread(error: &ApiError) -> ImportError {
+fn upload_error(error: &ApiError) -> ImportError {
     let reason = error.reason().to_owned();
     if error.status() == StatusCode::SERVICE_UNAVAILABLE {
         ImportError::Unavailable(reason)

@@ -7,37 +7,63 @@ use menzil_core::LastDeath;
 use menzil_model::{Message, Name};
 
 use super::cause::DeadLetterCause;
+use super::payload::Format;
 use super::properties;
 use crate::http::prelude::*;
 
-/// Conditions on headers and properties in one filter.
+/// The maximum number of conditions on headers and properties in one filter.
 const FIELDS_MAX: usize = 16;
 
 /// A message matches if it meets all conditions.
 pub(crate) struct Filter {
     key: Option<String>,
-    /// Each with its JSON pointer into the properties, and its value if that matters.
-    fields: Vec<(String, Option<String>)>,
+    fields: Vec<FieldCondition>,
     body: Option<String>,
     size: RangeInclusive<u64>,
     cause: Option<DeadLetterCause>,
 }
 
+/// A condition on a header or a property.
+struct FieldCondition {
+    /// The JSON pointer (RFC 6901) to the field in the message's properties.
+    pointer: String,
+    /// The required value. If it is `None`, the field only has to exist.
+    value: Option<String>,
+}
+
+impl FieldCondition {
+    /// Parses `NAME` or `NAME=VALUE` as a condition on a field under the pointer `parent`.
+    fn parse(parent: &str, text: &str) -> Self {
+        let (name, value) = match text.split_once('=') {
+            Some((name, value)) => (name, Some(value.to_owned())),
+            None => (text, None),
+        };
+        let escaped = name.replace('~', "~0").replace('/', "~1");
+        Self {
+            pointer: format!("{parent}/{escaped}"),
+            value,
+        }
+    }
+
+    fn matches(&self, properties: &Value) -> bool {
+        let Some(value) = properties.pointer(&self.pointer) else {
+            return false;
+        };
+        let text = value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned);
+        self.value.as_ref().is_none_or(|wanted| *wanted == text)
+    }
+}
+
 impl Filter {
     pub(crate) fn of(query: &Query) -> Result<Self, ApiError> {
-        let fields_of = |option, parent: &'static str| {
-            query
-                .all(option)
-                .filter(|text| !text.is_empty())
-                .map(move |text| {
-                    let (name, value) = text.split_once('=').unzip();
-                    let name = name.unwrap_or(text).replace('~', "~0").replace('/', "~1");
-                    (format!("{parent}/{name}"), value.map(str::to_owned))
-                })
-        };
-        let fields: Vec<_> = fields_of("header", "/headers")
-            .chain(fields_of("property", ""))
-            .collect();
+        let mut fields = Vec::new();
+        for (option, parent) in [("header", "/headers"), ("property", "")] {
+            for text in query.all(option).filter(|text| !text.is_empty()) {
+                fields.push(FieldCondition::parse(parent, text));
+            }
+        }
         if fields.len() > FIELDS_MAX {
             return Err(ApiError::bad_request(format_args!(
                 "header, property: at most {FIELDS_MAX} conditions can be given"
@@ -58,29 +84,39 @@ impl Filter {
         })
     }
 
-    /// Whether every message matches.
+    /// Returns whether every message matches.
     pub(crate) fn is_empty(&self) -> bool {
         let is_any_size = self.size == (0..=u64::MAX);
         let has_text = self.key.is_some() || self.body.is_some();
         is_any_size && !has_text && self.fields.is_empty() && self.cause.is_none()
     }
 
-    /// Whether [`Filter::matches`] needs whole bodies.
+    /// Returns whether [`Filter::matches`] needs whole bodies.
     pub(crate) fn reads_bodies(&self) -> bool {
         self.body.is_some()
     }
 
-    /// Whether a delivery can change the result of [`Filter::matches`].
+    /// Returns how many bytes of each body must be read to apply the filter and show the message.
+    pub(super) fn body_bytes_needed(&self, format: Format) -> u64 {
+        if self.reads_bodies() {
+            u64::MAX
+        } else {
+            format.truncate.unwrap_or(u64::MAX)
+        }
+    }
+
+    /// Returns whether a delivery can change the result of [`Filter::matches`].
     pub(crate) fn reads_delivery_counts(&self) -> bool {
-        self.fields.iter().any(|(pointer, _)| {
+        self.fields.iter().any(|field| {
             matches!(
-                pointer.as_str(),
+                field.pointer.as_str(),
                 "/headers" | "/headers/x-delivery-count" | "/headers/x-acquired-count"
             )
         })
     }
 
-    /// `counted` replaces the message's properties.
+    /// Returns whether a message meets all conditions. `counted`, if given, is the message's
+    /// properties with its delivery counts added.
     pub(crate) fn matches(&self, message: &Message, counted: Option<&[u8]>, size: u64) -> bool {
         let has_cause = |cause: &DeadLetterCause| {
             LastDeath::of(message).is_some_and(|death| DeadLetterCause::of(&death) == *cause)
@@ -99,14 +135,7 @@ impl Filter {
             return true;
         }
         let properties = properties::json(encoded);
-        self.fields.iter().all(|(pointer, wanted)| {
-            properties.pointer(pointer).is_some_and(|value| {
-                let text = value
-                    .as_str()
-                    .map_or_else(|| value.to_string(), str::to_owned);
-                wanted.as_ref().is_none_or(|wanted| *wanted == text)
-            })
-        })
+        self.fields.iter().all(|field| field.matches(&properties))
     }
 }
 
@@ -114,21 +143,29 @@ impl Filter {
 fn body_contains(message: &Message, text: &[u8]) -> bool {
     let finder = memmem::Finder::new(text);
     let overlap = text.len().saturating_sub(1);
-    let mut seam = Vec::new();
+    let mut boundary = Vec::new();
     message.body_parts().any(|part| {
         let (start, rest) = part.split_at(overlap.min(part.len()));
-        seam.extend_from_slice(start);
-        let is_found = finder.find(&seam).is_some() || finder.find(&part).is_some();
-        seam.extend_from_slice(rest.split_at(rest.len().saturating_sub(overlap)).1);
-        seam.drain(..seam.len().saturating_sub(overlap));
+        boundary.extend_from_slice(start);
+        let is_found = finder.find(&boundary).is_some() || finder.find(&part).is_some();
+        let (_, tail) = rest.split_at(rest.len().saturating_sub(overlap));
+        boundary.extend_from_slice(tail);
+        boundary.drain(..boundary.len().saturating_sub(overlap));
         is_found
     })
 }
 
-/// Whether a routing key matches the binding key of a topic exchange.
+/// Splits a key at its dots. An empty key has no words.
+fn words(key: &[u8]) -> Vec<&[u8]> {
+    if key.is_empty() {
+        return Vec::new();
+    }
+    key.split(|byte| *byte == b'.').collect()
+}
+
+/// Returns whether a routing key matches the binding key of a topic exchange.
 fn is_match(pattern: &[u8], key: &[u8]) -> bool {
-    let words = |text| <[u8]>::split(text, |byte| *byte == b'.').filter(move |_| !text.is_empty());
-    let key: Vec<_> = words(key).collect();
+    let key = words(key);
     // The numbers of words of the key that the pattern so far can match, in ascending order.
     let mut ends = vec![0];
     for word in words(pattern) {

@@ -28,7 +28,7 @@ struct NewMessage {
     /// AMQP message properties, such as `delivery_mode` (2 is persistent) and `headers`.
     #[serde(default)]
     #[cfg_attr(test, schema(value_type = HashMap<String, Value>))]
-    properties: properties::Given,
+    properties: properties::PropertiesBody,
     /// Ignored; use `properties`.
     #[serde(default, rename = "delivery_mode")]
     _delivery_mode: Value,
@@ -73,7 +73,7 @@ pub(crate) async fn publish(
         client.next().await
     };
     // A return precedes the confirm of a message that was not routed.
-    let Output::Confirm { accepted, .. } = change.carry_out(work).await? else {
+    let Output::Confirm { accepted, .. } = change.execute(work).await? else {
         return ok(&PublishResult { routed: false });
     };
     if !accepted {
@@ -97,7 +97,7 @@ fn publish_of(node: &Node, exchange: &Short, message: NewMessage) -> Result<Publ
         ));
     }
     let properties = message.properties.encoded();
-    // No consumer could be sent it.
+    // A content header must fit in one frame, or no consumer could receive the message.
     if properties.len() as u64 + HEADER_FRAME_BYTES > settings.frame_max.0 {
         return Err(ApiError::bad_request("properties: larger than frame_max"));
     }
@@ -175,6 +175,7 @@ pub(crate) async fn get(
     if settle != Settle::Requeue {
         budget::removal::admit_get(&reader)?;
     }
+
     let node = Arc::clone(&change.node);
     let marks = change.shard.marks.clone();
     let count_max = wanted.count.0.min(MESSAGES_MAX);
@@ -207,15 +208,19 @@ pub(crate) async fn get(
         let _ = sender.send(messages);
         Ok(())
     };
-    let committed = change.carry_out(work).await;
+
+    let committed = change.execute(work).await;
     let messages = settled.await.unwrap_or_default();
     // A removal whose commit is unknown may have left the only copy here.
     if settle == Settle::Requeue || messages.is_empty() {
         committed?;
     }
     blocking(move || {
-        let all: Vec<_> = messages.iter().map(|got| shown(got, &wanted)).collect();
-        let mut response = ok_with_payloads(&all, all.iter().map(|one| &one.payload))?;
+        let items: Vec<_> = messages
+            .iter()
+            .map(|got| queue_message(got, &wanted))
+            .collect();
+        let mut response = ok_with_payloads(&items, items.iter().map(|item| &item.payload))?;
         if settle != Settle::Requeue {
             response.extensions_mut().insert(OnlyCopy);
         }
@@ -224,7 +229,7 @@ pub(crate) async fn get(
     .await
 }
 
-fn shown(got: &Got, wanted: &Wanted) -> QueueMessage {
+fn queue_message(got: &Got, wanted: &Wanted) -> QueueMessage {
     let format = Format {
         encoding: wanted.encoding,
         truncate: wanted.truncate.map(|bytes| bytes.0),
@@ -236,5 +241,5 @@ fn shown(got: &Got, wanted: &Wanted) -> QueueMessage {
     }
 }
 
-/// Around the properties (AMQP 0-9-1 §4.2.6.1).
+/// The size of a content header frame without its properties (AMQP 0-9-1 §4.2.6.1).
 pub(super) const HEADER_FRAME_BYTES: u64 = 20;

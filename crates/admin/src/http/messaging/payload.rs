@@ -7,10 +7,10 @@ use super::properties;
 use crate::http::prelude::*;
 use crate::http::response::payload::Payload;
 
-/// Bytes of messages in one request or response.
+/// The maximum size of the messages in one request or response.
 pub(crate) const MESSAGES_BYTES_MAX: usize = 20 << 20;
 
-/// Messages in one response.
+/// The maximum number of messages in one response.
 pub(crate) const MESSAGES_MAX: u64 = 10_000;
 
 /// A message as a consumer receives it.
@@ -58,7 +58,8 @@ pub(crate) struct Format {
 }
 
 impl QueueMessage {
-    /// A first delivery with no message behind it. `counted` replaces the message's properties.
+    /// Describes a first delivery with no message behind it. `counted`, if given, is the message's
+    /// properties with its delivery counts added.
     pub(crate) fn of(message: &Message, counted: Option<&[u8]>, format: Format) -> Self {
         let bytes_max = format.truncate.unwrap_or(u64::MAX);
         let payload = match format.encoding {
@@ -89,12 +90,13 @@ impl PayloadEncoding {
     }
 }
 
-/// Parsed properties can be many times as large, so only one message has them at a time.
-fn properties_as_json<S: Serializer>(encoded: &[u8], to: S) -> Result<S::Ok, S::Error> {
-    properties::json(encoded).serialize(to)
+/// Converts properties during serialization. Parsed properties can be many times as large, so only
+/// one message is converted at a time.
+fn properties_as_json<S: Serializer>(encoded: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    properties::json(encoded).serialize(serializer)
 }
 
-/// Up to `bytes` bytes of a body, in one piece.
+/// Copies the first `bytes` bytes of a body.
 pub(crate) fn body_start(message: &Message, bytes: u64) -> Vec<u8> {
     let length = usize::try_from(bytes.min(message.body_bytes())).unwrap_or_default();
     let mut body = Vec::with_capacity(length);

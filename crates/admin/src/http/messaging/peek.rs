@@ -185,7 +185,7 @@ pub(crate) async fn download(
 }
 
 fn payloads(messages: &[PeekedMessage]) -> impl Iterator<Item = &Payload> {
-    messages.iter().map(|one| &one.message.payload)
+    messages.iter().map(|item| &item.message.payload)
 }
 
 fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError> {
@@ -201,18 +201,18 @@ fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError>
             next: Some(query.text("after").unwrap_or("0").to_owned()),
         });
     }
-    let shown_bytes = format.truncate.filter(|_| !filter.reads_bodies());
-    cursor.body_bytes = shown_bytes.unwrap_or(u64::MAX);
-    let at_once = if filter.is_empty() { count } else { u64::MAX };
+
+    cursor.body_bytes = filter.body_bytes_needed(format);
+    let batch_size = if filter.is_empty() { count } else { u64::MAX };
     let start = cursor.clone();
     let mut messages = Vec::new();
     let mut bytes = 0;
-    let progress = scan::walk(cursor, at_once, |entry, message| {
+    let progress = scan::walk(cursor, batch_size, |entry, message| {
         let counted = entry.counted_properties(message);
         if filter.matches(message, counted.as_deref(), entry.body_bytes()) {
-            let one = peeked(&start, entry, message, format);
-            bytes += one.message.payload.bytes() + message.properties().len();
-            messages.push(one);
+            let item = peeked(&start, entry, message, format);
+            bytes += item.message.payload.bytes() + message.properties().len();
+            messages.push(item);
         }
         (messages.len() as u64) < count.min(MESSAGES_MAX) && bytes < MESSAGES_BYTES_MAX
     });
@@ -224,17 +224,17 @@ fn matching(cursor: &mut Cursor, query: &Query) -> Result<MessageScan, ApiError>
     })
 }
 
-/// Leaves the cursor in the state in which the message is.
+/// Finds a message in any state, and sets the cursor to that state.
 fn find(cursor: &mut Cursor, id: u64) -> Result<(PeekedEntry, Arc<Message>), ApiError> {
     use EntryState::{Ready, Retrying, Unacknowledged};
     let sequence = cursor.place_of(id);
-    // Ready again at the end, in case it was requeued meanwhile.
+    // The ready messages are searched again at the end, in case of a concurrent requeue.
     [Ready, Unacknowledged, Retrying, Ready]
         .into_iter()
         .find_map(|state| {
             cursor.state = state;
-            let one = cursor.find(sequence?)?;
-            Some((one.entry, one.message?))
+            let item = cursor.find(sequence?)?;
+            Some((item.entry, item.message?))
         })
         .ok_or_else(|| missing(&format!("message {id} is not in the queue")))
 }
@@ -257,8 +257,8 @@ fn peeked(
         holder: None,
         arrived_at: entry
             .arrival_time()
-            .filter(|one| one.is_exact)
-            .map(|one| timestamp(cursor.shard.to_system_time(&cursor.node, one.at))),
+            .filter(|arrival| arrival.is_exact)
+            .map(|arrival| timestamp(cursor.shard.to_system_time(&cursor.node, arrival.at))),
         retry_at: entry
             .retry_at
             .map(|at| timestamp(cursor.shard.to_system_time(&cursor.node, at))),
@@ -272,14 +272,15 @@ fn peeked(
     }
 }
 
+/// Adds the channel that holds each unacknowledged message.
 fn add_holders(cursor: &Cursor, messages: &mut [PeekedMessage]) {
     if cursor.state != EntryState::Unacknowledged {
         return;
     }
-    let sequences: Vec<_> = messages.iter().map(|one| one.sequence).collect();
+    let sequences: Vec<_> = messages.iter().map(|message| message.sequence).collect();
     for holder in cursor.holders(&sequences) {
-        let at = sequences.binary_search(&holder.sequence).ok();
-        if let Some(message) = at.and_then(|at| messages.get_mut(at))
+        let index = sequences.binary_search(&holder.sequence).ok();
+        if let Some(message) = index.and_then(|index| messages.get_mut(index))
             && let Some(connection) = connection(&cursor.node, holder.channel.connection)
         {
             message.holder = Some(MessageHolder {

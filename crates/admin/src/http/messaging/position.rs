@@ -23,8 +23,9 @@ const TEXT_BYTES_MAX: usize = 512 << 10;
 
 pub(super) struct Position {
     pub(super) source: QueueId,
-    /// 0 for a replay or deletion.
+    /// The destination queue, or 0 for a replay or deletion.
     pub(super) destination: QueueId,
+    /// The work continues after this entry.
     pub(super) after: Sequence,
     pub(super) end: u64,
     pub(super) began: Moment,
@@ -38,12 +39,13 @@ pub(super) struct Position {
     pub(super) destroyed: u64,
     /// The next offset of a destination stream when the last request ended.
     pub(super) offset: u64,
+    /// The targets that were full earlier in a replay.
     pub(super) full: FullTargets,
     pub(super) ready: Arc<[Range]>,
 }
 
 impl Position {
-    /// The position of a selection that was just opened.
+    /// Returns the position of a selection that was just opened.
     pub(super) fn start(
         selection: &Selection,
         destination: QueueId,
@@ -73,8 +75,9 @@ impl Position {
         Ok(start)
     }
 
-    /// The most skipped messages that were destroyed rather than consumed. The counters of another
-    /// leader, or those after a restart, exclude none.
+    /// Returns an upper bound of the skipped messages that were destroyed rather than consumed.
+    /// After a restart or a change of leader, the counters are not comparable, so all skipped
+    /// messages count.
     pub(super) fn destroyed_max(&self, shard: &ShardDriver, source: Option<&QueueView>) -> u64 {
         match source {
             Some(queue) if self.began.has_same_driver(shard) => destroyed_count(queue)
@@ -130,7 +133,7 @@ impl Position {
             })
     }
 
-    /// The start of a selection that has only the queue's messages before this position.
+    /// Returns the start of a selection of the messages before this position.
     pub(super) fn examined_part(&self) -> Self {
         Self {
             after: Sequence(0),
@@ -161,12 +164,17 @@ impl Position {
         let (&[skipped, destroyed, offset, disk, targets], rest) = rest.split_first_chunk::<5>()?;
         let (targets, rest) =
             rest.split_at_checked(usize::try_from(targets).ok()?.checked_mul(2)?)?;
-        let targets = targets.as_chunks::<2>().0.iter().map(|&[id, error]| {
+
+        let (targets, _) = targets.as_chunks::<2>();
+        let targets = targets.iter().map(|&[id, error]| {
             let error = FullTargets::ERRORS.get(usize::try_from(error).ok()?)?;
             Some((QueueId(id), *error))
         });
         // The client can send any number, and sums of these must not overflow.
-        i64::try_from(examined | unexamined | count | bytes | skipped | destroyed).ok()?;
+        for total in [examined, unexamined, count, bytes, skipped, destroyed] {
+            i64::try_from(total).ok()?;
+        }
+
         let (pairs, []) = rest.as_chunks::<2>() else {
             return None;
         };
@@ -211,7 +219,7 @@ impl fmt::Display for Position {
             self.full.queues.len()
         )?;
         for (target, error) in &self.full.queues {
-            let index = FullTargets::ERRORS.iter().position(|one| one == error);
+            let index = FullTargets::ERRORS.iter().position(|known| known == error);
             write!(f, "-{}-{}", target.0, index.unwrap_or_default())?;
         }
         let mut previous = 0;
@@ -223,12 +231,12 @@ impl fmt::Display for Position {
     }
 }
 
-/// How many messages have left the queue without a consumer's acknowledgement or rejection.
+/// Returns how many messages have left the queue without a consumer's acknowledgement or rejection.
 pub(super) fn destroyed_count(queue: &QueueView) -> u64 {
     let counters = &queue.counters;
     counters.purged + counters.expired + counters.overflowed + counters.limited + counters.damaged
 }
 
 fn numbers_in(text: &str) -> Option<Vec<u64>> {
-    text.split('-').map(|one| one.parse().ok()).collect()
+    text.split('-').map(|number| number.parse().ok()).collect()
 }

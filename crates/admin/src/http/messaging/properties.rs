@@ -8,10 +8,10 @@ use crate::definitions::json_of;
 use crate::http::prelude::*;
 use crate::http::request::fields::{Arguments, Count, Short};
 
-/// As a publisher gives them; none also as `[]`.
+/// The properties in a publish request. `[]` is accepted as an empty object.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Given {
+pub(crate) struct PropertiesBody {
     content_type: Option<Short>,
     content_encoding: Option<Short>,
     headers: Option<Arguments>,
@@ -28,8 +28,8 @@ pub(crate) struct Given {
     cluster_id: Option<Short>,
 }
 
-impl Given {
-    /// As in a content header.
+impl PropertiesBody {
+    /// Encodes the properties as in a content header.
     pub(crate) fn encoded(&self) -> Bytes {
         let properties = Properties {
             content_type: self.content_type.as_ref().map(Short::as_bytes),
@@ -70,26 +70,29 @@ pub(crate) fn schema() -> utoipa::openapi::OneOfBuilder {
         ))
 }
 
-/// Those that are set. None is `[]`, as from RabbitMQ.
+/// Converts the properties that are set to a JSON object. As in RabbitMQ, the result is `[]` if
+/// none is set.
 pub(crate) fn json(encoded: &[u8]) -> Value {
-    let all = Properties::of_stored(encoded);
+    let properties = Properties::of_stored(encoded);
     let text = |bytes: &[u8]| Value::from(text_of(bytes));
-    let headers = all.headers.and_then(|bytes| Table::copy_from(bytes).ok());
+    let headers = properties
+        .headers
+        .and_then(|bytes| Table::copy_from(bytes).ok());
     let fields = [
-        ("content_type", all.content_type.map(text)),
-        ("content_encoding", all.content_encoding.map(text)),
+        ("content_type", properties.content_type.map(text)),
+        ("content_encoding", properties.content_encoding.map(text)),
         ("headers", headers.as_ref().map(json_of)),
-        ("delivery_mode", all.delivery_mode.map(Value::from)),
-        ("priority", all.priority.map(Value::from)),
-        ("correlation_id", all.correlation_id.map(text)),
-        ("reply_to", all.reply_to.map(text)),
-        ("expiration", all.expiration.map(text)),
-        ("message_id", all.message_id.map(text)),
-        ("timestamp", all.timestamp.map(Value::from)),
-        ("type", all.kind.map(text)),
-        ("user_id", all.user_id.map(text)),
-        ("app_id", all.app_id.map(text)),
-        ("cluster_id", all.cluster_id.map(text)),
+        ("delivery_mode", properties.delivery_mode.map(Value::from)),
+        ("priority", properties.priority.map(Value::from)),
+        ("correlation_id", properties.correlation_id.map(text)),
+        ("reply_to", properties.reply_to.map(text)),
+        ("expiration", properties.expiration.map(text)),
+        ("message_id", properties.message_id.map(text)),
+        ("timestamp", properties.timestamp.map(Value::from)),
+        ("type", properties.kind.map(text)),
+        ("user_id", properties.user_id.map(text)),
+        ("app_id", properties.app_id.map(text)),
+        ("cluster_id", properties.cluster_id.map(text)),
     ];
     let set: Map<_, _> = fields
         .into_iter()

@@ -149,21 +149,22 @@ pub(super) struct LeftOutTarget {
 pub(crate) async fn replay(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    Body(asked): Body<Replay>,
+    Body(body): Body<Replay>,
 ) -> Reply {
-    let is_of_dead_letters = asked.is_of_dead_letters();
+    let is_of_dead_letters = body.is_of_dead_letters();
     if !is_of_dead_letters {
         check_capture_queue(&change, &name).await?;
     }
-    let (mut selection, mut position) = open(&change, &name, &asked).await?;
-    let named = selection::resolve(&selection.cursor, asked.ids.as_deref()).await?;
+    let (mut selection, mut position) = open(&change, &name, &body).await?;
+    let named = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
     let absent = named.as_ref().map_or(0, |named| named.absent);
     let is_whole_queue = named.is_none();
     selection.ids = named.map(|named| named.sequences.into());
-    let target = asked.target();
-    let options = asked.options();
-    let count = asked.count.unwrap_or(u64::MAX);
-    let shows_clients = change.caller.monitor().is_ok();
+
+    let target = body.target();
+    let options = body.options();
+    let count = body.count.unwrap_or(u64::MAX);
+    let shows_clients = change.caller.require_monitoring().is_ok();
     let Change { node, caller, .. } = change.clone();
     let selected = selection
         .ids
@@ -171,87 +172,93 @@ pub(crate) async fn replay(
         .map_or(position.unexamined, |ids| ids.len() as u64);
     let work = ReplayWork {
         selection,
-        kind: asked.into_kind(),
+        kind: body.into_kind(),
         target,
         options,
         count,
         full: std::mem::take(&mut position.full),
-        is_administrator: caller.administrator().is_ok(),
+        is_administrator: caller.require_administrator().is_ok(),
         login: Box::new(move || {
-            caller.confirm(&node).ok()?;
+            caller.revalidate(&node).ok()?;
             caller.identity.renewed(&node.users, &node.clock)
         }),
     };
     let work = move |mut client: Client| async move { client.replay(work).await };
-    let mut done = change.carry_out(work).await?;
-    if let Err(error) = check_not_interrupted(&done) {
+    let mut outcome = change.execute(work).await?;
+
+    if let Err(error) = check_not_interrupted(&outcome) {
         let mut response = error.into_response();
         response.extensions_mut().insert(PartialCount {
             field: "replayed",
-            count: done.replayed,
+            count: outcome.replayed,
         });
         return Ok(response);
     }
-    let left_out = left_out_targets(&done.missed, shows_clients);
-    if done.is_revoked {
-        done.denied += selected
-            .saturating_sub(done.scanned())
-            .min(count - done.tried());
-        done.next = None;
+
+    let left_out = left_out_targets(&outcome.missed, shows_clients);
+    if outcome.is_revoked {
+        // The caller lost access, so the messages that were not tried count as denied.
+        outcome.denied += selected
+            .saturating_sub(outcome.scanned())
+            .min(count - outcome.tried());
+        outcome.next = None;
     }
-    let unexamined = position.unexamined.saturating_sub(done.scanned());
+    let unexamined = position.unexamined.saturating_sub(outcome.scanned());
     let skipped = if is_whole_queue {
-        done.unwanted
+        outcome.unwanted
     } else {
-        done.skipped + absent
+        outcome.skipped + absent
     };
-    let mut missing = done.skipped + absent - skipped;
-    if is_whole_queue && done.next.is_none() {
+    let mut missing = outcome.skipped + absent - skipped;
+    if is_whole_queue && outcome.next.is_none() {
         missing += unexamined;
     }
-    missing = missing.min(count - done.tried());
-    let next = match done.next {
+    missing = missing.min(count - outcome.tried());
+
+    let next = match outcome.next {
         Some(after) if is_of_dead_letters && is_whole_queue => Some(Position {
             after,
             unexamined,
-            full: done.full,
+            full: outcome.full,
             ..position
         }),
         Some(_) | None => None,
     };
-    let mut refusals: Vec<_> = done
+
+    let mut refusals: Vec<_> = outcome
         .refusals
         .iter()
-        .map(|one| RefusedReplay::new(one, options, target, shows_clients))
+        .map(|refusal| RefusedReplay::new(refusal, options, target, shows_clients))
         .collect();
     refusals.dedup();
     ok(&ReplayResult {
-        replayed: done.replayed,
-        incomplete: (done.missed.messages > 0).then_some(done.missed.messages),
-        left_out: (done.missed.messages > 0).then_some(left_out),
-        unroutable: done.unroutable,
-        refused: done.refused,
-        refusals: (done.refused > 0).then_some(refusals),
-        denied: done.denied,
-        remaining: done.remaining,
+        replayed: outcome.replayed,
+        incomplete: (outcome.missed.messages > 0).then_some(outcome.missed.messages),
+        left_out: (outcome.missed.messages > 0).then_some(left_out),
+        unroutable: outcome.unroutable,
+        refused: outcome.refused,
+        refusals: (outcome.refused > 0).then_some(refusals),
+        denied: outcome.denied,
+        remaining: outcome.remaining,
         skipped: is_of_dead_letters.then_some(skipped),
         missing: (missing > 0).then_some(missing),
         next: next.as_ref().map(Position::to_string),
     })
 }
 
-/// An interrupted replay is an error, because released clients take a result for a complete replay.
-fn check_not_interrupted(done: &Replayed) -> Result<(), ApiError> {
-    let Some(why) = done.interruption else {
+/// Fails if the replay was interrupted. Released clients would take any result for a complete
+/// replay.
+fn check_not_interrupted(outcome: &Replayed) -> Result<(), ApiError> {
+    let Some(cause) = outcome.interruption else {
         return Ok(());
     };
-    let missed = match done.missed.messages {
+    let missed = match outcome.missed.messages {
         0 => String::new(),
         count => format!(" (some targets missed up to {count})"),
     };
     let reason = format!(
-        "{why}; {} replayed{missed}, {} remain",
-        done.replayed, done.remaining
+        "{cause}; {} replayed{missed}, {} remain",
+        outcome.replayed, outcome.remaining
     );
     Err(ApiError::unavailable(reason).after_acting())
 }
@@ -285,14 +292,15 @@ fn check_not_exclusive(queue: &QueueView) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Opens the selection of a replay, at its start or where an earlier request ended.
 async fn open(
     change: &Change,
     name: &Short,
-    asked: &Replay,
+    body: &Replay,
 ) -> Result<(Selection, Position), ApiError> {
     // This refuses a stream.
     scan::open(change, name).await?;
-    let resumed = asked.after.as_deref().map(Position::parse).transpose()?;
+    let resumed = body.after.as_deref().map(Position::parse).transpose()?;
     let requeued = if resumed.is_some() {
         Requeued::Include
     } else {
@@ -301,13 +309,16 @@ async fn open(
     let everything = Filter::of(&Query::default())?;
     let (mut selection, queue) = selection::open(change, name, everything, requeued).await?;
     check_not_exclusive(&queue)?;
-    let position = resumed.map_or_else(|| Position::start(&selection, QueueId(0), &queue), Ok)?;
+    let position = match resumed {
+        Some(position) => position,
+        None => Position::start(&selection, QueueId(0), &queue)?,
+    };
     if !position.began.is_of(&change.shard, queue.definition.id) {
         return Err(ApiError::bad_request(
             "after: expected the `next` of an earlier replay of this queue; omit it to start again",
         ));
     }
-    if asked.ids.is_none() {
+    if body.ids.is_none() {
         position.restrict(&mut selection);
     }
     selection.includes_delivered = false;

@@ -12,10 +12,10 @@ use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing};
 use crate::http::request::fields::Short;
 
-/// Messages that one request looks at.
+/// The maximum number of messages that one request examines.
 pub(crate) const SCANNED_MAX: u64 = 10_000;
 
-/// Bytes of messages that one request reads.
+/// The maximum size of the messages that one request reads.
 pub(crate) const SCANNED_BYTES_MAX: u64 = 64 << 20;
 
 /// How far a scan came.
@@ -25,8 +25,8 @@ pub(crate) struct Progress {
     pub(crate) next: Option<PeekedEntry>,
 }
 
-/// A cursor at the head of a queue that the caller may read. An exclusive queue is open only to
-/// the user of its connection.
+/// Returns a cursor at the head of a queue that the caller may read. An exclusive queue is open
+/// only to the user of its connection.
 pub(crate) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiError> {
     let subject = Subject::Queue(name.as_bytes(), Right::Read);
     let shown = Escaped(name.as_bytes());
@@ -42,7 +42,7 @@ pub(crate) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiErr
             "queue '{shown}' is a stream: read it with a consumer, `menzil ctl search_stream` or …/stream/messages"
         )));
     }
-    let is_own = |id| connection(&change.node, id).is_some_and(|one| change.caller.owns(&one));
+    let is_own = |id| connection(&change.node, id).is_some_and(|owner| change.caller.owns(&owner));
     if !queue.owner.is_none_or(is_own) {
         return Err(ApiError::bad_request(format_args!(
             "queue '{shown}' is exclusive to a connection of another user"
@@ -58,7 +58,7 @@ pub(crate) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiErr
     })
 }
 
-/// Places the cursor behind the message that the option `after` names. It blocks.
+/// Places the cursor behind the message that the option `after` names. Blocks the thread.
 pub(crate) fn seek(cursor: &mut Cursor, query: &Query) -> Result<(), ApiError> {
     let id = query.number("after")?.unwrap_or(0);
     cursor.after = cursor.place_of(id).ok_or_else(|| {
@@ -91,32 +91,36 @@ pub(crate) async fn in_turn(
     Ok(response)
 }
 
-/// Calls `visit` with each message until it returns false or the budget is used. Entries are read
-/// `at_once` at a time.
+/// Calls `visit` with each message until it returns false or the budget is used up. Entries are
+/// read in batches of `batch_size`.
 pub(crate) fn walk(
     cursor: &mut Cursor,
-    at_once: u64,
+    batch_size: u64,
     mut visit: impl FnMut(&PeekedEntry, &Message) -> bool,
 ) -> Progress {
     let mut scanned = 0;
     let mut bytes = 0;
     loop {
-        let run = cursor.next_run(usize::try_from(at_once).unwrap_or(usize::MAX));
+        let run = cursor.next_run(usize::try_from(batch_size).unwrap_or(usize::MAX));
         let mut is_last = true;
-        for one in run {
+        for peeked in run {
             scanned += 1;
-            let message = one.message.as_deref();
+            let message = peeked.message.as_deref();
             bytes += message.map_or(0, Message::total_bytes);
-            let goes_on = message.is_none_or(|message| visit(&one.entry, message));
-            is_last = one.entry.behind == 0;
-            if !is_last && (!goes_on || scanned >= SCANNED_MAX || bytes >= SCANNED_BYTES_MAX) {
-                let next = Some(one.entry);
-                return Progress { scanned, next };
+            let wants_more = message.is_none_or(|message| visit(&peeked.entry, message));
+            is_last = peeked.entry.behind == 0;
+            if !is_last && (!wants_more || scanned >= SCANNED_MAX || bytes >= SCANNED_BYTES_MAX) {
+                return Progress {
+                    scanned,
+                    next: Some(peeked.entry),
+                };
             }
         }
         if is_last {
-            let next = None;
-            return Progress { scanned, next };
+            return Progress {
+                scanned,
+                next: None,
+            };
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::http::request::change::{Change, missing_object};
 use crate::http::request::fields::{Count, Short};
 use crate::http::request::read_request::text;
 
-/// Messages that one request can name.
+/// The maximum number of message IDs in one request.
 const IDS_MAX: usize = 10_000;
 
 /// The options of `…/scan`. A message must meet all that are given.
@@ -34,7 +34,8 @@ pub(super) struct MessageConditions {
 }
 
 impl MessageConditions {
-    /// A search ignores an empty condition. Here that would select every message, so it is refused.
+    /// Converts the conditions to a filter. An empty condition is refused, because ignoring it, as
+    /// a search does, would select every message.
     pub(super) fn filter(&self) -> Result<Filter, ApiError> {
         let given = json!(self);
         let mut pairs = Vec::new();
@@ -60,17 +61,18 @@ impl MessageConditions {
 }
 
 /// The messages that a list of IDs names.
-pub(super) struct Named {
+pub(super) struct ResolvedIds {
     /// In ascending order.
     pub(super) sequences: Vec<Sequence>,
     /// The number of IDs that name no message of the queue.
     pub(super) absent: u64,
 }
 
+/// Looks up message IDs in the cursor's queue. Returns `None` if no IDs are given.
 pub(super) async fn resolve(
     cursor: &Cursor,
     ids: Option<&[Count]>,
-) -> Result<Option<Named>, ApiError> {
+) -> Result<Option<ResolvedIds>, ApiError> {
     let Some(ids) = ids else { return Ok(None) };
     if ids.len() > IDS_MAX {
         return Err(ApiError::bad_request(format_args!(
@@ -86,7 +88,7 @@ pub(super) async fn resolve(
             .collect();
         sequences.sort_unstable();
         let absent = (ids.len() - sequences.len()) as u64;
-        Ok(Some(Named { sequences, absent }))
+        Ok(Some(ResolvedIds { sequences, absent }))
     })
     .await
 }
@@ -98,7 +100,7 @@ pub(super) enum Requeued {
     Exclude,
 }
 
-/// The messages that are ready now and match the filter, if the caller may read the queue.
+/// Selects the messages that are ready now and match the filter. Requires read permission.
 pub(super) async fn open(
     change: &Change,
     name: &Short,
@@ -117,6 +119,7 @@ pub(super) async fn open(
     let (next_arrival, ready, queue) =
         found.ok_or_else(|| missing_object("queue", name.as_bytes(), &text(&change.shard.name)))?;
     if queue.owner.is_some() {
+        // This refuses an exclusive queue of another user.
         scan::open(change, name).await?;
     }
     let is_wanted = move |message: &Message, counted: Option<&[u8]>, size: u64| {
@@ -157,7 +160,7 @@ pub(super) async fn check_may_read(change: &Change, name: &Short) -> Result<(), 
     )))
 }
 
-/// The queue that is to receive moved, copied or imported messages.
+/// Returns the queue that is to receive moved, copied or imported messages.
 pub(super) fn find_destination(change: &Change, name: &Short) -> Result<QueueId, ApiError> {
     let name = name.as_bytes();
     match change.shard.inspect(|shard| shard.topology().queue(name)) {

@@ -130,14 +130,14 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 /// Needs the `monitoring` tag, and read permission on the exchange, the queue or the topic filter.
 #[cfg_attr(test, utoipa::path(post, path = "/api/message-traces/{vhost}", tag = "messages", request_body = TraceRequest,
     responses((status = 204, description = "The trace is running"))))]
-pub(crate) async fn start(change: Change, Body(asked): Body<TraceRequest>) -> Reply {
-    let seconds @ 1..=SECONDS_MAX = asked.seconds.unwrap_or(SECONDS_DEFAULT) else {
+pub(crate) async fn start(change: Change, Body(body): Body<TraceRequest>) -> Reply {
+    let seconds @ 1..=SECONDS_MAX = body.seconds.unwrap_or(SECONDS_DEFAULT) else {
         return Err(ApiError::bad_request(format_args!(
             "seconds: must be from 1 to {SECONDS_MAX}"
         )));
     };
     blocking(move || {
-        let (kind, name) = permitted(&change, asked.kind, &asked.name)?;
+        let (kind, name) = permitted(&change, body.kind, &body.name)?;
         let object = check_target(&change, kind, name)?;
         traces::review(&change.node, &change.shard)?;
         let now = change.shard.system_time_ms(&change.node);
@@ -180,7 +180,8 @@ pub(crate) async fn stop(change: Change, query: Query) -> Reply {
         let trace = permitted(&change, target, query.text("name").unwrap_or_default())?;
         let now = change.shard.system_time_ms(&change.node);
         let is_administrator = change.caller.has(Tag::Administrator);
-        let may_stop = |one: &MessageTrace| is_administrator || one.user == change.caller.name();
+        let may_stop =
+            |stored: &MessageTrace| is_administrator || stored.user == change.caller.name();
         let outcome = changes::change(&change.node, &change.caller.identity.name, |draft| {
             traces::stop(draft, &text(&change.shard.name), trace, now, may_stop)
         })?;
@@ -197,7 +198,7 @@ pub(crate) async fn stop(change: Change, query: Query) -> Reply {
     .await
 }
 
-/// Validates a trace's name, and checks the caller's permissions on it. It blocks.
+/// Validates a trace's name, and checks the caller's permissions on it. Blocks the thread.
 fn permitted<'n>(
     change: &Change,
     target: TraceTarget,
@@ -244,17 +245,18 @@ fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<Option<u
             "the queue of a shared subscription cannot be traced; trace its topic filter instead",
         ));
     }
-    let what = match kind {
+    let object_kind = match kind {
         TraceKind::Exchange => "exchange",
         TraceKind::Queue => "queue",
         TraceKind::Topic => return Ok(None),
     };
     owners::traces::object(shard, kind, name)
         .map(Some)
-        .ok_or_else(|| missing_object(what, name, &text(&shard.name)))
+        .ok_or_else(|| missing_object(object_kind, name, &text(&shard.name)))
 }
 
-/// `None` if the virtual host has no traces, or the caller has no access to it. It blocks.
+/// Returns the traces and stories of a virtual host, or `None` if it has no traces or the caller
+/// has no access to it. Blocks the thread.
 fn record(
     request: &ReadRequest,
     shard: &ShardDriver,
@@ -274,13 +276,18 @@ fn record(
             traces.push(trace_state(node, shard, trace, now));
         }
     }
+
     let started = summary
         .traces
         .iter()
         .map(|trace| trace.started_at)
         .min()
         .unwrap_or(now);
-    let oldest = summary.oldest_at.filter(|_| summary.evicted > 0);
+    let oldest = if summary.evicted > 0 {
+        summary.oldest_at
+    } else {
+        None
+    };
     let records_since = timestamp(oldest.unwrap_or_else(|| started.max(running_since)));
     let mut warnings = Vec::new();
     if summary.evicted > 0 {
@@ -299,6 +306,7 @@ fn record(
             "{skipped} messages were skipped, because a trace follows at most {MESSAGES_PER_SECOND_MAX} new messages a second."
         ));
     }
+
     let (messages, next) = search.run(shard, &reader)?;
     Ok(Some(TraceRecord {
         vhost: text(&shard.name),
@@ -315,9 +323,13 @@ fn record(
 }
 
 fn trace_state(node: &Node, shard: &ShardDriver, trace: &Trace, now: u64) -> TraceState {
-    let (catalog, name) = (node.catalog.read(), text(&trace.name));
-    let mut stored = catalog.vhost(shard.name.as_bytes()).message_traces.iter();
-    let stored = stored.find(|one| one.kind == trace.kind && one.name == name);
+    let catalog = node.catalog.read();
+    let name = text(&trace.name);
+    let stored = catalog
+        .vhost(shard.name.as_bytes())
+        .message_traces
+        .iter()
+        .find(|stored| stored.kind == trace.kind && stored.name == name);
     TraceState {
         kind: match trace.kind {
             TraceKind::Exchange => TraceTarget::Exchange,
@@ -329,7 +341,7 @@ fn trace_state(node: &Node, shard: &ShardDriver, trace: &Trace, now: u64) -> Tra
         } else {
             name
         },
-        user: stored.map(|one| one.user.clone()).unwrap_or_default(),
+        user: stored.map(|stored| stored.user.clone()).unwrap_or_default(),
         started_at: timestamp(trace.started_at),
         ends_at: timestamp(trace.ends_at),
         running: trace.ends_at > now,

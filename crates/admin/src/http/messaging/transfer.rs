@@ -132,7 +132,8 @@ struct Prepared {
     absent: u64,
     /// Whether every ready message of a classic or quorum queue is examined.
     is_whole_queue: bool,
-    /// Whether this counts for a deletion whose request could select other messages later.
+    /// Whether the position lists the counted messages. The dry run of a deletion needs this if the
+    /// same request could select other messages later.
     lists_counted: bool,
 }
 
@@ -149,9 +150,9 @@ struct Prepared {
 pub(crate) async fn move_messages(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    Body(asked): Body<TransferRequest>,
+    Body(body): Body<TransferRequest>,
 ) -> Reply {
-    transfer(change, &name, asked, Kind::Move).await
+    transfer(change, &name, body, Kind::Move).await
 }
 
 /// Copies the ready messages of a queue, or those of a stream, to a queue.
@@ -162,9 +163,9 @@ pub(crate) async fn move_messages(
 pub(crate) async fn copy_messages(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    Body(asked): Body<TransferRequest>,
+    Body(body): Body<TransferRequest>,
 ) -> Reply {
-    transfer(change, &name, asked, Kind::Copy).await
+    transfer(change, &name, body, Kind::Copy).await
 }
 
 /// Deletes ready messages without dead-lettering them.
@@ -175,13 +176,13 @@ pub(crate) async fn copy_messages(
 pub(crate) async fn delete_messages(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    Body(asked): Body<TransferRequest>,
+    Body(body): Body<TransferRequest>,
 ) -> Reply {
-    transfer(change, &name, asked, Kind::Delete).await
+    transfer(change, &name, body, Kind::Delete).await
 }
 
-async fn transfer(change: Change, name: &Short, asked: TransferRequest, kind: Kind) -> Reply {
-    let resumed = asked.after.as_deref().map(Position::parse).transpose()?;
+async fn transfer(change: Change, name: &Short, body: TransferRequest, kind: Kind) -> Reply {
+    let resumed = body.after.as_deref().map(Position::parse).transpose()?;
     let Prepared {
         work,
         position,
@@ -189,128 +190,129 @@ async fn transfer(change: Change, name: &Short, asked: TransferRequest, kind: Ki
         absent,
         is_whole_queue,
         lists_counted,
-    } = match prepare(&change, name, &asked, kind, resumed).await? {
+    } = match prepare(&change, name, &body, kind, resumed).await? {
         Ok(prepared) => prepared,
-        Err(stop) => return ok(&stopped_at_once(stop, name, &asked)),
+        Err(stop) => return ok(&stopped_at_once(stop, name, &body)),
     };
+
     let count_max = work.count;
-    let shows_clients = change.caller.monitor().is_ok();
+    let shows_clients = change.caller.require_monitoring().is_ok();
     let shard = Arc::clone(&change.shard);
     let work = move |mut client: Client| async move { client.transfer(work).await };
-    let mut done = change.carry_out(work).await?;
-    done.scanned += absent;
-    let unexamined = position.unexamined.saturating_sub(done.scanned);
-    let is_finished = done.next.is_none() && done.stopped.is_none();
+    let mut outcome = change.execute(work).await?;
+
+    outcome.scanned += absent;
+    let unexamined = position.unexamined.saturating_sub(outcome.scanned);
+    let is_finished = outcome.next.is_none() && outcome.stopped.is_none();
     let missing = if is_whole_queue && is_finished {
-        unexamined.min(count_max - done.affected)
+        unexamined.min(count_max - outcome.affected)
     } else {
         0
     };
-    done.skipped += absent + missing;
-    let is_preview = asked.dry_run == Some(true) && count_max > 0 && source.stream.is_none();
-    let left = if asked.count == Some(0) {
+    outcome.skipped += absent + missing;
+
+    let is_preview = body.dry_run == Some(true) && count_max > 0 && source.stream.is_none();
+    let source_after = if body.count == Some(0) {
         Some(source)
     } else {
         shard.inspect(|shard| shard.view_queue(name.as_bytes()))
     };
     let previous = position.after;
     let examined = if lists_counted {
-        done.affected
+        outcome.affected
     } else {
-        done.scanned
+        outcome.scanned
     };
     let mut reached = Position {
-        after: done.next.unwrap_or(Sequence(u64::MAX)),
+        after: outcome.next.unwrap_or(Sequence(u64::MAX)),
         examined: position.examined + examined,
         unexamined,
-        checked: done.checked,
+        checked: outcome.checked,
         offset: shard.inspect(|shard| shard.next_stream_offset(position.destination)),
-        skipped: position.skipped + done.skipped,
+        skipped: position.skipped + outcome.skipped,
         ..position
     };
     if lists_counted {
-        reached.keep_counted(previous, &done.counted)?;
+        reached.keep_counted(previous, &outcome.counted)?;
     }
-    if kind == Kind::Delete && asked.dry_run != Some(true) {
-        reached.destroyed += done.affected;
+    if kind == Kind::Delete && body.dry_run != Some(true) {
+        reached.destroyed += outcome.affected;
     }
-    let destroyed = reached.destroyed_max(&shard, left.as_ref());
+
+    let destroyed = reached.destroyed_max(&shard, source_after.as_ref());
     let mut result = TransferResult {
-        counted: (is_preview && done.stopped.is_none())
+        counted: (is_preview && outcome.stopped.is_none())
             .then(|| reached.examined_part().to_string()),
-        remaining: left.as_ref().map_or(0, |queue| queue.ready),
-        unacknowledged: left.map_or(0, |queue| queue.unsettled),
-        next: done.next.map(|_| reached.to_string()),
+        remaining: source_after.as_ref().map_or(0, |queue| queue.ready),
+        unacknowledged: source_after.map_or(0, |queue| queue.unsettled),
+        next: outcome.next.map(|_| reached.to_string()),
         missing,
-        left_out: (done.missed.messages > 0).then(|| left_out_targets(&done.missed, shows_clients)),
-        ..result_of(done, name, &asked)
+        left_out: (outcome.missed.messages > 0)
+            .then(|| left_out_targets(&outcome.missed, shows_clients)),
+        ..result_of(outcome, name, &body)
     };
     if is_whole_queue && is_finished && result.affected < count_max && destroyed > 0 {
         result.skipped_details.push(format!(
-"a purge, a deletion, a TTL or a limit may have removed up to {destroyed} of the messages"
-));
+            "a purge, a deletion, a TTL or a limit may have removed up to {destroyed} of the \
+             messages"
+        ));
     }
     ok(&result)
 }
 
-/// The work, or the reason to stop if a queue that `resumed` names is gone.
+/// Validates a request and prepares its work. The inner error says that a queue of the resumed
+/// position no longer exists.
 async fn prepare(
     change: &Change,
     name: &Short,
-    asked: &TransferRequest,
+    body: &TransferRequest,
     kind: Kind,
     mut resumed: Option<Position>,
 ) -> Result<Result<Prepared, TransferStop>, ApiError> {
-    let conditions = asked.filter.as_ref();
-    let filter =
-        conditions.map_or_else(|| Filter::of(&Query::default()), MessageConditions::filter)?;
+    let filter = match &body.filter {
+        Some(conditions) => conditions.filter()?,
+        None => Filter::of(&Query::default())?,
+    };
     let needs_bodies = kind != Kind::Delete || filter.reads_bodies();
     let needs_messages = kind != Kind::Delete || !filter.is_empty();
     let lists_counted = kind == Kind::Delete
-        && asked.dry_run == Some(true)
-        && (asked.ids.is_some() || filter.reads_delivery_counts());
-    let is_gone = |id| {
-        change
-            .shard
-            .inspect(|shard| shard.next_arrival(id).is_none())
-    };
+        && body.dry_run == Some(true)
+        && (body.ids.is_some() || filter.reads_delivery_counts());
+
     selection::check_may_read(change, name).await?;
-    if resumed
-        .as_ref()
-        .is_some_and(|at| is_gone(at.source) || !at.began.is_of(&change.shard, at.source))
+    if let Some(position) = &resumed
+        && let Err(stop) = check_queues_exist(change, position, kind)
     {
-        return Ok(Err(TransferStop::SourceDeleted));
+        return Ok(Err(stop));
     }
-    if resumed
-        .as_ref()
-        .is_some_and(|at| kind != Kind::Delete && is_gone(at.destination))
-    {
-        return Ok(Err(TransferStop::Refused(TransferError::TargetDeleted)));
-    }
-    // A position brings its own ranges.
+
+    // A resumed position already has the ranges of the messages that were ready at the start.
     let requeued = if resumed.is_some() {
         Requeued::Include
     } else {
         Requeued::Exclude
     };
     let (mut selection, queue) = selection::open(change, name, filter, requeued).await?;
-    check_source(&queue, asked, kind)?;
-    let began = resumed.as_ref().map_or(selection.began, |at| at.began);
+    check_source(&queue, body, kind)?;
+
+    let began = resumed
+        .as_ref()
+        .map_or(selection.began, |position| position.began);
     let sent_bytes = match &mut resumed {
-        _ if asked.dry_run == Some(true) => 0,
-        Some(at) => {
+        _ if body.dry_run == Some(true) => 0,
+        Some(position) => {
             // A request whose response was lost may have stored what the stream has gained.
-            at.checked.bytes += change
+            position.checked.bytes += change
                 .shard
-                .inspect(|shard| shard.stream_bytes_from(at.destination, at.offset));
-            at.checked.bytes
+                .inspect(|shard| shard.stream_bytes_from(position.destination, position.offset));
+            position.checked.bytes
         }
         None => 0,
     };
     let action = action_of(
         change,
         &queue,
-        asked,
+        body,
         kind,
         began.step(&change.shard, sent_bytes),
     )
@@ -318,7 +320,11 @@ async fn prepare(
     let destination = action
         .destination()
         .map_or(QueueId(0), |to| to.target.queue);
-    let position = resumed.map_or_else(|| Position::start(&selection, destination, &queue), Ok)?;
+
+    let position = match resumed {
+        Some(position) => position,
+        None => Position::start(&selection, destination, &queue)?,
+    };
     if position.source != queue.definition.id || position.destination != destination {
         return Err(ApiError::bad_request(
             "after: it belongs to other queues; omit it to start again",
@@ -326,21 +332,22 @@ async fn prepare(
     }
     position.restrict(&mut selection);
     // A count must include the messages that consumers may return before it is confirmed.
-    selection.includes_delivered = kind == Kind::Copy || asked.dry_run == Some(true);
+    selection.includes_delivered = kind == Kind::Copy || body.dry_run == Some(true);
     selection.needs_messages = needs_messages;
     selection.cursor.body_bytes = if needs_bodies { u64::MAX } else { 0 };
-    let named = selection::resolve(&selection.cursor, asked.ids.as_deref()).await?;
+
+    let named = selection::resolve(&selection.cursor, body.ids.as_deref()).await?;
     let absent = match &named {
-        Some(named) if position.after == Sequence(0) && asked.count != Some(0) => named.absent,
+        Some(named) if position.after == Sequence(0) && body.count != Some(0) => named.absent,
         Some(_) | None => 0,
     };
     selection.ids = named.map(|named| named.sequences.into());
-    let is_whole_queue = asked.ids.is_none() && !selection.is_stream;
+    let is_whole_queue = body.ids.is_none() && !selection.is_stream;
     let work = Transfer {
         selection,
         action,
-        count: asked.count.unwrap_or(u64::MAX),
-        is_dry_run: asked.dry_run == Some(true),
+        count: body.count.unwrap_or(u64::MAX),
+        is_dry_run: body.dry_run == Some(true),
         checked: position.checked,
     };
     Ok(Ok(Prepared {
@@ -353,12 +360,32 @@ async fn prepare(
     }))
 }
 
-fn check_source(queue: &QueueView, asked: &TransferRequest, kind: Kind) -> Result<(), ApiError> {
+/// Fails if the source or the destination of a resumed transfer has been deleted.
+fn check_queues_exist(
+    change: &Change,
+    position: &Position,
+    kind: Kind,
+) -> Result<(), TransferStop> {
+    let is_gone = |id| {
+        change
+            .shard
+            .inspect(|shard| shard.next_arrival(id).is_none())
+    };
+    if is_gone(position.source) || !position.began.is_of(&change.shard, position.source) {
+        return Err(TransferStop::SourceDeleted);
+    }
+    if kind != Kind::Delete && is_gone(position.destination) {
+        return Err(TransferStop::Refused(TransferError::TargetDeleted));
+    }
+    Ok(())
+}
+
+fn check_source(queue: &QueueView, body: &TransferRequest, kind: Kind) -> Result<(), ApiError> {
     let problem = match (queue.stream.is_some(), kind) {
         (true, Kind::Move | Kind::Delete) => {
             "is a stream, whose messages cannot be removed one by one: copy them, or truncate it"
         }
-        (true, Kind::Copy) if asked.ids.is_some() => "is a stream: use `filter` instead of `ids`",
+        (true, Kind::Copy) if body.ids.is_some() => "is a stream: use `filter` instead of `ids`",
         (false, Kind::Move | Kind::Delete) if queue.owner.is_some() => {
             "is exclusive, so only its connection can remove messages: copy or export them"
         }
@@ -373,17 +400,17 @@ fn check_source(queue: &QueueView, asked: &TransferRequest, kind: Kind) -> Resul
 async fn action_of(
     change: &Change,
     source: &QueueView,
-    asked: &TransferRequest,
+    body: &TransferRequest,
     kind: Kind,
     step: ActionStep,
 ) -> Result<Action, ApiError> {
     let vhost = text(&change.shard.name);
-    if asked.to_vhost.as_ref().is_some_and(|other| *other != vhost) {
+    if body.to_vhost.as_ref().is_some_and(|other| *other != vhost) {
         return Err(ApiError::bad_request(
             "to_vhost: messages cannot leave their virtual host in one journal record; use a shovel",
         ));
     }
-    let to = match (kind, &asked.to) {
+    let to = match (kind, &body.to) {
         (Kind::Delete, None) => return Ok(Action::Delete),
         (Kind::Delete, Some(_)) => {
             return Err(ApiError::bad_request(
@@ -410,8 +437,8 @@ async fn action_of(
             queue,
             step: Some(step),
             // The original of a copy stays on disk.
-            allows_transient: kind == Kind::Copy || asked.allow_transient == Some(true),
-            allows_discard: asked.allow_discard == Some(true),
+            allows_transient: kind == Kind::Copy || body.allow_transient == Some(true),
+            allows_discard: body.allow_discard == Some(true),
             has_waited: false,
         },
     };
@@ -422,25 +449,27 @@ async fn action_of(
     })
 }
 
-fn stopped_at_once(stop: TransferStop, name: &Short, asked: &TransferRequest) -> TransferResult {
-    let done = Transferred {
+fn stopped_at_once(stop: TransferStop, name: &Short, body: &TransferRequest) -> TransferResult {
+    let outcome = Transferred {
         stopped: Some(stop),
         ..Transferred::default()
     };
-    result_of(done, name, asked)
+    result_of(outcome, name, body)
 }
 
-fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> TransferResult {
-    let to = asked.to.as_ref().map(Short::as_bytes).unwrap_or_default();
-    let skipped_details = skipped_details(&done, to);
-    let explained = done.stopped.map(|stop| explain(stop, name.as_bytes(), to));
+fn result_of(outcome: Transferred, name: &Short, body: &TransferRequest) -> TransferResult {
+    let to = body.to.as_ref().map(Short::as_bytes).unwrap_or_default();
+    let skipped_details = skipped_details(&outcome, to);
+    let explained = outcome
+        .stopped
+        .map(|stop| explain(stop, name.as_bytes(), to));
     let (stopped, reason) = explained.unzip();
     TransferResult {
-        affected: done.affected,
-        incomplete: (done.missed.messages > 0).then_some(done.missed.messages),
+        affected: outcome.affected,
+        incomplete: (outcome.missed.messages > 0).then_some(outcome.missed.messages),
         left_out: None,
-        scanned: done.scanned,
-        skipped: done.skipped,
+        scanned: outcome.scanned,
+        skipped: outcome.skipped,
         missing: 0,
         skipped_details,
         remaining: 0,
@@ -452,20 +481,20 @@ fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> Transf
     }
 }
 
-fn skipped_details(done: &Transferred, to: &[u8]) -> Vec<String> {
+fn skipped_details(outcome: &Transferred, to: &[u8]) -> Vec<String> {
     let mut details = Vec::new();
-    if let Some(id) = done.unreadable {
+    if let Some(id) = outcome.unreadable {
         details.push(format!("message {id} cannot be read"));
     }
-    if done.has_oversized {
+    if outcome.has_oversized {
         details.push(TransferError::TooLarge.describe(to));
     }
-    if done.has_unrecognized {
+    if outcome.has_unrecognized {
         details.push(
             "transient messages were skipped after a restart or a change of leader".to_owned(),
         );
     }
-    if let Some(offsets) = &done.removed {
+    if let Some(offsets) = &outcome.removed {
         details.push(format!(
             "the stream discarded the offsets {} to {}",
             offsets.start,
@@ -482,7 +511,9 @@ fn explain(stop: TransferStop, source: &[u8], to: &[u8]) -> (StopCause, String) 
             format!("queue '{}' was deleted", Escaped(source)),
         ),
         TransferStop::Refused(error) => (error.into(), error.describe(to)),
-        TransferStop::Failed(Failure::Unavailable(why)) => (StopCause::Unavailable, why.to_owned()),
+        TransferStop::Failed(Failure::Unavailable(reason)) => {
+            (StopCause::Unavailable, reason.to_owned())
+        }
         TransferStop::Failed(refused @ Failure::Refused(_)) => (
             StopCause::Denied,
             ApiError::from(refused).reason().to_owned(),

@@ -36,19 +36,19 @@ pub(super) struct UserProperty {
 }
 
 impl<'a> MqttClient<'a> {
-    /// 401 unless the caller may open the virtual host.
+    /// Authorizes the caller as an MQTT client. Fails with 401 unless it may open the virtual host.
     pub(super) async fn of(change: &'a Change, client_id: &str) -> Result<Self, ApiError> {
         let node = &change.node;
         let identity = &change.caller.identity;
         let vhost = &change.shard.name;
         let client_id = Bytes::copy_from_slice(client_id.as_bytes());
-        let ask = PermissionCheck {
+        let check = PermissionCheck {
             client_id: Some(&client_id),
             ..PermissionCheck::virtual_host(vhost.as_bytes())
         };
         allowed(
             identity
-                .may(&node.users, ask)
+                .may(&node.users, check)
                 .await
                 .ok_or(LoginRefused::Unreachable)?,
             "the user has no permissions in this virtual host: grant them with set_permissions",
@@ -57,12 +57,19 @@ impl<'a> MqttClient<'a> {
             .users
             .table()
             .objection(identity.name.as_bytes(), &[], &client_id);
-        if let Some(why) = objection.filter(|_| identity.stamp.is_some()) {
-            return Err(ApiError::not_authorised(why));
+        if identity.stamp.is_some()
+            && let Some(reason) = objection
+        {
+            return Err(ApiError::not_authorised(reason));
         }
+
         let rules = node.topic_rules.lock().clone();
         let context = AccessContext {
-            rules: rules.as_deref().filter(|_| !identity.is_owner),
+            rules: if identity.is_owner {
+                None
+            } else {
+                rules.as_deref()
+            },
             scope: &[],
             exchange: Name::cut(node.settings.mqtt_exchange.as_bytes()),
             vhost: Some(vhost),
@@ -75,7 +82,8 @@ impl<'a> MqttClient<'a> {
         })
     }
 
-    /// `None` if the client may read every topic that its filters match.
+    /// Returns the client's topic restrictions, or `None` if it may read every topic that its
+    /// filters match.
     pub(super) fn rights(&self) -> Option<Arc<TopicRights>> {
         self.access.topics.clone()
     }
@@ -84,7 +92,7 @@ impl<'a> MqttClient<'a> {
         let name = topic.as_bytes();
         self.access.look_up(Right::Write, name).await?;
         let is_reserved = topic.starts_with('$') && !is_bridge_state(name);
-        let why = if !self.access.may_publish(name) {
+        let reason = if !self.access.may_publish(name) {
             self.access.why_not_publish(name)
         } else if is_reserved && !self.change.node.settings.mqtt_dollar_topics {
             "topics that begin with $ need the setting mqtt_dollar_topics".to_owned()
@@ -92,7 +100,7 @@ impl<'a> MqttClient<'a> {
             return Ok(());
         };
         Err(ApiError::not_authorised(format_args!(
-            "publishing to '{}' is denied: {why}",
+            "publishing to '{}' is denied: {reason}",
             Name::cut(name)
         )))
     }
@@ -136,7 +144,7 @@ impl<'a> MqttClient<'a> {
     }
 }
 
-/// An identifier that no other client has, so that no session is taken over.
+/// Generates a unique client identifier, so that no session is taken over.
 pub(super) fn new_client_id() -> Result<String, ApiError> {
     let random =
         random_text().ok_or_else(|| ApiError::internal("no random numbers are available"))?;

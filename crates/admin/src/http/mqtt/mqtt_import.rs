@@ -24,7 +24,7 @@ pub(crate) async fn import(change: Change, request: axum::extract::Request) -> R
         let outcome = import::import(&change.node, &change.shard, &caller, &parse(&bytes)?)
             .map_err(|error| match error {
                 ImportError::Denied(denial) => ApiError::from(denial),
-                ImportError::Unavailable(why) => ApiError::unavailable(why),
+                ImportError::Unavailable(reason) => ApiError::unavailable(reason),
             })?;
         log::info(
             "MQTT state imported",

@@ -35,7 +35,7 @@ struct MqttPublishResult {
 }
 
 /// A message that the settings allow.
-struct Checked {
+struct ValidMessage {
     topic: String,
     qos: u8,
     retain: bool,
@@ -53,11 +53,14 @@ struct Checked {
 pub(crate) async fn publish(change: Change, request: axum::extract::Request) -> Reply {
     let bytes = read_body(&change.node, request, MESSAGES_BYTES_MAX).await?;
     let node = Arc::clone(&change.node);
-    let message = blocking(move || checked(&node.settings, body::parse(&bytes)?)).await?;
+    let message = blocking(move || validate(&node.settings, body::parse(&bytes)?)).await?;
     let mut client = MqttClient::of(&change, &new_client_id()?).await?;
     client.check_publish(&message.topic).await?;
     let publish = TopicPublish {
-        packet_id: u16::from(message.qos > 0),
+        packet_id: match message.qos {
+            0 => 0,
+            _ => 1,
+        },
         qos: message.qos,
         retain: message.retain,
         topic: message.topic.as_bytes(),
@@ -80,7 +83,7 @@ pub(crate) async fn publish(change: Change, request: axum::extract::Request) -> 
     ok(&MqttPublishResult { routed })
 }
 
-fn checked(settings: &Settings, message: NewMqttMessage) -> Result<Checked, ApiError> {
+fn validate(settings: &Settings, message: NewMqttMessage) -> Result<ValidMessage, ApiError> {
     let topic = message.topic;
     let levels_max = settings.mqtt_topic_levels_max;
     if topic.len() > STRING_BYTES_MAX
@@ -91,6 +94,7 @@ fn checked(settings: &Settings, message: NewMqttMessage) -> Result<Checked, ApiE
              characters, of at most {levels_max} levels and {STRING_BYTES_MAX} bytes"
         )));
     }
+
     let qos_max = settings.mqtt_qos_max;
     let qos = message.qos.unwrap_or_else(|| qos_max.min(1));
     if qos > qos_max {
@@ -104,6 +108,7 @@ fn checked(settings: &Settings, message: NewMqttMessage) -> Result<Checked, ApiE
             "retain: disabled by the setting mqtt_retain",
         ));
     }
+
     let payload = match message.payload_encoding.unwrap_or(PayloadEncoding::String) {
         PayloadEncoding::String => message.payload.into_bytes(),
         PayloadEncoding::Base64 => Base64::decode_vec(&message.payload)
@@ -119,7 +124,7 @@ fn checked(settings: &Settings, message: NewMqttMessage) -> Result<Checked, ApiE
         ));
     }
     let parts = payload.chunks(settings.chunk_bytes());
-    Ok(Checked {
+    Ok(ValidMessage {
         topic,
         qos,
         retain,
@@ -128,18 +133,22 @@ fn checked(settings: &Settings, message: NewMqttMessage) -> Result<Checked, ApiE
     })
 }
 
-fn properties(settings: &Settings, all: &[UserProperty]) -> Result<PropertyList, ApiError> {
+fn properties(
+    settings: &Settings,
+    user_properties: &[UserProperty],
+) -> Result<PropertyList, ApiError> {
     let mut list = PropertyList::default();
-    for UserProperty { name, value } in all {
+    for UserProperty { name, value } in user_properties {
         let name = name.as_bytes();
         let value = value.as_bytes();
         list.push(Property::User { name, value });
     }
-    let is_short = |one: &UserProperty| one.name.len().max(one.value.len()) <= STRING_BYTES_MAX;
+    let is_short =
+        |property: &UserProperty| property.name.len().max(property.value.len()) <= STRING_BYTES_MAX;
     let is_valid = list
         .check(Place::PublishFromServer, text_policy(settings))
         .is_ok_and(|encoded| encoded.as_bytes().len() <= PROPERTIES_BYTES_MAX);
-    if is_valid && all.iter().all(is_short) {
+    if is_valid && user_properties.iter().all(is_short) {
         return Ok(list);
     }
     Err(ApiError::bad_request(format_args!(

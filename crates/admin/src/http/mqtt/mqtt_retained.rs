@@ -60,7 +60,7 @@ pub(crate) async fn list_after(
 pub(crate) async fn count(request: ReadRequest) -> Reply {
     request
         .answer(|request, _| {
-            let filter = checked(request.query.text("filter").unwrap_or("#"))?;
+            let filter = checked_filter(request.query.text("filter").unwrap_or("#"))?;
             let mut found = views::retained(request.shard()?, filter, b"");
             let count = found.by_ref().take(COUNTED_MAX).count();
             let more = found.next().is_some();
@@ -77,7 +77,7 @@ pub(crate) async fn count(request: ReadRequest) -> Reply {
     responses((status = 200, body = DeletedCount))))]
 pub(crate) async fn delete(change: Change, query: Query) -> Reply {
     blocking(move || {
-        let filter = checked(query.text("filter").unwrap_or_default())?;
+        let filter = checked_filter(query.text("filter").unwrap_or_default())?;
         let bound = message_bound::of(&query)?;
         let count_max = usize::try_from(bound).unwrap_or(usize::MAX);
         // The deletion runs in slices, so an excess that exists already must be found before it.
@@ -111,32 +111,39 @@ pub(crate) async fn delete(change: Change, query: Query) -> Reply {
 
 fn page(request: &ReadRequest, after: &[u8]) -> Reply {
     let query = &request.query;
-    let filter = checked(query.text("filter").unwrap_or("#"))?;
+    let filter = checked_filter(query.text("filter").unwrap_or("#"))?;
     let size @ 1..=PAGE_SIZE_MAX = query.number("page_size")?.unwrap_or(PAGE_SIZE) else {
         return Err(ApiError::bad_request(format_args!(
             "page_size: must be from 1 to {PAGE_SIZE_MAX}"
         )));
     };
     let truncate = checked_truncate(query.number("truncate")?)?;
-    let size = truncate.map_or(size, |_| size.min(PAYLOADS_MAX));
+    let size = if truncate.is_some() {
+        size.min(PAYLOADS_MAX)
+    } else {
+        size
+    };
+
     let mut items = Vec::<RetainedView>::new();
     let mut bytes = 0;
     let mut next = None;
-    for one in views::retained(request.shard()?, filter, after) {
+    for retained in views::retained(request.shard()?, filter, after) {
         if items.len() as u64 == size || bytes > PAGE_BYTES {
             next = items.last().map(|last| text_of(&last.topic));
             break;
         }
-        bytes += one.topic.len() as u64 + one.payload_bytes.min(truncate.unwrap_or(0));
-        items.push(one);
+        bytes += retained.topic.len() as u64 + retained.payload_bytes.min(truncate.unwrap_or(0));
+        items.push(retained);
     }
+
     let mut payloads = match truncate {
         Some(bytes) => retained_payloads::read(request, &items, bytes)?,
         None => Vec::new(),
     }
     .into_iter();
     let shard = request.shard()?;
-    let show = |one| shown(&request.node, shard, one, payloads.next().flatten());
+    let show =
+        |retained| retained_message(&request.node, shard, retained, payloads.next().flatten());
     let items = items.iter().map(show).collect();
     ok(&RetainedPage { items, next })
 }
@@ -150,7 +157,7 @@ pub(super) fn checked_truncate(truncate: Option<u64>) -> Result<Option<u64>, Api
     Ok(truncate)
 }
 
-fn checked(filter: &str) -> Result<&[u8], ApiError> {
+fn checked_filter(filter: &str) -> Result<&[u8], ApiError> {
     match TopicFilter::parse(filter.as_bytes(), TextPolicy::Any, LEVELS_MAX) {
         Ok(filter) if filter.group().is_none() => Ok(filter.as_bytes()),
         Ok(_) | Err(_) => Err(ApiError::bad_request(
@@ -190,7 +197,7 @@ struct RetainedCount {
     more: bool,
 }
 
-pub(super) fn shown(
+pub(super) fn retained_message(
     node: &Node,
     shard: &ShardDriver,
     retained: &RetainedView,

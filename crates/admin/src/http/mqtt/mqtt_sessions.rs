@@ -27,7 +27,7 @@ use crate::http::response::list::Listed;
     params(("connected" = Option<bool>, Query, description = "Only online (`true`) or offline (`false`) sessions")),
     responses((status = 200, body = Listing<MqttSession>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(|request, _| all(request)).await
+    request.answer(|request, _| list_sessions(request)).await
 }
 
 /// Lists the MQTT sessions of a virtual host.
@@ -46,7 +46,7 @@ pub(crate) async fn show(
     Path((_, client_id)): Path<(String, String)>,
 ) -> Reply {
     request
-        .answer(move |request, _| one(request, client_id.as_bytes()))
+        .answer(move |request, _| session_reply(request, client_id.as_bytes()))
         .await
 }
 
@@ -61,20 +61,20 @@ pub(crate) async fn delete(
 ) -> Reply {
     let bound = message_bound::of(&query)?;
     blocking(move || {
-        let shown = Name::cut(client_id.as_bytes());
-        let has_more = Cell::new(false);
+        let logged_id = Name::cut(client_id.as_bytes());
+        let exceeds_bound = Cell::new(false);
         let is_within_bound = |shard: &Shard, session: &SessionSummary| {
             let shared = shard.shared_backlog_of(&session.client_id);
-            has_more.set(session.ready + session.in_flight + shared > bound);
-            !has_more.get()
+            exceeds_bound.set(session.ready + session.in_flight + shared > bound);
+            !exceeds_bound.get()
         };
-        match end(
+        match delete_sessions(
             &change,
             [client_id.into()],
             is_within_bound,
-            ("client_id", &shown),
+            ("client_id", &logged_id),
         )? {
-            0 if has_more.get() => Err(message_bound::exceeded(bound, 0)),
+            0 if exceeds_bound.get() => Err(message_bound::exceeded(bound, 0)),
             0 => Err(ApiError::not_found()),
             _ => no_content(),
         }
@@ -97,17 +97,17 @@ pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
         .saturating_sub(seconds.saturating_mul(1000));
     blocking(move || {
         // A bridge's session is offline while the bridge is paused or its broker is down.
-        let is_away = |one: &SessionSummary| {
-            one.left_at.is_some_and(|at| at <= until)
-                && SessionOwner::decode(&one.user) != SessionOwner::bridge()
+        let is_away = |session: &SessionSummary| {
+            session.left_at.is_some_and(|at| at <= until)
+                && SessionOwner::decode(&session.user) != SessionOwner::bridge()
         };
         let clients = views::sessions(&change.shard)
             .filter(is_away)
-            .map(|one| one.client_id);
-        let count = end(
+            .map(|session| session.client_id);
+        let count = delete_sessions(
             &change,
             clients,
-            |_, one| is_away(one),
+            |_, session| is_away(session),
             ("away_seconds", &seconds),
         )?;
         ok(&DeletedCount { deleted: count })
@@ -115,24 +115,25 @@ pub(crate) async fn delete_away(change: Change, query: Query) -> Reply {
     .await
 }
 
-fn end(
+/// Deletes the selected sessions that the caller may delete, and returns their number.
+fn delete_sessions(
     change: &Change,
     clients: impl IntoIterator<Item = Bytes>,
-    is_meant: impl Fn(&Shard, &SessionSummary) -> bool,
-    which: log::Field<'_>,
+    is_selected: impl Fn(&Shard, &SessionSummary) -> bool,
+    selection_field: log::Field<'_>,
 ) -> Result<usize, NotLeader> {
     let caller = &change.caller;
     let shard = &change.shard;
-    let may_end = reach(&change.node, caller, Tag::Administrator);
-    let count = shard.delete_sessions(&change.node, clients, |shard, one| {
-        may_end(one) && is_meant(shard, one)
+    let may_delete = session_access(&change.node, caller, Tag::Administrator);
+    let count = shard.delete_sessions(&change.node, clients, |shard, session| {
+        may_delete(session) && is_selected(shard, session)
     })?;
     if count > 0 {
         log::info(
             "MQTT sessions deleted by an operator",
             &[
                 ("vhost", &shard.name),
-                which,
+                selection_field,
                 ("count", &count),
                 ("by", &caller.name()),
             ],
@@ -141,9 +142,14 @@ fn end(
     Ok(count)
 }
 
-/// With that tag all sessions, else the caller's own. A session that version 0.1.0 stored under the
-/// name of anonymous clients is nobody's until it is resumed.
-pub(crate) fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> bool {
+/// Returns a predicate for the sessions that the caller may access: all of them if it has `tag`,
+/// and otherwise its own. A session that version 0.1.0 stored under the user name of anonymous
+/// clients has no owner until it is resumed.
+pub(crate) fn session_access(
+    node: &Node,
+    caller: &Caller,
+    tag: Tag,
+) -> impl Fn(&SessionSummary) -> bool {
     let has_all = caller.has(tag);
     let name = &caller.identity.name;
     let is_ambiguous = menzil_node::auth::sessions::anonymous::is_anonymous_name(node, name);
@@ -157,19 +163,19 @@ pub(crate) fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionS
     }
 }
 
-fn all(request: &ReadRequest) -> Reply {
-    let sees = reach(&request.node, &request.caller, Tag::Monitoring);
+fn list_sessions(request: &ReadRequest) -> Reply {
+    let sees = session_access(&request.node, &request.caller, Tag::Monitoring);
     let connected = match request.query.text("connected") {
         Some(_) => Some(request.query.condition("connected")?),
         None => None,
     };
-    let is_listed = |one: &SessionSummary| {
-        sees(one) && connected.is_none_or(|wanted| wanted == one.connection.is_some())
+    let is_listed = |session: &SessionSummary| {
+        sees(session) && connected.is_none_or(|wanted| wanted == session.connection.is_some())
     };
     let mut items = Vec::new();
     for shard in &request.shards {
-        let seen = views::sessions(shard).filter(is_listed);
-        items.extend(seen.map(|session| Item {
+        let sessions = views::sessions(shard).filter(is_listed);
+        items.extend(sessions.map(|session| Item {
             client_id: text_of(&session.client_id),
             node: &request.node,
             shard,
@@ -218,8 +224,8 @@ impl Listed for Item<'_> {
     }
 }
 
-fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
-    let sees = reach(&request.node, &request.caller, Tag::Monitoring);
+fn session_reply(request: &ReadRequest, client_id: &[u8]) -> Reply {
+    let sees = session_access(&request.node, &request.caller, Tag::Monitoring);
     let driver = request.shard()?;
     let (session, subscriptions) = found(driver.inspect(|shard| {
         let session = shard.view_session(client_id).filter(&sees)?;
@@ -235,7 +241,7 @@ fn one(request: &ReadRequest, client_id: &[u8]) -> Reply {
         &mut object,
         json!({ "subscription_details": details, "shared_queued": shared }),
     );
-    request.query.one(object)
+    request.query.object(object)
 }
 
 #[derive(Serialize)]
@@ -305,7 +311,7 @@ fn json(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> Value {
         user: text(owner.name()),
         anonymous: owner.is_anonymous(),
         connected: session.connection.is_some(),
-        connection: connection.map(|one| one.name()),
+        connection: connection.map(|connection| connection.name()),
         durable: session.durable,
         expiry_seconds: session.expiry,
         disconnected_at: session.left_at.map(|at| shard.to_system_time(node, at)),

@@ -56,17 +56,17 @@ struct MqttMessages {
 /// the last request for its messages, and when the virtual host's leader changes.
 #[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/subscriptions/{vhost}", tag = "mqtt", request_body = NewMqttSubscription,
     responses((status = 200, body = MqttSubscriptionId))))]
-pub(crate) async fn create(change: Change, Body(asked): Body<NewMqttSubscription>) -> Reply {
-    check_filters(&change.node.settings, &asked.filters)?;
-    let truncate = checked_truncate(asked.truncate)?.unwrap_or(TRUNCATE_MAX);
+pub(crate) async fn create(change: Change, Body(body): Body<NewMqttSubscription>) -> Reply {
+    check_filters(&change.node.settings, &body.filters)?;
+    let truncate = checked_truncate(body.truncate)?.unwrap_or(TRUNCATE_MAX);
     let id = new_client_id()?;
     let mut client = MqttClient::of(&change, &id).await?;
-    client.check_subscribe(&asked.filters).await?;
+    client.check_subscribe(&body.filters).await?;
     let options = ViewerOptions {
-        filters: asked.filters,
+        filters: body.filters,
         rights: client.rights(),
         payload_bytes_max: usize::try_from(truncate).unwrap_or(usize::MAX),
-        wants_retained: asked.retained.unwrap_or(true),
+        wants_retained: body.retained.unwrap_or(true),
     };
     blocking(move || {
         Subscription::start(&change, &id, options)?;
@@ -84,14 +84,14 @@ pub(crate) async fn create(change: Change, Body(asked): Body<NewMqttSubscription
 )))]
 pub(crate) async fn get(change: Change, Path((_, id)): Path<(String, String)>) -> Reply {
     let subscription = Subscription::find(&change, &id)?;
-    let review = async {
+    let authorize = async {
         let mut client = MqttClient::of(&change, &id).await?;
         client
             .check_subscribe(&subscription.options.filters)
             .await?;
         Ok::<_, ApiError>(client.rights())
     };
-    let rights = review.await.inspect_err(|_| Subscription::end(&id))?;
+    let rights = authorize.await.inspect_err(|_| Subscription::end(&id))?;
     blocking(move || {
         let ViewedMessages { messages, dropped } = subscription.poll(&change.node, rights)?;
         let messages = MessageList {
@@ -123,7 +123,7 @@ fn check_filters(settings: &Settings, filters: &[String]) -> Result<(), ApiError
     let policy = text_policy(settings);
     let levels_max = settings.mqtt_topic_levels_max;
     for text in filters {
-        let why = match TopicFilter::parse(text.as_bytes(), policy, levels_max) {
+        let reason = match TopicFilter::parse(text.as_bytes(), policy, levels_max) {
             Ok(filter) if filter.group().is_some() => {
                 "a shared subscription would take messages from its members; remove $share/GROUP/"
             }
@@ -133,7 +133,7 @@ fn check_filters(settings: &Settings, filters: &[String]) -> Result<(), ApiError
             Ok(_) if text.len() <= STRING_BYTES_MAX => continue,
             Ok(_) | Err(_) => "expected a topic filter such as a/+/#",
         };
-        return Err(ApiError::bad_request(format_args!("filters: {why}")));
+        return Err(ApiError::bad_request(format_args!("filters: {reason}")));
     }
     Ok(())
 }

@@ -3,7 +3,9 @@
 use menzil_core::RetainedLevel;
 use menzil_model::text_of;
 
-use super::mqtt_retained::{PAGE_BYTES, PAYLOADS_MAX, RetainedMessage, checked_truncate, shown};
+use super::mqtt_retained::{
+    PAGE_BYTES, PAYLOADS_MAX, RetainedMessage, checked_truncate, retained_message,
+};
 use super::retained_payloads;
 use crate::http::prelude::*;
 use crate::http::request::read_request::ReadRequest;
@@ -48,7 +50,7 @@ fn page(request: &ReadRequest) -> Reply {
     let (levels, next) = levels(request, truncate.unwrap_or(0))?;
     let messages: Vec<_> = levels
         .iter()
-        .filter_map(|one| one.retained.clone())
+        .filter_map(|level| level.retained.clone())
         .collect();
     let mut payloads = match truncate {
         Some(bytes) => retained_payloads::read(request, &messages, bytes)?,
@@ -60,9 +62,9 @@ fn page(request: &ReadRequest) -> Reply {
         .into_iter()
         .map(|level| TopicLevel {
             name: text_of(&level.name),
-            retained: level
-                .retained
-                .map(|one| shown(&request.node, shard, &one, payloads.next().flatten())),
+            retained: level.retained.map(|retained| {
+                retained_message(&request.node, shard, &retained, payloads.next().flatten())
+            }),
             topics_below: level.topics_below,
             more: level.has_more,
         })
@@ -70,7 +72,7 @@ fn page(request: &ReadRequest) -> Reply {
     ok(&TopicLevels { items, next })
 }
 
-/// A page of levels, and the cursor of the next. The shard is released after each level.
+/// Returns a page of levels, and the cursor of the next. The shard is released after each level.
 fn levels(
     request: &ReadRequest,
     truncate: u64,
@@ -101,7 +103,11 @@ fn levels(
             let next = last.map(|name| format!("{}/", text_of(name)));
             return Ok((levels, next));
         }
-        let payload_bytes = level.retained.as_ref().map_or(0, |one| one.payload_bytes);
+        let payload_bytes = level
+            .retained
+            .as_ref()
+            .map_or(0, |retained| retained.payload_bytes);
+        // The name appears twice in the response: by itself and in the topic.
         bytes += (prefix.len() + 2 * level.name.len()) as u64 + payload_bytes.min(truncate);
         levels.push(level);
     }

@@ -58,7 +58,7 @@ impl<'a> TopicReader<'a> {
     }
 }
 
-/// Fails only if the answer is unknown.
+/// Converts a permission check into a boolean. Fails only if the backend is unreachable.
 pub(crate) fn is_allowed(checked: Result<(), Denial>) -> Result<bool, Denial> {
     match checked {
         Err(Denial::Refused(_)) => Ok(false),
@@ -66,8 +66,10 @@ pub(crate) fn is_allowed(checked: Result<(), Denial>) -> Result<bool, Denial> {
     }
 }
 
-/// The results in the order of the messages; none at all without access to the virtual host.
-/// `None` is a message that is forbidden or was deleted meanwhile. It blocks.
+/// Reads up to `bytes` bytes of each payload, in the order of `messages`. Blocks the thread.
+///
+/// An item is `None` if the message is forbidden or was deleted meanwhile. The list is empty if the
+/// caller has no access to the virtual host.
 pub(crate) fn read(
     request: &ReadRequest,
     messages: &[RetainedView],
@@ -81,19 +83,20 @@ pub(crate) fn read(
     }
     let mut entries = Vec::new();
     for RetainedView { topic, .. } in messages {
-        let is_allowed = reader.may_read(topic)?;
-        entries.push(
-            is_allowed
-                .then(|| shard.inspect(|shard| shard.peek_retained(topic)))
-                .flatten(),
-        );
+        let entry = if reader.may_read(topic)? {
+            shard.inspect(|shard| shard.peek_retained(topic))
+        } else {
+            None
+        };
+        entries.push(entry);
     }
     // Only committed records can be read, and only those may be revealed.
     node.log.sync_blocking(&shard.marks)?;
-    let read = |entry| peek::read(node, shard, vec![entry], bytes).pop()?.message;
-    let contents = entries
-        .into_iter()
-        .map(|entry| Some(content(&*read(entry?)?, bytes)));
+    let contents = entries.into_iter().map(|entry| {
+        let peeked = peek::read(node, shard, vec![entry?], bytes).pop()?;
+        let message = peeked.message?;
+        Some(content(&message, bytes))
+    });
     Ok(contents.collect())
 }
 

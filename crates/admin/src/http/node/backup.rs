@@ -9,8 +9,9 @@ use crate::http::response::reply::streamed;
 /// With `collections=true`, includes the SQLite collections.
 #[cfg_attr(test, utoipa::path(get, path = "/api/backup", tag = "service"))]
 pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Query) -> Reply {
-    let caught_up = menzil_node::cluster::operations::catch_up::catch_up(&admin.node).await;
-    caught_up.map_err(ApiError::unavailable)?;
+    menzil_node::cluster::operations::catch_up::catch_up(&admin.node)
+        .await
+        .map_err(ApiError::unavailable)?;
     let mut pieces = backup::start_with(
         admin.node,
         query.flag("collections").then_some(admin.ingest),

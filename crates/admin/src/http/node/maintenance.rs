@@ -53,12 +53,12 @@ pub(crate) async fn show(State(node): State<Arc<Node>>) -> Reply {
 pub(crate) async fn drain(
     State(node): State<Arc<Node>>,
     caller: Caller,
-    Body(asked): Body<Drain>,
+    Body(body): Body<Drain>,
 ) -> Reply {
-    if !asked.force.unwrap_or_default() && !node.maintenance.is_draining() {
+    if !body.force.unwrap_or_default() && !node.maintenance.is_draining() {
         quorum::check_drain(&node).map_err(quorum_critical)?;
     }
-    let closes = asked.close_connections.unwrap_or(true);
+    let closes = body.close_connections.unwrap_or(true);
     log::warn(
         "draining: refusing new connections",
         &[("user", &caller.name()), ("close_connections", &closes)],
@@ -68,7 +68,7 @@ pub(crate) async fn drain(
     } else {
         Stage::Refusing
     });
-    if closes && asked.stop_app.unwrap_or_default() {
+    if closes && body.stop_app.unwrap_or_default() {
         node.enter_maintenance(Stage::Stopped);
     }
     no_content()
@@ -91,11 +91,11 @@ pub(crate) async fn reset(
     menzil_node::audit::collector::collect(&node).await;
     blocking(move || {
         let definitions = at_start::read(&node.settings, &node.users)
-            .map_err(|why| ApiError::bad_request(format_args!("nothing was deleted: {why}")))?;
+            .map_err(|error| ApiError::bad_request(format_args!("nothing was deleted: {error}")))?;
         menzil_node::startup::reset(&node, &caller.actor(), is_forced)?;
-        at_start::carry_out(&node, definitions).map_err(|why| {
+        at_start::carry_out(&node, definitions).map_err(|error| {
             ApiError::bad_request(format_args!(
-                "the node was reset, but the import failed: {why}"
+                "the node was reset, but the import failed: {error}"
             ))
             .after_acting()
         })?;

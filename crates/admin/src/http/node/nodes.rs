@@ -54,10 +54,10 @@ pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Re
     let others = figures_of_others(&request, None).await;
     request
         .answer(move |request, rates| {
-            let mut all = others;
-            all.push(figures(&admin, rates));
-            all.sort_by_key(|one| one.get("name").and_then(Value::as_str).map(str::to_owned));
-            request.query.list(all)
+            let mut nodes = others;
+            nodes.push(figures(&admin, rates));
+            nodes.sort_by_key(|node| node.get("name").and_then(Value::as_str).map(str::to_owned));
+            request.query.list(nodes)
         })
         .await
 }
@@ -78,16 +78,16 @@ pub(crate) async fn show(
     request
         .answer(move |request, rates| {
             let node = other.unwrap_or_else(|| figures(&admin, rates));
-            request.query.one(node)
+            request.query.object(node)
         })
         .await
 }
 
-/// The other members, or only the one with that name.
+/// Returns the ID and name of each other member, or only of the member named `only`.
 fn others(node: &Node, only: Option<&str>) -> Vec<(NodeId, String)> {
     node.cluster
         .iter()
-        .flat_map(|one| one.peers.members())
+        .flat_map(|cluster| cluster.peers.members())
         .filter(|peer| peer.name != host::node_name() && only.is_none_or(|name| peer.name == name))
         .map(|peer| (peer.id, peer.name))
         .collect()
@@ -123,9 +123,13 @@ fn options(query: &Query) -> String {
 fn figures(admin: &Admin, rates: &Rates<'_>) -> Value {
     let node = &*admin.node;
     let limits = node.alarms.reading();
-    let certificates = node.tls.certificates().into_iter().map(|one| {
-        let expires_at = one.not_after.saturating_mul(1000);
-        json!({ "subject": one.subject, "issuer": one.issuer, "expires_at": expires_at })
+    let certificates = node.tls.certificates().into_iter().map(|certificate| {
+        let expires_at = certificate.not_after.saturating_mul(1000);
+        json!({
+            "subject": certificate.subject,
+            "issuer": certificate.issuer,
+            "expires_at": expires_at,
+        })
     });
     let mut object = json!({
         "name": host::node_name(),
@@ -174,12 +178,12 @@ pub(crate) async fn memory(State(node): State<Arc<Node>>, Path(name): Path<Strin
 
 fn memory_use(node: &Node) -> Value {
     let shards = node.shards.all();
-    let all: Vec<_> = shards
-        .map(|one| one.inspect(Shard::summary_of_objects))
+    let summaries: Vec<_> = shards
+        .map(|shard| shard.inspect(Shard::summary_of_objects))
         .collect();
     json!({ "memory": {
-        "binary": all.iter().map(|one| one.content_bytes).sum::<u64>(),
-        "msg_index": all.iter().map(|one| one.index_bytes).sum::<u64>(),
+        "binary": summaries.iter().map(|summary| summary.content_bytes).sum::<u64>(),
+        "msg_index": summaries.iter().map(|summary| summary.index_bytes).sum::<u64>(),
         "strategy": "rss",
         "total": { "rss": node.alarms.reading().memory_used },
     }})

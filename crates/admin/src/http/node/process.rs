@@ -44,7 +44,8 @@ pub(crate) async fn set_log_level(
     caller: Caller,
     Body(NewLevel { level }): Body<NewLevel>,
 ) -> Reply {
-    // Whatever the level was and will be, the log says who changed it.
+    // Warnings are enabled briefly, so that the change is logged whatever the old and new levels
+    // are.
     log::set_level(level.max(LogLevel::Warn));
     log::warn(
         "log level set",
@@ -95,12 +96,12 @@ pub(crate) async fn environment(
     let settings = serde_json::to_value::<&Settings>(&node.settings).map_err(ApiError::internal)?;
     let variables = std::env::vars_os().filter_map(|(name, value)| {
         let name = name.into_string().ok()?;
-        let is_own = name.starts_with("MENZIL_") || name.starts_with("RABBITMQ_");
-        is_own.then(|| (name, value.to_string_lossy().into_owned()))
+        let is_relevant = name.starts_with("MENZIL_") || name.starts_with("RABBITMQ_");
+        is_relevant.then(|| (name, value.to_string_lossy().into_owned()))
     });
-    let mut all = json!({"settings": settings, "variables": variables.collect::<Value>()});
-    hide_secrets(&mut all, false);
-    ok(&all)
+    let mut environment = json!({"settings": settings, "variables": variables.collect::<Value>()});
+    hide_secrets(&mut environment, false);
+    ok(&environment)
 }
 
 /// Hides text whose key or content suggests a secret, and URLs with a login or a query.
@@ -135,9 +136,10 @@ fn hide_secrets(value: &mut Value, is_secret: bool) {
 pub(crate) const SOCKET_ONLY: &str =
     "this works only through the data directory; run `menzil ctl --data-dir DIR` on the server";
 
-/// 403 unless the request came through the socket in the data directory.
+/// Fails with 403 unless the request came through the socket in the data directory.
 pub(crate) fn require_socket(peer: &Peer, reason: &str) -> Result<(), ApiError> {
-    matches!(peer, Peer::Owner)
-        .then_some(())
-        .ok_or_else(|| ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason))
+    match peer {
+        Peer::Owner => Ok(()),
+        Peer::Tcp(_) => Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason)),
+    }
 }

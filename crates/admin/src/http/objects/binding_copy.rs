@@ -6,7 +6,7 @@ use menzil_node::client::Client;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::monitoring::views;
 
-use super::bindings::{end_of, request};
+use super::bindings::{destination_of, request};
 use super::exchanges;
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
@@ -54,6 +54,7 @@ pub(crate) async fn copy(
     let from = keys.from.name();
     let to = keys.to.name();
     let collections = shard.inspect(|shard| missed_collections(shard, &source, &from, &to));
+
     let bindings = blocking(move || {
         let old = old_bindings(&shard, &source, &from);
         if old.len() > BINDINGS_MAX || old.iter().all(|binding| binding.source != source) {
@@ -72,14 +73,19 @@ pub(crate) async fn copy(
         Ok(new.collect::<Vec<_>>())
     })
     .await?;
-    let mut destinations: Vec<_> = bindings.iter().map(|one| text(end_of(one).0)).collect();
+
+    let mut destinations = Vec::new();
+    for binding in &bindings {
+        let (name, _) = destination_of(binding);
+        destinations.push(text(name));
+    }
     destinations.sort();
     destinations.dedup();
     if !is_dry_run {
         let bind = |binding| request(binding, Request::QueueBind, Request::ExchangeBind);
         let requests = bindings.into_iter().map(bind).collect();
         let work = |mut client: Client| async move { client.ask_together(requests).await };
-        change.carry_out(work).await?;
+        change.execute(work).await?;
     }
     ok(&CopiedBindings {
         destinations,
@@ -87,11 +93,12 @@ pub(crate) async fn copy(
     })
 }
 
-/// The bindings that have the key, and those that match it; cut off above [`BINDINGS_MAX`].
+/// Returns the bindings that have the key or match it. The search stops once it exceeds
+/// [`BINDINGS_MAX`].
 fn old_bindings(shard: &ShardDriver, source: &Name, key: &Name) -> Vec<BindingView> {
-    let which = Bindings::From(source.clone());
-    let same = views::bindings(shard, &which).filter(|binding| binding.key == *key);
-    let mut all: Vec<_> = same.take(BINDINGS_MAX + 1).collect();
+    let selection = Bindings::From(source.clone());
+    let same = views::bindings(shard, &selection).filter(|binding| binding.key == *key);
+    let mut bindings: Vec<_> = same.take(BINDINGS_MAX + 1).collect();
     // As one word, `#` would also match the narrower `*`.
     if !key
         .as_bytes()
@@ -104,12 +111,13 @@ fn old_bindings(shard: &ShardDriver, source: &Name, key: &Name) -> Vec<BindingVi
                 .matching_bindings(source, key, BINDINGS_MAX + 1)
         });
         let is_new = |binding: &BindingView| binding.source != *source || binding.key != *key;
-        all.extend(matching.into_iter().filter(is_new));
+        bindings.extend(matching.into_iter().filter(is_new));
     }
-    all
+    bindings
 }
 
-/// An ingest rule is no binding, so it is not copied.
+/// Returns the collections that `from` reaches and `to` does not. Ingest rules are not bindings, so
+/// they are not copied.
 fn missed_collections(shard: &Shard, source: &Name, from: &Name, to: &Name) -> Vec<String> {
     let [mut old, new] = [from, to].map(|key| {
         let keys = RoutingKeys::one(key.as_bytes());
@@ -119,5 +127,5 @@ fn missed_collections(shard: &Shard, source: &Name, from: &Name, to: &Name) -> V
     old
 }
 
-/// They are added in one hold of the shard.
+/// Limits a copy, because all of its bindings are added while the shard stays locked.
 const BINDINGS_MAX: usize = 1000;

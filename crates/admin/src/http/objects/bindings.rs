@@ -23,7 +23,7 @@ use crate::http::response::list::Listed;
 #[cfg_attr(test, utoipa::path(get, path = "/api/bindings", tag = "bindings",
     responses((status = 200, body = Listing<Binding>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    listed(request, Bindings::All).await
+    list_selected(request, Bindings::All).await
 }
 
 /// Lists the bindings of a virtual host.
@@ -41,7 +41,7 @@ pub(crate) async fn from_exchange(
     Path((_, name)): Path<(String, Short)>,
 ) -> Reply {
     let name = exchanges::find(request.shard()?, &name)?.definition.name;
-    listed(request, Bindings::From(name)).await
+    list_selected(request, Bindings::From(name)).await
 }
 
 /// Lists the bindings whose destination is this exchange.
@@ -52,7 +52,7 @@ pub(crate) async fn to_exchange(
     Path((_, name)): Path<(String, Short)>,
 ) -> Reply {
     let name = exchanges::find(request.shard()?, &name)?.definition.name;
-    listed(request, Bindings::To(Object::Exchange(name))).await
+    list_selected(request, Bindings::To(Object::Exchange(name))).await
 }
 
 /// Lists the bindings of a queue.
@@ -63,18 +63,18 @@ pub(crate) async fn to_queue(
     Path((_, name)): Path<(String, Short)>,
 ) -> Reply {
     let name = queues::find(request.shard()?, &name)?.definition.name;
-    listed(request, Bindings::To(Object::Queue(name))).await
+    list_selected(request, Bindings::To(Object::Queue(name))).await
 }
 
-async fn listed(request: ReadRequest, which: Bindings) -> Reply {
+async fn list_selected(request: ReadRequest, selection: Bindings) -> Reply {
     request
-        .answer(move |request, _| answer(request, |shard| all(shard, &which)))
+        .answer(move |request, _| answer(request, |shard| sorted_bindings(shard, &selection)))
         .await
 }
 
-fn answer(request: &ReadRequest, of: impl Fn(&ShardDriver) -> Vec<BindingView>) -> Reply {
+fn answer(request: &ReadRequest, bindings_of: impl Fn(&ShardDriver) -> Vec<BindingView>) -> Reply {
     let items = request.shards.iter().flat_map(|shard| {
-        of(shard)
+        bindings_of(shard)
             .into_iter()
             .map(move |binding| Item { shard, binding })
     });
@@ -98,7 +98,7 @@ impl Listed for Item<'_> {
     }
 
     fn field(&self, path: &str) -> Option<Value> {
-        let (destination, kind) = end_of(&self.binding);
+        let (destination, kind) = destination_of(&self.binding);
         Some(match path {
             "name" | "source" => self.name().into(),
             "vhost" => text(&self.shard.name).into(),
@@ -110,10 +110,10 @@ impl Listed for Item<'_> {
     }
 }
 
-/// In order, with those that the default exchange has by itself.
-fn all(shard: &ShardDriver, which: &Bindings) -> Vec<BindingView> {
+/// Returns the selected bindings in order, including the implicit ones of the default exchange.
+fn sorted_bindings(shard: &ShardDriver, selection: &Bindings) -> Vec<BindingView> {
     let every_queue = || views::queues(shard).collect();
-    let implied: Vec<_> = match which {
+    let implied: Vec<_> = match selection {
         Bindings::All => every_queue(),
         Bindings::From(name) if name.is_empty() => every_queue(),
         Bindings::To(Object::Queue(name)) => {
@@ -127,14 +127,16 @@ fn all(shard: &ShardDriver, which: &Bindings) -> Vec<BindingView> {
         key: queue.definition.name,
         arguments: Table::empty(),
     });
-    let mut all: Vec<_> = implied.chain(views::bindings(shard, which)).collect();
-    all.sort_by(|a, b| (&a.source, &a.key, end_of(a)).cmp(&(&b.source, &b.key, end_of(b))));
-    all
+    let mut bindings: Vec<_> = implied.chain(views::bindings(shard, selection)).collect();
+    bindings.sort_by(|a, b| {
+        (&a.source, &a.key, destination_of(a)).cmp(&(&b.source, &b.key, destination_of(b)))
+    });
+    bindings
 }
 
-/// What a path says of a binding.
+/// The path parameters that identify bindings.
 #[derive(Deserialize)]
-pub(crate) struct Ends {
+pub(crate) struct BindingPath {
     source: Short,
     kind: Kind,
     destination: Short,
@@ -150,7 +152,7 @@ enum Kind {
     Exchange,
 }
 
-impl Ends {
+impl BindingPath {
     fn destination(&self) -> Object {
         match self.kind {
             Kind::Queue => Object::Queue(self.destination.name()),
@@ -158,29 +160,33 @@ impl Ends {
         }
     }
 
-    fn all(&self, shard: &ShardDriver) -> Vec<BindingView> {
-        let mut all = all(shard, &Bindings::To(self.destination()));
+    fn bindings(&self, shard: &ShardDriver) -> Vec<BindingView> {
+        let mut bindings = sorted_bindings(shard, &Bindings::To(self.destination()));
         let source = self.source.exchange();
-        all.retain(|binding| binding.source == source);
-        all
+        bindings.retain(|binding| binding.source == source);
+        bindings
     }
 
-    /// Tools also send the binding key as it is, where there are no arguments.
+    /// Finds the binding by its properties key. For a binding without arguments, tools may send the
+    /// unencoded binding key instead.
     fn find(&self, shard: &ShardDriver) -> Result<BindingView, ApiError> {
-        let all = self.all(shard);
+        let bindings = self.bindings(shard);
         let wanted = &self.properties_key;
-        let is_plain = |one: &&BindingView| one.arguments.is_empty() && text(&one.key) == *wanted;
-        let exact = all.iter().find(|one| properties_key(one) == *wanted);
-        found(exact.or_else(|| all.iter().find(is_plain)).cloned())
+        let is_plain =
+            |binding: &&BindingView| binding.arguments.is_empty() && text(&binding.key) == *wanted;
+        let exact = bindings
+            .iter()
+            .find(|binding| properties_key(binding) == *wanted);
+        found(exact.or_else(|| bindings.iter().find(is_plain)).cloned())
     }
 }
 
 /// Lists the bindings from an exchange to a queue (`kind` is `q`) or an exchange (`kind` is `e`).
 #[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}", tag = "bindings",
     responses((status = 200, body = Listing<Binding>))))]
-pub(crate) async fn between(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
+pub(crate) async fn between(request: ReadRequest, Path(path): Path<BindingPath>) -> Reply {
     request
-        .answer(move |request, _| answer(request, |shard| ends.all(shard)))
+        .answer(move |request, _| answer(request, |shard| path.bindings(shard)))
         .await
 }
 
@@ -201,16 +207,16 @@ pub(crate) struct NewBinding {
     request_body = NewBinding, responses((status = 201, description = "Created; `Location` has the binding's path"))))]
 pub(crate) async fn bind(
     change: Change,
-    Path(ends): Path<Ends>,
+    Path(path): Path<BindingPath>,
     Body(body): Body<NewBinding>,
 ) -> Reply {
     let binding = BindingView {
-        source: ends.source.exchange(),
-        destination: ends.destination(),
+        source: path.source.exchange(),
+        destination: path.destination(),
         key: body.routing_key.name(),
         arguments: body.arguments.0,
     };
-    let destination = quoted(ends.destination.as_bytes()).replace('+', "%20");
+    let destination = form_encoded(path.destination.as_bytes()).replace('+', "%20");
     let key = properties_key(&binding)
         .replace('%', "%25")
         .replace('+', "%2B");
@@ -227,10 +233,10 @@ pub(crate) async fn bind(
 /// Returns a binding, identified by the `properties_key` shown in binding lists.
 #[cfg_attr(test, utoipa::path(get, path = "/api/bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}", tag = "bindings",
     responses((status = 200, body = Binding))))]
-pub(crate) async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply {
+pub(crate) async fn show(request: ReadRequest, Path(path): Path<BindingPath>) -> Reply {
     let shard = Arc::clone(request.shard()?);
     request
-        .answer(move |request, _| request.query.one(json(&shard, &ends.find(&shard)?)))
+        .answer(move |request, _| request.query.object(json(&shard, &path.find(&shard)?)))
         .await
 }
 
@@ -243,9 +249,9 @@ pub(crate) async fn show(request: ReadRequest, Path(ends): Path<Ends>) -> Reply 
         tag = "bindings"
     )
 )]
-pub(crate) async fn unbind(change: Change, Path(ends): Path<Ends>) -> Reply {
+pub(crate) async fn unbind(change: Change, Path(path): Path<BindingPath>) -> Reply {
     let shard = Arc::clone(&change.shard);
-    let binding = blocking(move || ends.find(&shard)).await?;
+    let binding = blocking(move || path.find(&shard)).await?;
     change
         .ask(request(
             binding,
@@ -255,6 +261,7 @@ pub(crate) async fn unbind(change: Change, Path(ends): Path<Ends>) -> Reply {
         .await
 }
 
+/// Builds a bind or unbind request with the constructor that fits the binding's destination.
 pub(crate) fn request(
     binding: BindingView,
     of_queue: fn(QueueBind) -> Request,
@@ -281,16 +288,17 @@ pub(crate) fn request(
     }
 }
 
-pub(crate) fn end_of(binding: &BindingView) -> (&Name, &'static str) {
+/// Returns the name and the type of a binding's destination.
+pub(crate) fn destination_of(binding: &BindingView) -> (&Name, &'static str) {
     match &binding.destination {
         Object::Queue(name) => (name, "queue"),
         Object::Exchange(name) => (name, "exchange"),
     }
 }
 
-/// The binding key, and behind a `~` what stands for the arguments.
+/// Returns the encoded binding key, followed by `~` and a digest of the arguments if there are any.
 fn properties_key(binding: &BindingView) -> String {
-    let key = quoted(binding.key.as_bytes());
+    let key = form_encoded(binding.key.as_bytes());
     if binding.arguments.is_empty() {
         return if key.is_empty() { "~".to_owned() } else { key };
     }
@@ -298,7 +306,7 @@ fn properties_key(binding: &BindingView) -> String {
     format!("{key}~{digest:.12}")
 }
 
-fn quoted(bytes: &[u8]) -> String {
+fn form_encoded(bytes: &[u8]) -> String {
     form_urlencoded::byte_serialize(bytes)
         .collect::<String>()
         .replace('*', "%2A")
@@ -321,7 +329,7 @@ struct Binding {
 }
 
 fn json(shard: &ShardDriver, binding: &BindingView) -> Value {
-    let (destination, kind) = end_of(binding);
+    let (destination, kind) = destination_of(binding);
     json!(Binding {
         source: text(&binding.source),
         vhost: text(&shard.name),

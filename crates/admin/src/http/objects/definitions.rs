@@ -91,41 +91,48 @@ async fn run(
         parsed.keeps_operator_policies = is_restricted;
         Ok(parsed)
     };
+
     if is_dry_run {
         return blocking(move || {
             let file = uploaded(&bytes).unwrap_or(&bytes);
-            let preview = |parsed| definitions::preview(&node, &caller.identity.name, parsed);
-            let preview = parse(file).and_then(preview);
+            let preview = parse(file)
+                .and_then(|parsed| definitions::preview(&node, &caller.identity.name, parsed));
             ok(&preview.map_err(|error| error.located(file))?)
         })
         .await;
     }
+
     let import = move |progress: &mut dyn FnMut(u64, u64)| {
         let file = uploaded(&bytes).unwrap_or(&bytes);
-        let by = &caller.actor();
+        let actor = &caller.actor();
         parse(file)
-            .and_then(|parsed| definitions::import(&node, by, parsed, progress))
+            .and_then(|parsed| definitions::import(&node, actor, parsed, progress))
             .map_err(|error| error.located(file))
     };
     if !reports_progress {
         blocking(move || Ok(import(&mut |_, _| ())?)).await?;
         return no_content();
     }
-    // A line for each 10,000 objects of a bounded body: a client that reads none holds nobody up.
+
+    // The channel is unbounded, so that a client that does not read cannot block the import. It
+    // gets only one line per 10,000 objects, and the body's size is limited.
     let (sender, mut lines) = mpsc::unbounded_channel();
     tokio::task::spawn_blocking(move || {
-        let tell = |line: Value| drop(sender.send(format!("{line}\n").into_bytes()));
-        tell(
-            match import(&mut |done, total| tell(json!({ "done": done, "total": total }))) {
-                Ok(imported) => json!(imported),
-                Err(error) => json!({ "error": "not_imported", "reason": error.to_string() }),
-            },
-        );
+        let send_line = |line: Value| {
+            let _ = sender.send(format!("{line}\n").into_bytes());
+        };
+        let mut report_progress = |done, total| send_line(json!({ "done": done, "total": total }));
+        match import(&mut report_progress) {
+            Ok(imported) => send_line(json!(imported)),
+            Err(error) => {
+                send_line(json!({ "error": "not_imported", "reason": error.to_string() }));
+            }
+        }
     });
     streamed("application/x-ndjson", move |cx| lines.poll_recv(cx))
 }
 
-/// The part `file` of a form (RFC 7578), as `curl -F file=@…` sends it.
+/// Extracts the part named `file` from a form (RFC 7578), as `curl -F file=@…` sends it.
 fn uploaded(body: &[u8]) -> Option<&[u8]> {
     let (boundary, mut rest) = split_once(body.strip_prefix(b"--")?, b"\r\n")?;
     let delimiter = [b"\r\n--".as_slice(), boundary].concat();

@@ -8,7 +8,7 @@ use crate::http::request::change::{existing_shard, missing_object};
 use crate::http::request::fields::Short;
 use crate::http::request::read_request::text;
 
-type Named = Path<(String, Short)>;
+type ObjectPath = Path<(String, Short)>;
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -34,7 +34,7 @@ struct EffectiveSetting {
 pub(crate) async fn queue(
     State(node): State<Arc<Node>>,
     caller: Caller,
-    Path((vhost, name)): Named,
+    Path((vhost, name)): ObjectPath,
 ) -> Reply {
     check_visible(&node, &caller, &vhost)?;
     blocking(move || ok(&of(&node, &vhost, &Object::Queue(name.name()))?)).await
@@ -46,7 +46,7 @@ pub(crate) async fn queue(
 pub(crate) async fn exchange(
     State(node): State<Arc<Node>>,
     caller: Caller,
-    Path((vhost, name)): Named,
+    Path((vhost, name)): ObjectPath,
 ) -> Reply {
     check_visible(&node, &caller, &vhost)?;
     blocking(move || ok(&of(&node, &vhost, &Object::Exchange(name.exchange()))?)).await
@@ -54,7 +54,7 @@ pub(crate) async fn exchange(
 
 fn check_visible(node: &Node, caller: &Caller, vhost: &str) -> Result<(), ApiError> {
     existing_shard(node, vhost)?;
-    caller.seen_shard(node, vhost).map(drop)
+    caller.visible_shard(node, vhost).map(drop)
 }
 
 pub(crate) fn of(node: &Node, vhost: &str, object: &Object) -> Result<Value, ApiError> {

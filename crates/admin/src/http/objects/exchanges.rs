@@ -20,7 +20,7 @@ use crate::http::response::rates::Rates;
 #[cfg_attr(test, utoipa::path(get, path = "/api/exchanges", tag = "exchanges",
     responses((status = 200, body = Listing<schemas::Exchange>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(all).await
+    request.answer(list_exchanges).await
 }
 
 /// Lists the exchanges of a virtual host.
@@ -30,17 +30,17 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
+fn list_exchanges(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     let policies: Vec<_> = request
         .shards
         .iter()
-        .map(|one| one.inspect(Shard::view_policies))
+        .map(|shard| shard.inspect(Shard::view_policies))
         .collect();
     let mut items = Vec::new();
     for (shard, policies) in request.shards.iter().zip(&policies) {
-        let mut all: Vec<_> = views::exchanges(shard).collect();
-        all.sort_unstable_by(|a, b| a.definition.name.cmp(&b.definition.name));
-        items.extend(all.into_iter().map(|exchange| Item {
+        let mut exchanges: Vec<_> = views::exchanges(shard).collect();
+        exchanges.sort_unstable_by(|a, b| a.definition.name.cmp(&b.definition.name));
+        items.extend(exchanges.into_iter().map(|exchange| Item {
             shard,
             policies,
             exchange,
@@ -86,7 +86,9 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
         let shard = request.shard()?;
         let exchange = find(shard, &name)?;
         let policies = shard.inspect(Shard::view_policies);
-        request.query.one(json(shard, &policies, &exchange, rates))
+        request
+            .query
+            .object(json(shard, &policies, &exchange, rates))
     };
     request.answer(work).await
 }

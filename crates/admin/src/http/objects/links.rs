@@ -106,49 +106,45 @@ fn describe(link: &Link) -> Value {
     let status = link.status();
     let route = link.route();
     let shared = shared(link, &status);
-    let error = shared
-        .last_error
-        .clone()
-        .filter(|_| status.state == LinkState::Failed);
-    let [of_shovel, of_federation] = match status.state {
-        LinkState::Starting => ["starting"; 2],
-        LinkState::Running => ["running"; 2],
-        LinkState::Failed => ["terminated", "error"],
-        LinkState::Paused => ["terminated", "shutdown"],
+    let error = if status.state == LinkState::Failed {
+        shared.last_error.clone()
+    } else {
+        None
     };
+    let (shovel_state, federation_state) = match status.state {
+        LinkState::Starting => ("starting", "starting"),
+        LinkState::Running => ("running", "running"),
+        LinkState::Failed => ("terminated", "error"),
+        LinkState::Paused => ("terminated", "shutdown"),
+    };
+
     if key.kind.family() == Family::Bridge {
-        let name = text_of(key.name.as_bytes());
-        let uri = status.destination_uri;
-        let state = if shared.paused {
-            "paused"
-        } else {
-            of_federation
-        };
         return json!(Bridge {
-            name,
-            state,
+            name: text_of(key.name.as_bytes()),
+            state: if shared.paused {
+                "paused"
+            } else {
+                federation_state
+            },
             error,
-            uri,
-            shared
+            uri: status.destination_uri,
+            shared,
         });
     }
     if key.kind.family() == Family::Federation {
-        let id = key.id();
-        let upstream = text_of(key.upstream.as_bytes());
-        let uri = status.source_uri;
         return json!(FederationLink {
-            id,
-            upstream,
-            status: of_federation,
+            id: key.id(),
+            upstream: text_of(key.upstream.as_bytes()),
+            status: federation_state,
             error,
-            uri,
+            uri: status.source_uri,
             shared,
-            route
+            route,
         });
     }
     json!(Shovel {
         name: text_of(key.name.as_bytes()),
-        state: of_shovel,
+        state: shovel_state,
         reason: error.or_else(|| shared.paused.then(|| "paused".to_owned())),
         blocked_status: if status.blocked.is_some() {
             "blocked"
@@ -183,7 +179,7 @@ fn shared(link: &Link, status: &Status) -> LinkStatus {
     }
 }
 
-/// The links that the caller sees. A virtual host that it does not see has none.
+/// Returns the links of one family in the virtual hosts that are visible to the caller.
 async fn find(
     admin: &Admin,
     caller: &Caller,
@@ -191,16 +187,16 @@ async fn find(
     vhost: Option<&str>,
 ) -> Vec<Arc<Link>> {
     admin.links.refresh().await;
-    let mut seen: Vec<_> = caller
-        .seen_shards(&admin.node)
+    let mut visible: Vec<_> = caller
+        .visible_shards(&admin.node)
         .iter()
         .map(|shard| shard.name.clone())
         .collect();
-    seen.retain(|name| vhost.is_none_or(|vhost| vhost.as_bytes() == name.as_bytes()));
-    seen.sort();
+    visible.retain(|name| vhost.is_none_or(|vhost| vhost.as_bytes() == name.as_bytes()));
+    visible.sort();
     let mut links = admin.links.list();
     links.retain(|link| {
-        link.key.kind.family() == family && seen.binary_search(&link.key.vhost).is_ok()
+        link.key.kind.family() == family && visible.binary_search(&link.key.vhost).is_ok()
     });
     links
 }
@@ -252,7 +248,7 @@ pub(crate) async fn show_shovel(
     Path((vhost, name)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    query.one(describe(
+    query.object(describe(
         &*find_shovel(&admin, &caller, &vhost, &name).await?,
     ))
 }
@@ -267,7 +263,7 @@ pub(crate) async fn delete_shovel(
     caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
-    caller.check_enters(&admin.node, &vhost)?;
+    caller.check_vhost_access(&admin.node, &vhost)?;
     if is_static(&admin, [&vhost, SHOVEL, &name]) {
         return Err(ApiError::bad_request(format_args!(
             "shovel {name:?} comes from the settings: remove it there and restart"
@@ -313,7 +309,7 @@ pub(crate) async fn restart_shovel(
     caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
-    caller.check_enters(&admin.node, &vhost)?;
+    caller.check_vhost_access(&admin.node, &vhost)?;
     find_shovel(&admin, &caller, &vhost, &name).await?.restart();
     no_content()
 }
@@ -353,7 +349,7 @@ pub(crate) async fn restart_federation(
     caller: Caller,
     Path((vhost, id, _)): Path<(String, String, String)>,
 ) -> Reply {
-    caller.check_enters(&admin.node, &vhost)?;
+    caller.check_vhost_access(&admin.node, &vhost)?;
     let mut links = find(&admin, &caller, Family::Federation, Some(&vhost))
         .await
         .into_iter();
@@ -386,9 +382,9 @@ pub(crate) async fn list_bridges(
 pub(crate) async fn pause(
     State(admin): State<Admin>,
     caller: Caller,
-    Path(path): Path<(String, String, String)>,
+    Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> Reply {
-    set_paused(admin, caller, path, true).await
+    set_paused(admin, caller, component, vhost, name, true).await
 }
 
 /// Resumes a shovel, an `mqtt-bridge`, or the links of a federation upstream or set.
@@ -403,21 +399,23 @@ pub(crate) async fn pause(
 pub(crate) async fn resume(
     State(admin): State<Admin>,
     caller: Caller,
-    Path(path): Path<(String, String, String)>,
+    Path((component, vhost, name)): Path<(String, String, String)>,
 ) -> Reply {
-    set_paused(admin, caller, path, false).await
+    set_paused(admin, caller, component, vhost, name, false).await
 }
 
 async fn set_paused(
     admin: Admin,
     caller: Caller,
-    (component, vhost, name): (String, String, String),
+    component: String,
+    vhost: String,
+    name: String,
     is_paused: bool,
 ) -> Reply {
     if !admin.node.has_vhost(vhost.as_bytes()) {
         return Err(vhost_not_found());
     }
-    caller.check_enters(&admin.node, &vhost)?;
+    caller.check_vhost_access(&admin.node, &vhost)?;
     if is_static(&admin, [&vhost, &component, &name]) {
         let component = if component == SHOVEL {
             STATIC_SHOVEL
@@ -433,22 +431,22 @@ async fn set_paused(
     if !is_link(&component) && component != BRIDGE {
         return Err(ApiError::bad_request("component: only links can be paused"));
     }
-    let by = creator(&admin.node, &caller, |_, _| Ok(())).await?;
+    let created_by = creator(&admin.node, &caller, |_, _| Ok(())).await?;
     change(admin.node, caller, move |draft| {
-        draft.pause_link([&vhost, &component, &name], by, is_paused)
+        draft.pause_link([&vhost, &component, &name], created_by, is_paused)
     })
     .await?;
     no_content()
 }
 
-/// Whether the settings, and no parameter, define it.
+/// Returns whether the link is defined in the settings and not by a parameter.
 fn is_static(admin: &Admin, key: [&str; 3]) -> bool {
     admin.links.is_configured(key) && admin.node.catalog.read().parameters.get(key).is_none()
 }
 
 fn validate(key: &[String; 3], value: &Value) -> Result<(), ApiError> {
     menzil_links::check(key.each_ref().map(String::as_str), value)
-        .map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))
+        .map_err(|error| ApiError::bad_request(format_args!("Validation failed\n\n{error}\n")))
 }
 
 /// Validates and stores a definition. Returns whether it is new. An edit gives the definition
@@ -468,9 +466,9 @@ pub(crate) async fn put(
         ));
     }
     let [vhost, component, _] = key.clone();
-    let asked = value.clone();
+    let definition = value.clone();
     let creator = creator(&node, &caller, move |node, owner| {
-        menzil_links::permit(node, owner, [&vhost, &component], &asked)
+        menzil_links::permit(node, owner, [&vhost, &component], &definition)
     })
     .await?;
     change(node, caller, move |draft| {

@@ -21,7 +21,7 @@ pub(crate) struct ParameterBody {
 #[cfg_attr(test, utoipa::path(get, path = "/api/parameters", tag = "parameters",
     responses((status = 200, body = Listing<schemas::Parameter>))))]
 pub(crate) async fn list(State(node): State<Arc<Node>>, caller: Caller, query: Query) -> Reply {
-    query.list(find(&node, &caller, [None; 3])?)
+    query.list(find(&node, &caller, None, None, None)?)
 }
 
 /// Lists the parameters of a component.
@@ -33,7 +33,7 @@ pub(crate) async fn list_of_component(
     Path(component): Path<String>,
     query: Query,
 ) -> Reply {
-    query.list(find(&node, &caller, [Some(&component), None, None])?)
+    query.list(find(&node, &caller, Some(&component), None, None)?)
 }
 
 /// Lists the parameters of a component in a virtual host.
@@ -45,11 +45,7 @@ pub(crate) async fn list_of_vhost(
     Path((component, vhost)): Path<(String, String)>,
     query: Query,
 ) -> Reply {
-    query.list(find(
-        &node,
-        &caller,
-        [Some(&component), Some(&vhost), None],
-    )?)
+    query.list(find(&node, &caller, Some(&component), Some(&vhost), None)?)
 }
 
 /// Returns a parameter.
@@ -61,42 +57,42 @@ pub(crate) async fn show(
     Path((component, vhost, name)): Path<(String, String, String)>,
     query: Query,
 ) -> Reply {
-    let mut found = find(
-        &node,
-        &caller,
-        [Some(&component), Some(&vhost), Some(&name)],
-    )?;
-    query.one(found.pop().ok_or_else(ApiError::not_found)?)
+    let mut found = find(&node, &caller, Some(&component), Some(&vhost), Some(&name))?;
+    query.object(found.pop().ok_or_else(ApiError::not_found)?)
 }
 
+/// Returns the matching parameters. A link's passwords are masked, except for its creator and for
+/// administrators.
 fn find(
     node: &Node,
     caller: &Caller,
-    [component, vhost, name]: [Option<&str>; 3],
+    component: Option<&str>,
+    vhost: Option<&str>,
+    name: Option<&str>,
 ) -> Result<Vec<Value>, ApiError> {
     let shards = match vhost {
         Some(vhost) => vec![caller.shard(node, vhost)?],
         None => caller
-            .seen_shards(node)
+            .visible_shards(node)
             .into_iter()
-            .filter(|shard| caller.enters(&shard.name))
+            .filter(|shard| caller.may_access(&shard.name))
             .collect(),
     };
     let catalog = node.catalog.read();
     let found = shards
         .iter()
         .flat_map(|shard| export::parameters(&catalog, shard))
-        .filter(|one| {
-            component.is_none_or(|wanted| one.component == wanted)
-                && name.is_none_or(|wanted| one.name == wanted)
+        .filter(|parameter| {
+            component.is_none_or(|wanted| parameter.component == wanted)
+                && name.is_none_or(|wanted| parameter.name == wanted)
         });
     let user = Some(caller.name());
-    let is_administrator = caller.administrator().is_ok();
-    let shown = found.map(|mut one| {
-        if is_link(&one.component) && !is_administrator && one.created_by != user {
-            super::links::passwords::mask(&mut one.value);
+    let is_administrator = caller.require_administrator().is_ok();
+    let shown = found.map(|mut parameter| {
+        if is_link(&parameter.component) && !is_administrator && parameter.created_by != user {
+            super::links::passwords::mask(&mut parameter.value);
         }
-        json!(one)
+        json!(parameter)
     });
     Ok(shown.collect())
 }
@@ -160,7 +156,8 @@ pub(crate) async fn delete(
     no_content()
 }
 
-/// A policymaker does not lift the limits that an administrator has set.
+/// Checks that the caller may change the component's parameters. A policymaker must not lift the
+/// limits that an administrator has set.
 fn check_changeable(
     node: &Node,
     caller: &Caller,
@@ -170,9 +167,9 @@ fn check_changeable(
     if !node.has_vhost(vhost.as_bytes()) {
         return Err(vhost_not_found());
     }
-    caller.check_enters(node, vhost)?;
+    caller.check_vhost_access(node, vhost)?;
     match component {
-        VHOST_LIMITS => caller.administrator(),
+        VHOST_LIMITS => caller.require_administrator(),
         OPERATOR_POLICY => Err(ApiError::bad_request(
             "component: use /api/operator-policies to change operator policies",
         )),
@@ -201,7 +198,7 @@ pub(crate) async fn show_global(
         .get([&name])
         .ok_or_else(ApiError::not_found)?;
     let value = value.clone();
-    query.one(json!(export::GlobalParameter { name, value }))
+    query.object(json!(export::GlobalParameter { name, value }))
 }
 
 /// Sets a global parameter. Only `cluster_name` affects the broker, and needs an administrator.
@@ -247,10 +244,11 @@ pub(crate) async fn delete_global(
     no_content()
 }
 
-/// The federation links of all virtual hosts name their queues after the cluster.
+/// Requires an administrator for the cluster name, because the federation links of all virtual
+/// hosts name their queues after it.
 fn check_global(caller: &Caller, name: &str) -> Result<(), ApiError> {
     if name == CLUSTER_NAME {
-        return caller.administrator();
+        return caller.require_administrator();
     }
     Ok(())
 }

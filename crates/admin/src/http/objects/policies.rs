@@ -16,7 +16,7 @@ use crate::http::request::fields::Rest;
 use crate::http::request::read_request::{ReadRequest, extend, found};
 use crate::policies;
 
-type Named = Path<(String, String)>;
+type PolicyPath = Path<(String, String)>;
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -54,7 +54,9 @@ impl From<NewPolicy> for PolicyParts {
     params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(|request, _| all(request, false)).await
+    request
+        .answer(|request, _| list_policies(request, false))
+        .await
 }
 
 /// Policies of one virtual host.
@@ -68,8 +70,8 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
 /// One policy.
 #[cfg_attr(test, utoipa::path(get, path = "/api/policies/{vhost}/{name}", tag = "policies",
     responses((status = 200, body = policies::Policy))))]
-pub(crate) async fn show(request: ReadRequest, Path((_, name)): Named) -> Reply {
-    request.query.one(find(request.shard()?, &name, false)?)
+pub(crate) async fn show(request: ReadRequest, Path((_, name)): PolicyPath) -> Reply {
+    request.query.object(find(request.shard()?, &name, false)?)
 }
 
 /// Creates or replaces a policy, and responds once it is applied.
@@ -80,7 +82,7 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Named) -> Reply 
     params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
 pub(crate) async fn put(
     change: Change,
-    Path((_, name)): Named,
+    Path((_, name)): PolicyPath,
     query: Query,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
@@ -92,7 +94,7 @@ pub(crate) async fn put(
     test,
     utoipa::path(delete, path = "/api/policies/{vhost}/{name}", tag = "policies")
 )]
-pub(crate) async fn delete(change: Change, Path((_, name)): Named) -> Reply {
+pub(crate) async fn delete(change: Change, Path((_, name)): PolicyPath) -> Reply {
     blocking(move || clear(&change, &name, false)).await
 }
 
@@ -101,7 +103,9 @@ pub(crate) async fn delete(change: Change, Path((_, name)): Named) -> Reply {
     params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list_operators(request: ReadRequest) -> Reply {
-    request.answer(|request, _| all(request, true)).await
+    request
+        .answer(|request, _| list_policies(request, true))
+        .await
 }
 
 /// Operator policies of one virtual host.
@@ -115,8 +119,8 @@ pub(crate) async fn list_operators_in(request: ReadRequest) -> Reply {
 /// One operator policy.
 #[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies/{vhost}/{name}", tag = "policies",
     responses((status = 200, body = policies::Policy))))]
-pub(crate) async fn show_operators(request: ReadRequest, Path((_, name)): Named) -> Reply {
-    request.query.one(find(request.shard()?, &name, true)?)
+pub(crate) async fn show_operators(request: ReadRequest, Path((_, name)): PolicyPath) -> Reply {
+    request.query.object(find(request.shard()?, &name, true)?)
 }
 
 /// Creates or replaces an operator policy. Takes `?describe=true` as a policy does.
@@ -124,7 +128,7 @@ pub(crate) async fn show_operators(request: ReadRequest, Path((_, name)): Named)
     params(("describe" = Option<bool>, Query, description = "Return the policy, and report errors without RabbitMQ's wording"))))]
 pub(crate) async fn put_operators(
     change: Change,
-    Path((_, name)): Named,
+    Path((_, name)): PolicyPath,
     query: Query,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
@@ -141,12 +145,13 @@ pub(crate) async fn put_operators(
         tag = "policies"
     )
 )]
-pub(crate) async fn delete_operators(change: Change, Path((_, name)): Named) -> Reply {
+pub(crate) async fn delete_operators(change: Change, Path((_, name)): PolicyPath) -> Reply {
     check_operators_changeable(&change.node, &change.caller)?;
     blocking(move || clear(&change, &name, true)).await
 }
 
-/// Like `rabbitmqctl`, the control socket is exempt from the restriction.
+/// Fails if the settings disable changes to operator policies. Like `rabbitmqctl`, the control
+/// socket is exempt.
 pub(crate) fn check_operators_changeable(node: &Node, caller: &Caller) -> Result<(), ApiError> {
     if node.settings.disables("operator_policy_changes") && !caller.identity.is_owner {
         return Err(ApiError::new(
@@ -158,35 +163,40 @@ pub(crate) fn check_operators_changeable(node: &Node, caller: &Caller) -> Result
     Ok(())
 }
 
-fn all(request: &ReadRequest, is_operator: bool) -> Reply {
+fn list_policies(request: &ReadRequest, is_operator: bool) -> Reply {
     let mut items = Vec::new();
     let deadline = Instant::now() + policy_usage::MATCHING_MAX;
     for shard in &request.shards {
-        let mut all = shard.policies();
-        all.retain(|one| one.is_operator == is_operator);
-        if request.query.flag("usage") && !all.is_empty() {
-            let used = (Instant::now() < deadline)
-                .then(|| request.queues(shard))
-                .and_then(|queues| policy_usage::count(shard, &queues, is_operator, deadline));
-            items.extend(all.iter().zip(1..).map(|(one, precedence)| {
+        let mut definitions = shard.policies();
+        definitions.retain(|policy| policy.is_operator == is_operator);
+        if request.query.flag("usage") && !definitions.is_empty() {
+            let used = if Instant::now() < deadline {
+                policy_usage::count(shard, &request.queues(shard), is_operator, deadline)
+            } else {
+                None
+            };
+            items.extend(definitions.iter().zip(1..).map(|(policy, precedence)| {
                 let usage = used
                     .as_ref()
-                    .map(|used| used.get(&one.name).copied().unwrap_or_default());
-                policies::json_with_usage(&shard.name, one, Some(precedence), usage)
+                    .map(|used| used.get(&policy.name).copied().unwrap_or_default());
+                policies::json_with_usage(&shard.name, policy, Some(precedence), usage)
             }));
         } else {
-            all.sort_by_key(|one| one.priority);
-            items.extend(all.iter().map(|one| policies::json(&shard.name, one)));
+            definitions.sort_by_key(|policy| policy.priority);
+            items.extend(
+                definitions
+                    .iter()
+                    .map(|policy| policies::json(&shard.name, policy)),
+            );
         }
     }
     request.query.list(items)
 }
 
 fn find(shard: &ShardDriver, name: &str, is_operator: bool) -> Result<Value, ApiError> {
-    let policy = shard
-        .policies()
-        .into_iter()
-        .find(|one| one.is_operator == is_operator && one.name.as_bytes() == name.as_bytes());
+    let policy = shard.policies().into_iter().find(|policy| {
+        policy.is_operator == is_operator && policy.name.as_bytes() == name.as_bytes()
+    });
     Ok(policies::json(&shard.name, &found(policy)?))
 }
 
@@ -205,23 +215,27 @@ fn set(change: &Change, name: &str, is_operator: bool, query: &Query, body: NewP
     created(is_new)
 }
 
-/// A policy that redirects messages needs the permissions that the same arguments need in a
-/// declaration, for every name that it can match. A policymaker without any permission has the tag
-/// only to manage policies for others, unless topics are forbidden to that user.
+/// Checks the permissions for a policy that redirects messages.
+///
+/// The caller needs the permissions that the same arguments need in a declaration, for every name
+/// that the policy can match. A policymaker with no permissions and no topic restrictions only
+/// manages policies for others, and is exempt.
 fn check_redirection(change: &Change, policy: &PolicyDefinition) -> Result<(), Denial> {
     let shard = &change.shard;
     let identity = &change.caller.identity;
     let owner = Owner::present(&change.node.users, identity);
     let vhost = shard.name.as_bytes();
     let has_right = |right| identity.authority.allows_some_name(vhost, right);
-    if owner.is_administrator()
-        || ![Right::Configure, Right::Write, Right::Read]
-            .into_iter()
-            .any(has_right)
-            && !owner.has_topic_restrictions(vhost)
-    {
+    if owner.is_administrator() {
         return Ok(());
     }
+    let has_any_right = [Right::Configure, Right::Write, Right::Read]
+        .into_iter()
+        .any(has_right);
+    if !has_any_right && !owner.has_topic_restrictions(vhost) {
+        return Ok(());
+    }
+
     let keys = &policy.definition;
     for key in [
         "alternate-exchange",
@@ -279,7 +293,7 @@ fn check_backlogs(
     Ok(())
 }
 
-/// The policy and the kinds of object that it can affect, or its errors in plain words.
+/// Returns the policy and the kinds of object that it can affect, or its errors in plain words.
 pub(crate) fn described(
     shard: &ShardDriver,
     set: Result<PolicyDefinition, Vec<PolicyError>>,
@@ -292,16 +306,16 @@ pub(crate) fn described(
     Ok(shown)
 }
 
-pub(crate) fn invalid_in_plain_words(mistakes: Vec<PolicyError>) -> ApiError {
-    let plain: Vec<String> = mistakes.into_iter().map(|mistake| mistake.plain).collect();
+pub(crate) fn invalid_in_plain_words(errors: Vec<PolicyError>) -> ApiError {
+    let plain: Vec<String> = errors.into_iter().map(|error| error.plain).collect();
     ApiError::bad_request(plain.join("; "))
 }
 
-/// Each in RabbitMQ's words, which tools look for, and in plain ones.
-fn invalid(mistakes: Vec<PolicyError>) -> ApiError {
-    let mut lines: Vec<_> = mistakes
+/// Reports each error both in RabbitMQ's wording, which tools match, and in plain words.
+fn invalid(errors: Vec<PolicyError>) -> ApiError {
+    let mut lines: Vec<_> = errors
         .into_iter()
-        .flat_map(|one| [one.text, one.plain])
+        .flat_map(|error| [error.text, error.plain])
         .collect();
     lines.dedup();
     ApiError::bad_request(format_args!("Validation failed\n\n{}\n", lines.join("\n")))

@@ -10,35 +10,38 @@ use menzil_node::monitoring::views;
 use super::queue_snapshot::QueueSnapshot;
 use crate::policies::Usage;
 
-/// For all virtual hosts of one request.
+/// The time limit for counting, over all virtual hosts of one request.
 pub(super) const MATCHING_MAX: Duration = Duration::from_millis(500);
 
-/// Unused policies are absent. Returns `None` if the deadline passes.
+/// Returns the usage of each policy that is in use, or `None` if the deadline passes.
 pub(super) fn count(
     shard: &ShardDriver,
     snapshot: &QueueSnapshot,
     is_operator: bool,
     deadline: Instant,
 ) -> Option<BTreeMap<Name, Usage>> {
-    let mut all = BTreeMap::<Name, Usage>::new();
-    let in_time = || (Instant::now() < deadline).then_some(());
+    let mut usage = BTreeMap::<Name, Usage>::new();
     for (_, queue) in snapshot.queues() {
-        in_time()?;
+        if Instant::now() >= deadline {
+            return None;
+        }
         for name in snapshot
             .policies
             .used_by_queue(&queue.definition, is_operator)
         {
-            all.entry(name.clone()).or_default().queues += 1;
+            usage.entry(name.clone()).or_default().queues += 1;
         }
     }
     for exchange in views::exchanges(shard) {
-        in_time()?;
+        if Instant::now() >= deadline {
+            return None;
+        }
         for name in snapshot
             .policies
             .used_by_exchange(&exchange.definition.name, is_operator)
         {
-            all.entry(name.clone()).or_default().exchanges += 1;
+            usage.entry(name.clone()).or_default().exchanges += 1;
         }
     }
-    Some(all)
+    Some(usage)
 }

@@ -88,28 +88,32 @@ pub(crate) async fn policy(
     Body(draft): Body<PolicyDraft>,
 ) -> Reply {
     if draft.operator {
-        caller.administrator()?;
+        caller.require_administrator()?;
     }
     let work = move || {
         let policy = policy_of(&draft.name, draft.operator, &draft.policy.into())
             .map_err(invalid_in_plain_words)?;
         let name = &policy.name;
-        let mut layered = shard.policies();
-        layered.retain(|one| one.is_operator == policy.is_operator && is_layered(one));
-        let layered: BTreeSet<_> = layered.into_iter().map(|one| one.name).collect();
+        let layered: BTreeSet<_> = shard
+            .policies()
+            .into_iter()
+            .filter(|other| other.is_operator == policy.is_operator && is_layered(other))
+            .map(|other| other.name)
+            .collect();
         let trial = shard.inspect(Shard::view_policies).trial(policy.clone());
-        let queues = views::queues(&shard).map(|one| (one.definition.name.clone(), one));
-        let exchanges = views::exchanges(&shard).map(|one| (one.definition.name, ()));
+        let queues = views::queues(&shard).map(|view| (view.definition.name.clone(), view));
+        let exchanges = views::exchanges(&shard).map(|view| (view.definition.name, ()));
+
         let mut preview = PolicyPreview::default();
-        in_order(queues, |object, queue| {
+        visit_by_name(queues, |object, queue| {
             let outcome = trial.of_queue(&queue.definition);
             preview.queues.add(name, object, outcome);
-            let uses_it = |first: &Name| first == name || layered.contains(first);
-            if outcome.matches && outcome.after.is_some_and(uses_it) {
+            let includes_policy = |first: &Name| first == name || layered.contains(first);
+            if outcome.matches && outcome.after.is_some_and(includes_policy) {
                 preview.messages.add(&policy, queue);
             }
         })?;
-        in_order(exchanges, |object, ()| {
+        visit_by_name(exchanges, |object, ()| {
             preview
                 .exchanges
                 .add(name, object, trial.of_exchange(object));
@@ -128,7 +132,7 @@ fn is_layered(policy: &PolicyDefinition) -> bool {
 
 impl PolicyMessages {
     fn add(&mut self, policy: &PolicyDefinition, queue: &QueueView) {
-        let over = |key: &[u8], amount: u64| {
+        let excess = |key: &[u8], amount: u64| {
             let limit = policy
                 .definition
                 .find(key)
@@ -137,8 +141,8 @@ impl PolicyMessages {
             limit.map_or(0, |limit| amount.saturating_sub(limit))
         };
         self.ready += queue.ready;
-        self.over_max_length += over(b"max-length", queue.ready);
-        self.over_max_length_bytes += over(b"max-length-bytes", queue.ready_bytes);
+        self.over_max_length += excess(b"max-length", queue.ready);
+        self.over_max_length_bytes += excess(b"max-length-bytes", queue.ready_bytes);
         if queue.consumers == 0 {
             self.without_consumers += queue.ready;
         }
@@ -148,12 +152,16 @@ impl PolicyMessages {
 impl PolicyMatches {
     fn add(&mut self, policy: &Name, object: &Name, outcome: PolicyOutcome<'_>) {
         let wins = outcome.after == Some(policy);
-        self.released += usize::from(outcome.before == Some(policy) && !wins);
+        if outcome.before == Some(policy) && !wins {
+            self.released += 1;
+        }
         if !outcome.matches {
             return;
         }
         self.matching += 1;
-        self.winning += usize::from(wins);
+        if wins {
+            self.winning += 1;
+        }
         if let Some(other) = outcome.before.filter(|other| wins && *other != policy) {
             *self.displaced.entry(text(other)).or_default() += 1;
         }
@@ -209,35 +217,37 @@ fn permitted(
 ) -> Result<PermissionPreview, ApiError> {
     permission.check().map_err(ApiError::bad_request)?;
     let shard = request.shard()?;
-    let queues = views::queues(shard).map(|one| one.definition.name);
-    let exchanges = views::exchanges(shard).map(|one| match one.definition.name {
+    let queues = views::queues(shard).map(|view| view.definition.name);
+    let exchanges = views::exchanges(shard).map(|view| match view.definition.name {
         name if name.is_empty() => Name::from("amq.default"),
         name => name,
     });
-    let [queues, exchanges] = [
-        matched(permission, queues)?,
-        matched(permission, exchanges)?,
-    ];
-    let mut pairs = queues.into_iter().zip(exchanges);
-    let mut next = || {
-        let (queues, exchanges) = pairs.next().unwrap_or_default();
-        PermittedObjects { queues, exchanges }
-    };
+    let [configure_queues, write_queues, read_queues] = matched(permission, queues)?;
+    let [configure_exchanges, write_exchanges, read_exchanges] = matched(permission, exchanges)?;
     Ok(PermissionPreview {
-        configure: next(),
-        write: next(),
-        read: next(),
+        configure: PermittedObjects {
+            queues: configure_queues,
+            exchanges: configure_exchanges,
+        },
+        write: PermittedObjects {
+            queues: write_queues,
+            exchanges: write_exchanges,
+        },
+        read: PermittedObjects {
+            queues: read_queues,
+            exchanges: read_exchanges,
+        },
     })
 }
 
-/// For configure, write and read, in that order.
+/// Returns the names that the configure, write and read patterns match, in that order.
 fn matched(
     permission: &Permission,
     names: impl Iterator<Item = Name>,
 ) -> Result<[PermittedNames; 3], ApiError> {
-    let mut all = <[PermittedNames; 3]>::default();
-    in_order(names.map(|name| (name, ())), |name, ()| {
-        for (found, right) in all
+    let mut by_right = <[PermittedNames; 3]>::default();
+    visit_by_name(names.map(|name| (name, ())), |name, ()| {
+        for (found, right) in by_right
             .iter_mut()
             .zip([Right::Configure, Right::Write, Right::Read])
         {
@@ -250,16 +260,16 @@ fn matched(
             }
         }
     })?;
-    Ok(all)
+    Ok(by_right)
 }
 
 /// Visits the objects by name, within the time limit.
-fn in_order<T>(
+fn visit_by_name<T>(
     objects: impl Iterator<Item = (Name, T)>,
     mut visit: impl FnMut(&Name, &T),
 ) -> Result<(), ApiError> {
     let mut objects: Vec<_> = objects.collect();
-    objects.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+    objects.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
     let began = Instant::now();
     for (name, object) in &objects {
         if began.elapsed() > MATCHING_MAX {
@@ -274,5 +284,5 @@ fn in_order<T>(
 
 const POLICY_ITEMS_MAX: usize = 50;
 const PERMITTED_NAMES_MAX: usize = 20;
-/// For all objects of one kind.
+/// The time limit for matching all objects of one kind.
 const MATCHING_MAX: Duration = Duration::from_secs(2);

@@ -21,7 +21,7 @@ use crate::http::response::reply::thread_time;
 pub(crate) struct QueueSnapshot {
     pub(crate) policies: PoliciesView,
     pub(crate) lengths: Lengths,
-    taken: Instant,
+    taken_at: Instant,
     queues: Vec<QueueView>,
     /// All names side by side, which makes sorting and filtering faster.
     names: String,
@@ -33,7 +33,7 @@ pub(crate) struct QueueSnapshot {
 
 impl QueueSnapshot {
     pub(crate) fn of(shard: &ShardDriver) -> Self {
-        let taken = Instant::now();
+        let taken_at = Instant::now();
         let queues: Vec<_> = views::queues(shard).collect();
         let mut names = String::new();
         let mut order = Vec::with_capacity(queues.len());
@@ -49,7 +49,7 @@ impl QueueSnapshot {
         Self {
             policies: shard.inspect(Shard::view_policies),
             lengths: Lengths::of(queues.iter()),
-            taken,
+            taken_at,
             queues,
             names,
             order,
@@ -57,14 +57,14 @@ impl QueueSnapshot {
         }
     }
 
-    /// The queues, ordered by name.
+    /// Returns the queues, ordered by name.
     pub(crate) fn queues(&self) -> impl Iterator<Item = (&str, &QueueView)> {
         self.order.iter().filter_map(|(name, index)| {
             Some((self.names.get(name.clone())?, self.queues.get(*index)?))
         })
     }
 
-    /// The values of a field in the order of [`QueueSnapshot::queues`], computed once.
+    /// Returns the values of a field in the order of [`QueueSnapshot::queues`], computed once.
     pub(crate) fn sort_keys(
         &self,
         field: &str,
@@ -90,10 +90,11 @@ pub(crate) struct Watched {
 }
 
 impl Watched {
-    /// Blocks the thread.
+    /// Returns the shared snapshot if it is not older than the stream, and otherwise takes a new
+    /// one. Blocks the thread.
     pub(crate) fn snapshot(&self, shard: &ShardDriver) -> Arc<QueueSnapshot> {
         let shared = self.snapshots.0.lock().get(&shard.id).cloned();
-        if let Some(shared) = shared.filter(|shared| shared.taken >= self.stream_opened) {
+        if let Some(shared) = shared.filter(|shared| shared.taken_at >= self.stream_opened) {
             return shared;
         }
         let began = thread_time();
@@ -101,15 +102,16 @@ impl Watched {
         if snapshot.queues.len() < SHARED_QUEUES_MIN {
             return snapshot;
         }
+
         let lifetime = thread_time().saturating_sub(began) * LIFETIME_PER_COPY_TIME;
         let snapshots = Arc::clone(&self.snapshots);
         let id = shard.id;
-        let taken = snapshot.taken;
+        let taken_at = snapshot.taken_at;
         snapshots.0.lock().insert(id, Arc::clone(&snapshot));
         tokio::spawn(async move {
             tokio::time::sleep(lifetime).await;
-            let mut all = snapshots.0.lock();
-            all.retain(|of, shared| *of != id || shared.taken != taken);
+            let mut by_shard = snapshots.0.lock();
+            by_shard.retain(|shard_id, shared| *shard_id != id || shared.taken_at != taken_at);
         });
         snapshot
     }

@@ -30,7 +30,7 @@ use crate::http::response::rates::Rates;
     params(("streams" = Option<String>, Query, description = "`only` or `exclude`")),
     responses((status = 200, body = Listing<schemas::Queue>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
-    request.answer(all).await
+    request.answer(list_queues).await
 }
 
 /// Same as `/api/queues`.
@@ -48,7 +48,7 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
+fn list_queues(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     let snapshots: Vec<_> = request
         .shards
         .iter()
@@ -57,13 +57,14 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     let replicas: Vec<_> = request
         .shards
         .iter()
-        .map(|one| replicas(&request.node, one))
+        .map(|shard| replicas(&request.node, shard))
         .collect();
     let counter = StorageCounter::of(request);
+
     let mut items = Vec::new();
     let mut keys = Vec::new();
     for ((shard, snapshot), replicas) in request.shards.iter().zip(&snapshots).zip(&replicas) {
-        let own = || {
+        let shard_items = || {
             snapshot.queues().map(|(name, queue)| Item {
                 name,
                 shard,
@@ -75,15 +76,16 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
                 sort_key: None,
             })
         };
-        items.extend(own());
+        items.extend(shard_items());
         if let Some(field) = request.query.text("sort") {
-            let compute = || own().map(|item| item.sort_key(field)).collect();
+            let compute = || shard_items().map(|item| item.sort_key(field)).collect();
             keys.push(snapshot.sort_keys(field, compute));
         }
     }
     for (item, key) in items.iter_mut().zip(keys.iter().flat_map(|keys| &**keys)) {
         item.sort_key = Some(key);
     }
+
     match request.query.text("streams") {
         None => {}
         Some("only") => items.retain(|item| item.queue.stream.is_some()),
@@ -99,11 +101,11 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     responses((status = 200, body = schemas::Queue))))]
 pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Short)>) -> Reply {
     request
-        .answer(move |request, rates| one(request, rates, &name))
+        .answer(move |request, rates| queue_reply(request, rates, &name))
         .await
 }
 
-fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
+fn queue_reply(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
     let node = &request.node;
     let shard = request.shard()?;
     let queue = &find(shard, name)?;
@@ -119,38 +121,33 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
         sort_key: None,
     }
     .json();
-    let has_consumers = request.query.text("consumer_details") != Some("false");
-    let mut all: Vec<_> = has_consumers
-        .then(|| views::consumers_of(shard, name.as_bytes()))
-        .into_iter()
-        .flatten()
-        .collect();
-    if has_consumers {
-        all.extend(streams::as_consumers(node, shard, Some(name.as_bytes())));
+
+    let mut readers = Vec::new();
+    if request.query.text("consumer_details") != Some("false") {
+        readers.extend(views::consumers_of(shard, name.as_bytes()));
+        readers.extend(streams::as_consumers(node, shard, Some(name.as_bytes())));
     }
-    let tag = |is_it: fn(&&ConsumerView) -> bool| {
-        all.iter()
-            .map(|(one, _)| one)
-            .find(is_it)
-            .map(|one| text(&one.tag))
+    let tag = |predicate: fn(&ConsumerView) -> bool| {
+        let (consumer, _) = readers.iter().find(|(consumer, _)| predicate(consumer))?;
+        Some(text(&consumer.tag))
     };
-    let details: Value = all
+    let details: Value = readers
         .iter()
-        .map(|one| consumers::json(request, shard, one.clone()))
+        .map(|(consumer, progress)| consumers::json(request, shard, consumer.clone(), progress))
         .collect();
-    let more = json!({
+    let consumer_fields = json!({
         "consumer_details": details,
-        "exclusive_consumer_tag": tag(|one| one.exclusive),
-        "single_active_consumer_tag": tag(|one| one.single_active == Some(true)),
+        "exclusive_consumer_tag": tag(|consumer| consumer.exclusive),
+        "single_active_consumer_tag": tag(|consumer| consumer.single_active == Some(true)),
     });
-    extend(&mut object, more);
+    extend(&mut object, consumer_fields);
     if let Some(owner) = queue.owner.and_then(|id| views::connection(node, id)) {
         extend(
             &mut object,
             json!({ "owner_pid_details": connections::details(&owner) }),
         );
     }
-    request.query.one(object)
+    request.query.object(object)
 }
 
 #[derive(Deserialize)]
@@ -201,13 +198,16 @@ pub(crate) async fn declare(
     created(is_new)
 }
 
+/// Adds the `x-queue-type` argument, unless it is already present.
 fn with_type(arguments: Table, kind: Option<&str>) -> Table {
-    let Some(kind) =
-        kind.filter(|kind| !kind.is_empty() && arguments.find(TYPE.as_bytes()).is_none())
-    else {
+    let Some(kind) = kind else { return arguments };
+    if kind.is_empty() || arguments.find(QUEUE_TYPE_ARGUMENT.as_bytes()).is_some() {
         return arguments;
-    };
-    let more = TableBuilder::new().field(TYPE, menzil_model::Value::LongString(kind.as_bytes()));
+    }
+    let more = TableBuilder::new().field(
+        QUEUE_TYPE_ARGUMENT,
+        menzil_model::Value::LongString(kind.as_bytes()),
+    );
     Table::copy_from(&[arguments.as_bytes(), more.build().as_bytes()].concat()).unwrap_or(arguments)
 }
 
@@ -235,7 +235,7 @@ pub(crate) async fn delete(
             .is_none_or(|queue| queue.ready + queue.unsettled <= bound)
     };
     change
-        .carry_out(move |mut client| async move { client.ask_if(request, is_within_bound).await })
+        .execute(move |mut client| async move { client.ask_if(request, is_within_bound).await })
         .await?
         .ok_or_else(|| message_bound::exceeded(bound, 0))?;
     no_content()
@@ -260,7 +260,7 @@ pub(crate) fn find(shard: &ShardDriver, name: &Short) -> Result<QueueView, ApiEr
     found(shard.inspect(|shard| shard.view_queue(name.as_bytes())))
 }
 
-/// The fields of a virtual host's replicated queues. Null on a single node.
+/// Returns the fields of a virtual host's replicated queues. Null on a single node.
 fn replicas(node: &Node, shard: &ShardDriver) -> Value {
     vhost_status(node, shard.name.as_bytes()).map_or(Value::Null, |(_, group)| {
         json!({ "leader": host::node_name(), "members": group.members, "online": group.online })
@@ -285,7 +285,10 @@ impl Listed for Item<'_> {
     }
 
     fn json(&self) -> Value {
-        let mut object: Value = PLAIN.iter().map(|(field, of)| (*field, of(self))).collect();
+        let mut object: Value = SIMPLE_FIELDS
+            .iter()
+            .map(|(field, get)| (*field, get(self)))
+            .collect();
         let applied = self.policies.of_queue(&self.queue.definition);
         extend(
             &mut object,
@@ -321,8 +324,8 @@ impl Listed for Item<'_> {
     }
 
     fn field(&self, path: &str) -> Option<Value> {
-        match PLAIN.iter().find(|(field, _)| *field == path) {
-            Some((_, of)) => Some(of(self)),
+        match SIMPLE_FIELDS.iter().find(|(field, _)| *field == path) {
+            Some((_, get)) => Some(get(self)),
             None => MessageAges::field(path, || ages(self)).or_else(|| {
                 self.rates
                     .field(&Reading::of_queue(self.shard.id, self.queue), path)
@@ -331,7 +334,8 @@ impl Listed for Item<'_> {
     }
 }
 
-/// As in RabbitMQ, a quorum queue always reports one: clients take a missing field for no limit.
+/// Returns the `delivery_limit` field. As in RabbitMQ, a quorum queue always has it, because
+/// clients take a missing field for no limit.
 fn delivery_limit(queue: &QueueView) -> Option<Value> {
     match queue.delivery_limit() {
         Some(limit) => Some(limit.into()),
@@ -351,8 +355,9 @@ fn capacity(item: &Item<'_>) -> Value {
 
 type Field = (&'static str, fn(&Item<'_>) -> Value);
 
-/// One by one, for there may be 50,000 queues to sort by any of them.
-const PLAIN: [Field; 18] = [
+/// The fields that can be computed separately, so that sorting 50,000 queues by one of them is
+/// cheap.
+const SIMPLE_FIELDS: [Field; 18] = [
     ("name", |item| item.name.into()),
     ("vhost", |item| text(&item.shard.name).into()),
     ("node", |_| host::node_name().into()),
@@ -387,4 +392,4 @@ const PLAIN: [Field; 18] = [
     }),
 ];
 
-const TYPE: &str = "x-queue-type";
+const QUEUE_TYPE_ARGUMENT: &str = "x-queue-type";

@@ -83,7 +83,7 @@ pub(crate) async fn show(request: ReadRequest, Path((_, name)): Path<(String, Sh
         next_offset: summary.next_offset,
         first_time: summary.first_time_ms.map(timestamp),
         bytes: summary.bytes,
-        readers: readers.iter().map(|one| reader(&request, one)).collect(),
+        readers: readers.iter().map(|view| reader(&request, view)).collect(),
         stored_offsets: stored.collect(),
     })
 }
@@ -95,9 +95,10 @@ fn reader(request: &ReadRequest, view: &ReaderView) -> StreamReader {
             connection, number, ..
         } => (*connection, subscription_tag(*number)),
     };
-    let connection = views::connection(&request.node, connection).filter(|one| request.sees(one));
+    let connection =
+        views::connection(&request.node, connection).filter(|connection| request.sees(connection));
     StreamReader {
-        connection: connection.map(|one| one.name()),
+        connection: connection.map(|connection| connection.name()),
         consumer_tag,
         name: view.name.as_ref().map(text),
         active: view.is_active,
@@ -129,8 +130,9 @@ pub(crate) async fn tracking(
     Path((_, name)): Path<(String, Short)>,
 ) -> Reply {
     let view = committed_view(&request, &name).await?;
-    let by_name = |all: &[(Name, u64)]| {
-        all.iter()
+    let by_name = |entries: &[(Name, u64)]| {
+        entries
+            .iter()
             .map(|(name, number)| (text(name), *number))
             .collect()
     };
@@ -140,7 +142,7 @@ pub(crate) async fn tracking(
     })
 }
 
-/// Returns once the offsets in the view are on disk.
+/// Returns a view of the stream, once the offsets in it are on disk.
 async fn committed_view(request: &ReadRequest, name: &Short) -> Result<StreamView, ApiError> {
     let shard = request.shard()?;
     let view = shard.inspect(|shard| shard.view_stream(name.as_bytes()));
@@ -175,15 +177,15 @@ pub(crate) async fn truncate(
 ) -> Reply {
     check(&change, &name, Right::Configure).await?;
     let removed = commit(&change, |batch, touched| {
-        let Some(end) = batch
+        let Some(stream) = batch
             .shard()
             .view_queue(name.as_bytes())
             .and_then(|queue| queue.stream)
         else {
             return Err(no_stream(&change.shard, &name));
         };
-        if body.before > end.next_offset {
-            let end = end.next_offset;
+        if body.before > stream.next_offset {
+            let end = stream.next_offset;
             return Err(ApiError::bad_request(format_args!(
                 "before: the stream ends at offset {end}; use {end} to remove every message"
             )));
@@ -191,8 +193,9 @@ pub(crate) async fn truncate(
         Ok(batch
             .truncate_stream(name.as_bytes(), body.before, touched)
             .unwrap_or(0))
-    });
-    let removed = removed.await??;
+    })
+    .await??;
+
     let vhost = &change.shard.name;
     let stream = &name.name();
     let user = &change.caller.name();
@@ -247,9 +250,10 @@ pub(crate) async fn delete_offset(
     store(&change, &name, consumer.name(), None).await
 }
 
+/// Stores a consumer's offset, or removes it if `offset` is `None`.
 async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64>) -> Reply {
     check_offset_rights(change, name, &consumer).await?;
-    let stored = commit(change, |batch, touched| {
+    commit(change, |batch, touched| {
         let shard = batch.shard();
         let id = shard
             .stream_id(name.as_bytes())
@@ -259,19 +263,19 @@ async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64
         }
         let end = shard
             .view_queue(name.as_bytes())
-            .and_then(|one| one.stream)
-            .map_or(0, |one| one.next_offset);
+            .and_then(|queue| queue.stream)
+            .map_or(0, |stream| stream.next_offset);
         if offset.is_some_and(|offset| offset >= end) {
             return Err(ApiError::bad_request(format_args!(
                 "offset: it must be below the stream's next offset, {end}"
             )));
         }
-        let is_stored = batch.store_offset(id, consumer, offset, touched);
-        is_stored
-            .then_some(())
-            .ok_or_else(|| ApiError::unavailable("the disk is full"))
-    });
-    stored.await??;
+        if !batch.store_offset(id, consumer, offset, touched) {
+            return Err(ApiError::unavailable("the disk is full"));
+        }
+        Ok(())
+    })
+    .await??;
     no_content()
 }
 
@@ -281,13 +285,13 @@ async fn commit<T>(
     work: impl FnOnce(&mut Batch<'_>, &mut FlushList) -> T,
 ) -> Result<T, ApiError> {
     let mut touched = FlushList::new();
-    let done = work(&mut change.shard.batch(&change.node), &mut touched);
+    let result = work(&mut change.shard.batch(&change.node), &mut touched);
     change.node.flush(&mut touched);
     change.node.log.sync(&change.shard.marks).await?;
-    Ok(done)
+    Ok(result)
 }
 
-/// 401 unless the caller has the permission.
+/// Fails with 401 unless the caller has the permission.
 async fn check(change: &Change, stream: &Short, right: Right) -> Result<(), ApiError> {
     if change.may(Subject::Queue(stream.as_bytes(), right)).await? {
         return Ok(());
@@ -299,7 +303,7 @@ async fn check(change: &Change, stream: &Short, right: Right) -> Result<(), ApiE
     )))
 }
 
-/// 401 unless the caller may change the stored offset of this consumer.
+/// Fails with 401 unless the caller may change the stored offset of this consumer.
 async fn check_offset_rights(
     change: &Change,
     stream: &Short,

@@ -21,18 +21,20 @@ use crate::http::response::rates::Rates;
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
         .answer(|request, rates| {
-            // The other fields visit every queue.
+            // Computing the other fields would visit every queue.
             let wants_names = request.query.text("columns") == Some("name")
                 && request.query.text("sort").is_none();
             let led = request.shards.iter().map(|shard| {
                 if wants_names {
                     json!({ "name": text_of(shard.name.as_bytes()) })
                 } else {
-                    shown(&request.node, shard, rates)
+                    with_statistics(&request.node, shard, rates)
                 }
             });
             let missing = request.query.part().map_or(&[][..], |part| &part.missing);
-            let missing = missing.iter().map(|name| described(&request.node, name));
+            let missing = missing
+                .iter()
+                .map(|name| catalog_fields(&request.node, name));
             request.query.list(led.chain(missing).collect())
         })
         .await
@@ -46,18 +48,18 @@ pub(crate) async fn show(request: ReadRequest) -> Reply {
         .answer(|request, rates| {
             request
                 .query
-                .one(shown(&request.node, request.shard()?, rates))
+                .object(with_statistics(&request.node, request.shard()?, rates))
         })
         .await
 }
 
-fn shown(node: &Node, shard: &ShardDriver, rates: &Rates<'_>) -> Value {
-    let mut object = described(node, &shard.name);
+fn with_statistics(node: &Node, shard: &ShardDriver, rates: &Rates<'_>) -> Value {
+    let mut object = catalog_fields(node, &shard.name);
     rates.add_of_virtual_host(&mut object, shard);
     object
 }
 
-fn described(node: &Node, name: &Name) -> Value {
+fn catalog_fields(node: &Node, name: &Name) -> Value {
     let catalog = node.catalog.read();
     let vhost = catalog.vhost(name.as_bytes());
     json!({
@@ -72,7 +74,8 @@ fn described(node: &Node, name: &Name) -> Value {
     })
 }
 
-/// Every node that reaches the leader serves a virtual host, with or without a replica.
+/// Returns the state of a virtual host on each node. Every node that reaches the leader serves it,
+/// with or without a replica.
 fn cluster_state(node: &Node, vhost: &[u8]) -> Value {
     let Some(cluster) = &node.cluster else {
         return json!({ host::node_name(): "running" });
@@ -126,19 +129,19 @@ pub(crate) async fn put(
     Path(vhost): Path<String>,
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
-    let own_user = caller.identity.stamp.map(|_| caller.name());
+    let internal_user = caller.identity.stamp.map(|_| caller.name());
     let name = vhost.clone();
     let is_new = change(Arc::clone(&node), caller, move |draft| {
         let is_new = draft.add_vhost(&vhost)?;
-        body.enter(draft, &vhost)?;
-        if let Some(user) = own_user.filter(|_| is_new) {
+        body.apply(draft, &vhost)?;
+        if is_new && let Some(user) = internal_user {
             draft.set_permission(&user, &vhost, Permission::everything())?;
         }
         Ok(is_new)
     })
     .await?;
-    if let Some(cluster) = node.cluster.as_ref().filter(|_| is_new) {
-        // It exists even if the election takes longer; its clients then wait themselves.
+    if is_new && let Some(cluster) = &node.cluster {
+        // The virtual host exists even if the election takes longer. Its clients then wait for it.
         let _ = cluster
             .wait_for(TIMEOUT, || cluster.leader_of(name.as_bytes()))
             .await;
@@ -159,13 +162,13 @@ pub(crate) async fn patch(
     Path(vhost): Path<String>,
     Body(body): Body<VirtualHostBody>,
 ) -> Reply {
-    change(node, caller, move |draft| body.enter(draft, &vhost)).await?;
+    change(node, caller, move |draft| body.apply(draft, &vhost)).await?;
     no_content()
 }
 
 impl VirtualHostBody {
-    fn enter(self, draft: &mut CatalogDraft<'_>, vhost: &str) -> Result<(), ChangeError> {
-        let said = Description {
+    fn apply(self, draft: &mut CatalogDraft<'_>, vhost: &str) -> Result<(), ChangeError> {
+        let description = Description {
             description: self.description,
             tags: self.tags,
             default_queue_type: self.default_queue_type,
@@ -173,7 +176,7 @@ impl VirtualHostBody {
             tracing: self.tracing.map(|flag| flag.0),
         };
         draft.describe_vhost(vhost, &self.metadata.unwrap_or_default())?;
-        draft.describe_vhost(vhost, &said)
+        draft.describe_vhost(vhost, &description)
     }
 }
 
@@ -250,7 +253,7 @@ pub(crate) async fn start(
     caller: Caller,
     Path((vhost, name)): Path<(String, String)>,
 ) -> Reply {
-    caller.check_enters(&node, &vhost)?;
+    caller.check_vhost_access(&node, &vhost)?;
     check_node(&caller, &name)?;
     no_content()
 }

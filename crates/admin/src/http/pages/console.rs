@@ -28,14 +28,13 @@ pub(crate) async fn page() -> Reply {
     Ok((headers, file.data).into_response())
 }
 
-/// An asset's name contains a hash of its content, so browsers may keep it.
+/// Serves an asset. Its name contains a hash of its content, so browsers may cache it.
 pub(crate) async fn asset(Path(name): Path<String>, request: HeaderMap) -> Reply {
     let path = format!("assets/{name}");
-    let is_listed = Bundle::iter().any(|listed| listed == path);
-    let file = is_listed
-        .then(|| Bundle::get(&path))
-        .flatten()
-        .ok_or_else(ApiError::not_found)?;
+    if !Bundle::iter().any(|listed| listed == path) {
+        return Err(ApiError::not_found());
+    }
+    let file = Bundle::get(&path).ok_or_else(ApiError::not_found)?;
     let content_type = match name.rsplit('.').next() {
         Some("js") => "text/javascript; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
@@ -57,20 +56,24 @@ fn accepts_gzip(request: &HeaderMap) -> bool {
     let accepted = request
         .get(header::ACCEPT_ENCODING)
         .and_then(|value| value.to_str().ok());
-    accepted.is_some_and(|all| all.split(',').any(|one| one.trim() == "gzip"))
+    accepted.is_some_and(|encodings| {
+        encodings
+            .split(',')
+            .any(|encoding| encoding.trim() == "gzip")
+    })
 }
 
-/// Each file is compressed once, when it is first requested.
+/// Compresses a file when it is first requested, and caches the result.
 fn compressed(path: String, file: &EmbeddedFile) -> Result<Bytes, ApiError> {
     static COMPRESSED: Mutex<BTreeMap<String, Bytes>> = Mutex::new(BTreeMap::new());
-    let mut all = COMPRESSED.lock();
-    if let Some(known) = all.get(&path) {
+    let mut cache = COMPRESSED.lock();
+    if let Some(known) = cache.get(&path) {
         return Ok(known.clone());
     }
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
     encoder.write_all(&file.data).map_err(ApiError::internal)?;
     let bytes = Bytes::from(encoder.finish().map_err(ApiError::internal)?);
-    all.insert(path, bytes.clone());
+    cache.insert(path, bytes.clone());
     Ok(bytes)
 }
 

@@ -17,8 +17,8 @@ use crate::http::Admin;
 use crate::http::access::caller::Caller;
 use crate::http::response::error::ApiError;
 
-/// A JSON object of at most 1 MiB. No body is `{}`. The content type is not looked at, for
-/// `curl -d` says that it sends a form.
+/// Extracts a JSON object of at most 1 MiB. An empty body counts as `{}`. The content type is
+/// ignored, because `curl -d` declares a form.
 pub(crate) struct Body<T>(pub(crate) T);
 
 impl<T: DeserializeOwned> FromRequest<Admin> for Body<T> {
@@ -29,23 +29,24 @@ impl<T: DeserializeOwned> FromRequest<Admin> for Body<T> {
     }
 }
 
-/// Holds a request's body until the answer, for what was parsed of it takes memory as long.
+/// Keeps a request's body and its memory reservation until the response is ready, because the
+/// parsed values use memory for that long.
 #[derive(Clone, Default)]
-pub(crate) struct Kept(Arc<OnceLock<Bytes>>);
+pub(crate) struct CachedBody(Arc<OnceLock<Bytes>>);
 
-/// A body with its share of memory.
-struct Counted {
+/// A body with its memory reservation.
+struct ReservedBytes {
     bytes: Vec<u8>,
     _reservation: Option<Reservation>,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-/// The error names the field.
+/// Parses a JSON object. An error names the invalid field.
 pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let bytes = match bytes.trim_ascii() {
         b"" | b"null" => b"{}",
@@ -58,7 +59,7 @@ pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     };
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let parsed = serde_path_to_error::deserialize(&mut reader).map_err(|error| {
-        // `null` in the place of a word is told as an error of syntax.
+        // serde_json reports `null` in place of an enum variant as a syntax error.
         if error.inner().is_data() || serde_json::from_slice::<serde::de::IgnoredAny>(bytes).is_ok()
         {
             ApiError::bad_request(error)
@@ -74,7 +75,8 @@ fn not_json(error: &serde_json::Error) -> ApiError {
     ApiError::bad_request(format_args!("not_json: {error}"))
 }
 
-/// [`read_bounded`], and 401 where the caller has lost its rights while it took its time.
+/// Reads a body with [`read_bounded`]. Fails with 401 if the caller lost its login or a tag while
+/// the body arrived.
 pub(crate) async fn read_body(
     node: &Node,
     request: Request,
@@ -90,27 +92,30 @@ pub(crate) async fn read_body(
     } else {
         bytes_max.min(node.settings.http_body_bytes_max.as_usize())
     };
-    // The guards have read it, and have reserved its memory.
-    if let Some(Kept(kept)) = parts.extensions.get()
-        && let Some(bytes) = kept.get().filter(|bytes| bytes.len() <= limit)
+
+    // The route's guards may already have read the body and reserved its memory.
+    if let Some(CachedBody(cached)) = parts.extensions.get()
+        && let Some(bytes) = cached.get().filter(|bytes| bytes.len() <= limit)
     {
-        caller.confirm(node)?;
+        caller.revalidate(node)?;
         return Ok(bytes.clone());
     }
+
     let bytes = read_bounded(
         body,
         limit,
         Some(Reservation::new(&caller.quota, bytes_max)),
     )
     .await?;
-    caller.confirm(node)?;
-    if let Some(Kept(kept)) = parts.extensions.get() {
-        kept.get_or_init(|| bytes.clone());
+    caller.revalidate(node)?;
+    if let Some(CachedBody(cached)) = parts.extensions.get() {
+        cached.get_or_init(|| bytes.clone());
     }
     Ok(bytes)
 }
 
-/// A whole body: 413 where it has more bytes than that, 408 where it trickles. See [`Reservation`] too.
+/// Reads a whole body. Fails with 413 if it exceeds `bytes_max`, with 408 if it arrives too slowly,
+/// or with the error of [`Reservation::grow`].
 pub(crate) async fn read_bounded(
     mut body: axum::body::Body,
     bytes_max: usize,
@@ -130,13 +135,15 @@ pub(crate) async fn read_bounded(
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(too_large());
     }
-    let began = Instant::now();
+
+    let started_at = Instant::now();
     let mut bytes = Vec::new();
     loop {
-        let earned = Duration::from_secs(bytes.len() as u64 / BYTES_A_SECOND_MIN);
-        let deadline = (began + earned).min(Instant::now()) + TIMEOUT;
+        // The client must keep up a minimum average rate, and must never pause for `TIMEOUT`.
+        let allowance = Duration::from_secs(bytes.len() as u64 / BYTES_PER_SECOND_MIN);
+        let deadline = (started_at + allowance).min(Instant::now()) + TIMEOUT;
         let Some(frame) = timeout_at(deadline, body.frame()).await.map_err(too_slow)? else {
-            return Ok(Bytes::from_owner(Counted {
+            return Ok(Bytes::from_owner(ReservedBytes {
                 bytes,
                 _reservation: reservation,
             }));
@@ -155,4 +162,4 @@ pub(crate) async fn read_bounded(
 
 pub(crate) const JSON_BYTES_MAX: usize = 1 << 20;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
-pub(crate) const BYTES_A_SECOND_MIN: u64 = 8 << 10;
+pub(crate) const BYTES_PER_SECOND_MIN: u64 = 8 << 10;

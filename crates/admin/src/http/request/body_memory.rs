@@ -12,102 +12,112 @@ use crate::definitions::CONTENT_BYTES_MAX;
 use crate::http::response::error::ApiError;
 use crate::http::transport::quota::Quota;
 
-/// Of the process, as memory is.
-static BYTES: Semaphore = Semaphore::const_new(TOGETHER_BYTES_MAX);
-/// Definitions may need more than that, and have their own: other users keep no import out.
-static BYTES_OF_DEFINITIONS: Semaphore = Semaphore::const_new(TOGETHER_BYTES_MAX);
+/// The budget that all request bodies in the process share.
+static SHARED_BUDGET: Semaphore = Semaphore::const_new(TOTAL_BYTES_MAX);
+/// Definitions have a separate budget, because they can be large and other users must not block an
+/// import.
+static DEFINITIONS_BUDGET: Semaphore = Semaphore::const_new(TOTAL_BYTES_MAX);
 
-/// What one body has of the budget, until it is dropped.
+/// The memory reserved for one body. Dropping the reservation releases it.
 pub(crate) struct Reservation {
-    /// Its user's part of the budget. Definitions have none: only administrators send them.
-    own: Option<Arc<Semaphore>>,
-    together: &'static Semaphore,
+    /// The user's share of the budget. It is `None` for definitions, which only administrators
+    /// send.
+    user_budget: Option<Arc<Semaphore>>,
+    total_budget: &'static Semaphore,
     text_bytes: usize,
+    /// The estimated size of the parsed objects, arrays and values.
     tree_bytes: usize,
-    within: Within,
-    /// Of each of the two.
-    taken_bytes: usize,
+    state: ScanState,
+    /// The amount that is reserved in each of the two budgets.
+    reserved_bytes: usize,
 }
 
+/// The position of the scanner: outside a JSON string, inside one, or after a backslash.
 #[derive(Clone, Copy)]
-enum Within {
+enum ScanState {
     Structure,
     Text,
     Escape,
 }
 
 impl Reservation {
-    /// For a body that may be so long.
+    /// Creates an empty reservation. `bytes_max` is the route's limit, which selects the budget.
     pub(crate) fn new(quota: &Quota, bytes_max: usize) -> Self {
-        let (own, together) = if bytes_max == CONTENT_BYTES_MAX {
-            (None, &BYTES_OF_DEFINITIONS)
+        let (user_budget, total_budget) = if bytes_max == CONTENT_BYTES_MAX {
+            (None, &DEFINITIONS_BUDGET)
         } else {
-            (Some(Arc::clone(&quota.body_bytes)), &BYTES)
+            (Some(Arc::clone(&quota.body_bytes)), &SHARED_BUDGET)
         };
         Self {
-            own,
-            together,
+            user_budget,
+            total_budget,
             text_bytes: 0,
             tree_bytes: 0,
-            within: Within::Structure,
-            taken_bytes: 0,
+            state: ScanState::Structure,
+            reserved_bytes: 0,
         }
     }
 
-    /// More of the body: 413 where it is too much by itself, 503 where it is with the others.
+    /// Reserves memory for the next part of the body. Fails with 413 if the body alone is too
+    /// complex, and with 503 if other requests have used up the budget.
     pub(crate) fn grow(&mut self, data: &[u8]) -> Result<(), ApiError> {
-        self.weigh(data);
-        let (most, earned) = if self.own.is_none() {
+        self.estimate(data);
+        let (budget_bytes, extra_tree_bytes) = if self.user_budget.is_none() {
             (
-                TOGETHER_BYTES_MAX,
+                TOTAL_BYTES_MAX,
                 self.text_bytes.saturating_mul(TREE_PER_BYTE_OF_DEFINITIONS),
             )
         } else {
-            (OF_A_USER_BYTES_MAX, 0)
+            (USER_BYTES_MAX, 0)
         };
-        if self.tree_bytes.saturating_sub(earned) > TREE_BYTES_MAX {
+        if self.tree_bytes.saturating_sub(extra_tree_bytes) > TREE_BYTES_MAX {
             return Err(ApiError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 "payload_too_large",
                 "the request body has too many objects, arrays and values; split it into several requests",
             ));
         }
+
         let needed = self
             .tree_bytes
             .saturating_add(self.text_bytes * COPIES_OF_TEXT);
-        // What is larger than the budget takes all of it, and is alone.
-        let needed = needed.saturating_sub(FREE_BYTES).min(most);
-        let more = u32::try_from(needed - self.taken_bytes).unwrap_or(u32::MAX);
+        // A body that exceeds the budget reserves all of it, and so runs alone.
+        let needed = needed.saturating_sub(UNCOUNTED_BYTES).min(budget_bytes);
+        let additional = u32::try_from(needed - self.reserved_bytes).unwrap_or(u32::MAX);
         let busy =
             |_| ApiError::unavailable("too many large requests are in progress; try again later");
-        let own = self
-            .own
+        let user_permit = self
+            .user_budget
             .as_ref()
-            .map(|own| own.try_acquire_many(more))
+            .map(|budget| budget.try_acquire_many(additional))
             .transpose()
             .map_err(busy)?;
-        self.together.try_acquire_many(more).map_err(busy)?.forget();
-        if let Some(own) = own {
-            own.forget();
+        self.total_budget
+            .try_acquire_many(additional)
+            .map_err(busy)?
+            .forget();
+        if let Some(user_permit) = user_permit {
+            user_permit.forget();
         }
-        self.taken_bytes = needed;
+        self.reserved_bytes = needed;
         Ok(())
     }
 
-    fn weigh(&mut self, data: &[u8]) {
+    fn estimate(&mut self, data: &[u8]) {
         self.text_bytes += data.len();
         for byte in data {
-            let (within, bytes) = match (self.within, byte) {
-                // No text has a line end, so the head of a form hides nothing of its file.
-                (_, b'\n') | (Within::Text, b'"') => (Within::Structure, 0),
-                (Within::Text, b'\\') => (Within::Escape, 0),
-                (Within::Text | Within::Escape, _) | (_, b'"') => (Within::Text, 0),
-                (_, b'{') => (Within::Structure, OBJECT_BYTES),
-                (_, b'[') => (Within::Structure, 2 * VALUE_BYTES),
-                (_, b',') => (Within::Structure, VALUE_BYTES),
-                _ => (Within::Structure, 0),
+            let (state, bytes) = match (self.state, byte) {
+                // A JSON string contains no line break. Resetting here keeps a quote in the headers
+                // of a form from hiding the structure of its file.
+                (_, b'\n') | (ScanState::Text, b'"') => (ScanState::Structure, 0),
+                (ScanState::Text, b'\\') => (ScanState::Escape, 0),
+                (ScanState::Text | ScanState::Escape, _) | (_, b'"') => (ScanState::Text, 0),
+                (_, b'{') => (ScanState::Structure, OBJECT_BYTES),
+                (_, b'[') => (ScanState::Structure, 2 * VALUE_BYTES),
+                (_, b',') => (ScanState::Structure, VALUE_BYTES),
+                _ => (ScanState::Structure, 0),
             };
-            self.within = within;
+            self.state = state;
             self.tree_bytes = self.tree_bytes.saturating_add(bytes);
         }
     }
@@ -115,24 +125,26 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.together.add_permits(self.taken_bytes);
-        if let Some(own) = &self.own {
-            own.add_permits(self.taken_bytes);
+        self.total_budget.add_permits(self.reserved_bytes);
+        if let Some(user_budget) = &self.user_budget {
+            user_budget.add_permits(self.reserved_bytes);
         }
     }
 }
 
-/// A node of a `BTreeMap`, however empty.
+/// The size of a `BTreeMap` node, even if it is nearly empty.
 const OBJECT_BYTES: usize = 640;
-/// A place in a list that has just doubled.
+/// The size of an element in a vector whose capacity has just doubled.
 const VALUE_BYTES: usize = 64;
-/// As it came, parsed, and decoded.
+/// Text is held in its received, parsed and decoded forms.
 const COPIES_OF_TEXT: usize = 3;
 const TREE_BYTES_MAX: usize = 8 << 20;
-/// An export without spaces is reckoned at about 15, and takes less: most of it is in structs.
+/// The estimate for a compact export is about 15 bytes per byte. The real use is lower, because
+/// most of it is parsed into structs.
 const TREE_PER_BYTE_OF_DEFINITIONS: usize = 32;
-const TOGETHER_BYTES_MAX: usize = 128 << 20;
-/// The largest publish fits, and another user's beside it.
-pub(crate) const OF_A_USER_BYTES_MAX: usize = TOGETHER_BYTES_MAX / 2;
-/// Usual requests are never refused for others; the number of connections bounds them.
-const FREE_BYTES: usize = 32 << 10;
+const TOTAL_BYTES_MAX: usize = 128 << 20;
+/// This leaves room for the largest publish of two users at once.
+pub(crate) const USER_BYTES_MAX: usize = TOTAL_BYTES_MAX / 2;
+/// Small requests are never refused because of other requests. The connection limit bounds their
+/// memory.
+const UNCOUNTED_BYTES: usize = 32 << 10;

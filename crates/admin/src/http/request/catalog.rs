@@ -7,7 +7,7 @@ use menzil_node::metadata::changes::{self, CatalogDraft, ChangeError};
 use super::change::missing;
 use crate::http::prelude::*;
 
-/// Changes the catalog in the caller's name; what it may change the handler has checked.
+/// Changes the catalog on behalf of the caller. The handler must have checked the permissions.
 pub(crate) async fn change<T: Send + 'static>(
     node: Arc<Node>,
     caller: Caller,
@@ -23,21 +23,23 @@ pub(crate) async fn creator(
     caller: &Caller,
     check: impl FnOnce(&Node, &Owner) -> Result<(), Denial> + Send + 'static,
 ) -> Result<Option<String>, ApiError> {
-    let (node, owner) = (
-        Arc::clone(node),
-        Owner::present(&node.users, &caller.identity),
-    );
+    let owner = Owner::present(&node.users, &caller.identity);
+    let node = Arc::clone(node);
     let creator = owner.creator()?;
     blocking(move || Ok(check(&node, &owner)?)).await?;
     Ok(creator)
 }
 
-/// Of a removal: 404 unless it was there.
-pub(crate) fn removed(was_there: bool) -> Result<(), ChangeError> {
-    was_there.then_some(()).ok_or(ChangeError::Absent)
+/// Converts the result of a removal into an error (404) if the object did not exist.
+pub(crate) fn removed(existed: bool) -> Result<(), ChangeError> {
+    if existed {
+        Ok(())
+    } else {
+        Err(ChangeError::Absent)
+    }
 }
 
-/// Where something is to be put into a virtual host that is not there.
+/// Returns the error for a change to a virtual host that does not exist.
 pub(crate) fn vhost_not_found() -> ApiError {
     missing("vhost_not_found")
 }
@@ -63,7 +65,7 @@ impl From<ChangeError> for ApiError {
 impl From<Denial> for ApiError {
     fn from(denial: Denial) -> Self {
         match denial {
-            Denial::Refused(why) => Self::not_authorised(why),
+            Denial::Refused(reason) => Self::not_authorised(reason),
             Denial::Unreachable => LoginRefused::Unreachable.into(),
         }
     }

@@ -17,7 +17,7 @@ use super::read_request::{found, vhost_of};
 use crate::http::prelude::*;
 use crate::http::{Admin, budget};
 
-/// Who asks, in the path's `{vhost}`.
+/// The context of a change: the caller, and the virtual host that the path names.
 #[derive(Clone)]
 pub(crate) struct Change {
     pub(crate) node: Arc<Node>,
@@ -47,26 +47,26 @@ impl FromRequestParts<Admin> for Change {
 }
 
 impl Change {
-    /// Whether the caller has a permission in the virtual host.
+    /// Returns whether the caller has a permission in the virtual host.
     pub(crate) async fn may(&self, subject: Subject<'_>) -> Result<bool, ApiError> {
-        let ask = PermissionCheck {
+        let check = PermissionCheck {
             subject,
             ..PermissionCheck::virtual_host(self.shard.name.as_bytes())
         };
-        let answer = self.caller.identity.may(&self.node.users, ask).await;
-        Ok(answer.ok_or(LoginRefused::Unreachable)?)
+        let is_allowed = self.caller.identity.may(&self.node.users, check).await;
+        Ok(is_allowed.ok_or(LoginRefused::Unreachable)?)
     }
 
-    /// Makes one request, and answers 204.
+    /// Executes one request and responds with 204.
     pub(crate) async fn ask(self, request: Request) -> Reply {
         let work = |mut client: Client| async move { client.ask(request).await };
-        self.carry_out(work).await?;
+        self.execute(work).await?;
         no_content()
     }
 
     /// Runs `work` with the caller's permissions, and returns once everything it did is on disk.
     /// It runs to its end even if the HTTP client disconnects.
-    pub(crate) async fn carry_out<
+    pub(crate) async fn execute<
         T: Send + 'static,
         F: Future<Output = Result<T, Failure>> + Send,
     >(
@@ -80,12 +80,12 @@ impl Change {
             let mut client = Client::open(self.node, self.shard, &self.caller.identity).await?;
             client.set_reader(reader.clone());
             let _attribution = client.attribute_to(self.caller.actor());
-            let done = work(client).await;
+            let result = work(client).await;
             if let Some(reader) = reader {
                 reader.end_turn();
             }
             node.log.sync(&marks).await?;
-            done
+            result
         });
         task.await
             .map_err(ApiError::internal)?
@@ -93,19 +93,19 @@ impl Change {
     }
 }
 
-/// 404 for what a request names beside its own object.
+/// Returns a 404 with a reason, for a missing object that the request refers to.
 pub(crate) fn missing(reason: &str) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "not_found", reason)
 }
 
-/// The virtual host, or 404. The caller's access to it is not checked.
+/// Returns the virtual host, or fails with 404. The caller's access to it is not checked.
 pub(crate) fn existing_shard(node: &Node, vhost: &str) -> Result<Arc<ShardDriver>, ApiError> {
     node.shards
         .get(vhost.as_bytes())
         .ok_or_else(|| missing(&unknown_vhost(vhost)))
 }
 
-/// 404 for a queue or exchange.
+/// Returns a 404 that names a missing queue, exchange or other object.
 pub(crate) fn missing_object(kind: &str, name: &[u8], vhost: &str) -> ApiError {
     let name = Escaped(name);
     let vhost = Escaped(vhost.as_bytes());
@@ -115,8 +115,8 @@ pub(crate) fn missing_object(kind: &str, name: &[u8], vhost: &str) -> ApiError {
 }
 
 impl From<NotLeader> for ApiError {
-    fn from(why: NotLeader) -> Self {
-        Self::unavailable(why)
+    fn from(reason: NotLeader) -> Self {
+        Self::unavailable(reason)
     }
 }
 
@@ -124,7 +124,7 @@ impl From<Failure> for ApiError {
     fn from(failure: Failure) -> Self {
         let violation = match failure {
             Failure::Refused(violation) => violation,
-            Failure::Unavailable(why) => return Self::unavailable(why),
+            Failure::Unavailable(reason) => return Self::unavailable(reason),
         };
         let reason = text_of(&violation.detail);
         if violation.code == Code::NotFound {

@@ -51,7 +51,7 @@ impl Short {
         Name::cut(self.as_bytes())
     }
 
-    /// In a path the default exchange is `amq.default`.
+    /// Returns the exchange name. In a path, `amq.default` stands for the default exchange.
     pub(crate) fn exchange(&self) -> Name {
         if self.0 == "amq.default" {
             Name::empty()
@@ -60,7 +60,8 @@ impl Short {
         }
     }
 
-    /// Of what is to be declared. AMQP takes line ends out of names, and could not reach it.
+    /// Validates the name of a new object. AMQP strips line breaks from names, so its clients could
+    /// not use a name that contains one.
     pub(crate) fn check_new(&self) -> Result<(), ApiError> {
         if self.0.contains(['\r', '\n']) {
             return Err(ApiError::bad_request("name: must not contain a line break"));
@@ -73,9 +74,10 @@ impl TryFrom<String> for Short {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        (text.len() <= Name::BYTES_MAX)
-            .then_some(Self(text))
-            .ok_or("a name or key must not exceed 255 bytes")
+        if text.len() > Name::BYTES_MAX {
+            return Err("a name or key must not exceed 255 bytes");
+        }
+        Ok(Self(text))
     }
 }
 
@@ -109,22 +111,24 @@ impl TryFrom<Map<String, Value>> for Rest {
     type Error = String;
 
     fn try_from(fields: Map<String, Value>) -> Result<Self, String> {
-        match fields.keys().find(|key| !is_passed_over(key)) {
+        match fields.keys().find(|key| !is_ignored(key)) {
             Some(key) => Err(format!("unknown field `{key}`")),
             None => Ok(Self {}),
         }
     }
 }
 
-fn is_passed_over(key: &str) -> bool {
-    REPEATED.contains(&key)
-        || OBSERVED.contains(&key)
+fn is_ignored(key: &str) -> bool {
+    IDENTIFYING_FIELDS.contains(&key)
+        || READ_ONLY_FIELDS.contains(&key)
         || key.ends_with("_details")
-        || FIGURES.iter().any(|start| key.starts_with(start))
+        || STATISTIC_PREFIXES
+            .iter()
+            .any(|prefix| key.starts_with(prefix))
 }
 
-/// How the names of figures begin.
-const FIGURES: [&str; 7] = [
+/// The prefixes of the statistics in a `GET` response.
+const STATISTIC_PREFIXES: [&str; 7] = [
     "growth_",
     "oldest_",
     "messages",
@@ -134,7 +138,7 @@ const FIGURES: [&str; 7] = [
     "send_",
 ];
 
-const OBSERVED: [&str; 21] = [
+const READ_ONLY_FIELDS: [&str; 21] = [
     "cluster_state",
     "created_by",
     "consumer_capacity",
@@ -158,7 +162,7 @@ const OBSERVED: [&str; 21] = [
     "usage",
 ];
 
-const REPEATED: [&str; 13] = [
+const IDENTIFYING_FIELDS: [&str; 13] = [
     "user",
     "username",
     "component",

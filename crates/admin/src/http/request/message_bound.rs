@@ -4,7 +4,8 @@ use crate::http::prelude::*;
 
 pub(crate) const OPTION: &str = "if-messages-at-most";
 
-/// The most messages that the request may destroy. An empty value is refused rather than ignored.
+/// Returns the maximum number of messages that the request may destroy. An empty value is refused
+/// rather than ignored.
 pub(crate) fn of(query: &Query) -> Result<u64, ApiError> {
     query.all(OPTION).try_fold(u64::MAX, |bound, value| {
         let given: u64 = value.parse().map_err(|_| {
@@ -14,6 +15,7 @@ pub(crate) fn of(query: &Query) -> Result<u64, ApiError> {
     })
 }
 
+/// Returns the 409 for a deletion that exceeded the bound after removing `deleted` messages.
 pub(crate) fn exceeded(bound: u64, deleted: usize) -> ApiError {
     let outcome = match deleted {
         0 => "nothing was deleted".to_owned(),

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use crate::http::response::error::ApiError;
 use crate::http::response::list::Part;
 
-/// axum's, with an error in JSON.
+/// Like axum's `Path` extractor, but reports errors as JSON.
 pub(crate) struct Path<T>(pub(crate) T);
 
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {
@@ -23,45 +23,53 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T>
     }
 }
 
-/// The options behind `?`. Unknown ones are ignored, unless `routes::options` refuses them.
+/// The options in a query string. Unknown options are ignored, unless `routes::options` refuses
+/// them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Query(Vec<(String, String)>, Option<Part>);
+pub(crate) struct Query {
+    pairs: Vec<(String, String)>,
+    part: Option<Part>,
+}
 
 impl Query {
-    /// Of a query string or a form.
+    /// Parses a query string or a URL-encoded form.
     pub(crate) fn parse(encoded: &[u8]) -> Self {
-        Self(form_urlencoded::parse(encoded).into_owned().collect(), None)
+        Self {
+            pairs: form_urlencoded::parse(encoded).into_owned().collect(),
+            part: None,
+        }
     }
 
-    /// `None` unless this node's list is merged with those of others.
+    /// Returns the [`Part`] if this node's list will be merged with the lists of other nodes.
     pub(crate) fn part(&self) -> Option<&Part> {
-        self.1.as_ref()
+        self.part.as_ref()
     }
 
     pub(crate) fn pairs(&self) -> &[(String, String)] {
-        &self.0
+        &self.pairs
     }
 
-    /// Every value of an option.
+    /// Returns every value of an option.
     pub(crate) fn all(&self, key: &str) -> impl Iterator<Item = &str> {
-        self.0
+        self.pairs
             .iter()
-            .filter(move |(one, _)| one == key)
+            .filter(move |(name, _)| name == key)
             .map(|(_, value)| value.as_str())
     }
 
-    /// The first that is not empty.
+    /// Returns the first non-empty value of an option.
     pub(crate) fn text(&self, key: &str) -> Option<&str> {
         self.all(key).find(|value| !value.is_empty())
     }
 
-    /// Whether it is `true`.
+    /// Returns whether any value of the option is `true`.
     pub(crate) fn flag(&self, key: &str) -> bool {
         self.all(key)
             .any(|value| value.eq_ignore_ascii_case("true"))
     }
 
-    /// As [`Query::flag`], of one that keeps something from being deleted: a slip is 400, not no.
+    /// Like [`Query::flag`], for an option that guards against a deletion. A mistyped value fails
+    /// with 400 instead of counting as false.
     pub(crate) fn condition(&self, key: &str) -> Result<bool, ApiError> {
         let is_set = self.flag(key);
         if is_set
@@ -76,7 +84,7 @@ impl Query {
         )))
     }
 
-    /// 400 where it is there and no whole number.
+    /// Parses an option as a non-negative integer. An invalid value fails with 400.
     pub(crate) fn number(&self, key: &str) -> Result<Option<u64>, ApiError> {
         self.text(key).map(str::parse).transpose().map_err(|_| {
             ApiError::bad_request(format_args!("{key}: expected a non-negative integer"))
@@ -88,7 +96,8 @@ impl<S: Sync> FromRequestParts<S> for Query {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        let Self(options, _) = Self::parse(parts.uri.query().unwrap_or_default().as_bytes());
-        Ok(Self(options, parts.extensions.get().cloned()))
+        let mut query = Self::parse(parts.uri.query().unwrap_or_default().as_bytes());
+        query.part = parts.extensions.get().cloned();
+        Ok(query)
     }
 }

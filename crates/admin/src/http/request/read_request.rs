@@ -15,13 +15,14 @@ use crate::http::objects::queue_snapshot::{QueueSnapshot, Watched};
 use crate::http::prelude::*;
 use crate::http::response::rates::Rates;
 
-/// Who asks, for what, and where: in the path's `{vhost}`, else in all that the caller sees.
+/// The context of a read: the caller, the query and the virtual hosts to read.
 pub(crate) struct ReadRequest {
     pub(crate) node: Arc<Node>,
     pub(crate) history: Arc<crate::history::History>,
     pub(crate) doctor: Arc<crate::doctor::Doctor>,
     pub(crate) caller: Caller,
     pub(crate) query: Query,
+    /// The virtual host that the path names, or else all that are visible to the caller.
     pub(crate) shards: Vec<Arc<ShardDriver>>,
     watched: Option<Watched>,
 }
@@ -33,8 +34,8 @@ impl FromRequestParts<Admin> for ReadRequest {
         let caller = Caller::from_request_parts(parts, admin).await?;
         let Ok(query) = Query::from_request_parts(parts, admin).await;
         let shards = match vhost_of(parts).await? {
-            Some(vhost) => vec![caller.seen_shard(&admin.node, &vhost)?],
-            None => caller.seen_shards(&admin.node),
+            Some(vhost) => vec![caller.visible_shard(&admin.node, &vhost)?],
+            None => caller.visible_shards(&admin.node),
         };
         Ok(Self {
             node: Arc::clone(&admin.node),
@@ -48,33 +49,34 @@ impl FromRequestParts<Admin> for ReadRequest {
     }
 }
 
-/// The path's `{vhost}`.
+/// Returns the `{vhost}` parameter of the path, if the route has one.
 pub(crate) async fn vhost_of(parts: &mut Parts) -> Result<Option<String>, ApiError> {
-    let Path(all) = Path::<Vec<(String, String)>>::from_request_parts(parts, &()).await?;
-    Ok(all
+    let Path(parameters) = Path::<Vec<(String, String)>>::from_request_parts(parts, &()).await?;
+    Ok(parameters
         .into_iter()
         .find_map(|(key, value)| (key == "vhost").then_some(value)))
 }
 
 impl ReadRequest {
-    /// Works the answer out when it is its turn: however many ask, few copy and sort at once.
+    /// Builds the response on a blocking thread. Copying and sorting are expensive, so only a few
+    /// requests run at once.
     pub(crate) async fn answer(
         self,
         work: impl FnOnce(&Self, &Rates<'_>) -> Reply + Send + 'static,
     ) -> Reply {
-        static TURNS: Semaphore = Semaphore::const_new(2);
-        let own = Arc::clone(&self.caller.quota.read_requests)
+        static PERMITS: Semaphore = Semaphore::const_new(2);
+        let user_permit = Arc::clone(&self.caller.quota.read_requests)
             .acquire_owned()
             .await;
-        let turn = TURNS.acquire().await;
+        let global_permit = PERMITS.acquire().await;
         blocking(move || {
-            let _turns = (own, turn);
+            let _permits = (user_permit, global_permit);
             work(&self, &Rates::new(&self.node, &self.history, &self.query)?)
         })
         .await
     }
 
-    /// The queues of a virtual host. Blocks the thread.
+    /// Returns the queues of a virtual host. Blocks the thread.
     pub(crate) fn queues(&self, shard: &ShardDriver) -> Arc<QueueSnapshot> {
         match &self.watched {
             Some(watched) => watched.snapshot(shard),
@@ -82,7 +84,7 @@ impl ReadRequest {
         }
     }
 
-    /// The sum of their lengths. Blocks the thread.
+    /// Returns the total length of a virtual host's queues. Blocks the thread.
     pub(crate) fn lengths(&self, shard: &ShardDriver) -> Lengths {
         match &self.watched {
             Some(watched) => watched.snapshot(shard).lengths,
@@ -90,21 +92,22 @@ impl ReadRequest {
         }
     }
 
-    /// The one that the path names.
+    /// Returns the virtual host that the path names.
     pub(crate) fn shard(&self) -> Result<&Arc<ShardDriver>, ApiError> {
         found(self.shards.first())
     }
 
-    /// Without the tag `monitoring` a user sees only its own.
+    /// Returns whether the connection is visible to the caller. Users without the `monitoring` tag
+    /// see only their own connections.
     pub(crate) fn sees(&self, connection: &ConnectionView) -> bool {
-        let place = self
+        let index = self
             .shards
-            .binary_search_by(|one| one.name.cmp(&connection.shard.name));
-        place.is_ok() && (self.caller.has(Tag::Monitoring) || self.caller.owns(connection))
+            .binary_search_by(|shard| shard.name.cmp(&connection.shard.name));
+        index.is_ok() && (self.caller.has(Tag::Monitoring) || self.caller.owns(connection))
     }
 }
 
-/// 404 without it.
+/// Converts `None` into a 404.
 pub(crate) fn found<T>(object: Option<T>) -> Result<T, ApiError> {
     object.ok_or_else(ApiError::not_found)
 }
@@ -120,7 +123,8 @@ pub(crate) fn extend(object: &mut Value, more: Value) {
     }
 }
 
-/// RabbitMQ leaves these fields out where no policy applies.
+/// Adds the names of the policies that apply. As in RabbitMQ, a field is omitted if there is no
+/// such policy.
 pub(crate) fn add_policies(object: &mut Value, applied: &Applied) {
     for (field, policy) in [
         ("policy", &applied.policy),

@@ -38,7 +38,7 @@ pub(crate) struct Answer {
 pub(crate) struct KeptBytes(pub(crate) u64);
 
 /// Writes a [`MARK`] for each [`Payload`].
-struct Marking;
+struct MarkFormatter;
 
 impl Answer {
     /// Appends a value as JSON. `payloads` must be those in the value, in their order.
@@ -49,7 +49,7 @@ impl Answer {
     ) -> Result<(), ApiError> {
         let mut text = Vec::new();
         value
-            .serialize(&mut Serializer::with_formatter(&mut text, Marking))
+            .serialize(&mut Serializer::with_formatter(&mut text, MarkFormatter))
             .map_err(ApiError::internal)?;
         let text = Bytes::from(text.into_boxed_slice());
         let mut payloads = payloads.into_iter();
@@ -76,7 +76,7 @@ impl Answer {
         self.memory_bytes
     }
 
-    /// Returns `None` at the end.
+    /// Encodes the next piece of the body. Returns `None` at the end.
     pub(crate) fn next_piece(&mut self) -> Option<Bytes> {
         let mut piece = Vec::new();
         while piece.len() < PIECE_BYTES
@@ -97,7 +97,7 @@ impl Answer {
     }
 }
 
-/// 200 with a value that contains these payloads, in this order.
+/// Responds with 200 and a JSON value. `payloads` must list the payloads in the value, in order.
 pub(crate) fn ok_with_payloads<'a>(
     value: &impl Serialize,
     payloads: impl IntoIterator<Item = &'a Payload>,
@@ -123,8 +123,12 @@ impl HttpBody for Answer {
     }
 }
 
-impl Formatter for Marking {
-    fn write_byte_array<W: ?Sized + io::Write>(&mut self, to: &mut W, _: &[u8]) -> io::Result<()> {
-        to.write_all(&[b'"', MARK, b'"'])
+impl Formatter for MarkFormatter {
+    fn write_byte_array<W: ?Sized + io::Write>(
+        &mut self,
+        writer: &mut W,
+        _: &[u8],
+    ) -> io::Result<()> {
+        writer.write_all(&[b'"', MARK, b'"'])
     }
 }

@@ -9,14 +9,15 @@ use menzil_base::login::LoginRefused;
 use menzil_node::cluster::state::Unavailable;
 use serde::Serialize;
 
-/// Why a request was not carried out.
+/// The reason for which a request failed.
 #[derive(Debug)]
 pub(crate) struct ApiError {
     status: StatusCode,
     error: &'static str,
     reason: String,
-    /// Browsers and some libraries send a password only when they are asked for it.
-    challenges: bool,
+    /// Whether to send `WWW-Authenticate`. Browsers and some libraries send a password only after
+    /// that challenge.
+    sends_challenge: bool,
     /// See [`ErrorBody::lag`].
     lag: Option<u64>,
     may_have_acted: bool,
@@ -43,23 +44,23 @@ impl ApiError {
             status,
             error,
             reason: reason.to_string(),
-            challenges: false,
+            sends_challenge: false,
             lag: None,
             may_have_acted: false,
         }
     }
 
-    /// 400. The reason names the field.
+    /// 400: the request is invalid. The reason should name the field.
     pub(crate) fn bad_request(reason: impl Display) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "bad_request", reason)
     }
 
-    /// The same reason with the status 400.
+    /// Changes the status to 400 and keeps the reason.
     pub(crate) fn into_bad_request(self) -> Self {
         Self::bad_request(self.reason)
     }
 
-    /// 404.
+    /// 404: the object does not exist.
     pub(crate) fn not_found() -> Self {
         Self::new(StatusCode::NOT_FOUND, "Object Not Found", "Not Found")
     }
@@ -77,17 +78,17 @@ impl ApiError {
     /// 401: there are no credentials.
     pub(crate) fn login_needed() -> Self {
         Self {
-            challenges: true,
+            sends_challenge: true,
             ..Self::login_refused()
         }
     }
 
-    /// 503: it may work later.
+    /// 503: the request may succeed later.
     pub(crate) fn unavailable(reason: impl Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", reason)
     }
 
-    /// 503: so many acknowledged messages are not in their collection yet.
+    /// 503: `messages` acknowledged messages have not reached their collection yet.
     pub(crate) fn lagging(messages: u64, reason: impl Display) -> Self {
         Self {
             lag: Some(messages),
@@ -95,7 +96,7 @@ impl ApiError {
         }
     }
 
-    /// The same error for a request that may have had an effect, so that it keeps its audit record.
+    /// Marks the request as one that may have had an effect, so that it keeps its audit record.
     pub(crate) fn after_acting(self) -> Self {
         Self {
             may_have_acted: true,
@@ -111,7 +112,7 @@ impl ApiError {
         &self.reason
     }
 
-    /// 500: a bug.
+    /// 500: the server has a bug.
     pub(crate) fn internal(reason: impl Display) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "internal_error", reason)
     }
@@ -133,8 +134,8 @@ impl From<LoginRefused> for ApiError {
 }
 
 impl From<Unavailable> for ApiError {
-    fn from(why: Unavailable) -> Self {
-        Self::unavailable(why)
+    fn from(reason: Unavailable) -> Self {
+        Self::unavailable(reason)
     }
 }
 
@@ -160,7 +161,7 @@ impl IntoResponse for ApiError {
         if self.may_have_acted {
             response.extensions_mut().insert(MayHaveActed);
         }
-        if self.challenges {
+        if self.sends_challenge {
             let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
             response
                 .headers_mut()

@@ -23,18 +23,18 @@ pub(crate) use parts::Part;
 
 /// An item of a list.
 pub(crate) trait Listed {
-    /// What the option `name` looks at.
+    /// Returns the text that the `name` option filters on.
     fn name(&self) -> Cow<'_, str>;
 
-    /// All of it.
+    /// Returns the complete item.
     fn json(&self) -> Value;
 
-    /// The field that is sorted by, where it can be had for less than all of it.
+    /// Returns a single field, if that is cheaper than building the complete item.
     fn field(&self, _path: &str) -> Option<Value> {
         None
     }
 
-    /// The value at a path such as `message_stats.publish`; null if there is none.
+    /// Returns the value at a path such as `message_stats.publish`; null if there is none.
     fn sort_key(&self, path: &str) -> Value {
         let value = self.field(path).or_else(|| take(&mut self.json(), path));
         value.unwrap_or_default()
@@ -71,21 +71,24 @@ impl Listed for Value {
 
     fn field(&self, path: &str) -> Option<Value> {
         path.split('.')
-            .try_fold(self, |at, key| at.get(key))
+            .try_fold(self, |parent, key| parent.get(key))
             .cloned()
     }
 }
 
-/// A name, and how to make the rest.
-pub(crate) struct Lazy<F>(pub(crate) String, pub(crate) F);
+/// A named item whose JSON is built only when it is needed.
+pub(crate) struct Lazy<F> {
+    pub(crate) name: String,
+    pub(crate) to_json: F,
+}
 
 impl<F: Fn() -> Value> Listed for Lazy<F> {
     fn name(&self) -> Cow<'_, str> {
-        Cow::from(&self.0)
+        Cow::from(&self.name)
     }
 
     fn json(&self) -> Value {
-        self.1()
+        (self.to_json)()
     }
 
     fn field(&self, path: &str) -> Option<Value> {
@@ -94,12 +97,13 @@ impl<F: Fn() -> Value> Listed for Lazy<F> {
 }
 
 impl Query {
-    /// One object, with the columns that are asked for.
-    pub(crate) fn one(&self, object: Value) -> Reply {
-        ok(&self.columns()?.of(object))
+    /// Responds with the requested columns of one object.
+    pub(crate) fn object(&self, object: Value) -> Reply {
+        ok(&self.columns()?.select(object))
     }
 
-    /// The items, which come in the order that they have unless another is asked for.
+    /// Responds with a filtered, sorted and paginated list. Without a sort option, the items keep
+    /// their order.
     pub(crate) fn list<T: Listed>(&self, mut items: Vec<T>) -> Reply {
         let columns = self.columns()?;
         let total_count = items.len();
@@ -107,37 +111,47 @@ impl Query {
         if self.page()?.is_some() {
             self.filter(&mut items, "name", &[])?;
         }
-        let counts = (total_count, items.len());
-        let wanted = self.wanted()?;
+        let filtered_count = items.len();
+
+        let wanted = self.page_range()?;
         if let Some(part) = self.part() {
             let mut rows = self.sorted(&items, 0..wanted.end).into_iter().map(|item| {
                 let keys = part.keys(self, &|path| item.sort_key(path));
-                (keys, columns.of(item.json()))
+                (keys, columns.select(item.json()))
             });
-            return parts::reply(counts, &mut rows);
+            return parts::reply(total_count, filtered_count, &mut rows);
         }
-        let shown = self.sorted(&items, wanted);
-        self.reply(counts, shown.len(), Items(columns, &shown))
+        let page = self.sorted(&items, wanted);
+        self.reply(
+            total_count,
+            filtered_count,
+            page.len(),
+            Items {
+                columns,
+                items: &page,
+            },
+        )
     }
 
-    /// The positions of the requested page, or all.
-    fn wanted(&self) -> Result<Range<usize>, ApiError> {
+    /// Returns the positions of the requested page, or all positions if no page is requested.
+    fn page_range(&self) -> Result<Range<usize>, ApiError> {
         Ok(self.page()?.map_or(0..usize::MAX, |(page, size)| {
             (page - 1).saturating_mul(size)..page.saturating_mul(size)
         }))
     }
 
-    /// The items as an array, or as the requested page.
+    /// Responds with the items as an array, or as the requested page.
     fn reply(
         &self,
-        (total_count, filtered_count): (usize, usize),
+        total_count: usize,
+        filtered_count: usize,
         item_count: usize,
         items: impl Serialize,
     ) -> Reply {
         let Some((page, page_size)) = self.page()? else {
             return ok(&items);
         };
-        if self.wanted()?.start > filtered_count {
+        if self.page_range()?.start > filtered_count {
             let reason = format!(
                 "Page out of range, page: {page} page size: {page_size}, len: {filtered_count}"
             );
@@ -159,7 +173,7 @@ impl Query {
         })
     }
 
-    /// Number and size, neither 0.
+    /// Returns the page number and the page size, both at least 1, if a page is requested.
     fn page(&self) -> Result<Option<(usize, usize)>, ApiError> {
         let Some(page) = self.text("page") else {
             return Ok(None);
@@ -188,58 +202,53 @@ impl Query {
         let Some(wanted) = self.text(option) else {
             return Ok(());
         };
-        let has = |item: &T, is_match: &dyn Fn(&str) -> bool| {
-            let mut others = fields.iter().filter_map(|path| item.field(path));
-            is_match(&item.name()) || others.any(|one| one.as_str().is_some_and(is_match))
-        };
         if self.flag("use_regex") {
             let pattern = Pattern::caseless(wanted.as_bytes())
                 .map_err(|error| ApiError::bad_request(format_args!("{option}: {error}")))?;
             let began = Instant::now();
             let is_over_limit = Cell::new(false);
-            let is_late = || is_over_limit.get() || began.elapsed() > MATCHING_MAX;
+            let is_too_expensive = || is_over_limit.get() || began.elapsed() > MATCHING_MAX;
             let is_match = |text: &str| {
                 let found = pattern.try_match(text.as_bytes());
                 is_over_limit.set(is_over_limit.get() || found.is_none());
                 found == Some(true)
             };
-            items.retain(|item| !is_late() && has(item, &is_match));
-            if is_late() {
+            items.retain(|item| !is_too_expensive() && item_matches(item, fields, &is_match));
+            if is_too_expensive() {
                 return Err(ApiError::bad_request(format_args!(
                     "{option}: the pattern takes too long to match; use a simpler one"
                 )));
             }
         } else {
-            let part = wanted.to_lowercase();
-            items.retain(|item| has(item, &|text| text.to_lowercase().contains(&part)));
+            let needle = wanted.to_lowercase();
+            let is_match = |text: &str| text.to_lowercase().contains(&needle);
+            items.retain(|item| item_matches(item, fields, &is_match));
         }
         Ok(())
     }
 
-    /// The items at these positions of the requested order. Equal items keep their order.
+    /// Returns the items at these positions of the requested order. Equal items keep their order.
     fn sorted<'i, T: Listed>(&self, items: &'i [T], wanted: Range<usize>) -> Vec<&'i T> {
         let is_reversed = self.flag("sort_reverse");
-        let keys: Vec<_> = self.text("sort").map_or_else(Vec::new, |path| {
-            let key = |item: &'i T| {
-                item.known_sort_key()
-                    .map_or_else(|| Cow::Owned(item.sort_key(path)), Cow::Borrowed)
-            };
-            items.iter().map(key).collect()
-        });
-        let by_key = |a: &usize, b: &usize| {
-            let order = keys
-                .get(*a)
-                .zip(keys.get(*b))
-                .map_or(Ordering::Equal, |(a, b)| compare(a, b));
-            order.then(a.cmp(b))
+        let keys: Vec<_> = match self.text("sort") {
+            Some(path) => items
+                .iter()
+                .map(|item| match item.known_sort_key() {
+                    Some(key) => Cow::Borrowed(key),
+                    None => Cow::Owned(item.sort_key(path)),
+                })
+                .collect(),
+            None => Vec::new(),
         };
         let in_order = |a: &usize, b: &usize| {
-            if is_reversed {
-                by_key(b, a)
-            } else {
-                by_key(a, b)
-            }
+            let order = match (keys.get(*a), keys.get(*b)) {
+                (Some(key_a), Some(key_b)) => compare(key_a, key_b).then(a.cmp(b)),
+                _ => a.cmp(b),
+            };
+            if is_reversed { order.reverse() } else { order }
         };
+
+        // Only the items up to the end of the page need to be sorted.
         let mut order: Vec<_> = (0..items.len()).collect();
         if wanted.end < order.len() {
             order.select_nth_unstable_by(wanted.end, in_order);
@@ -257,7 +266,7 @@ impl Query {
         let paths: Vec<_> = self
             .text("columns")
             .into_iter()
-            .flat_map(|all| all.split(','))
+            .flat_map(|columns| columns.split(','))
             .collect();
         if paths.len() > COLUMNS_MAX {
             return Err(ApiError::bad_request(format_args!(
@@ -268,15 +277,21 @@ impl Query {
     }
 }
 
-/// Paths of fields; none means all.
+/// Returns whether the item's name or one of its `fields` matches.
+fn item_matches(item: &impl Listed, fields: &[&str], is_match: &dyn Fn(&str) -> bool) -> bool {
+    let mut values = fields.iter().filter_map(|path| item.field(path));
+    is_match(&item.name()) || values.any(|value| value.as_str().is_some_and(is_match))
+}
+
+/// The paths of the requested fields. An empty list selects all fields.
 struct Columns<'a>(Vec<&'a str>);
 
 impl Columns<'_> {
-    fn of(&self, object: Value) -> Value {
+    fn select(&self, object: Value) -> Value {
         if self.0.is_empty() {
             object
         } else {
-            only(object, &self.0)
+            select_paths(object, &self.0)
         }
     }
 }
@@ -294,25 +309,36 @@ pub(crate) struct Page<I> {
     total_count: usize,
 }
 
-struct Items<'a, T>(Columns<'a>, &'a [&'a T]);
+struct Items<'a, T> {
+    columns: Columns<'a>,
+    items: &'a [&'a T],
+}
 
 impl<T: Listed> Serialize for Items<'_, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let whole = self.1.iter().map(|item| item.json());
-        serializer.collect_seq(whole.map(|item| self.0.of(item)))
+        serializer.collect_seq(
+            self.items
+                .iter()
+                .map(|item| self.columns.select(item.json())),
+        )
     }
 }
 
-/// The field at a path such as `message_stats.publish`.
+/// Takes the field at a path such as `message_stats.publish`.
 fn take(object: &mut Value, path: &str) -> Option<Value> {
-    let found = path.split('.').try_fold(object, |at, key| at.get_mut(key));
+    let found = path
+        .split('.')
+        .try_fold(object, |parent, key| parent.get_mut(key));
     found.map(Value::take)
 }
 
-/// What of a value lies on those paths.
-fn only(value: Value, paths: &[&str]) -> Value {
+/// Keeps only the fields on the given paths.
+fn select_paths(value: Value, paths: &[&str]) -> Value {
     if let Value::Array(items) = value {
-        return items.into_iter().map(|item| only(item, paths)).collect();
+        return items
+            .into_iter()
+            .map(|item| select_paths(item, paths))
+            .collect();
     }
     let Value::Object(fields) = value else {
         return value;
@@ -326,13 +352,13 @@ fn only(value: Value, paths: &[&str]) -> Value {
         if paths.contains(&key.as_str()) {
             kept.insert(key, value);
         } else if !below.is_empty() {
-            kept.insert(key, only(value, &below));
+            kept.insert(key, select_paths(value, &below));
         }
     }
     kept.into()
 }
 
-/// Numbers, among which what is missing is 0, then flags, then texts.
+/// Orders numbers before booleans, and booleans before strings. A missing value counts as 0.
 fn compare(a: &Value, b: &Value) -> Ordering {
     let number = |value: &Value| value.as_f64().unwrap_or(0.0);
     let by_kind = (a.as_str(), a.as_bool()).cmp(&(b.as_str(), b.as_bool()));
@@ -342,5 +368,5 @@ fn compare(a: &Value, b: &Value) -> Ordering {
 const PAGE_SIZE: usize = 100;
 const PAGE_SIZE_MAX: usize = 500;
 const COLUMNS_MAX: usize = 100;
-/// For all names of a list.
+/// The time limit for matching a pattern against a whole list.
 const MATCHING_MAX: Duration = Duration::from_secs(1);

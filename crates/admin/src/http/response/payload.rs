@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 /// The bytes that are encoded at once. It is a multiple of 3, so only the last step has padding.
 const STEP_BYTES: usize = 6 << 10;
 
-/// The memory of a payload and its message beside their bytes, approximately.
+/// The approximate memory overhead of a payload and its message.
 const OVERHEAD_BYTES: u64 = 128;
 
 /// Escapes of up to this size never turn a text into base64.
@@ -46,7 +46,7 @@ impl Payload {
         }
     }
 
-    /// The first `bytes_max` bytes of a body, as base64.
+    /// Returns the first `bytes_max` bytes of a body, as base64.
     pub(crate) fn base64(message: &Message, bytes_max: u64) -> Self {
         // A slice would keep the whole message in memory.
         let mut payload = if bytes_max.min(message.body_bytes()) < message.total_bytes() / 2 {
@@ -62,7 +62,7 @@ impl Payload {
         payload
     }
 
-    /// The first `bytes_max` bytes of a body: as text if they are UTF-8, or else as base64.
+    /// Returns the first `bytes_max` bytes of a body: as text if they are UTF-8, or else as base64.
     pub(crate) fn text_or_base64(message: &Message, bytes_max: u64) -> Self {
         let mut payload = Self::base64(message, bytes_max);
         payload.form = Form::Text;
@@ -73,7 +73,8 @@ impl Payload {
         payload
     }
 
-    /// A whole body: as text, unless it is not UTF-8 or its escapes make it much longer than base64.
+    /// Returns a whole body: as text, unless it is not UTF-8 or its escapes make it much longer
+    /// than base64.
     pub(crate) fn compact(message: &Message) -> Self {
         let text = Self::text_or_base64(message, u64::MAX);
         if text.encoded_bytes > message.body_bytes() * 3 / 2 + ESCAPE_ALLOWANCE_BYTES {
@@ -87,7 +88,7 @@ impl Payload {
         self.form == Form::Text
     }
 
-    /// The size of the string, without escapes.
+    /// Returns the size of the string, without escapes.
     pub(crate) fn bytes(&self) -> usize {
         let bytes: usize = self.parts.iter().map(Bytes::len).sum();
         if self.form == Form::Base64 {
@@ -106,18 +107,18 @@ impl Payload {
     }
 
     /// Encodes one step. Returns false if nothing is left.
-    pub(super) fn encode_next(&mut self, to: &mut Vec<u8>) -> bool {
+    pub(super) fn encode_next(&mut self, output: &mut Vec<u8>) -> bool {
         match self.form {
-            Form::Verbatim => to.append(&mut self.take_step()),
+            Form::Verbatim => output.append(&mut self.take_step()),
             Form::Base64 => {
-                to.extend_from_slice(Base64::encode_string(&self.take_step()).as_bytes());
+                output.extend_from_slice(Base64::encode_string(&self.take_step()).as_bytes());
             }
-            Form::Text => to.append(&mut self.take_escaped().unwrap_or_default()),
+            Form::Text => output.append(&mut self.take_escaped().unwrap_or_default()),
         }
         !self.parts.is_empty()
     }
 
-    /// The size as text, or `None` if it is not UTF-8.
+    /// Returns the size as text, or `None` if it is not UTF-8.
     fn text_bytes(mut self) -> Option<u64> {
         let mut bytes = 0;
         while !self.parts.is_empty() {
@@ -126,7 +127,7 @@ impl Payload {
         Some(bytes)
     }
 
-    /// One step as the content of a JSON string, or `None` if it is not UTF-8.
+    /// Returns one step as the content of a JSON string, or `None` if it is not UTF-8.
     fn take_escaped(&mut self) -> Option<Vec<u8>> {
         let mut step = self.take_step();
         if let Err(error) = std::str::from_utf8(&step)
@@ -156,8 +157,9 @@ impl Payload {
 }
 
 impl Serialize for Payload {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_bytes(&[])
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // `Answer` replaces this placeholder with the encoded payload.
+        serializer.serialize_bytes(&[])
     }
 }
 

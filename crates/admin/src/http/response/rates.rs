@@ -11,15 +11,16 @@ use crate::history::History;
 use crate::history::{Group, Key, Lengths, Reading, slope};
 use crate::http::prelude::*;
 
-/// How one request wants them.
+/// Formats rates and samples with the options of one request.
 pub(crate) struct Rates<'a> {
     history: &'a History,
-    /// One moment for the whole answer, by the node's clock.
+    /// The time of the whole response, by the node's clock.
     node_ms: u64,
-    /// Age and step in seconds.
+    /// For each group whose samples are requested, their maximum age and their interval in seconds.
     ranges: Vec<(Group, (u64, u64))>,
     has_details: bool,
-    /// A day of every figure of every queue would be gigabytes.
+    /// Limits the samples in the response. A day of every counter of every queue would take
+    /// gigabytes.
     samples_left: Cell<usize>,
 }
 
@@ -29,14 +30,12 @@ impl<'a> Rates<'a> {
         for (group, option) in OPTIONS {
             let age = format!("{option}_age");
             let step = format!("{option}_incr");
-            let Some(range) = query.number(&age)?.zip(query.number(&step)?) else {
+            let (Some(age_seconds), Some(step_seconds)) =
+                (query.number(&age)?, query.number(&step)?)
+            else {
                 continue;
             };
-            if range
-                .0
-                .checked_div(range.1)
-                .is_none_or(|count| count > SAMPLES_MAX)
-            {
+            if step_seconds == 0 || age_seconds / step_seconds > SAMPLES_MAX {
                 let reason = format!("{age} must not exceed {SAMPLES_MAX} times {step}");
                 return Err(ApiError::new(
                     StatusCode::BAD_REQUEST,
@@ -44,34 +43,36 @@ impl<'a> Rates<'a> {
                     reason,
                 ));
             }
-            ranges.push((group, range));
+            ranges.push((group, (age_seconds, step_seconds)));
         }
         Ok(Self {
             history,
             node_ms: node.clock.now_ms(),
             ranges,
             has_details: !query.flag("disable_stats") && node.settings.history_bytes_max.0 > 0,
-            samples_left: Cell::new(SAMPLES_OF_AN_ANSWER),
+            samples_left: Cell::new(RESPONSE_SAMPLES_MAX),
         })
     }
 
-    /// The moment of the answer by that shard's clock.
+    /// Returns the time of the response by the shard's clock.
     pub(crate) fn now_ms(&self, shard: &ShardDriver) -> u64 {
         shard
             .marks
             .leadership()
-            .map_or(self.node_ms, |one| one.time_ms(self.node_ms))
+            .map_or(self.node_ms, |leadership| leadership.time_ms(self.node_ms))
     }
 
-    /// Adds an object's to it. As in RabbitMQ it has no `message_stats` before its first message.
+    /// Adds counters and rates to an object. As in RabbitMQ, `message_stats` is absent until the
+    /// first message.
     pub(crate) fn add(&self, object: &mut Value, reading: Reading) {
         let has_messages = reading
             .figures
             .iter()
             .any(|(group, _, value)| *group == Group::Messages && *value > 0);
-        let (Some(object), readings) = (object.as_object_mut(), [reading]) else {
+        let Some(object) = object.as_object_mut() else {
             return;
         };
+        let readings = [reading];
         for group in [Group::Length, Group::Data, Group::Resources] {
             object.extend(self.sum(&readings, group));
         }
@@ -83,7 +84,7 @@ impl<'a> Rates<'a> {
         }
     }
 
-    /// Likewise, of a virtual host, whose queues are looked at for it.
+    /// Adds the counters and rates of a virtual host. This visits all of its queues.
     pub(crate) fn add_of_virtual_host(&self, object: &mut Value, shard: &ShardDriver) {
         self.add(
             object,
@@ -91,59 +92,73 @@ impl<'a> Rates<'a> {
         );
     }
 
-    /// One group, of objects of one kind together.
+    /// Sums one group of counters over objects of the same kind.
     pub(crate) fn sum(&self, readings: &[Reading], group: Group) -> Map<String, Value> {
         let keys: Vec<_> = readings.iter().map(|reading| reading.key).collect();
-        let figures = readings
-            .iter()
-            .take(1)
-            .flat_map(|first| &first.figures)
-            .enumerate();
         let mut fields = Map::new();
-        for (place, (_, name, _)) in figures.filter(|(_, figure)| figure.0 == group) {
+        let Some(first) = readings.first() else {
+            return fields;
+        };
+        for (index, (figure_group, name, _)) in first.figures.iter().enumerate() {
+            if *figure_group != group {
+                continue;
+            }
             let values = readings
                 .iter()
-                .filter_map(|one| Some(one.figures.get(place)?.2));
+                .filter_map(|reading| reading.figures.get(index))
+                .map(|(.., value)| *value);
             fields.insert((*name).to_owned(), values.sum::<u64>().into());
             if self.has_details {
-                fields.insert(format!("{name}_details"), self.details(&keys, place, group));
+                fields.insert(format!("{name}_details"), self.details(&keys, index, group));
             }
         }
         fields
     }
 
-    /// The messages per second by which a queue grows; `None` if rates are off.
+    /// Returns the messages per second by which a queue grows; `None` if rates are off.
     pub(crate) fn growth(&self, queue: Key) -> Option<f64> {
-        let ends = self.has_details.then(|| self.history.growth(queue))?;
+        if !self.has_details {
+            return None;
+        }
+        let ends = self.history.growth(queue);
         Some(ends.map_or(0.0, |(before, after)| slope(before, after)))
     }
 
-    /// A figure or its rate by its path, to sort by.
+    /// Returns the counter or rate at a path, for sorting.
     pub(crate) fn field(&self, reading: &Reading, path: &str) -> Option<Value> {
         let path = path.strip_prefix("message_stats.").unwrap_or(path);
-        let of_rate = path.strip_suffix("_details.rate");
-        let (place, (.., value)) = reading
+        let rate_of = path.strip_suffix("_details.rate");
+        let wanted = rate_of.unwrap_or(path);
+        let index = reading
             .figures
             .iter()
-            .enumerate()
-            .find(|(_, one)| one.1 == of_rate.unwrap_or(path))?;
-        Some(match of_rate {
-            Some(_) => self.history.rate(&[reading.key], place).into(),
-            None => (*value).into(),
-        })
+            .position(|(_, name, _)| *name == wanted)?;
+        if rate_of.is_some() {
+            return Some(self.history.rate(&[reading.key], index).into());
+        }
+        let (.., value) = reading.figures.get(index)?;
+        Some((*value).into())
     }
 
     #[expect(clippy::cast_precision_loss, reason = "an average")]
-    fn details(&self, keys: &[Key], place: usize, group: Group) -> Value {
+    fn details(&self, keys: &[Key], index: usize, group: Group) -> Value {
         let history = self.history;
         let left = self.samples_left.get();
-        let rate = history.rate(keys, place);
-        let Some((_, range)) = self.ranges.iter().find(|(of, _)| *of == group && left > 0) else {
+        let rate = history.rate(keys, index);
+        let Some((_, range)) = self
+            .ranges
+            .iter()
+            .find(|(requested, _)| *requested == group && left > 0)
+        else {
             return json!({ "rate": rate });
         };
-        let samples = history.samples(keys, place, *range);
+        let samples = history.samples(keys, index, *range);
         self.samples_left.set(left.saturating_sub(samples.len()));
-        let ends = samples.last().zip(samples.first());
+
+        let average_rate = match (samples.last(), samples.first()) {
+            (Some(oldest), Some(newest)) => slope(*oldest, *newest),
+            _ => 0.0,
+        };
         let sum: f64 = samples.iter().map(|(_, value)| *value as f64).sum();
         let shown = samples
             .iter()
@@ -151,7 +166,7 @@ impl<'a> Rates<'a> {
         json!({
             "rate": rate,
             "avg": sum / samples.len().max(1) as f64,
-            "avg_rate": ends.map_or(0.0, |(oldest, newest)| slope(*oldest, *newest)),
+            "avg_rate": average_rate,
             "samples": shown.collect::<Value>(),
         })
     }
@@ -165,4 +180,4 @@ const OPTIONS: [(Group, &str); 5] = [
     (Group::Resources, "node_stats"),
 ];
 const SAMPLES_MAX: u64 = 500;
-const SAMPLES_OF_AN_ANSWER: usize = 500_000;
+const RESPONSE_SAMPLES_MAX: usize = 500_000;

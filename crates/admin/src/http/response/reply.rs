@@ -21,13 +21,13 @@ use crate::http::budget;
 /// What a handler returns.
 pub(crate) type Reply = Result<Response, ApiError>;
 
-/// 200 with that as JSON.
+/// Responds with 200 and a JSON body.
 pub(crate) fn ok(body: &impl Serialize) -> Reply {
     let bytes = serde_json::to_vec(body).map_err(ApiError::internal)?;
     Ok(([(header::CONTENT_TYPE, "application/json")], bytes).into_response())
 }
 
-/// Of a `PUT`: 201 for what is new, 204 for what was there.
+/// Responds to a `PUT` with 201 if the object is new, and with 204 if it existed.
 pub(crate) fn created(is_new: bool) -> Reply {
     if is_new {
         Ok(StatusCode::CREATED.into_response())
@@ -36,12 +36,12 @@ pub(crate) fn created(is_new: bool) -> Reply {
     }
 }
 
-/// 204.
+/// Responds with 204.
 pub(crate) fn no_content() -> Reply {
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// 200 with a body that is sent as `poll` yields its chunks.
+/// Responds with 200 and a body that is sent as `poll` yields its chunks.
 pub(crate) fn streamed(
     content_type: &'static str,
     poll: impl FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Send + Unpin + 'static,
@@ -60,23 +60,28 @@ impl<F: FnMut(&mut Context<'_>) -> Poll<Option<Vec<u8>>> + Unpin> hyper::body::B
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0(cx).map(|chunk| Some(Ok(Frame::data(chunk?.into()))))
+        let Self(poll) = &mut *self;
+        poll(cx).map(|chunk| chunk.map(|bytes| Ok(Frame::data(bytes.into()))))
     }
 }
 
-/// Runs what may wait for the disk or take long, away from the threads that serve connections.
-/// It runs to its end even if the client goes away.
+/// Runs slow or disk-bound work on a blocking thread. The work completes even if the client
+/// disconnects.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    run_charged(Box::new(move || drop(sender.send(work())))).await;
+    run_charged(Box::new(move || {
+        let _ = sender.send(work());
+    }))
+    .await;
     receiver.await.map_err(|_| {
         ApiError::internal("internal error while handling the request; please report this as a bug")
     })?
 }
 
-/// Not generic, because each type of task adds to the build time.
+/// Runs the work and charges its processor time to the request. This function is not generic,
+/// because each type of task adds to the build time.
 async fn run_charged(work: Box<dyn FnOnce() + Send>) {
     let timed = || {
         let began = thread_time();
@@ -103,6 +108,7 @@ tokio::task_local! {
     static USED: Cell<Duration>;
 }
 
+/// Returns the processor time that the current thread has used.
 pub(crate) fn thread_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

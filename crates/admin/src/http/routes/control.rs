@@ -24,7 +24,8 @@ pub(super) fn check(options: &Options, body: &BTreeMap<String, &RawValue>) -> Re
     }
 }
 
-/// The URL may only repeat the body's virtual host. Clients of 0.1.0 send an empty one.
+/// Checks that a `vhost` in the URL equals the one in the body. Clients of 0.1.0 send an empty
+/// value.
 fn check_vhost(options: &Options, body: &BTreeMap<String, &RawValue>) -> Result<(), ApiError> {
     let named: Option<String> = body
         .get("vhost")

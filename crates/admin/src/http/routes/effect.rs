@@ -43,7 +43,8 @@ pub(crate) struct Action {
     pub(super) echo: Echo,
 }
 
-/// What clients repeat about the object of a request. It describes the object and selects nothing.
+/// The fields that clients may repeat in a request. They only describe the object, so the guards do
+/// not refuse them as selections.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Echo {
     /// Only the parameters of the path.
@@ -110,7 +111,8 @@ impl Action {
     }
 }
 
-/// An action with [`Recording::Committed`], which is right unless there is a reason for another.
+/// Returns an action with [`Recording::Committed`], which is right unless there is a reason for
+/// another.
 pub(super) const fn audit(name: &'static str) -> Action {
     Action::new(name, Recording::Committed)
 }

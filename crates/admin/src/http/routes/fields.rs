@@ -25,7 +25,7 @@ pub(crate) enum Source {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Usage {
-    /// The value is recorded; of an array, the length.
+    /// The value is recorded. For an array, its length is recorded.
     Value,
     /// Only `true` is recorded, if the field is given and not empty.
     Presence,

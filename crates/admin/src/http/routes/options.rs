@@ -26,7 +26,7 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn parameter(&self, name: &str) -> Option<&str> {
-        let (_, value) = self.path.iter().find(|(own, _)| *own == name)?;
+        let (_, value) = self.path.iter().find(|(parameter, _)| *parameter == name)?;
         Some(value)
     }
 
@@ -129,6 +129,8 @@ impl Check {
         Err(self.refusal(name))
     }
 
+    /// Returns whether the handler can ignore the option without doing more than the client
+    /// intended.
     fn is_harmless(&self, source: Source, name: &str, value: &str) -> bool {
         let destroys = matches!(self.effect, Effect::Destroys(_));
         match Kind::of(name) {
@@ -148,7 +150,8 @@ impl Check {
         }
     }
 
-    /// RabbitMQ's tools repeat the path's parameters, sometimes under other names.
+    /// Returns whether the option only repeats a path parameter. RabbitMQ's tools send such
+    /// options, sometimes under other names.
     fn repeats_path(&self, name: &str, value: &str) -> bool {
         let is_same = |text: &str| {
             text == value
@@ -161,11 +164,11 @@ impl Check {
             return is_same(text);
         }
         self.aliased_parameter(name)
-            .and_then(|own| self.options.parameter(own))
+            .and_then(|parameter| self.options.parameter(parameter))
             .is_some_and(is_same)
     }
 
-    /// The path's parameter for which this option is another name.
+    /// Returns the path's parameter for which this option is another name.
     fn aliased_parameter(&self, option: &str) -> Option<&'static str> {
         let resource = self.route.split('/').nth(2)?;
         Some(match (resource, normalized(option).as_str()) {
@@ -181,7 +184,8 @@ impl Check {
         })
     }
 
-    /// Whether the option names a part of a message. In an unbinding it describes the binding.
+    /// Returns whether the option names a part of a message. In an unbinding it describes the
+    /// binding.
     fn selects_by_content(&self, name: &str) -> bool {
         ["routingkey", "headers", "properties"].contains(&normalized(name).as_str())
             && self.action.echo != Echo::Binding
@@ -194,15 +198,15 @@ impl Check {
     }
 
     fn refusal(&self, name: &str) -> ApiError {
-        let meant = self
+        let intended = self
             .action
             .fields
             .iter()
             .find(|field| normalized(field.name) == normalized(name));
-        let advice = match meant.map(|field| (field.source, field.name)) {
-            Some((Source::Query, meant)) => format!("give it as `{meant}` in the URL"),
-            Some((Source::Body, meant)) => {
-                format!("give it as `{meant}` in the body, not in the URL")
+        let advice = match intended.map(|field| (field.source, field.name)) {
+            Some((Source::Query, intended)) => format!("give it as `{intended}` in the URL"),
+            Some((Source::Body, intended)) => {
+                format!("give it as `{intended}` in the body, not in the URL")
             }
             Some((Source::Response, _)) | None => self.alternatives(),
         };
@@ -230,6 +234,7 @@ impl Check {
 enum Kind {
     /// A dry run or a precondition, which asks for nothing if it is false.
     Switch,
+    /// Selects or limits messages, documents or other items.
     Condition,
     /// Selects the objects that have this name or state.
     Attribute,
@@ -263,7 +268,7 @@ fn normalized(name: &str) -> String {
         .collect()
 }
 
-/// Whether the body is a JSON array with items. PHP encodes an empty object as `[]`.
+/// Returns whether the body is a JSON array with items. PHP encodes an empty object as `[]`.
 fn is_list(body: &[u8]) -> bool {
     serde_json::from_slice::<Vec<&RawValue>>(body).is_ok_and(|items| !items.is_empty())
 }
@@ -273,7 +278,7 @@ fn words(body: &[u8]) -> impl Iterator<Item = &str> {
         .filter_map(|word| str::from_utf8(word).ok())
 }
 
-/// The names of the parts of a form (RFC 7578).
+/// Returns the names of the parts of a form (RFC 7578).
 fn part_names(body: &[u8]) -> impl Iterator<Item = &str> {
     const START: &[u8] = b"form-data; name=\"";
     memmem::find_iter(body, START).filter_map(move |at| words(body.get(at + START.len()..)?).next())

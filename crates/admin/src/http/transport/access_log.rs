@@ -19,7 +19,7 @@ pub(super) struct AccessEntry {
 }
 
 impl AccessEntry {
-    /// `None` unless requests are logged.
+    /// Starts the log entry of a request. Returns `None` if the access log is off.
     pub(super) fn start<B>(peer: IpAddr, request: &mut Request<B>) -> Option<Box<Self>> {
         if !http::is_enabled() {
             return None;
@@ -44,7 +44,7 @@ impl AccessEntry {
         Some(Box::new(Self { request, user }))
     }
 
-    /// As in RabbitMQ, a streamed body is logged with the size 0.
+    /// Writes the log entry. As in RabbitMQ, a streamed body is logged with the size 0.
     pub(super) fn finish(&self, response: &Response) {
         let bytes = response.body().size_hint().exact().unwrap_or(0);
         let user = self.user.0.get().map(String::as_str);

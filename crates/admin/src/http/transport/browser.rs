@@ -6,8 +6,8 @@ use menzil_base::transport::PROXY_HEADERS;
 
 use crate::http::response::error::ApiError;
 
-/// Refuses a change that a browser asks for on behalf of another origin: it would add the
-/// password that it remembers. Programs send neither of the headers that are looked at.
+/// Refuses a cross-origin change from a browser, which would add the saved password to it. Other
+/// clients send neither `Sec-Fetch-Site` nor `Origin`.
 pub(crate) fn refuse_forgery(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
     if is_same_origin(headers) || method.is_safe() {
         return Ok(());
@@ -16,7 +16,7 @@ pub(crate) fn refuse_forgery(method: &Method, headers: &HeaderMap) -> Result<(),
     Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason))
 }
 
-/// Whether the request comes from one of the server's own pages, or from no page.
+/// Returns whether the request comes from one of the server's own pages, or from no page.
 pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
     match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
         (Some(site), _) => matches!(site, "same-origin" | "none"),
@@ -27,8 +27,8 @@ pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
     }
 }
 
-/// Whether the request is for a name that anybody may have pointed at 127.0.0.1 (DNS rebinding),
-/// or came through a proxy: that it came over loopback then says nothing of who sent it.
+/// Returns whether the request came through a proxy, or names a foreign host that could resolve to
+/// 127.0.0.1 (DNS rebinding). A loopback address then does not identify the sender.
 pub(crate) fn is_from_elsewhere(headers: &HeaderMap) -> bool {
     PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
         || text(headers, "host").is_some_and(|host| !host::is_own_host(host))

@@ -15,34 +15,34 @@ use tokio::time::Sleep;
 
 const HALF_CLOSED_MAX: Duration = Duration::from_secs(2);
 
-/// Of any kind, so that hyper is compiled once.
+/// Erases the socket's type, so that hyper is compiled only once.
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
-/// See the module.
+/// A client's socket with a write timeout.
 pub(crate) struct ClientIo<'s> {
     inner: &'s mut dyn Duplex,
-    patience: Duration,
-    /// Runs while nothing can be written.
+    write_timeout: Duration,
+    /// The timer that runs while writes are blocked.
     stalled: Option<Pin<Box<Sleep>>>,
     /// Whether the latest request is a query.
     is_query: &'s AtomicBool,
-    /// What was read while looking for the end of the input.
+    /// The byte that was read while checking for the end of the input.
     read_ahead: Option<u8>,
-    /// Runs from the end of the input, or from the last write after it.
+    /// The timer that starts at the end of the input, and restarts with each later write.
     half_closed: Option<Pin<Box<Sleep>>>,
 }
 
 impl<'s> ClientIo<'s> {
     pub(crate) fn new(
         inner: &'s mut dyn Duplex,
-        patience: Duration,
+        write_timeout: Duration,
         is_query: &'s AtomicBool,
     ) -> Self {
         Self {
             inner,
-            patience,
+            write_timeout,
             stalled: None,
             is_query,
             read_ahead: None,
@@ -50,8 +50,8 @@ impl<'s> ClientIo<'s> {
         }
     }
 
-    /// Whether the client of a query counts as gone. hyper does not read during a request.
-    fn has_left(&mut self, cx: &mut Context<'_>) -> bool {
+    /// Returns whether the client of a query counts as gone. hyper does not read during a request.
+    fn has_disconnected(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.is_query.load(Ordering::Relaxed) || self.read_ahead.is_some() {
             return false;
         }
@@ -74,7 +74,8 @@ impl<'s> ClientIo<'s> {
         sleep.as_mut().poll(cx).is_ready()
     }
 
-    fn in_time<T>(
+    /// Passes on the result of a write, or fails if writes have been blocked for too long.
+    fn with_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,
         poll: Poll<io::Result<T>>,
@@ -83,7 +84,7 @@ impl<'s> ClientIo<'s> {
             self.stalled = None;
             return poll;
         }
-        let sleep = || Box::pin(tokio::time::sleep(self.patience));
+        let sleep = || Box::pin(tokio::time::sleep(self.write_timeout));
         ready!(self.stalled.get_or_insert_with(sleep).as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
@@ -111,20 +112,20 @@ impl AsyncWrite for ClientIo<'_> {
     ) -> Poll<io::Result<usize>> {
         self.half_closed = None;
         let poll = Pin::new(&mut self.inner).poll_write(cx, bytes);
-        self.in_time(cx, poll)
+        self.with_timeout(cx, poll)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let poll = Pin::new(&mut self.inner).poll_flush(cx);
         // hyper flushes whenever it is polled and has nothing left to write.
-        if poll.is_ready() && self.has_left(cx) {
+        if poll.is_ready() && self.has_disconnected(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        self.in_time(cx, poll)
+        self.with_timeout(cx, poll)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let poll = Pin::new(&mut self.inner).poll_shutdown(cx);
-        self.in_time(cx, poll)
+        self.with_timeout(cx, poll)
     }
 }

@@ -20,23 +20,23 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::slots::Slot;
-use crate::http::request::body_memory::OF_A_USER_BYTES_MAX;
+use crate::http::request::body_memory::USER_BYTES_MAX;
 
-/// Whose requests count together.
+/// The clients whose requests share one quota.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Party {
     User(Name),
-    /// Of the data folder, whatever users are called.
+    /// The owner of the data directory, who is distinct from every named user.
     Owner,
-    /// All who come to the port of metrics.
+    /// All clients of the metrics port.
     Scrapers,
 }
 
-/// Of one party, for as long as it has a request under way.
+/// The limits of one party. A quota exists while a request refers to it.
 pub(crate) struct Quota {
-    reads: Arc<Line>,
-    /// Apart, for these wait for the disk, and one wants to look why.
-    changes: Arc<Line>,
+    reads: Arc<RequestLimiter>,
+    /// Changes are limited separately, so that reads still work while changes wait for the disk.
+    changes: Arc<RequestLimiter>,
     pub(crate) read_requests: Arc<Semaphore>,
     pub(crate) body_bytes: Arc<Semaphore>,
     pub(crate) streams: Arc<Semaphore>,
@@ -45,58 +45,59 @@ pub(crate) struct Quota {
 }
 
 impl Quota {
+    /// Returns the party's quota, and creates it if necessary.
     pub(crate) fn of(node: &Node, party: Party) -> Arc<Self> {
-        static ALL: Mutex<BTreeMap<Party, Arc<Quota>>> = Mutex::new(BTreeMap::new());
+        static QUOTAS: Mutex<BTreeMap<Party, Arc<Quota>>> = Mutex::new(BTreeMap::new());
         let permits = |count| Arc::new(Semaphore::new(count));
         let stall_max = if party == Party::Scrapers {
             SCRAPER_STALL_MAX
         } else {
             Duration::from_secs(node.settings.handshake_timeout_seconds) / 3
         };
-        let mut all = ALL.lock();
-        all.retain(|_, quota| Arc::strong_count(quota) > 1);
-        Arc::clone(all.entry(party).or_insert_with(|| {
+        let mut quotas = QUOTAS.lock();
+        quotas.retain(|_, quota| Arc::strong_count(quota) > 1);
+        Arc::clone(quotas.entry(party).or_insert_with(|| {
             Arc::new(Self {
-                reads: Line::new(stall_max),
-                changes: Line::new(stall_max),
+                reads: RequestLimiter::new(stall_max),
+                changes: RequestLimiter::new(stall_max),
                 read_requests: permits(1),
                 streams: permits(STREAMS_MAX),
                 queries: permits(QUERIES_MAX),
                 exports: permits(EXPORTS_MAX),
-                body_bytes: permits(OF_A_USER_BYTES_MAX),
+                body_bytes: permits(USER_BYTES_MAX),
             })
         }))
     }
 }
 
-/// Places for requests of one kind.
-struct Line {
-    places: Arc<Semaphore>,
-    /// Long answers that are being sent.
+/// Limits the number of concurrent requests of one kind.
+struct RequestLimiter {
+    permits: Arc<Semaphore>,
+    /// The clients to which large responses are being sent.
     readers: Mutex<Vec<Weak<Reader>>>,
-    /// How long a client may read nothing while another request waits for its place.
+    /// How long a client may read nothing while another request waits for a permit.
     stall_max: Duration,
 }
 
-/// The client of a long answer.
+/// A client that is receiving a large response.
 struct Reader {
     slot: Arc<Slot>,
     last_read: Mutex<Instant>,
 }
 
-impl Line {
+impl RequestLimiter {
     fn new(stall_max: Duration) -> Arc<Self> {
         Arc::new(Self {
-            places: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
             readers: Mutex::default(),
             stall_max,
         })
     }
 
-    async fn enter(&self) -> Option<OwnedSemaphorePermit> {
-        let mut permit = pin!(Arc::clone(&self.places).acquire_owned());
+    async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
+        let mut permit = pin!(Arc::clone(&self.permits).acquire_owned());
         loop {
-            if let Ok(permit) = timeout(LOOK_EVERY, permit.as_mut()).await {
+            if let Ok(permit) = timeout(STALL_CHECK_INTERVAL, permit.as_mut()).await {
                 return permit.ok();
             }
             self.evict_stalled();
@@ -106,13 +107,13 @@ impl Line {
     /// Closes one connection whose client has stopped reading, if there is one.
     fn evict_stalled(&self) {
         let mut readers = self.readers.lock();
-        let stalled = readers.iter().enumerate().find_map(|(at, reader)| {
+        let stalled = readers.iter().enumerate().find_map(|(index, reader)| {
             let reader = reader.upgrade()?;
             let has_stalled = reader.last_read.lock().elapsed() >= self.stall_max;
-            has_stalled.then_some((at, reader))
+            has_stalled.then_some((index, reader))
         });
-        if let Some((at, reader)) = stalled {
-            readers.remove(at);
+        if let Some((index, reader)) = stalled {
+            readers.remove(index);
             reader.slot.evict();
         }
     }
@@ -124,74 +125,75 @@ impl Line {
     }
 }
 
-/// A request's place among those of its party. Empty until it is known who asks.
+/// A request's share of its party's quota. It is acquired once the client is identified.
 #[derive(Clone)]
-pub(crate) struct Place {
+pub(crate) struct RequestPermit {
     pub(crate) slot: Arc<Slot>,
-    held: Arc<OnceLock<Held>>,
+    admission: Arc<OnceLock<Admission>>,
 }
 
-struct Held {
-    line: Arc<Line>,
+struct Admission {
+    limiter: Arc<RequestLimiter>,
     _permit: OwnedSemaphorePermit,
     _quota: Arc<Quota>,
 }
 
-impl Place {
-    /// Of a request on the connection that has this slot.
+impl RequestPermit {
+    /// Creates an unacquired permit for a request on the connection that has this slot.
     pub(crate) fn new(slot: &Arc<Slot>) -> Self {
         Self {
             slot: Arc::clone(slot),
-            held: Arc::default(),
+            admission: Arc::default(),
         }
     }
 
-    /// Waits until one is free.
-    pub(crate) async fn take(&self, quota: &Arc<Quota>, method: &Method) {
-        let line = if method.is_safe() {
+    /// Waits until the quota admits the request.
+    pub(crate) async fn acquire(&self, quota: &Arc<Quota>, method: &Method) {
+        let limiter = if method.is_safe() {
             &quota.reads
         } else {
             &quota.changes
         };
-        if let Some(permit) = line.enter().await {
-            self.held.get_or_init(|| Held {
-                line: Arc::clone(line),
+        if let Some(permit) = limiter.acquire().await {
+            self.admission.get_or_init(|| Admission {
+                limiter: Arc::clone(limiter),
                 _permit: permit,
                 _quota: Arc::clone(quota),
             });
         }
     }
 
-    /// An answer that is long, and whole in memory, keeps the place until its client has read it.
-    pub(crate) fn keep_for(self, answer: Body) -> Body {
-        if answer.size_hint().lower() <= PIECE_BYTES as u64 {
-            return answer;
+    /// Holds the permit until the client has read the body, if the body is large and in memory.
+    pub(crate) fn keep_for(self, body: Body) -> Body {
+        if body.size_hint().lower() <= PIECE_BYTES as u64 {
+            return body;
         }
         let reader = Arc::new(Reader {
             slot: Arc::clone(&self.slot),
             last_read: Mutex::new(Instant::now()),
         });
-        if let Some(held) = self.held.get() {
-            held.line.watch(&reader);
+        if let Some(admission) = self.admission.get() {
+            admission.limiter.watch(&reader);
         }
-        Body::new(Unread {
-            answer,
+        Body::new(PacedBody {
+            body,
             rest: Bytes::new(),
             reader,
-            _place: self,
+            _permit: self,
         })
     }
 }
 
-/// Hands an answer over in pieces: hyper would copy all at once, and drop it.
-struct Unread {
-    answer: Body,
+/// Passes a body to hyper in pieces. Otherwise hyper would copy all of it at once and drop the
+/// permit.
+struct PacedBody {
+    body: Body,
     rest: Bytes,
     reader: Arc<Reader>,
-    _place: Place,
+    _permit: RequestPermit,
 }
 
-impl HttpBody for Unread {
+impl HttpBody for PacedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -201,7 +203,7 @@ impl HttpBody for Unread {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         *self.reader.last_read.lock() = Instant::now();
         if self.rest.is_empty() {
-            match ready!(Pin::new(&mut self.answer).poll_frame(cx)) {
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => self.rest = frame.into_data().unwrap_or_default(),
                 end => return Poll::Ready(end),
             }
@@ -211,7 +213,7 @@ impl HttpBody for Unread {
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.answer.size_hint().lower() + self.rest.len() as u64)
+        SizeHint::with_exact(self.body.size_hint().lower() + self.rest.len() as u64)
     }
 }
 
@@ -220,5 +222,5 @@ const STREAMS_MAX: usize = 64;
 const QUERIES_MAX: usize = 4;
 const EXPORTS_MAX: usize = 2;
 const SCRAPER_STALL_MAX: Duration = Duration::from_millis(500);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const PIECE_BYTES: usize = 64 << 10;

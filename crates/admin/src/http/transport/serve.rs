@@ -23,17 +23,17 @@ use tower_service::Service as _;
 
 use super::access_log::AccessEntry;
 use super::client_io::ClientIo;
-use super::quota::Place;
+use super::quota::RequestPermit;
 use super::site::{Site, Visit};
 use super::slots::{Slot, Slots};
-use crate::http::request::body::Kept;
+use crate::http::request::body::CachedBody;
 
 /// Where requests come from.
 #[derive(Clone, Copy, Debug)]
 pub enum Peer {
     /// The network.
     Tcp(SocketAddr),
-    /// The socket in the data folder, which only its owner can open.
+    /// The socket in the data directory, which only its owner can open.
     Owner,
 }
 
@@ -64,7 +64,7 @@ impl Service {
         }
     }
 
-    /// The service for one connection of the socket in the data directory.
+    /// Returns the service for one connection of the socket in the data directory.
     pub(super) fn for_system_user(self, user: Option<SystemUser>) -> Self {
         Self {
             system_user: user.map(Arc::new),
@@ -72,7 +72,8 @@ impl Service {
         }
     }
 
-    /// To be held for a connection from its accept on. `None` where there are too many.
+    /// Reserves a slot for a newly accepted connection. Returns `None` if there are too many
+    /// connections.
     pub fn slot(&self, peer: IpAddr) -> Option<Arc<Slot>> {
         self.slots.take(peer)
     }
@@ -90,18 +91,19 @@ impl Service {
         has_mqtt: bool,
     ) -> Option<Vec<u8>> {
         let is_query = AtomicBool::new(false);
-        let lent = ClientIo::new(stream, 3 * patience(node), &is_query);
+        let client_io = ClientIo::new(stream, 3 * handshake_timeout(node), &is_query);
         let upgrade = self
-            .converse(node, lent, peer, Arc::clone(slot), has_mqtt, &is_query)
+            .serve_requests(node, client_io, peer, Arc::clone(slot), has_mqtt, &is_query)
             .await;
         if upgrade.is_none() {
-            // Closing with a refused body unread would take the refusal back.
+            // Closing with unread input resets the connection, and the client could lose the error
+            // response.
             let _ = timeout(DISCARD_MAX, tokio::io::copy(stream, &mut tokio::io::sink())).await;
         }
         upgrade
     }
 
-    async fn converse(
+    async fn serve_requests(
         &self,
         node: &Node,
         stream: ClientIo<'_>,
@@ -126,26 +128,32 @@ impl Service {
             let site = Arc::clone(&self.site);
             let visit = self.site.enter(&mut request);
             let router = router.clone();
-            let place = Place::new(&slot);
+            let permit = RequestPermit::new(&slot);
             is_query.store(queries_documents(&request), Ordering::Relaxed);
             let is_upgrade =
                 has_mqtt && is_mqtt(&request) && upgrade.try_send(head_of(&request)).is_ok();
+
             async move {
                 if is_upgrade {
+                    // The `select!` below takes over the socket, so this request gets no response.
                     std::future::pending::<()>().await;
                 }
-                let answered = answer(router, &site, visit, peer, place, request).await;
-                answered.inspect(|response| entry.iter().for_each(|one| one.finish(response)))
+                let answered = answer(router, &site, visit, peer, permit, request).await;
+                if let (Some(entry), Ok(response)) = (&entry, &answered) {
+                    entry.finish(response);
+                }
+                answered
             }
         });
+
         let mut connection = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(patience(node))
+            .header_read_timeout(handshake_timeout(node))
             .max_buf_size(HEAD_BYTES_MAX)
             .half_close(true)
             .serve_connection(TokioIo::new(stream), service);
         let mut stopping = node.stopping.subscribe();
-        // What fails here is the client's own doing, and it was told where it can be.
+        // Connection errors are caused by the client, and hyper reports them to it where possible.
         tokio::select! {
             biased;
             _ = &mut connection => return None,
@@ -155,6 +163,7 @@ impl Service {
             }
             _ = stopping.wait_for(|stopping| *stopping) => {}
         }
+
         // A graceful shutdown would wait for the rest of the first request head.
         if !has_request.load(Ordering::Relaxed) {
             return None;
@@ -172,18 +181,18 @@ async fn answer(
     site: &Site,
     visit: Visit,
     peer: Peer,
-    place: Place,
+    permit: RequestPermit,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
     let intercepted = site.intercept(&visit, &request);
     request.extensions_mut().insert(peer);
-    let kept = Kept::default();
-    request.extensions_mut().insert(place.clone());
-    request.extensions_mut().insert(kept.clone());
-    if let Some(uri) = without_last_slash(request.uri()) {
+    let cached_body = CachedBody::default();
+    request.extensions_mut().insert(permit.clone());
+    request.extensions_mut().insert(cached_body.clone());
+    if let Some(uri) = without_trailing_slash(request.uri()) {
         *request.uri_mut() = uri;
     }
-    if let Some(uri) = as_escaped_once(request.uri()) {
+    if let Some(uri) = without_double_escaping(request.uri()) {
         *request.uri_mut() = uri;
     }
     let mut response = match intercepted {
@@ -191,11 +200,11 @@ async fn answer(
         None => router.call(request).await?,
     };
     site.leave(visit, response.headers_mut());
-    Ok(response.map(|answer| place.keep_for(answer)))
+    Ok(response.map(|body| permit.keep_for(body)))
 }
 
-/// Clients ask for `/api/queues/` too.
-fn without_last_slash(uri: &Uri) -> Option<Uri> {
+/// Removes a trailing slash, because clients also request paths such as `/api/queues/`.
+fn without_trailing_slash(uri: &Uri) -> Option<Uri> {
     let path = uri
         .path()
         .strip_suffix('/')
@@ -205,17 +214,23 @@ fn without_last_slash(uri: &Uri) -> Option<Uri> {
         .ok()
 }
 
+/// Corrects the path of a scrape of series. Returns `None` for any other request.
+///
 /// Prometheus escapes the path of a scrape again, so the virtual host `/` arrives as `%252F`.
-fn as_escaped_once(uri: &Uri) -> Option<Uri> {
+fn without_double_escaping(uri: &Uri) -> Option<Uri> {
     let path = uri.path();
     let is_scrape = path.starts_with("/api/series/") && path.ends_with("/metrics");
-    let path = is_scrape.then(|| path.replace("%252F", "%2F").replace("%252f", "%2F"))?;
+    if !is_scrape {
+        return None;
+    }
+    let path = path.replace("%252F", "%2F").replace("%252f", "%2F");
     format!("{path}?{}", uri.query().unwrap_or_default())
         .parse()
         .ok()
 }
 
-/// A query changes nothing, so it can end with its client.
+/// Returns whether the request is a query. A query changes nothing, so it can be cancelled when its
+/// client disconnects.
 fn queries_documents(request: &Request<Incoming>) -> bool {
     let path = request.uri().path();
     request.method() == Method::POST
@@ -228,7 +243,7 @@ fn is_mqtt(request: &Request<Incoming>) -> bool {
     request.method() == Method::GET && MQTT_PATHS.contains(&path.strip_suffix('/').unwrap_or(path))
 }
 
-/// The request line and headers, for the WebSocket handshake to parse.
+/// Returns the request line and headers, for the WebSocket handshake to parse.
 fn head_of(request: &Request<Incoming>) -> Vec<u8> {
     let mut head = format!("GET {} {:?}\r\n", request.uri().path(), request.version()).into_bytes();
     for (name, value) in request.headers() {
@@ -238,11 +253,11 @@ fn head_of(request: &Request<Incoming>) -> Vec<u8> {
     head
 }
 
-fn patience(node: &Node) -> Duration {
+fn handshake_timeout(node: &Node) -> Duration {
     Duration::from_secs(node.settings.handshake_timeout_seconds)
 }
 
-/// The second is RabbitMQ's default.
+/// The paths of MQTT over WebSocket. `/ws` is RabbitMQ's default.
 const MQTT_PATHS: [&str; 2] = ["/mqtt", "/ws"];
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const DISCARD_MAX: Duration = Duration::from_secs(1);

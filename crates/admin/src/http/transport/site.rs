@@ -8,7 +8,8 @@ use menzil_base::config::{Settings, pairs, url_path};
 
 use super::browser;
 
-/// The default has no prefix, adds no header, and allows no other origin.
+/// The settings of an API listener. The default has no prefix, adds no header, and allows no other
+/// origin.
 #[derive(Default)]
 pub(super) struct Site {
     prefix: String,
@@ -16,7 +17,7 @@ pub(super) struct Site {
     origins: Vec<String>,
 }
 
-/// What the site makes of one request.
+/// The properties of a request that determine the headers of its response.
 pub(super) struct Visit {
     has_prefix: bool,
     /// The value of `Access-Control-Allow-Origin`.
@@ -73,8 +74,8 @@ impl Site {
         allows_any.then(|| HeaderValue::from_static("*"))
     }
 
-    /// The response to a request that must not reach the router: a preflight, a forged change, or
-    /// the prefix without the slash that the console's relative links need.
+    /// Returns the response to a request that must not reach the router: a preflight, a forged
+    /// change, or the prefix without the slash that the console's relative links need.
     pub(super) fn intercept<B>(&self, visit: &Visit, request: &Request<B>) -> Option<Response> {
         let method = request.method();
         let headers = request.headers();
@@ -105,8 +106,9 @@ impl Site {
 
     /// Completes the headers of a response.
     pub(super) fn leave(&self, visit: Visit, headers: &mut HeaderMap) {
-        let location = headers.get(header::LOCATION).filter(|_| visit.has_prefix);
-        if let Some(path) = location.and_then(|one| one.to_str().ok())
+        if visit.has_prefix
+            && let Some(location) = headers.get(header::LOCATION)
+            && let Ok(path) = location.to_str()
             && path.starts_with('/')
             && let Ok(prefixed) = HeaderValue::try_from(format!("{}{path}", self.prefix))
         {
@@ -134,10 +136,10 @@ fn preflight(request: &HeaderMap) -> Response {
         (header::ACCESS_CONTROL_MAX_AGE, "1800"),
     ]
     .into_response();
-    if let Some(asked) = request.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+    if let Some(requested) = request.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
         response
             .headers_mut()
-            .insert(header::ACCESS_CONTROL_ALLOW_HEADERS, asked.clone());
+            .insert(header::ACCESS_CONTROL_ALLOW_HEADERS, requested.clone());
     }
     response
 }

@@ -14,31 +14,31 @@ use tokio::sync::Notify;
 
 /// The slots of one listener.
 #[derive(Default)]
-pub(crate) struct Slots(Mutex<Taken>);
+pub(crate) struct Slots(Mutex<Table>);
 
 #[derive(Default)]
-struct Taken {
+struct Table {
     /// Connections that have not logged in, by address and age. No inner map is empty.
-    strangers: HashMap<IpAddr, BTreeMap<u64, Arc<Notify>>>,
+    unauthenticated: HashMap<IpAddr, BTreeMap<u64, Arc<Notify>>>,
     /// The address of every connection, by its number.
-    all: HashMap<u64, IpAddr>,
+    addresses: HashMap<u64, IpAddr>,
     last_number: u64,
 }
 
 impl Slots {
-    /// `None` if every slot belongs to a connection that has logged in.
+    /// Reserves a slot. Returns `None` if every slot belongs to a connection that has logged in.
     pub(crate) fn take(self: &Arc<Self>, peer: IpAddr) -> Option<Arc<Slot>> {
-        let mut taken = self.0.lock();
-        if taken.all.len() >= CONNECTIONS_MAX {
-            taken.evict_stranger()?;
+        let mut table = self.0.lock();
+        if table.addresses.len() >= CONNECTIONS_MAX {
+            table.evict_unauthenticated()?;
         }
-        taken.last_number += 1;
-        let number = taken.last_number;
-        let lane = lane_of(peer);
+        table.last_number += 1;
+        let number = table.last_number;
+        let address = lane_of(peer);
         let evicted = Arc::<Notify>::default();
-        taken.all.insert(number, lane);
-        let strangers = taken.strangers.entry(lane).or_default();
-        strangers.insert(number, Arc::clone(&evicted));
+        table.addresses.insert(number, address);
+        let unauthenticated = table.unauthenticated.entry(address).or_default();
+        unauthenticated.insert(number, Arc::clone(&evicted));
         Some(Arc::new(Slot {
             slots: Arc::clone(self),
             number,
@@ -47,26 +47,27 @@ impl Slots {
     }
 }
 
-impl Taken {
-    fn evict_stranger(&mut self) -> Option<()> {
+impl Table {
+    /// Closes one unauthenticated connection. Returns `None` if there is none.
+    fn evict_unauthenticated(&mut self) -> Option<()> {
         let (_, Reverse(number)) = self
-            .strangers
+            .unauthenticated
             .values()
-            .filter_map(|of_address| {
-                let (number, _) = of_address.first_key_value()?;
-                Some((of_address.len(), Reverse(*number)))
+            .filter_map(|connections| {
+                let (number, _) = connections.first_key_value()?;
+                Some((connections.len(), Reverse(*number)))
             })
             .max()?;
-        self.remove_stranger(number)?.notify_one();
-        self.all.remove(&number).map(drop)
+        self.remove_unauthenticated(number)?.notify_one();
+        self.addresses.remove(&number).map(drop)
     }
 
-    fn remove_stranger(&mut self, number: u64) -> Option<Arc<Notify>> {
-        let lane = self.all.get(&number)?;
-        let of_address = self.strangers.get_mut(lane)?;
-        let evicted = of_address.remove(&number);
-        if of_address.is_empty() {
-            self.strangers.remove(lane);
+    fn remove_unauthenticated(&mut self, number: u64) -> Option<Arc<Notify>> {
+        let address = self.addresses.get(&number)?;
+        let connections = self.unauthenticated.get_mut(address)?;
+        let evicted = connections.remove(&number);
+        if connections.is_empty() {
+            self.unauthenticated.remove(address);
         }
         evicted
     }
@@ -88,9 +89,9 @@ impl Slot {
         }
     }
 
-    /// The client has logged in: no new connection replaces this one.
+    /// Marks the connection as authenticated, so that no new connection replaces it.
     pub(crate) fn keep(&self) {
-        self.slots.0.lock().remove_stranger(self.number);
+        self.slots.0.lock().remove_unauthenticated(self.number);
     }
 
     /// Closes the connection.
@@ -101,9 +102,9 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut taken = self.slots.0.lock();
-        taken.remove_stranger(self.number);
-        taken.all.remove(&self.number);
+        let mut table = self.slots.0.lock();
+        table.remove_unauthenticated(self.number);
+        table.addresses.remove(&self.number);
     }
 }
 

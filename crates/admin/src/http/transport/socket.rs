@@ -24,8 +24,8 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Binds it; a server without it is still a server. The folder is locked, so one that is
-    /// there was left by a crash.
+    /// Binds the socket. On failure it logs a warning and returns `None`, because the server can
+    /// run without it. The directory is locked, so an existing socket was left by a crash.
     pub fn bind(data_dir: &Path) -> Option<Self> {
         let path = stats_socket(data_dir);
         match listen(&path) {
@@ -69,7 +69,7 @@ impl Socket {
         self.path.clone()
     }
 
-    /// Answers, some at once, until the server stops.
+    /// Accepts and serves connections concurrently until the server stops.
     pub async fn serve(self, node: Arc<Node>, api: axum::Router) {
         let mut stopping = node.stopping.subscribe();
         let api = Service::new(api);
@@ -90,7 +90,10 @@ impl Socket {
             tokio::spawn(async move {
                 let api = api.for_system_user(system_user::of_peer(&stream).await);
                 let served = api.serve(&node, &mut stream, (Peer::Owner, &slot), false);
-                slot.hold(async { drop(served.await) }).await;
+                slot.hold(async {
+                    served.await;
+                })
+                .await;
             });
         }
     }
@@ -98,19 +101,20 @@ impl Socket {
 
 fn listen(path: &Path) -> io::Result<UnixListener> {
     Socket::remove(path)?;
-    // Nobody finds it under its name before its mode is right.
+    // The socket gets its final name only after its permissions are set.
     let unfinished = path.with_extension("tmp");
     Socket::remove(&unfinished)?;
     let listener = by_short_path(&unfinished, |path| net::UnixListener::bind(path))?;
     std::fs::set_permissions(&unfinished, std::fs::Permissions::from_mode(0o600))?;
-    // Under a wide umask anybody could connect until now, and would count as the owner.
+    // A permissive umask let anybody connect until now. Drop those connections, which would count
+    // as the owner's.
     listener.set_nonblocking(true)?;
     while listener.accept().is_ok() {}
     std::fs::rename(&unfinished, path)?;
     UnixListener::from_std(listener)
 }
 
-/// Replaces only a link to the socket of a server that has stopped.
+/// Creates the symbolic link. An existing link is replaced only if its server has stopped.
 fn create_link(socket: &Path, link: &Path) -> io::Result<()> {
     let socket = socket.canonicalize()?;
     if let Ok(old) = link.read_link()
@@ -127,11 +131,14 @@ fn create_link(socket: &Path, link: &Path) -> io::Result<()> {
     symlink(socket, link)
 }
 
+/// Calls `open` with an equivalent path that fits in a socket address.
+///
 /// A socket address holds about 100 bytes. Linux reaches a longer path through its open directory.
 fn by_short_path<T>(path: &Path, open: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     if cfg!(target_os = "linux")
         && SocketAddr::from_pathname(path).is_err()
-        && let Some((directory, name)) = path.parent().zip(path.file_name())
+        && let Some(directory) = path.parent()
+        && let Some(name) = path.file_name()
     {
         let directory = File::open(directory)?;
         let short = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
@@ -142,7 +149,7 @@ fn by_short_path<T>(path: &Path, open: impl FnOnce(&Path) -> io::Result<T>) -> i
 
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(1);
 
-/// The socket's path in a data directory.
+/// Returns the socket's path in a data directory.
 pub fn stats_socket(data_dir: &Path) -> PathBuf {
     data_dir.join("menzil.sock")
 }

@@ -24,13 +24,13 @@ pub(crate) async fn of_peer(stream: &UnixStream) -> Option<SystemUser> {
     lookup.await.ok()
 }
 
-/// Linux keeps it across `sudo` and `su`.
+/// Returns the user who logged in. Linux keeps this UID across `sudo` and `su`.
 fn login_uid(pid: i32) -> Option<u32> {
     let text = fs::read_to_string(format!("/proc/{pid}/loginuid")).ok()?;
     text.trim().parse().ok()
 }
 
-/// The name in `passwd(5)`, or else the number.
+/// Returns the user's name in `passwd(5)`, or else the UID as text.
 fn name_of(accounts: &str, uid: u32) -> String {
     let uid = uid.to_string();
     let account = accounts

@@ -24,16 +24,17 @@ use menzil_node::cluster::state::Cluster;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::timeout;
 
-use super::{Content, Front, caller_of, here};
+use super::{Content, Dispatcher, caller_of, here};
 use crate::http::cluster::delegate::Delegate;
 use crate::http::objects::queue_snapshot::Watched;
 use crate::http::prelude::*;
-use crate::http::request::body::Kept;
+use crate::http::request::body::CachedBody;
 
 const SERVICE: &str = "http";
-/// Twice the longest names of all virtual hosts, as lists of numbers.
+/// Leaves room for two lists of all virtual host names, each name encoded as an array of numbers.
 const ENVELOPE_BYTES_MAX: usize = 16 << 20;
-/// What each node buffers of a response that its client reads slowly. The head of a request fits.
+/// Limits how much of a response each node buffers for a slow client. It is large enough for the
+/// head of a request.
 const BUFFER_BYTES_MAX: usize = 128 << 10;
 const DISCARD_MAX: Duration = Duration::from_secs(1);
 /// Headers that concern one connection, and the credentials.
@@ -58,15 +59,16 @@ struct Envelope {
 /// A node that has agreed to answer.
 pub(super) struct Remote(client::conn::http1::SendRequest<Content>);
 
-/// `None` if that node cannot be reached, or does not lead all of `vhosts`.
+/// Connects to a node and sends the envelope. Returns `None` if the node is unreachable or does not
+/// lead all of `vhosts`.
 pub(super) async fn open(
-    front: &Front,
+    dispatcher: &Dispatcher,
     to: NodeId,
     parts: &Parts,
     vhosts: &[Name],
 ) -> Option<Remote> {
-    let cluster = front.cluster().ok()?;
-    let (caller, loan) = Delegate::lend(&front.admin, caller_of(parts).ok()?)?;
+    let cluster = dispatcher.cluster().ok()?;
+    let (caller, loan) = Delegate::lend(&dispatcher.admin, caller_of(parts).ok()?)?;
     let watched = parts.extensions.get::<Watched>();
     let envelope = Envelope {
         caller,
@@ -74,6 +76,7 @@ pub(super) async fn open(
         watched_for: watched.map(|watched| watched.stream_opened.elapsed()),
     };
     let envelope = serde_json::to_vec(&envelope).ok()?;
+
     let agreed = Box::pin(async {
         let mut stream = Box::new(cluster.peers.open(to, SERVICE).await.ok()?);
         write_frame(&mut stream, &envelope).await.ok()?;
@@ -81,6 +84,7 @@ pub(super) async fn open(
         (leads.first() == Some(&1)).then_some(stream)
     });
     let stream = TokioIo::new(cluster.while_alive(to, agreed).await?);
+
     let (sender, connection) = client::conn::http1::Builder::new()
         .max_buf_size(BUFFER_BYTES_MAX)
         .handshake(stream)
@@ -94,10 +98,10 @@ pub(super) async fn open(
 }
 
 impl Remote {
-    /// `None` if the node is lost before it responds.
+    /// Sends the request. Returns `None` if the node is lost before it responds.
     pub(super) async fn send(mut self, parts: &Parts, body: Content) -> Option<Response> {
         let mut request = Request::new(body);
-        // This node's router takes the body out of the response.
+        // `HEAD` is forwarded as `GET`, and this node's router removes the response's body.
         if parts.method != Method::HEAD {
             request.method_mut().clone_from(&parts.method);
         }
@@ -109,7 +113,8 @@ impl Remote {
         self.0.ready().await.ok()?;
         let (head, body) = self.0.send_request(request).await.ok()?.into_parts();
         let mut response = Response::new(Content::new(body));
-        (*response.status_mut(), *response.headers_mut()) = (head.status, head.headers);
+        *response.status_mut() = head.status;
+        *response.headers_mut() = head.headers;
         for name in &NOT_FORWARDED {
             response.headers_mut().remove(name);
         }
@@ -118,13 +123,13 @@ impl Remote {
 }
 
 /// Answers other nodes. The node that asks has applied the caller's limits on requests.
-pub(super) fn serve(front: &Front, cluster: &Cluster) {
-    let front = front.clone();
+pub(super) fn serve(dispatcher: &Dispatcher, cluster: &Cluster) {
+    let dispatcher = dispatcher.clone();
     cluster.peers.serve(SERVICE, move |from, stream| {
-        let front = front.clone();
+        let dispatcher = dispatcher.clone();
         async move {
-            if let Some(cluster) = &front.admin.node.cluster {
-                let served = serve_one(&front, cluster, from, Box::new(stream));
+            if let Some(cluster) = &dispatcher.admin.node.cluster {
+                let served = serve_one(&dispatcher, cluster, from, Box::new(stream));
                 cluster.while_alive(from, Box::pin(served)).await;
             }
         }
@@ -132,35 +137,37 @@ pub(super) fn serve(front: &Front, cluster: &Cluster) {
 }
 
 async fn serve_one(
-    front: &Front,
+    dispatcher: &Dispatcher,
     cluster: &Cluster,
     from: NodeId,
     mut stream: Box<PeerStream>,
 ) -> Option<()> {
-    let node = &front.admin.node;
+    let node = &dispatcher.admin.node;
     let envelope = read_frame(&mut stream, ENVELOPE_BYTES_MAX).await.ok()?;
     let envelope: Envelope = serde_json::from_slice(&envelope).ok()?;
     let vhosts: Vec<_> = envelope.vhosts.iter().map(|name| Name::cut(name)).collect();
     let serving = node.http_connections.subscribe();
-    let (shards, admissions) = here::shards(node, &vhosts).unzip();
-    write_frame(&mut stream, &[u8::from(shards.is_some())])
+    let admitted = here::shards(node, &vhosts);
+    write_frame(&mut stream, &[u8::from(admitted.is_some())])
         .await
         .ok()?;
-    let shards = shards?;
+
+    let (shards, admissions) = admitted?;
     let caller = envelope.caller.accept(node, cluster, from).ok();
-    let admissions: Arc<[_]> = admissions?.into();
+    let admissions: Arc<[_]> = admissions.into();
     let watched = envelope.watched_for.map(|age| Watched {
-        snapshots: Arc::clone(&front.admin.snapshots),
+        snapshots: Arc::clone(&dispatcher.admin.snapshots),
         stream_opened: Instant::now().checked_sub(age).unwrap_or_else(Instant::now),
     });
-    let front = front.clone();
+
+    let dispatcher = dispatcher.clone();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let (mut parts, body) = request.into_parts();
-        parts.extensions.insert(Kept::default());
+        parts.extensions.insert(CachedBody::default());
         if let Some(watched) = &watched {
             parts.extensions.insert(watched.clone());
         }
-        let front = front.clone();
+        let dispatcher = dispatcher.clone();
         let shards = shards.clone();
         let caller = caller.clone();
         let admissions = Arc::clone(&admissions);
@@ -169,9 +176,9 @@ async fn serve_one(
                 parts
                     .extensions
                     .insert(caller.ok_or_else(ApiError::login_refused)?);
-                front.check_catalog(&parts).await?;
+                dispatcher.check_catalog(&parts).await?;
                 Reply::Ok(
-                    here::answer(&front, shards, &admissions, parts, Content::new(body)).await,
+                    here::answer(&dispatcher, shards, &admissions, parts, Content::new(body)).await,
                 )
             };
             Ok::<_, Infallible>(answered.await.into_response())
@@ -182,7 +189,7 @@ async fn serve_one(
         .serve_connection(TokioIo::new(&mut stream), service)
         .await;
     drop(serving);
-    // Closing with a refused body unread would take the refusal back.
+    // Closing with unread input resets the connection, and the peer could lose the error response.
     let _ = timeout(
         DISCARD_MAX,
         tokio::io::copy(&mut stream, &mut tokio::io::sink()),

@@ -19,7 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::rule::Merge;
-use super::{Content, Front, MISSING_VHOSTS, RETRY_PAUSE, caller_of, here, merge, patience};
+use super::{
+    Content, Dispatcher, MISSING_VHOSTS, RETRY_PAUSE, caller_of, here, merge, wait_timeout,
+};
 use crate::http::prelude::*;
 use crate::http::response::list::Part;
 
@@ -32,30 +34,33 @@ const NAMES_BYTES_MAX: usize = 1024;
 
 #[derive(Default)]
 struct Gathered {
-    /// With the names of their nodes; this node's comes first.
+    /// Each response with the name of its node. This node's response comes first.
     parts: Vec<(String, Response<Bytes>)>,
     missing_vhosts: Vec<Name>,
     missing_nodes: Vec<String>,
 }
 
-pub(super) async fn answer(front: &Front, merge: Merge, mut parts: Parts) -> Reply {
-    let cluster = front.cluster()?;
-    let deadline = Instant::now() + patience(&parts);
+/// Collects the parts of a response and merges them. Requests that cover virtual hosts are retried
+/// until every leader has answered or the timeout passes.
+pub(super) async fn answer(dispatcher: &Dispatcher, merge: Merge, mut parts: Parts) -> Reply {
+    let cluster = dispatcher.cluster()?;
+    let deadline = Instant::now() + wait_timeout(&parts);
     let mut gathered = loop {
-        let vhosts = merge
-            .is_by_vhost()
-            .then(|| caller_of(&parts))
-            .transpose()?
-            .map_or_else(Vec::new, |caller| caller.seen_vhosts(&front.admin.node));
-        let left = deadline.saturating_duration_since(Instant::now());
-        let elected = || check_elected(&front.admin.node, cluster, &vhosts);
-        let _ = cluster.wait_for(left, elected).await;
-        let gathered = ask_all(front, cluster, merge, vhosts, &parts).await;
+        let vhosts = if merge.is_by_vhost() {
+            caller_of(&parts)?.visible_vhosts(&dispatcher.admin.node)
+        } else {
+            Vec::new()
+        };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let elected = || check_elected(&dispatcher.admin.node, cluster, &vhosts);
+        let _ = cluster.wait_for(remaining, elected).await;
+        let gathered = ask_all(dispatcher, cluster, merge, vhosts, &parts).await;
         if gathered.missing_nodes.is_empty() || !merge.is_by_vhost() || Instant::now() >= deadline {
             break gathered;
         }
         sleep(RETRY_PAUSE).await;
     };
+
     // Only this node can describe itself, and the catalog describes every virtual host.
     let me = &cluster.peers.me().name;
     let lists_vhosts = parts.uri.path() == "/api/vhosts" && !gathered.missing_vhosts.is_empty();
@@ -64,9 +69,11 @@ pub(super) async fn answer(front: &Front, merge: Merge, mut parts: Parts) -> Rep
             let missing = gathered.missing_vhosts.clone();
             parts.extensions.insert(Part { order, missing });
         }
-        let own = ask_one(front, cluster.me(), &[], &parts).await;
-        gathered.parts.splice(..0, own.map(|own| (me.clone(), own)));
+        if let Some(part) = ask_one(dispatcher, cluster.me(), &[], &parts).await {
+            gathered.parts.insert(0, (me.clone(), part));
+        }
     }
+
     for (_, part) in &mut gathered.parts {
         here::charge_for(part.headers_mut());
     }
@@ -80,7 +87,8 @@ pub(super) async fn answer(front: &Front, merge: Merge, mut parts: Parts) -> Rep
 
 /// Fails while a virtual host has no leader, but enough live voters to elect one.
 fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), Unavailable> {
-    let (catalog, view) = (node.catalog.read(), cluster.view());
+    let catalog = node.catalog.read();
+    let view = cluster.view();
     for name in vhosts {
         let voters = catalog
             .groups
@@ -94,7 +102,7 @@ fn check_elected(node: &Node, cluster: &Cluster, vhosts: &[Name]) -> Result<(), 
 }
 
 async fn ask_all(
-    front: &Front,
+    dispatcher: &Dispatcher,
     cluster: &Cluster,
     merge: Merge,
     vhosts: Vec<Name>,
@@ -114,16 +122,18 @@ async fn ask_all(
             }
         }
     }
-    let mut asked = JoinSet::new();
+
+    let mut requests = JoinSet::new();
     for (node, vhosts) in by_node {
-        let front = front.clone();
+        let dispatcher = dispatcher.clone();
         let parts = parts.clone();
-        asked.spawn(async move {
-            let part = ask_one(&front, node, &vhosts, &parts).await;
+        requests.spawn(async move {
+            let part = ask_one(&dispatcher, node, &vhosts, &parts).await;
             (node, vhosts, part)
         });
     }
-    let mut answers = asked.join_all().await;
+
+    let mut answers = requests.join_all().await;
     let members = cluster.peers.members();
     answers.sort_by_key(|(node, ..)| (*node != cluster.me(), *node));
     for (node, vhosts, part) in answers {
@@ -141,13 +151,13 @@ async fn ask_all(
 }
 
 async fn ask_one(
-    front: &Front,
+    dispatcher: &Dispatcher,
     node: NodeId,
     vhosts: &[Name],
     parts: &Parts,
 ) -> Option<Response<Bytes>> {
     let whole = async {
-        let (head, body) = front
+        let (head, body) = dispatcher
             .ask(node, vhosts, parts, &mut None)
             .await?
             .into_parts();
@@ -160,7 +170,7 @@ async fn ask_one(
 impl Gathered {
     async fn merged(mut self, merge: Merge, query: Query) -> Reply {
         // Only one node has the connection, and any node can refuse a request.
-        let decides = |status: StatusCode| match merge {
+        let is_final = |status: StatusCode| match merge {
             Merge::Owner => status != StatusCode::NOT_FOUND,
             Merge::List(_)
             | Merge::Concatenated(..)
@@ -168,28 +178,31 @@ impl Gathered {
             | Merge::Findings
             | Merge::Each => !status.is_success(),
         };
-        if let Some(at) = self
+        if let Some(index) = self
             .parts
             .iter()
-            .position(|(_, part)| decides(part.status()))
+            .position(|(_, part)| is_final(part.status()))
         {
-            return Ok(self.parts.swap_remove(at).1.map(Content::from));
+            let (_, response) = self.parts.swap_remove(index);
+            return Ok(response.map(Content::from));
         }
-        let is_whole = self.missing_nodes.is_empty();
-        if self.parts.is_empty() || !is_whole && matches!(merge, Merge::Owner | Merge::Each) {
+
+        let is_complete = self.missing_nodes.is_empty();
+        if self.parts.is_empty() || !is_complete && matches!(merge, Merge::Owner | Merge::Each) {
             let nodes = self.missing_nodes.join(", ");
             return Err(ApiError::unavailable(format_args!(
                 "no answer from {nodes}"
             )));
         }
+
         let parts = self
             .parts
             .into_iter()
             .map(|(node, part)| (node, part.into_body()))
             .collect();
         let mut response = blocking(move || merge::merged(merge, &query, parts)).await?;
-        let vhosts = names(self.missing_vhosts.iter().map(Name::as_bytes).collect());
-        let nodes = names(self.missing_nodes.iter().map(String::as_bytes).collect());
+        let vhosts = names_header(self.missing_vhosts.iter().map(Name::as_bytes).collect());
+        let nodes = names_header(self.missing_nodes.iter().map(String::as_bytes).collect());
         for (header, names) in [(MISSING_VHOSTS, vhosts), (MISSING_NODES, nodes)] {
             if let Some(names) = names {
                 response.headers_mut().insert(header, names);
@@ -199,22 +212,23 @@ impl Gathered {
     }
 }
 
-/// Percent-encoded and separated by commas. `+N` stands for those that do not fit.
-fn names(all: Vec<&[u8]>) -> Option<HeaderValue> {
+/// Formats names as a percent-encoded, comma-separated list, in which `+N` counts the names that do
+/// not fit. Returns `None` if there are no names.
+fn names_header(names: Vec<&[u8]>) -> Option<HeaderValue> {
     const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
         .remove(b'-')
         .remove(b'_')
         .remove(b'.')
         .remove(b'@');
     let mut text = String::new();
-    let mut all = all.into_iter();
+    let mut names = names.into_iter();
     while text.len() < NAMES_BYTES_MAX
-        && let Some(name) = all.next()
+        && let Some(name) = names.next()
     {
         let _ = write!(text, ",{}", percent_encode(name, ENCODED));
     }
-    if all.len() > 0 {
-        let _ = write!(text, ",+{}", all.len());
+    if names.len() > 0 {
+        let _ = write!(text, ",+{}", names.len());
     }
     text.strip_prefix(',')?.parse().ok()
 }

@@ -15,7 +15,7 @@ use menzil_node::storage::commit_log::CommitMarks;
 use tokio::time::timeout;
 
 use super::rule::{Merge, Rule, classify};
-use super::{Content, Front, TIMEOUT};
+use super::{Content, Dispatcher, TIMEOUT};
 use crate::http::objects::queue_snapshot::Watched;
 use crate::http::prelude::*;
 use crate::http::response::list::Part;
@@ -28,8 +28,8 @@ pub(super) const DEPOSED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 /// The processor time of a live stream's request, which paces the stream.
 const COST_US: &str = "menzil-cost-us";
 
-/// `None` unless this node leads them all, and none is moving. Hold the admissions until the
-/// response is ready, so that a move waits for it.
+/// Admits a request to the virtual hosts. Returns `None` unless this node leads them all and none
+/// is moving. Hold the admissions until the response is ready, so that a move waits for it.
 pub(super) fn shards(
     node: &Node,
     vhosts: &[Name],
@@ -41,9 +41,10 @@ pub(super) fn shards(
     admitted.collect()
 }
 
-/// A transfer of the leadership waits for the handler of a change, but not for its slow client.
+/// Runs an admitted request. A transfer of the leadership waits for the handler of a change, but
+/// not for a slow client.
 pub(super) async fn answer(
-    front: &Front,
+    dispatcher: &Dispatcher,
     shards: Vec<Arc<ShardDriver>>,
     admissions: &[Admission],
     parts: Parts,
@@ -54,13 +55,13 @@ pub(super) async fn answer(
     if !is_change {
         admissions.iter().for_each(Admission::end_changes);
     }
-    let response = run_handler(front, shards, parts, body).await;
+    let response = run_handler(dispatcher, shards, parts, body).await;
     admissions.iter().for_each(Admission::end_changes);
     response
 }
 
 async fn run_handler(
-    front: &Front,
+    dispatcher: &Dispatcher,
     shards: Vec<Arc<ShardDriver>>,
     mut parts: Parts,
     body: Content,
@@ -71,7 +72,7 @@ async fn run_handler(
         ask_for_part(&mut parts, merge, shards);
     }
     let is_watched = parts.extensions.get::<Watched>().is_some();
-    let (mut response, cost) = metered(front.call(parts, body)).await;
+    let (mut response, cost) = metered(dispatcher.call(parts, body)).await;
     if rule == Rule::Committing && response.status().is_success() {
         return response;
     }
@@ -81,7 +82,7 @@ async fn run_handler(
     } else {
         // A deposed leader steps down sooner than this. One that cannot commit, as on a full disk,
         // must still show its state; a handler that changes something waits for its own commit.
-        let _ = timeout(TIMEOUT, front.admin.node.log.sync_all(&marks)).await;
+        let _ = timeout(TIMEOUT, dispatcher.admin.node.log.sync_all(&marks)).await;
     }
     if marks.iter().any(CommitMarks::is_over) {
         return DEPOSED.into_response();
@@ -89,20 +90,21 @@ async fn run_handler(
     response
 }
 
+/// Turns a request into one for this node's part of a merged response.
 fn ask_for_part(parts: &mut Parts, merge: Merge, shards: Vec<Arc<ShardDriver>>) {
     if parts.method == Method::HEAD {
         parts.method = Method::GET;
     }
-    if let Some(caller) = parts
-        .extensions
-        .get_mut::<Caller>()
-        .filter(|_| merge.is_by_vhost())
+    if merge.is_by_vhost()
+        && let Some(caller) = parts.extensions.get_mut::<Caller>()
     {
         caller.scope = Some(shards.into());
     }
     if let Merge::List(order) = merge {
-        let missing = Vec::new();
-        parts.extensions.get_or_insert(Part { order, missing });
+        parts.extensions.get_or_insert(Part {
+            order,
+            missing: Vec::new(),
+        });
     }
 }
 

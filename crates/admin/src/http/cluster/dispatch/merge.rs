@@ -7,16 +7,19 @@ use bytes::Bytes;
 use super::rule::Merge;
 use crate::http::prelude::*;
 
-/// As on one node.
+/// The same limit as in the doctor's report of a single node.
 const FINDINGS_PER_KIND_MAX: usize = 10;
 const OLDEST: &str = "oldest_message";
 
-/// `parts` are successful responses with the names of their nodes, beginning with this node's.
+/// Merges successful responses. `parts` has the name of each node and its body, beginning with this
+/// node.
 pub(super) fn merged(merge: Merge, query: &Query, parts: Vec<(String, Bytes)>) -> Reply {
     let (nodes, parts): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
     let objects = || {
-        let all = parts.iter().map(|part| serde_json::from_slice(part));
-        all.collect::<Result<Vec<Value>, _>>()
+        parts
+            .iter()
+            .map(|part| serde_json::from_slice(part))
+            .collect::<Result<Vec<Value>, _>>()
             .map_err(ApiError::internal)
     };
     match merge {
@@ -39,14 +42,14 @@ fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
 }
 
 fn concatenated(mut parts: Vec<Value>, field: &str, order: &str) -> Option<Value> {
-    let mut all: Vec<_> = parts
+    let mut items: Vec<_> = parts
         .iter_mut()
         .flat_map(|part| take_list(part, field))
         .collect();
-    all.sort_by(|a, b| text(a, order).cmp(&text(b, order)));
-    let mut own = parts.into_iter().next()?;
-    *own.get_mut(field)? = all.into();
-    Some(own)
+    items.sort_by(|a, b| text(a, order).cmp(&text(b, order)));
+    let mut local = parts.into_iter().next()?;
+    *local.get_mut(field)? = items.into();
+    Some(local)
 }
 
 fn totals(mut sum: Value, mut part: Value) -> Value {
@@ -56,19 +59,20 @@ fn totals(mut sum: Value, mut part: Value) -> Value {
         "churn_rates",
         "object_totals",
     ] {
-        if let Some((sum, part)) = sum.get_mut(field).zip(part.get_mut(field)) {
+        if let (Some(sum), Some(part)) = (sum.get_mut(field), part.get_mut(field)) {
             add(sum, part.take());
         }
     }
     let age = |overview: &Value| overview.pointer("/oldest_message/seconds")?.as_u64();
     if age(&part) > age(&sum)
-        && let Some((own, older)) = sum.get_mut(OLDEST).zip(part.get_mut(OLDEST))
+        && let (Some(oldest), Some(older)) = (sum.get_mut(OLDEST), part.get_mut(OLDEST))
     {
-        *own = older.take();
+        *oldest = older.take();
     }
     sum
 }
 
+/// Adds the numbers in `part` to the corresponding numbers in `sum`.
 fn add(sum: &mut Value, part: Value) {
     match (sum, part) {
         (Value::Object(sum), Value::Object(part)) => {
@@ -79,15 +83,17 @@ fn add(sum: &mut Value, part: Value) {
         (Value::Array(sum), Value::Array(part)) => add_samples(sum, part),
         (sum @ Value::Null, part) => *sum = part,
         (sum, part) => {
-            if let Some((a, b)) = sum.as_u64().zip(part.as_u64()) {
+            if let (Some(a), Some(b)) = (sum.as_u64(), part.as_u64()) {
                 *sum = a.saturating_add(b).into();
-            } else if let Some((a, b)) = sum.as_f64().zip(part.as_f64()) {
+            } else if let (Some(a), Some(b)) = (sum.as_f64(), part.as_f64()) {
                 *sum = (a + b).into();
             }
         }
     }
 }
 
+/// Adds two series of samples.
+///
 /// Nodes sample at different moments. The longer series gives the times, and the other adds its
 /// latest value at each. Both have the newest sample first.
 fn add_samples(sum: &mut Vec<Value>, mut part: Vec<Value>) {
@@ -98,47 +104,52 @@ fn add_samples(sum: &mut Vec<Value>, mut part: Vec<Value>) {
     for sample in sum {
         let latest = part.iter().find(|other| time(other) <= time(sample));
         let value = latest.and_then(|latest| latest.get("sample"));
-        if let Some((own, value)) = sample.get_mut("sample").zip(value) {
-            add(own, value.clone());
+        if let (Some(total), Some(value)) = (sample.get_mut("sample"), value) {
+            add(total, value.clone());
         }
     }
 }
 
-/// A finding that several nodes share is listed once, and those about the cluster are this node's.
-/// One about another node begins with its name.
+/// Merges the doctor's findings without duplicates. Findings about the cluster are taken from this
+/// node only, and a finding about another node is prefixed with that node's name.
 fn findings(nodes: &[String], parts: Vec<Value>) -> Value {
-    let mut all = Vec::new();
+    let mut merged = Vec::new();
     let mut seen = Vec::new();
     let mut omitted = 0;
     for (number, (node, mut part)) in nodes.iter().zip(parts).enumerate() {
+        let is_remote = number > 0;
         omitted += part.get("omitted").and_then(Value::as_u64).unwrap_or(0);
         for mut finding in take_list(&mut part, "findings") {
             let is_of_cluster = text(&finding, "object_type") == Some("cluster");
-            if number > 0 && is_of_cluster || seen.contains(&finding) {
+            if (is_remote && is_of_cluster) || seen.contains(&finding) {
                 continue;
             }
             seen.push(finding.clone());
-            let is_of_other_node = number > 0 && text(&finding, "vhost").is_none();
+            let is_of_other_node = is_remote && text(&finding, "vhost").is_none();
             if is_of_other_node && let Some(Value::String(text)) = finding.get_mut("text") {
                 *text = format!("On node {node}: {text}");
             }
-            all.push(finding);
+            merged.push(finding);
         }
     }
-    all.sort_by_key(|finding| text(finding, "severity") != Some("serious"));
-    let mut listed = HashMap::<_, usize>::new();
-    all.retain(|finding| {
-        let count = listed
+
+    merged.sort_by_key(|finding| text(finding, "severity") != Some("serious"));
+    let mut counts_by_kind = HashMap::<_, usize>::new();
+    merged.retain(|finding| {
+        let count = counts_by_kind
             .entry(text(finding, "kind").map(str::to_owned))
             .or_default();
         *count += 1;
-        omitted += u64::from(*count > FINDINGS_PER_KIND_MAX);
-        *count <= FINDINGS_PER_KIND_MAX
+        let is_kept = *count <= FINDINGS_PER_KIND_MAX;
+        if !is_kept {
+            omitted += 1;
+        }
+        is_kept
     });
     if omitted > 0 {
-        json!({ "findings": all, "omitted": omitted })
+        json!({ "findings": merged, "omitted": omitted })
     } else {
-        json!({ "findings": all })
+        json!({ "findings": merged })
     }
 }
 

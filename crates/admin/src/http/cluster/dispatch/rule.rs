@@ -36,17 +36,17 @@ pub(crate) enum Merge {
     Findings,
     /// The answer of the node that has the connection.
     Owner,
-    /// Every node carries it out.
+    /// Every node executes the request.
     Each,
 }
 
 impl Merge {
-    /// Whether each part covers the virtual hosts that its node leads.
+    /// Returns whether each part covers the virtual hosts that its node leads.
     pub(super) fn is_by_vhost(self) -> bool {
         matches!(self, Self::List(_) | Self::Concatenated(..) | Self::Totals)
     }
 
-    /// Whether a node that leads none of the caller's virtual hosts has a part too.
+    /// Returns whether a node that leads none of the caller's virtual hosts has a part too.
     pub(super) fn needs_every_node(self) -> bool {
         !matches!(self, Self::List(_) | Self::Concatenated(..))
     }
@@ -91,7 +91,7 @@ pub(super) fn classify(method: &Method, uri: &Uri) -> (Rule, String) {
     (rule, String::new())
 }
 
-/// Whether the last known users and permissions are enough for a request.
+/// Returns whether the last known users and permissions are enough for a request.
 pub(super) fn is_diagnostic(method: &Method, uri: &Uri) -> bool {
     match Route::find(method, uri.path()) {
         Some(route) => route.is_diagnostic,
@@ -118,7 +118,7 @@ mod tests {
                 Method::DELETE,
             ]
             .into_iter()
-            .find(|one| MethodFilter::try_from(one.clone()).unwrap() == route.method)
+            .find(|method| MethodFilter::try_from(method.clone()).unwrap() == route.method)
             .unwrap();
             let uri = route.path.replace('{', "%7B").replace('}', "%7D");
             let name = match route.rule {

@@ -11,14 +11,24 @@ use crate::http::routes::matches;
 
 /// Returns the rule, and the first pattern that matches.
 pub(super) fn rule(method: &Method, path: &str) -> (Rule, &'static str) {
-    let find = |rule, patterns: &[&'static str]| {
-        let pattern = patterns.iter().find(|pattern| matches(pattern, path))?;
-        Some((rule, *pattern))
+    let find = |patterns: &[&'static str]| {
+        patterns
+            .iter()
+            .copied()
+            .find(|pattern| matches(pattern, path))
     };
-    find(Rule::Node, NODE)
-        .or_else(|| find(Rule::Leader, LEADER))
-        .or_else(|| find(Rule::Leader, LEADER_READS).filter(|_| is_read(method)))
-        .unwrap_or((Rule::Local, ""))
+    if let Some(pattern) = find(NODE) {
+        return (Rule::Node, pattern);
+    }
+    if let Some(pattern) = find(LEADER) {
+        return (Rule::Leader, pattern);
+    }
+    if is_read(method)
+        && let Some(pattern) = find(LEADER_READS)
+    {
+        return (Rule::Leader, pattern);
+    }
+    (Rule::Local, "")
 }
 
 pub(super) fn is_diagnostic(method: &Method, path: &str) -> bool {

@@ -22,9 +22,9 @@ pub(crate) async fn check(State(admin): State<Admin>, caller: Caller) -> Reply {
             format!("the backup is {seconds} seconds behind")
         }
         // An error can contain the URL.
-        BackupState::Failing => match status.error.filter(|_| caller.has(Tag::Monitoring)) {
-            Some(error) => format!("the backup is failing: {error}"),
-            None => "the backup is failing".to_owned(),
+        BackupState::Failing => match status.error {
+            Some(error) if caller.has(Tag::Monitoring) => format!("the backup is failing: {error}"),
+            _ => "the backup is failing".to_owned(),
         },
     };
     failed(&json!({"status": "failed", "reason": reason}))

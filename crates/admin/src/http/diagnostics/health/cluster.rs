@@ -20,7 +20,9 @@ pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) 
     if status.nodes.len() == 1 || status.node.is_empty() {
         return ok(&json!({"status": "ok", "reason": "single node cluster"}));
     }
-    let critical = status.groups().filter(|one| one.depends_on(&status.node));
+    let critical = status
+        .groups()
+        .filter(|group| group.depends_on(&status.node));
     verdict(&caller, critical.collect(), |groups| {
         let names = group_names(groups);
         let reason = format!("Stopping this node would leave {names} without a quorum");
@@ -33,9 +35,9 @@ pub(crate) async fn check_quorum(State(node): State<Arc<Node>>, caller: Caller) 
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_vhosts(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
     let status = status_of(node).await?;
-    let down = status.vhosts.iter().filter(|one| one.leader.is_none());
+    let down = status.vhosts.iter().filter(|group| group.leader.is_none());
     verdict(&caller, down.collect(), |groups| {
-        let names: Vec<_> = groups.iter().map(|one| &one.name).collect();
+        let names: Vec<_> = groups.iter().map(|group| &group.name).collect();
         json!({"status": "failed", "reason": no_leader(groups), "virtual-hosts": names})
     })
 }
@@ -52,23 +54,25 @@ pub(crate) async fn check_leader(State(node): State<Arc<Node>>, Path(name): Path
     if leads {
         return out_of_service(&node).unwrap_or_else(passed);
     }
-    // The same for a virtual host that does not exist, since anybody may ask.
+    // The route is public, so the response must not reveal whether the virtual host exists.
     failed(&json!({"status": "failed", "reason": "this node does not lead that virtual host"}))
 }
 
-/// A virtual host's queues share one leader, so the pattern of queue names makes no difference.
+/// Fails if a selected virtual host has no leader. Its queues share one leader, so the pattern of
+/// queue names is ignored.
 pub(crate) async fn check_elected(
     State(node): State<Arc<Node>>,
     caller: Caller,
     Path(parameters): Path<BTreeMap<String, String>>,
 ) -> Reply {
     let status = status_of(node).await?;
-    let only = parameters.get("name");
-    let is_asked = |name: &String| only.is_none_or(|only| only == name && caller.sees(name));
+    let requested = parameters.get("name");
+    let is_selected =
+        |name: &String| requested.is_none_or(|requested| requested == name && caller.sees(name));
     let down = status
         .vhosts
         .iter()
-        .filter(|one| one.leader.is_none() && one.name.as_ref().is_some_and(is_asked));
+        .filter(|group| group.leader.is_none() && group.name.as_ref().is_some_and(is_selected));
     verdict(
         &caller,
         down.collect(),
@@ -89,7 +93,7 @@ pub(crate) async fn check_catalog(State(node): State<Arc<Node>>) -> Reply {
     failed(&json!({"status": "failed", "reason": "this node has not received the catalog yet"}))
 }
 
-/// Empty on a single node.
+/// Returns the status of the cluster, which is empty on a single node.
 async fn status_of(node: Arc<Node>) -> Result<ClusterStatus, ApiError> {
     if node.cluster.is_none() {
         return Ok(ClusterStatus::default());
@@ -111,7 +115,7 @@ fn verdict(
     if groups.is_empty() {
         return passed();
     }
-    groups.retain(|one| one.name.as_ref().is_none_or(|name| caller.sees(name)));
+    groups.retain(|group| group.name.as_ref().is_none_or(|name| caller.sees(name)));
     failed(&body(&groups))
 }
 
@@ -119,7 +123,7 @@ fn no_leader(groups: &[&GroupStatus]) -> String {
     format!("This node reaches no leader of {}", group_names(groups))
 }
 
-/// RabbitMQ lists queues. Here one item stands for all queues of a virtual host.
+/// Formats groups as RabbitMQ's list of queues. One item stands for all queues of a virtual host.
 fn as_queues(groups: &[&GroupStatus]) -> Value {
     let item = |group: &&GroupStatus| match &group.name {
         Some(vhost) => json!({

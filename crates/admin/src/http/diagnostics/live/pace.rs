@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 pub(super) const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// 2 % of a core.
+/// The ratio of an interval to the processor time used in it, which gives 2 % of a core.
 const IDLE_PER_BUSY: u64 = 50;
 
 /// The watched requests of all streams.
@@ -16,7 +16,7 @@ pub(crate) struct Pace {
     cost_us: AtomicU64,
 }
 
-/// One watched request's part, until it is dropped.
+/// The contribution of one watched request to the [`Pace`]. Dropping it removes the contribution.
 pub(super) struct Share {
     pace: Arc<Pace>,
     cost_us: u64,
@@ -33,6 +33,7 @@ impl Pace {
 }
 
 impl Share {
+    /// Replaces the request's cost with its latest measurement.
     pub(super) fn record(&mut self, cost: Duration) {
         let cost_us = u64::from(u32::try_from(cost.as_micros()).unwrap_or(u32::MAX));
         let before = std::mem::replace(&mut self.cost_us, cost_us);
@@ -41,11 +42,13 @@ impl Share {
             .fetch_add(cost_us.wrapping_sub(before), Relaxed);
     }
 
+    /// Returns the time until the request is repeated.
+    ///
     /// Requests of more than average cost share one interval. Cheaper ones repeat sooner, so that an
     /// expensive request does not stall everybody; that can at most double the time used.
     pub(super) fn interval(&self) -> Duration {
-        let as_if_all = self.cost_us * self.pace.watches.load(Relaxed);
-        let round_us = as_if_all.min(self.pace.cost_us.load(Relaxed));
+        let uniform_cost_us = self.cost_us * self.pace.watches.load(Relaxed);
+        let round_us = uniform_cost_us.min(self.pace.cost_us.load(Relaxed));
         Duration::from_micros(round_us * IDLE_PER_BUSY).max(INTERVAL_MIN)
     }
 }

@@ -1,5 +1,6 @@
 //! Folds similar queues into groups, and chooses the nodes to show.
 
+use std::cmp::Reverse;
 use std::hash::BuildHasher as _;
 
 use menzil_model::{FixedHasher, Map, Name, Set, text_of};
@@ -7,13 +8,24 @@ use menzil_model::{FixedHasher, Map, Name, Set, text_of};
 use super::graph::{Graph, LinkKind, Role};
 
 const NODES_MAX: usize = 60;
-/// Places that are kept for exchanges where there are many queues.
+/// The number of nodes that are reserved for exchanges if there are many queues.
 const EXCHANGES_MIN: usize = 20;
+/// The smallest number of similar queues that form a group.
 const GROUP_MIN: usize = 4;
+/// A hexadecimal word of this length counts as an identifier even if it has no digit.
+const IDENTIFIER_CHARS_MIN: usize = 8;
 /// Edges that are followed from the focus, in each direction.
 const FOCUS_DEPTH: usize = 3;
 
-/// One point, or a group of queues.
+/// The vertex around which the map is drawn.
+#[derive(Clone, Copy)]
+pub(super) struct Focus {
+    pub(super) vertex: usize,
+    /// Whether the focus includes the whole group of the vertex.
+    pub(super) is_group: bool,
+}
+
+/// A node of the map: one vertex of the graph, or a group of queues.
 #[derive(Default)]
 pub(super) struct Unit {
     first: usize,
@@ -28,7 +40,7 @@ pub(super) struct Unit {
 }
 
 impl Unit {
-    /// Indexes of points.
+    /// Returns the indexes of the unit's vertices.
     pub(super) fn members(&self) -> impl Iterator<Item = usize> + '_ {
         std::iter::once(self.first).chain(self.others.iter().copied())
     }
@@ -36,54 +48,63 @@ impl Unit {
 
 pub(super) struct Folded {
     pub(super) units: Vec<Unit>,
-    /// Indexes of units.
+    /// The indexes of the units to show.
     pub(super) shown: Vec<usize>,
+    /// The unit index of each vertex.
     unit_of: Vec<usize>,
 }
 
+/// The source unit, the destination unit and the kind of an edge.
 type Edge = (usize, usize, LinkKind);
 
 impl Folded {
-    /// `focus` is a point, and whether its whole group is meant.
-    pub(super) fn of(graph: &Graph<'_>, focus: Option<(usize, bool)>) -> Self {
+    /// Groups similar queues, except those in focus, and chooses the units to show.
+    pub(super) fn of(graph: &Graph<'_>, focus: Option<Focus>) -> Self {
         let classes = classes(graph);
-        let in_focus = |point: usize| {
-            focus.is_some_and(|(focus, is_group)| {
-                point == focus || (is_group && classes.get(point) == classes.get(focus))
+        let in_focus = |vertex: usize| {
+            focus.is_some_and(|focus| {
+                vertex == focus.vertex
+                    || (focus.is_group && classes.get(vertex) == classes.get(focus.vertex))
             })
         };
         let mut sizes: Map<u64, usize> = Map::default();
         for class in &classes {
             *sizes.entry(*class).or_default() += 1;
         }
+
         let mut folded = Self {
             units: Vec::new(),
             shown: Vec::new(),
-            unit_of: Vec::with_capacity(graph.points.len()),
+            unit_of: Vec::with_capacity(graph.vertices.len()),
         };
         let mut groups = Map::default();
         let mut centre = Vec::new();
-        for (index, point) in graph.points.iter().enumerate() {
-            let new = folded.units.len();
-            let unit = classes
-                .get(index)
-                .filter(|class| sizes.get(class) >= Some(&GROUP_MIN) && !in_focus(index))
-                .map_or(new, |class| *groups.entry(*class).or_insert(new));
+        for (index, vertex) in graph.vertices.iter().enumerate() {
+            let next_unit = folded.units.len();
+            let unit = match classes.get(index) {
+                Some(class) if sizes.get(class) >= Some(&GROUP_MIN) && !in_focus(index) => {
+                    *groups.entry(*class).or_insert(next_unit)
+                }
+                _ => next_unit,
+            };
             folded.unit_of.push(unit);
             if let Some(group) = folded.units.get_mut(unit) {
                 group.others.push(index);
                 continue;
             }
-            centre.extend(in_focus(index).then_some(unit));
-            let is_exchange = matches!(point.role, Role::Exchange(_));
-            let is_built_in = point.name.is_empty() || point.name.as_bytes().starts_with(b"amq.");
+            if in_focus(index) {
+                centre.push(unit);
+            }
+            let is_exchange = matches!(vertex.role, Role::Exchange(_));
+            let is_built_in = vertex.name.is_empty() || vertex.name.as_bytes().starts_with(b"amq.");
             folded.units.push(Unit {
                 first: index,
                 is_exchange,
-                is_unused: is_exchange && is_built_in && point.history.is_none(),
+                is_unused: is_exchange && is_built_in && vertex.history.is_none(),
                 ..Unit::default()
             });
         }
+
         let edges = folded.connect(graph);
         let distances = if centre.is_empty() {
             folded
@@ -100,11 +121,11 @@ impl Folded {
         folded
     }
 
-    pub(super) fn unit_of(&self, point: usize) -> usize {
-        self.unit_of.get(point).copied().unwrap_or(usize::MAX)
+    pub(super) fn unit_of(&self, vertex: usize) -> usize {
+        self.unit_of.get(vertex).copied().unwrap_or(usize::MAX)
     }
 
-    /// The distinct edges between units, which are counted on their ends.
+    /// Returns the distinct edges between units, and updates the edge counts of the units.
     fn connect(&mut self, graph: &Graph<'_>) -> Set<Edge> {
         let links = graph.links.iter();
         let mut edges = Set::default();
@@ -123,19 +144,29 @@ impl Folded {
         edges
     }
 
-    /// The nearest candidates, and among those the ones that lose messages, then the busiest.
+    /// Chooses among pairs of a unit and its distance. It prefers the nearest units, then those
+    /// that lose messages, then the busiest.
     fn choose(&self, graph: &Graph<'_>, candidates: Vec<(usize, usize)>) -> Vec<usize> {
-        let ranked = candidates.into_iter().filter_map(|(index, distance)| {
-            let unit = self.units.get(index)?;
-            let members = || unit.members().filter_map(|point| graph.points.get(point));
-            let first = graph.points.get(unit.first)?;
-            let has_traffic = members().any(|point| point.history.is_some());
+        let mut exchanges = Vec::new();
+        let mut queues = Vec::new();
+        for (index, distance) in candidates {
+            let Some(unit) = self.units.get(index) else {
+                continue;
+            };
+            let Some(first) = graph.vertices.get(unit.first) else {
+                continue;
+            };
+            let members = || {
+                unit.members()
+                    .filter_map(|vertex| graph.vertices.get(vertex))
+            };
+            let has_traffic = members().any(|vertex| vertex.history.is_some());
             let rate = if has_traffic {
                 graph.rate_in(members()).max(0.0)
             } else {
                 0.0
             };
-            let messages: u64 = members().map(|point| point.messages).sum();
+            let messages: u64 = members().map(|vertex| vertex.messages).sum();
             // The bits of non-negative floats are ordered as their values.
             let load = (
                 first.rate_unroutable > 0.0,
@@ -144,25 +175,26 @@ impl Folded {
                 unit.others.len(),
                 unit.degree,
             );
-            Some((
-                unit.is_exchange,
-                (distance, std::cmp::Reverse(load), &first.name, index),
-            ))
-        });
-        let (mut exchanges, mut queues): (Vec<_>, Vec<_>) =
-            ranked.partition(|(is_exchange, _)| *is_exchange);
+            let rank = (distance, Reverse(load), &first.name, index);
+            if unit.is_exchange {
+                exchanges.push(rank);
+            } else {
+                queues.push(rank);
+            }
+        }
+
         let exchanges_max = EXCHANGES_MIN.max(NODES_MAX.saturating_sub(queues.len()));
         let queues_max = NODES_MAX - exchanges.len().min(exchanges_max);
-        for (ranked, most) in [(&mut exchanges, exchanges_max), (&mut queues, queues_max)] {
-            if ranked.len() > most {
-                ranked.select_nth_unstable(most);
-                ranked.truncate(most);
+        for (ranked, limit) in [(&mut exchanges, exchanges_max), (&mut queues, queues_max)] {
+            if ranked.len() > limit {
+                ranked.select_nth_unstable(limit);
+                ranked.truncate(limit);
             }
         }
         exchanges
             .into_iter()
             .chain(queues)
-            .map(|(_, (.., index))| index)
+            .map(|(.., index)| index)
             .collect()
     }
 }
@@ -172,11 +204,11 @@ impl Folded {
 fn classes(graph: &Graph<'_>) -> Vec<u64> {
     let hasher = FixedHasher::default();
     let mut pattern = Vec::new();
-    let queues = graph.points.iter().take(graph.queues.len());
+    let queues = graph.vertices.iter().take(graph.queues.len());
     let patterns: Vec<u64> = queues
-        .map(|point| {
-            write_pattern(point.name.as_bytes(), &mut pattern);
-            hasher.hash_one((&pattern, matches!(point.role, Role::Stream)))
+        .map(|vertex| {
+            write_pattern(vertex.name.as_bytes(), &mut pattern);
+            hasher.hash_one((&pattern, matches!(vertex.role, Role::Stream)))
         })
         .collect();
     let mut neighbours = Vec::with_capacity(graph.links.len());
@@ -199,10 +231,10 @@ fn classes(graph: &Graph<'_>) -> Vec<u64> {
     classes
 }
 
-/// The units within [`FOCUS_DEPTH`] edges upstream or downstream, with their distances.
+/// Returns the units within [`FOCUS_DEPTH`] edges upstream or downstream, with their distances.
 fn distances(edges: &Set<Edge>, centre: &[usize]) -> Vec<(usize, usize)> {
     let start: Map<usize, usize> = centre.iter().map(|unit| (*unit, 0)).collect();
-    let mut all = start.clone();
+    let mut nearest = start.clone();
     for is_downstream in [true, false] {
         let mut reached = start.clone();
         for distance in 1..=FOCUS_DEPTH {
@@ -218,11 +250,11 @@ fn distances(edges: &Set<Edge>, centre: &[usize]) -> Vec<(usize, usize)> {
             }
         }
         for (unit, distance) in reached {
-            let known = all.entry(unit).or_insert(distance);
+            let known = nearest.entry(unit).or_insert(distance);
             *known = distance.min(*known);
         }
     }
-    all.into_iter().collect()
+    nearest.into_iter().collect()
 }
 
 pub(super) fn group_name(member: &Name) -> String {
@@ -231,7 +263,7 @@ pub(super) fn group_name(member: &Name) -> String {
     text_of(&pattern)
 }
 
-/// The name with `#` for numbers, hexadecimal identifiers and generated parts.
+/// Writes the name with `#` in place of numbers, hexadecimal identifiers and generated parts.
 fn write_pattern(name: &[u8], out: &mut Vec<u8>) {
     out.clear();
     if name.starts_with(b"amq.gen-") {
@@ -241,14 +273,18 @@ fn write_pattern(name: &[u8], out: &mut Vec<u8>) {
     let mut is_in_identifier = false;
     for part in name.chunk_by(|a, b| a.is_ascii_alphanumeric() == b.is_ascii_alphanumeric()) {
         let is_hex = part.iter().all(u8::is_ascii_hexdigit);
-        if is_hex && (is_in_identifier || part.len() >= 8 || part.iter().any(u8::is_ascii_digit)) {
+        if is_hex
+            && (is_in_identifier
+                || part.len() >= IDENTIFIER_CHARS_MIN
+                || part.iter().any(u8::is_ascii_digit))
+        {
             // The groups of a UUID become one mark.
             if is_in_identifier {
                 out.pop();
             } else {
                 out.push(b'#');
             }
-            is_in_identifier |= part.len() >= 8;
+            is_in_identifier |= part.len() >= IDENTIFIER_CHARS_MIN;
             continue;
         }
         is_in_identifier &= part == b"-";

@@ -11,7 +11,7 @@ use crate::http::diagnostics::unroutable::rate;
 use crate::links::LinkSummary;
 
 pub(super) enum Role {
-    /// With its type.
+    /// An exchange and its type.
     Exchange(&'static str),
     Queue,
     Stream,
@@ -19,13 +19,13 @@ pub(super) enum Role {
     Link(Box<LinkSummary>),
 }
 
-pub(super) struct Point {
+pub(super) struct Vertex {
     pub(super) name: Name,
     pub(super) role: Role,
     pub(super) messages: u64,
     pub(super) consumers: u64,
     pub(super) rate_unroutable: f64,
-    /// Its series, if it has had any traffic.
+    /// The key of the vertex's rates, if it has had any traffic.
     pub(super) history: Option<Key>,
 }
 
@@ -45,7 +45,7 @@ pub(super) enum LinkKind {
     Link,
 }
 
-/// Its ends are indexes of points.
+/// A directed edge. `from` and `to` are indexes of vertices.
 pub(super) struct Link {
     pub(super) from: usize,
     pub(super) to: usize,
@@ -54,7 +54,7 @@ pub(super) struct Link {
 }
 
 pub(super) struct Graph<'a> {
-    pub(super) points: Vec<Point>,
+    pub(super) vertices: Vec<Vertex>,
     pub(super) links: Vec<Link>,
     pub(super) exchanges: Map<Name, usize>,
     pub(super) queues: Map<Name, usize>,
@@ -66,11 +66,12 @@ pub(super) struct Graph<'a> {
 }
 
 impl<'a> Graph<'a> {
-    /// Call [`Graph::add_default_links`] once all other edges are there.
+    /// Copies the topology of a virtual host. Call [`Graph::add_default_links`] after adding all
+    /// other edges.
     pub(super) fn of(shard: &ShardDriver, history: &'a History, now_ms: u64) -> Self {
         let queues: Vec<_> = views::queue_flows(shard).collect();
         let mut graph = Self {
-            points: Vec::with_capacity(queues.len()),
+            vertices: Vec::with_capacity(queues.len()),
             links: Vec::with_capacity(queues.len()),
             exchanges: Map::default(),
             queues: Map::default(),
@@ -85,13 +86,9 @@ impl<'a> Graph<'a> {
                 Object::Queue(name) => graph.queues.get(name),
                 Object::Exchange(name) => graph.exchanges.get(name),
             };
-            let ends = graph
-                .exchanges
-                .get(&binding.source)
-                .copied()
-                .zip(to.copied());
-            graph.link(
-                ends,
+            graph.connect(
+                graph.exchanges.get(&binding.source).copied(),
+                to.copied(),
                 LinkKind::Binding,
                 Some(binding.key).filter(|key| !key.is_empty()),
             );
@@ -104,12 +101,12 @@ impl<'a> Graph<'a> {
                 Some(queue) if exchange.is_empty() => graph.queues.get(queue),
                 _ => graph.exchanges.get(&exchange),
             };
-            graph.link(to.map(|to| (from, *to)), LinkKind::DeadLetter, key);
+            graph.connect(Some(from), to.copied(), LinkKind::DeadLetter, key);
         }
         graph
     }
 
-    /// Queues are the first points, in this order.
+    /// Adds the queues as the first vertices, so that a queue's index is also its vertex index.
     fn add_queues(&mut self, shard: &ShardDriver, queues: &[QueueFlow]) {
         self.queues.reserve(queues.len());
         let roles = queues.chunks(VIEW_PAGE_SLOTS).flat_map(|slice| {
@@ -119,8 +116,8 @@ impl<'a> Graph<'a> {
             })
         });
         for (queue, is_stream) in queues.iter().zip(roles) {
-            self.queues.insert(queue.name.clone(), self.points.len());
-            self.points.push(Point {
+            self.queues.insert(queue.name.clone(), self.vertices.len());
+            self.vertices.push(Vertex {
                 name: queue.name.clone(),
                 role: if is_stream { Role::Stream } else { Role::Queue },
                 messages: queue.messages,
@@ -133,12 +130,12 @@ impl<'a> Graph<'a> {
 
     fn add_exchanges(&mut self, shard: &ShardDriver, now_ms: u64) {
         let exchanges: Vec<_> = views::exchanges(shard).collect();
-        let first = self.points.len();
+        let first = self.vertices.len();
         for view in &exchanges {
             let definition = &view.definition;
             self.exchanges
-                .insert(definition.name.clone(), self.points.len());
-            self.points.push(Point {
+                .insert(definition.name.clone(), self.vertices.len());
+            self.vertices.push(Vertex {
                 name: definition.name.clone(),
                 role: Role::Exchange(definition.kind.name()),
                 messages: 0,
@@ -148,6 +145,7 @@ impl<'a> Graph<'a> {
                     .then_some(Key::Exchange(shard.id, definition.id)),
             });
         }
+
         let alternates = exchanges.chunks(VIEW_PAGE_SLOTS).flat_map(|slice| {
             shard.inspect(|shard| {
                 let alternates = slice
@@ -158,56 +156,68 @@ impl<'a> Graph<'a> {
         });
         for (from, alternate) in (first..).zip(alternates) {
             let to = alternate.and_then(|name| self.exchanges.get(&name));
-            self.link(to.map(|to| (from, *to)), LinkKind::Alternate, None);
+            self.connect(Some(from), to.copied(), LinkKind::Alternate, None);
         }
-        for seen in shard.inspect(|shard| shard.unroutable(now_ms)) {
-            let index = self.exchanges.get(&seen.exchange);
-            if let Some(point) = index.and_then(|index| self.points.get_mut(*index)) {
-                point.rate_unroutable = rate(seen.recent.dropped + seen.recent.returned);
+
+        for unroutable in shard.inspect(|shard| shard.unroutable(now_ms)) {
+            let index = self.exchanges.get(&unroutable.exchange);
+            if let Some(vertex) = index.and_then(|index| self.vertices.get_mut(*index)) {
+                vertex.rate_unroutable =
+                    rate(unroutable.recent.dropped + unroutable.recent.returned);
             }
         }
     }
 
+    /// Connects the default exchange, if it is in use, to the queues that have no other source.
     pub(super) fn add_default_links(&mut self) {
         let Some(&default) = self.exchanges.get(&Name::empty()) else {
             return;
         };
-        let mut has_source = vec![false; self.points.len()];
+        let mut has_source = vec![false; self.vertices.len()];
         for link in &self.links {
             if let Some(has_source) = has_source.get_mut(link.to) {
                 *has_source = true;
             }
         }
-        let is_fed = has_source.get(default) == Some(&true);
-        let point = self.points.get(default);
-        self.is_default_busy = is_fed || self.rate_in(point.into_iter()) > 0.0;
-        if is_fed || point.is_some_and(|point| point.history.is_some()) {
+        let has_input = has_source.get(default) == Some(&true);
+        let vertex = self.vertices.get(default);
+        self.is_default_busy = has_input || self.rate_in(vertex.into_iter()) > 0.0;
+        if has_input || vertex.is_some_and(|vertex| vertex.history.is_some()) {
             let queues = has_source.iter().take(self.queues.len()).enumerate();
             for (to, _) in queues.filter(|(_, has_source)| !**has_source) {
-                self.link(Some((default, to)), LinkKind::Default, None);
+                self.connect(Some(default), Some(to), LinkKind::Default, None);
             }
         }
     }
 
-    /// An end is missing if it does not exist, or was declared while the copy was taken.
-    pub(super) fn link(&mut self, ends: Option<(usize, usize)>, kind: LinkKind, key: Option<Name>) {
-        self.links.extend(ends.map(|(from, to)| Link {
-            from,
-            to,
-            kind,
-            key,
-        }));
+    /// Adds an edge if both ends are known. An end is unknown if it does not exist, or was declared
+    /// while the copy was taken.
+    pub(super) fn connect(
+        &mut self,
+        from: Option<usize>,
+        to: Option<usize>,
+        kind: LinkKind,
+        key: Option<Name>,
+    ) {
+        if let (Some(from), Some(to)) = (from, to) {
+            self.links.push(Link {
+                from,
+                to,
+                kind,
+                key,
+            });
+        }
     }
 
-    /// The sum over one exchange, or over queues.
-    pub(super) fn rate_in<'p>(&self, points: impl Iterator<Item = &'p Point>) -> f64 {
-        let keys: Vec<_> = points.filter_map(|point| point.history).collect();
+    /// Returns the total rate of incoming messages. The vertices must be of one kind.
+    pub(super) fn rate_in<'p>(&self, vertices: impl Iterator<Item = &'p Vertex>) -> f64 {
+        let keys: Vec<_> = vertices.filter_map(|vertex| vertex.history).collect();
         self.history.rate(&keys, Reading::MESSAGES_IN)
     }
 
-    /// As [`Graph::rate_in`].
-    pub(super) fn rate_out<'p>(&self, points: impl Iterator<Item = &'p Point>) -> f64 {
-        let keys: Vec<_> = points.filter_map(|point| point.history).collect();
+    /// Returns the total rate of outgoing messages. The vertices must be of one kind.
+    pub(super) fn rate_out<'p>(&self, vertices: impl Iterator<Item = &'p Vertex>) -> f64 {
+        let keys: Vec<_> = vertices.filter_map(|vertex| vertex.history).collect();
         let figure = match keys.first() {
             Some(Key::Exchange(..)) => Reading::EXCHANGE_OUT,
             Some(Key::Link(_)) => Reading::MESSAGES_IN,

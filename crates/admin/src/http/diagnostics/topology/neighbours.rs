@@ -7,7 +7,7 @@ use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::metadata::ingest_rules;
 
-use super::graph::{Graph, LinkKind, Point, Role};
+use super::graph::{Graph, LinkKind, Role, Vertex};
 use crate::explain::Surroundings;
 use crate::history::Key;
 use crate::links::LinkSummary;
@@ -23,11 +23,12 @@ impl Graph<'_> {
             let name = backlog.collection.as_str();
             if may_read(name) {
                 let index = self.add_other(format!("collection:{name}"), name, Role::Collection);
-                if let Some(point) = self.points.get_mut(index) {
-                    point.messages = backlog.messages;
+                if let Some(vertex) = self.vertices.get_mut(index) {
+                    vertex.messages = backlog.messages;
                 }
             }
         }
+
         let suspended = rule_checker(node).suspended(&shard.name);
         for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name) {
             if suspended
@@ -44,17 +45,17 @@ impl Graph<'_> {
             let from = self.exchanges.get(exchange.as_bytes()).copied();
             let to = self.others.get(&format!("collection:{}", rule.collection));
             let key = Some(Name::cut(key.as_bytes()));
-            self.link(from.zip(to.copied()), LinkKind::Rule, key);
+            self.connect(from, to.copied(), LinkKind::Rule, key);
         }
     }
 
     /// Adds the links that the virtual host defines, and those that have an end in it.
-    pub(super) fn add_links(&mut self, vhost: &Name, around: &Surroundings<'_>) {
-        let mqtt = self
+    pub(super) fn add_links(&mut self, vhost: &Name, surroundings: &Surroundings<'_>) {
+        let mqtt_exchange = self
             .exchanges
-            .get(around.settings.mqtt_exchange.as_bytes())
+            .get(surroundings.settings.mqtt_exchange.as_bytes())
             .copied();
-        for link in &around.links {
+        for link in &surroundings.links {
             let ends = link.endpoints();
             let [source, destination] = [&ends.source, &ends.destination]
                 .map(|end| Some(end).filter(|end| end.vhost.as_ref() == Some(vhost)));
@@ -66,28 +67,30 @@ impl Graph<'_> {
             let id = format!("link:{}", link.key.id());
             let name = summary.name.clone();
             let index = self.add_other(id, &name, Role::Link(Box::new(summary)));
-            if let Some(point) = self.points.get_mut(index) {
-                point.messages = status.lag().unwrap_or(0);
-                point.history = Some(Key::Link(link.key.number()));
+            if let Some(vertex) = self.vertices.get_mut(index) {
+                vertex.messages = status.lag().unwrap_or(0);
+                vertex.history = Some(Key::Link(link.key.number()));
             }
-            let from = source.and_then(|end| self.point_of(end));
-            self.link(from.map(|from| (from, index)), LinkKind::Link, None);
-            let to = destination.and_then(|end| self.point_of(end));
+
+            let from = source.and_then(|end| self.vertex_of(end));
+            self.connect(from, Some(index), LinkKind::Link, None);
+            let to = destination.and_then(|end| self.vertex_of(end));
             let key = destination.and_then(|end| end.key.clone());
-            self.link(to.map(|to| (index, to)), LinkKind::Link, key);
-            for (end, edge) in [
-                (&ends.source, mqtt.map(|mqtt| (mqtt, index))),
-                (&ends.destination, mqtt.map(|mqtt| (index, mqtt))),
-            ] {
-                for filter in &end.topics {
-                    self.link(edge, LinkKind::Link, Some(Name::cut(filter.as_bytes())));
-                }
+            self.connect(Some(index), to, LinkKind::Link, key);
+            for filter in &ends.source.topics {
+                let key = Name::cut(filter.as_bytes());
+                self.connect(mqtt_exchange, Some(index), LinkKind::Link, Some(key));
+            }
+            for filter in &ends.destination.topics {
+                let key = Name::cut(filter.as_bytes());
+                self.connect(Some(index), mqtt_exchange, LinkKind::Link, Some(key));
             }
         }
     }
 
-    /// A link's own queue does not exist before the link first connects.
-    fn point_of(&self, end: &menzil_links::Endpoint) -> Option<usize> {
+    /// Returns the vertex of an endpoint's queue, or else of its exchange. A link's own queue does
+    /// not exist before the link first connects.
+    fn vertex_of(&self, end: &menzil_links::Endpoint) -> Option<usize> {
         let queue = end.queue.as_ref().and_then(|name| self.queues.get(name));
         queue
             .or_else(|| self.exchanges.get(end.exchange.as_ref()?))
@@ -95,9 +98,9 @@ impl Graph<'_> {
     }
 
     fn add_other(&mut self, id: String, name: &str, role: Role) -> usize {
-        let index = self.points.len();
+        let index = self.vertices.len();
         self.others.insert(id, index);
-        self.points.push(Point {
+        self.vertices.push(Vertex {
             name: Name::cut(name.as_bytes()),
             role,
             messages: 0,

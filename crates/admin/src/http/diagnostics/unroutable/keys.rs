@@ -31,25 +31,31 @@ pub(super) struct UnroutableRoutingKey {
     nearest: Option<ExplainedBinding>,
 }
 
-pub(super) fn of(shard: &ShardDriver, seen: &UnroutableExchange) -> Vec<UnroutableRoutingKey> {
+/// Describes each unroutable key of an exchange, with the binding that comes nearest to it.
+pub(super) fn of(
+    shard: &ShardDriver,
+    unroutable: &UnroutableExchange,
+) -> Vec<UnroutableRoutingKey> {
     let mut search = NearestSearch::default();
     let mut candidates: Map<Name, Vec<Taken>> = Map::default();
-    let keys = seen.keys.iter().map(|one| {
+    let keys = unroutable.keys.iter().map(|entry| {
         let unrouted = shard.inspect(|shard| {
             let topology = shard.topology();
-            let probe = topology.probe(&seen.exchange, &one.key, Some(CAPTURE_PREFIX))?;
+            let probe = topology.probe(&unroutable.exchange, &entry.key, Some(CAPTURE_PREFIX))?;
             let kind = topology.exchange(probe.last_bound.as_bytes())?.routes_as();
             (!probe.is_routed).then_some((probe, kind))
         });
-        let routing_key = text(&one.key);
+        let routing_key = text(&entry.key);
         let nearest = unrouted.as_ref().and_then(|(probe, kind)| {
-            matches!(kind, ExchangeKind::Direct | ExchangeKind::Topic).then_some(())?;
+            if !matches!(kind, ExchangeKind::Direct | ExchangeKind::Topic) {
+                return None;
+            }
             let source = &probe.last_bound;
             let bindings = candidates
                 .entry(source.clone())
                 .or_insert_with(|| bindings_of(shard, source));
             let patterns = bindings.iter().map(|binding| &binding.key);
-            let (index, miss) = search.find(&one.key, patterns, *kind == ExchangeKind::Topic)?;
+            let (index, miss) = search.find(&entry.key, patterns, *kind == ExchangeKind::Topic)?;
             Some(ExplainedBinding::new(
                 (source, *kind),
                 bindings.get(index)?,
@@ -59,17 +65,17 @@ pub(super) fn of(shard: &ShardDriver, seen: &UnroutableExchange) -> Vec<Unroutab
         });
         UnroutableRoutingKey {
             routing_key,
-            dropped: one.counts.dropped,
-            returned: one.counts.returned,
-            captured: one.counts.captured,
-            first_at: one.first_at,
-            last_at: one.last_at,
+            dropped: entry.counts.dropped,
+            returned: entry.counts.returned,
+            captured: entry.counts.captured,
+            first_at: entry.first_at,
+            last_at: entry.last_at,
             routes_now: match &unrouted {
                 Some((_, ExchangeKind::Headers)) => None,
                 unrouted => Some(unrouted.is_none()),
             },
             ends_at: unrouted
-                .filter(|(probe, _)| probe.last != seen.exchange)
+                .filter(|(probe, _)| probe.last != unroutable.exchange)
                 .map(|(probe, _)| text(&probe.last)),
             nearest,
         }
@@ -88,13 +94,13 @@ fn bindings_of(shard: &ShardDriver, exchange: &Name) -> Vec<Taken> {
         });
         return implicit.collect();
     }
-    let which = Bindings::From(exchange.clone());
-    let all = views::bindings(shard, &which).map(|binding| Taken {
+    let selection = Bindings::From(exchange.clone());
+    let bindings = views::bindings(shard, &selection).map(|binding| Taken {
         key: binding.key,
         arguments: binding.arguments,
         // Only keys are compared here.
         empty_matches_any: false,
         to: binding.destination,
     });
-    all.collect()
+    bindings.collect()
 }

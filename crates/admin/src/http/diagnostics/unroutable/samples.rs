@@ -38,7 +38,8 @@ pub(super) struct UnroutableMessage {
     connection_name: Option<String>,
 }
 
-/// `None` without read permission on the exchange. Topic permissions apply to each sample.
+/// Returns the samples that the caller's topic permissions allow, or `None` without read permission
+/// on the exchange.
 pub(super) async fn of(
     request: &ReadRequest,
     definition: &ExchangeDefinition,
@@ -49,15 +50,15 @@ pub(super) async fn of(
     let identity = &request.caller.identity;
     let vhost = PermissionCheck::virtual_host(shard.name.as_bytes());
     let subject = Subject::exchange(exchange, right);
-    if !request.caller.enters(shard.name.as_bytes())
-        || identity
-            .may(&request.node.users, PermissionCheck { subject, ..vhost })
-            .await
-            != Some(true)
-    {
+    if !request.caller.may_access(shard.name.as_bytes()) {
         return Ok(None);
     }
-    let mut shown = Vec::new();
+    let check = PermissionCheck { subject, ..vhost };
+    if identity.may(&request.node.users, check).await != Some(true) {
+        return Ok(None);
+    }
+
+    let mut samples = Vec::new();
     for sample in shard.inspect(|shard| shard.unroutable_samples(exchange)) {
         let key = sample.key.as_bytes();
         let subject = Subject::Topic {
@@ -65,24 +66,22 @@ pub(super) async fn of(
             key,
             right,
         };
+        let check = PermissionCheck { subject, ..vhost };
         if definition.routes_as() != ExchangeKind::Topic
-            || identity
-                .may(&request.node.users, PermissionCheck { subject, ..vhost })
-                .await
-                == Some(true)
+            || identity.may(&request.node.users, check).await == Some(true)
         {
-            shown.push(message(request, &sample));
+            samples.push(message(request, &sample));
         }
     }
-    Ok(Some(shown))
+    Ok(Some(samples))
 }
 
 fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessage {
     let head = sample.body_head.as_slice();
-    let is_cut = sample.body_bytes > head.len() as u64;
+    let is_truncated = sample.body_bytes > head.len() as u64;
     let as_text = match std::str::from_utf8(head) {
         // The head may end inside a character.
-        Err(error) if is_cut && error.error_len().is_none() => {
+        Err(error) if is_truncated && error.error_len().is_none() => {
             head.utf8_chunks().next().map(|chunk| chunk.valid())
         }
         whole => whole.ok(),
@@ -100,8 +99,12 @@ fn message(request: &ReadRequest, sample: &UnroutableSample) -> UnroutableMessag
             UnroutableFate::Captured => "captured",
         },
         properties: sample.properties.as_deref().map(|encoded| {
-            let all = properties::json(strip_bcc(encoded).as_deref().unwrap_or(encoded));
-            if all.is_object() { all } else { json!({}) }
+            let fields = properties::json(strip_bcc(encoded).as_deref().unwrap_or(encoded));
+            if fields.is_object() {
+                fields
+            } else {
+                json!({})
+            }
         }),
         payload: as_text.map_or_else(|| Base64::encode_string(head), str::to_owned),
         payload_encoding: if as_text.is_some() {

@@ -54,7 +54,8 @@ impl Collections {
         )))
     }
 
-    /// Requires configure permission, and waits for the table of a new rule. Lag is no error.
+    /// Requires configure permission, and waits for the table of a new rule. A lagging sink is not
+    /// an error here.
     pub(super) async fn with_configurable_table(
         &self,
         name: &str,
@@ -64,7 +65,7 @@ impl Collections {
         Ok(name)
     }
 
-    /// Async tasks must not call it.
+    /// Returns whether the caller may read the collection. Blocks the thread.
     pub(super) fn may_read_blocking(&self, name: &CollectionName) -> Result<bool, ApiError> {
         Handle::current().block_on(self.may(name, Right::Read))
     }
@@ -77,7 +78,7 @@ impl Collections {
             .map_err(|lag| ApiError::lagging(lag.messages, &lag))
     }
 
-    /// The same for those of the wanted collections that the caller may read.
+    /// Like [`Self::catch_up`], for the wanted collections that the caller may read.
     pub(super) async fn catch_up_readable(
         &self,
         is_wanted: impl Fn(&str) -> bool,
@@ -97,14 +98,17 @@ impl Collections {
         self.ingest.sink(&self.change.shard)
     }
 
-    /// The sink, or 404 unless a collection has exactly that name: permissions are case-sensitive,
-    /// while SQLite's table names are not. It blocks.
+    /// Returns the sink, or fails with 404 unless a collection has exactly this name. Permissions
+    /// are case-sensitive, while SQLite's table names are not. Blocks the thread.
     pub(super) fn sink_of(&self, name: &CollectionName) -> Result<Arc<dyn Sink>, ApiError> {
         let sink = self.sink()?;
         let shard = &self.change.shard;
         let backlogs = self.ingest.backlogs(shard);
-        if backlogs.iter().any(|one| one.collection == *name)
-            || sink.collections()?.iter().any(|one| one.name == *name)
+        if backlogs.iter().any(|backlog| backlog.collection == *name)
+            || sink
+                .collections()?
+                .iter()
+                .any(|stored| stored.name == *name)
         {
             return Ok(sink);
         }

@@ -42,7 +42,8 @@ impl BrokerState {
         }
     }
 
-    /// Calls `emit` with at least the documents that match `filter`, until it breaks. It blocks.
+    /// Calls `emit` with at least the documents that match `filter`, until it breaks. Blocks the
+    /// thread.
     pub(super) fn generate(
         self,
         change: &Change,
@@ -74,7 +75,8 @@ struct Generator<'a> {
 }
 
 impl Generator<'_> {
-    /// False if the filter requires another string in that field, which saves reading messages.
+    /// Returns false if the filter requires a different string in the field. This avoids reading
+    /// messages that cannot match.
     fn wants(&self, field: &str, value: &str) -> bool {
         let required = self.filter.get(field).and_then(Value::as_str);
         required.is_none_or(|required| required == value)
@@ -92,7 +94,7 @@ impl Generator<'_> {
         if self.wants("_kind", "retain") {
             self.retained()?;
         }
-        for session in views::sessions(self.shard).filter(|one| one.durable) {
+        for session in views::sessions(self.shard).filter(|session| session.durable) {
             if self.wants("client", &text_of(&session.client_id)) {
                 self.subscriptions(&session.client_id)?;
                 self.session_messages(&session.client_id)?;
@@ -104,18 +106,18 @@ impl Generator<'_> {
     fn retained(&mut self) -> ControlFlow<()> {
         let node = self.node;
         let shard = self.shard;
-        let mut all = views::retained(shard, b"#", b"").peekable();
-        while all.peek().is_some() {
-            let some: Vec<_> = all.by_ref().take(RETAINED_AT_ONCE).collect();
+        let mut retained = views::retained(shard, b"#", b"").peekable();
+        while retained.peek().is_some() {
+            let batch: Vec<_> = retained.by_ref().take(RETAINED_AT_ONCE).collect();
             let entries: Vec<_> = shard.inspect(|shard| {
-                let entries = some.iter().map(|one| shard.peek_retained(&one.topic));
+                let entries = batch.iter().map(|view| shard.peek_retained(&view.topic));
                 entries.collect()
             });
             // Only committed records can be read. The query syncs again, and so reports a failure.
             if node.log.sync_blocking(&shard.marks).is_err() {
                 return ControlFlow::Break(());
             }
-            for (view, entry) in some.iter().zip(entries) {
+            for (view, entry) in batch.iter().zip(entries) {
                 if let Some(entry) = entry.filter(|entry| !entry.has_expired(shard.now_ms(node)))
                     && self.reader.may_read(&view.topic) == Ok(true)
                     && let Some(found) =
@@ -132,27 +134,33 @@ impl Generator<'_> {
     }
 
     fn subscriptions(&mut self, client: &[u8]) -> ControlFlow<()> {
-        let all = self
+        let subscriptions = self
             .shard
             .inspect(|shard| shard.view_subscriptions(client, usize::MAX));
-        all.into_iter().flatten().try_for_each(|one| {
-            (self.emit)(json!({
-                "_kind": "sub",
-                "client": text_of(client),
-                "filter": text_of(&one.filter),
-                "qos": Options(one.options).qos(),
-            }))
-        })
+        subscriptions
+            .into_iter()
+            .flatten()
+            .try_for_each(|subscription| {
+                (self.emit)(json!({
+                    "_kind": "sub",
+                    "client": text_of(client),
+                    "filter": text_of(&subscription.filter),
+                    "qos": Options(subscription.options).qos(),
+                }))
+            })
     }
 
     fn session_messages(&mut self, client: &[u8]) -> ControlFlow<()> {
         let queue = self.shard.inspect(|shard| shard.session_queue(client));
-        let Some(queue) = queue.filter(|_| self.wants("_kind", "msg")) else {
+        let Some(queue) = queue else {
             return Continue(());
         };
-        let mut all = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
+        if !self.wants("_kind", "msg") {
+            return Continue(());
+        }
+        let mut messages = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
         let names = [b"qos1", b"qos0"].map(|qos| [b"mqtt-subscription-", client, qos].concat());
-        all.try_for_each(|(entry, message)| {
+        messages.try_for_each(|(entry, message)| {
             let topic = TopicNotes::read(message.notes()).unwrap_or_default().topic;
             if !names.iter().any(|name| self.may_read_queue(name))
                 || self.reader.may_read(topic) != Ok(true)
@@ -179,7 +187,7 @@ impl Generator<'_> {
         }
         for view in views::queues(self.shard).filter(|view| view.definition.durable) {
             let queue = &view.definition;
-            let is_own = |id| connection(self.node, id).is_some_and(|one| self.caller.owns(&one));
+            let is_own = |id| connection(self.node, id).is_some_and(|view| self.caller.owns(&view));
             let is_readable =
                 view.owner.is_none_or(is_own) && self.may_read_queue(queue.name.as_bytes());
             let name = text(&queue.name);
@@ -198,7 +206,7 @@ impl Generator<'_> {
 
     /// Omits the built-in exchanges.
     fn exchanges(&mut self) -> ControlFlow<()> {
-        for exchange in views::exchanges(self.shard).map(|one| one.definition) {
+        for exchange in views::exchanges(self.shard).map(|view| view.definition) {
             let name = text(&exchange.name);
             if exchange.durable && !name.is_empty() && !name.starts_with("amq.") {
                 (self.emit)(json!({
@@ -232,20 +240,22 @@ impl Generator<'_> {
     }
 
     fn queue_messages(&mut self, queue: QueueId, name: &Name) -> ControlFlow<()> {
-        // A backend is asked once for each queue, and other permissions apply at once.
-        let is_at_hand = self.caller.identity.authority.is_at_hand();
-        let mut all = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
-        all.try_for_each(|(entry, message)| {
-            if is_at_hand && !self.may_read_queue(name.as_bytes()) {
+        // Local permissions are checked for each message. An external backend is asked only once
+        // per queue.
+        let has_local_permissions = self.caller.identity.authority.is_at_hand();
+        let mut messages = peek::durable_messages(self.node, self.shard, queue, PAYLOAD_BYTES_MAX);
+        messages.try_for_each(|(entry, message)| {
+            if has_local_permissions && !self.may_read_queue(name.as_bytes()) {
                 return Continue(());
             }
+            let (_, properties) = menzil_model::Properties::split(message.properties());
             let document = json!({
                 "_kind": "qmsg",
                 "queue": text(name),
                 "seq": entry.arrival(),
                 "exchange": text_of(message.exchange()),
                 "rkey": text_of(message.routing_key()),
-                "props": Base64::encode_string(menzil_model::Properties::split(message.properties()).1),
+                "props": Base64::encode_string(properties),
                 "body": Base64::encode_string(&body_start(&message, PAYLOAD_BYTES_MAX)),
             });
             (self.emit)(with_truncation(document, entry.body_bytes()))
@@ -256,14 +266,14 @@ impl Generator<'_> {
 fn is_durable(shard: &Shard, binding: &BindingView) -> bool {
     let is_durable_exchange = |name: &Name| {
         let exchange = shard.topology().view_exchange(name.as_bytes());
-        exchange.is_some_and(|one| one.definition.durable)
+        exchange.is_some_and(|view| view.definition.durable)
     };
     is_durable_exchange(&binding.source)
         && match &binding.destination {
             Object::Exchange(name) => is_durable_exchange(name),
             Object::Queue(name) => shard
                 .view_queue(name.as_bytes())
-                .is_some_and(|one| one.definition.durable),
+                .is_some_and(|view| view.definition.durable),
         }
 }
 

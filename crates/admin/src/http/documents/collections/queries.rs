@@ -89,7 +89,7 @@ impl FromRequestParts<Admin> for Reader {
         let collections = Collections::from_request_parts(parts, admin).await?;
         let Path((_, name)) = Path::<(String, String)>::from_request_parts(parts, admin).await?;
         let source = if let Some(state) = BrokerState::named(&name) {
-            collections.change.caller.administrator()?;
+            collections.change.caller.require_administrator()?;
             Source::Broker(state)
         } else {
             Source::Stored(collections.permitted(&name, Right::Read).await?)
@@ -102,7 +102,8 @@ impl FromRequestParts<Admin> for Reader {
 }
 
 impl Reader {
-    /// `limit` is the default limit that `parse` applies.
+    /// Runs a query and responds with its result. `limit` is the default limit that `parse`
+    /// applies.
     async fn answer(
         self,
         body: Box<RawValue>,
@@ -117,6 +118,7 @@ impl Reader {
                 .catch_up(std::slice::from_ref(name))
                 .await?;
         }
+
         let change = &self.collections.change;
         let turn = match format {
             Format::Lines => Turn::of_export(&change.caller).await?,
@@ -127,21 +129,23 @@ impl Reader {
         let deadline = turn.deadline;
         let names = Arc::new(Mutex::new(self.names().to_vec()));
         let is_truncated = Arc::new(AtomicBool::new(false));
-        let shared = Arc::clone(&is_truncated);
+        let truncation_flag = Arc::clone(&is_truncated);
         let mut response = results::respond(format, move |chunks| {
             turn.start(collections, names, move || {
                 let check = || self.may_reveal();
                 let mut writer = Writer::new(format, chunks, &check, stopping, deadline);
-                let mut unchecked = limit;
+                let mut unchecked_limit = limit;
                 let mut count = 0_u64;
                 let mut failure = None;
                 self.run(&query, &body, deadline, &mut |document: &str| {
                     count += 1;
                     // The headers are sent with the first chunk, even if the query has not ended.
-                    let is_due = |limit: &mut u64| count == *limit || writer.is_filled_by(document);
-                    if let Some(limit) = unchecked.take_if(is_due) {
+                    if let Some(limit) = unchecked_limit
+                        && (count == limit || writer.is_filled_by(document))
+                    {
+                        unchecked_limit = None;
                         match self.exceeds(&body, limit, deadline) {
-                            Ok(exceeds) => shared.store(exceeds, Ordering::SeqCst),
+                            Ok(exceeds) => truncation_flag.store(exceeds, Ordering::SeqCst),
                             Err(error) => {
                                 failure = Some(error);
                                 return ControlFlow::Break(());
@@ -150,10 +154,14 @@ impl Reader {
                     }
                     writer.push(document)
                 })?;
-                failure.map_or_else(|| writer.finish(), Err)
+                match failure {
+                    Some(error) => Err(error),
+                    None => writer.finish(),
+                }
             })
         })
         .await?;
+
         if is_truncated.load(Ordering::SeqCst) {
             response
                 .headers_mut()
@@ -162,7 +170,7 @@ impl Reader {
         Ok(response)
     }
 
-    /// Whether a `find` has no limit of its own, and more than `limit` results.
+    /// Returns whether a `find` has no limit of its own, and more than `limit` results.
     fn exceeds(
         &self,
         body: &RawValue,
@@ -179,7 +187,7 @@ impl Reader {
         Ok(has_more)
     }
 
-    /// The stored collections that the query reads.
+    /// Returns the stored collections that the query reads.
     fn names(&self) -> &[CollectionName] {
         match &self.source {
             Source::Stored(name) => std::slice::from_ref(name),
@@ -212,7 +220,7 @@ impl Reader {
     }
 
     /// Runs before each part of a result is sent: the caller must still be allowed to read it, and
-    /// the broker's state in it must be committed. It blocks.
+    /// the broker's state in it must be committed. Blocks the thread.
     fn may_reveal(&self) -> Result<(), ApiError> {
         let change = &self.collections.change;
         Handle::current().block_on(check_access(&self.collections, self.names()))?;

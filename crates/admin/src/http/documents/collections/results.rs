@@ -67,7 +67,8 @@ impl Output {
     }
 }
 
-/// Starts a query, which sends all chunks but the last, and returns that.
+/// Starts a query and responds with its result. The query sends every chunk to the [`Output`],
+/// except the last one, which it returns.
 pub(super) async fn respond(format: Format, start: impl FnOnce(Output) -> Running<Chunk>) -> Reply {
     let (sender, mut chunks) = mpsc::channel(1);
     let reader = budget::reader().ok();
@@ -115,7 +116,11 @@ impl<'a> Writer<'a> {
             check,
             stopping,
             deadline,
-            chunk: Vec::from_iter((format == Format::Array).then_some(b'[')),
+            chunk: if format == Format::Array {
+                vec![b'[']
+            } else {
+                Vec::new()
+            },
             sent_at: Instant::now(),
             has_documents: false,
             failure: None,
@@ -125,9 +130,10 @@ impl<'a> Writer<'a> {
     /// Adds a document. It breaks if the query must stop; [`Writer::finish`] then says why.
     pub(super) fn push(&mut self, document: &str) -> ControlFlow<()> {
         let is_export = self.format == Format::Lines;
-        if std::mem::replace(&mut self.has_documents, true) && !is_export {
+        if self.has_documents && !is_export {
             self.chunk.push(b',');
         }
+        self.has_documents = true;
         self.chunk.extend_from_slice(document.as_bytes());
         if is_export {
             self.chunk.push(b'\n');
@@ -141,14 +147,18 @@ impl<'a> Writer<'a> {
         ControlFlow::Continue(())
     }
 
-    /// Whether [`Writer::push`] sends a chunk of an array if it gets this document.
+    /// Returns whether [`Writer::push`] sends a chunk of an array if it gets this document.
     pub(super) fn is_filled_by(&self, document: &str) -> bool {
-        self.chunk.len() + usize::from(self.has_documents) + document.len() >= CHUNK_BYTES
+        let separator = if self.has_documents { "," } else { "" };
+        self.chunk.len() + separator.len() + document.len() >= CHUNK_BYTES
     }
 
-    /// The last chunk.
+    /// Returns the last chunk, or the error that stopped the query.
     pub(super) fn finish(mut self) -> Result<Chunk, ApiError> {
-        self.failure.map_or_else(self.check, Err)?;
+        if let Some(error) = self.failure {
+            return Err(error);
+        }
+        (self.check)()?;
         if self.format == Format::Array {
             self.chunk.push(b']');
         }

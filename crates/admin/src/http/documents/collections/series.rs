@@ -23,7 +23,7 @@ use super::turn::{QUERY_TIME_MAX, Turn, check_access};
 use crate::http::prelude::*;
 use crate::metrics::Labels;
 
-/// The buckets for which a step is chosen.
+/// The default maximum number of buckets, from which the step is chosen.
 const BUCKETS_DEFAULT: u64 = 500;
 
 /// Returns the count, minimum, maximum, mean and last value of a field for each period that has
@@ -49,29 +49,32 @@ pub(crate) async fn buckets(request: Request) -> Reply {
     let by = request.by()?;
     request.require_field()?;
     request
-        .answer(Format::Array, move |found, writer, headers| {
-            let group_of = |one: &Latest| match by.as_deref()? {
-                "topic" => Some(one.topic.clone()),
-                name => found.level(&one.topic, name),
+        .answer(Format::Array, move |selected, writer, headers| {
+            let group_of = |reading: &Latest| match by.as_deref()? {
+                "topic" => Some(reading.topic.clone()),
+                name => selected.level(&reading.topic, name),
             };
-            let keys: Vec<_> = found.latest.iter().map(group_of).collect();
+            let keys: Vec<_> = selected.latest.iter().map(group_of).collect();
             let mut groups = keys.clone();
             groups.sort_unstable();
             groups.dedup();
             let numbers = keys
                 .iter()
                 .map(|key| groups.binary_search(key).unwrap_or(0));
-            let members: Vec<_> = found.latest.iter().zip(numbers).collect();
-            let plan = found
-                .series
-                .plan(&found.state, &members, &range, found.deadline)?;
+            let members: Vec<_> = selected.latest.iter().zip(numbers).collect();
+
+            let plan =
+                selected
+                    .series
+                    .plan(&selected.state, &members, &range, selected.deadline)?;
             let step = HeaderValue::try_from(plan.step.to_string()).map_err(ApiError::internal)?;
-            let mut all = HeaderMap::new();
-            all.insert("menzil-step", step);
+            let mut response_headers = HeaderMap::new();
+            response_headers.insert("menzil-step", step);
             if plan.is_truncated {
-                all.insert("menzil-truncated", HeaderValue::from_static("true"));
+                response_headers.insert("menzil-truncated", HeaderValue::from_static("true"));
             }
-            headers.get_or_init(|| all);
+            headers.get_or_init(|| response_headers);
+
             let labels: Vec<_> = groups
                 .iter()
                 .map(|key| Some(format!("{}:{}", json!(by.as_ref()?), json!(key))))
@@ -99,15 +102,19 @@ pub(crate) async fn buckets(request: Request) -> Reply {
     responses((status = 200, body = Vec<schemas::SeriesValue>))))]
 pub(crate) async fn latest(request: Request) -> Reply {
     request.require_field()?;
-    let silent = request.query.text("silent");
-    let silent = silent
+    let silent = request
+        .query
+        .text("silent")
         .map(|text| series::parse_duration("silent", text))
         .transpose()?;
     let time_max = silent.map_or(i64::MAX, |age| request.now() - age);
     request
-        .answer(Format::Array, move |found, writer, _| {
-            let mut all = found.latest.iter().filter(|one| one.time <= time_max);
-            let _stopped = all.try_for_each(|one| writer.push(&one.to_json()));
+        .answer(Format::Array, move |selected, writer, _| {
+            let mut readings = selected
+                .latest
+                .iter()
+                .filter(|reading| reading.time <= time_max);
+            let _stopped = readings.try_for_each(|reading| writer.push(&reading.to_json()));
             Ok(())
         })
         .await
@@ -118,22 +125,22 @@ pub(crate) async fn latest(request: Request) -> Reply {
     responses((status = 200, body = schemas::SeriesFields))))]
 pub(crate) async fn fields(request: Request) -> Reply {
     request
-        .answer(Format::Object, |found, writer, _| {
+        .answer(Format::Object, |selected, writer, _| {
             let mut counts = BTreeMap::<&str, u64>::new();
-            for one in &found.latest {
-                *counts.entry(&one.field).or_default() += 1;
+            for reading in &selected.latest {
+                *counts.entry(&reading.field).or_default() += 1;
             }
             let fields = counts
                 .iter()
                 .map(|(name, topics)| json!({"name": name, "topics": topics}));
-            let (first, last) = found.state.times().unzip();
-            let all = json!({
+            let (first, last) = selected.state.times().unzip();
+            let body = json!({
                 "fields": fields.collect::<Vec<_>>(),
-                "levels": found.rules.level_names(),
+                "levels": selected.rules.level_names(),
                 "first_time": first,
                 "last_time": last,
             });
-            let _stopped = writer.push(&all.to_string());
+            let _stopped = writer.push(&body.to_string());
             Ok(())
         })
         .await
@@ -147,30 +154,34 @@ pub(crate) async fn fields(request: Request) -> Reply {
     ),
     responses((status = 200, content_type = "text/plain", body = String))))]
 pub(crate) async fn metrics(request: Request) -> Reply {
-    let own = Labels::of("vhost", request.collections.change.shard.name.as_bytes());
-    let own = own.and("collection", request.name.as_str());
+    let common_labels = Labels::of("vhost", request.collections.change.shard.name.as_bytes())
+        .and("collection", request.name.as_str());
     let mut response = request
-        .answer(Format::Lines, move |found, writer, _| {
-            let mut family = |name: &str, help: &str, value: fn(&Latest) -> String| {
+        .answer(Format::Lines, move |selected, writer, _| {
+            let mut write_family = |name: &str, help: &str, value: fn(&Latest) -> String| {
                 writer.push(&format!("# HELP {name} {help}\n# TYPE {name} gauge"))?;
-                found.latest.iter().try_for_each(|one| {
-                    let labels = own
+                selected.latest.iter().try_for_each(|reading| {
+                    let mut labels = common_labels
                         .clone()
-                        .and("field", &one.field)
-                        .and("topic", &one.topic);
-                    let labels = found
-                        .rules
-                        .levels(&one.topic)
-                        .into_iter()
-                        .fold(labels, |all, (name, value)| all.and(name, value));
-                    writer.push(&format!("{name}{{{labels}}} {}", value(one)))
+                        .and("field", &reading.field)
+                        .and("topic", &reading.topic);
+                    for (level, text) in selected.rules.levels(&reading.topic) {
+                        labels = labels.and(level, text);
+                    }
+                    writer.push(&format!("{name}{{{labels}}} {}", value(reading)))
                 })
             };
             let help = "The reading with the latest device time.";
-            if family("menzil_series_value", help, |one| one.value.to_string()).is_continue() {
+            if write_family("menzil_series_value", help, |reading| {
+                reading.value.to_string()
+            })
+            .is_continue()
+            {
                 let help = "The device time of that reading, in seconds since 1970.";
-                let seconds = |one: &Latest| format!("{}.{:03}", one.time / 1000, one.time % 1000);
-                let _stopped = family("menzil_series_timestamp_seconds", help, seconds);
+                let seconds = |reading: &Latest| {
+                    format!("{}.{:03}", reading.time / 1000, reading.time % 1000)
+                };
+                let _stopped = write_family("menzil_series_timestamp_seconds", help, seconds);
             }
             Ok(())
         })
@@ -189,7 +200,7 @@ pub(crate) struct Request {
 }
 
 /// The series that a request selects with `field` and `topic`.
-struct Found<'a> {
+struct SelectedSeries<'a> {
     series: Series<'a>,
     state: series::State,
     latest: Vec<Latest>,
@@ -206,9 +217,9 @@ impl FromRequestParts<Admin> for Request {
         let name = collections.permitted(&name, Right::Read).await?;
         let Ok(query) = Query::from_request_parts(parts, admin).await;
         if let Some(filter) = query.text("topic") {
-            Pattern::plain(filter).map_err(|why| {
+            Pattern::plain(filter).map_err(|error| {
                 ApiError::bad_request(format_args!(
-                    "topic: {why}; in a URL, write + as %2B and # as %23"
+                    "topic: {error}; in a URL, write + as %2B and # as %23"
                 ))
             })?;
         }
@@ -226,15 +237,18 @@ impl FromRequestParts<Admin> for Request {
 
 impl Request {
     fn require_field(&self) -> Result<(), ApiError> {
-        let fix = "field is missing: name a numeric field, such as field=celsius; the route /fields lists them";
-        self.query
-            .text("field")
-            .map(drop)
-            .ok_or_else(|| ApiError::bad_request(fix))
+        if self.query.text("field").is_none() {
+            return Err(ApiError::bad_request(
+                "field is missing: name a numeric field, such as field=celsius; the route /fields lists them",
+            ));
+        }
+        Ok(())
     }
 
+    /// Returns the validated `by` option, which groups the series.
     fn by(&self) -> Result<Option<String>, ApiError> {
-        let names = [vec!["topic"], self.rules.level_names()].concat();
+        let mut names = vec!["topic"];
+        names.extend(self.rules.level_names());
         match self.query.text("by") {
             Some(by) if !names.contains(&by) => Err(ApiError::bad_request(format_args!(
                 "by: {by:?} is unknown; use {}, or name a level in the rule's topic_levels",
@@ -244,7 +258,7 @@ impl Request {
         }
     }
 
-    /// A `+` that is not percent-encoded arrives as a space.
+    /// Parses the time range and the step. A `+` that is not percent-encoded arrives as a space.
     fn range(&self) -> Result<Range, ApiError> {
         let zone = self.query.text("timezone").unwrap_or("UTC");
         let zone = time::zone(&zone.replace(' ', "+"))?;
@@ -292,20 +306,26 @@ impl Request {
         clock.by_calendar(clock.now_ms()).cast_signed()
     }
 
-    /// `write` must set the response's headers before it writes.
+    /// Selects the series and responds with the output of `write`, which must set any response
+    /// headers before it writes.
     async fn answer(
         self,
         format: Format,
-        write: impl FnOnce(&Found<'_>, &mut Writer<'_>, &OnceLock<HeaderMap>) -> Result<(), ApiError>
+        write: impl FnOnce(
+            &SelectedSeries<'_>,
+            &mut Writer<'_>,
+            &OnceLock<HeaderMap>,
+        ) -> Result<(), ApiError>
         + Send
         + 'static,
     ) -> Reply {
         let change = &self.collections.change;
-        let patience =
+        let catch_up_deadline =
             Instant::now() + Duration::from_secs(change.node.settings.ingest_wait_seconds);
         self.collections
             .catch_up(std::slice::from_ref(&self.name))
             .await?;
+
         let turn = Turn::of_query(&change.caller).await?;
         let stopping = change.node.stopping.subscribe();
         let deadline = turn
@@ -314,7 +334,8 @@ impl Request {
         let collections = Arc::clone(&self.collections);
         let headers = Arc::new(OnceLock::new());
         let names = Arc::new(Mutex::new(vec![self.name.clone()]));
-        let own_headers = Arc::clone(&headers);
+        let query_headers = Arc::clone(&headers);
+
         let mut response = results::respond(format, move |chunks| {
             turn.start(collections, names, move || {
                 let names = std::slice::from_ref(&self.name);
@@ -323,9 +344,9 @@ impl Request {
                 let sink = self.collections.sink_of(&self.name)?;
                 let series = Series::new(sink.database()?, &self.name);
                 write(
-                    &self.find(series, patience, deadline)?,
+                    &self.find(series, catch_up_deadline, deadline)?,
                     &mut writer,
-                    &own_headers,
+                    &query_headers,
                 )?;
                 writer.finish()
             })
@@ -340,9 +361,9 @@ impl Request {
     fn find<'a>(
         &'a self,
         series: Series<'a>,
-        patience: Instant,
+        catch_up_deadline: Instant,
         deadline: Instant,
-    ) -> Result<Found<'a>, ApiError> {
+    ) -> Result<SelectedSeries<'a>, ApiError> {
         let rules = &self.rules;
         let catalog = self.collections.change.node.catalog.read();
         if rules.has_series() && !ingest_rules::supports_readings(&catalog) {
@@ -350,13 +371,13 @@ impl Request {
                 "series begin once all nodes of the cluster are upgraded and running",
             ));
         }
-        let state = series.complete_state(rules.has_series(), patience.min(deadline))?;
+        let state = series.complete_state(rules.has_series(), catch_up_deadline.min(deadline))?;
         let mut latest = series.latest(self.query.text("field"), deadline)?;
         if let Some(filter) = self.query.text("topic") {
             let filter = plus_restored(filter);
-            latest.retain(|one| rules.selects(&filter, &one.topic));
+            latest.retain(|reading| rules.selects(&filter, &reading.topic));
         }
-        Ok(Found {
+        Ok(SelectedSeries {
             series,
             state,
             latest,
@@ -366,16 +387,17 @@ impl Request {
     }
 }
 
-impl Found<'_> {
+impl SelectedSeries<'_> {
     fn level(&self, topic: &str, name: &str) -> Option<String> {
         self.rules
             .levels(topic)
             .into_iter()
-            .find_map(|(own, value)| (own == name).then(|| value.to_owned()))
+            .find_map(|(level, value)| (level == name).then(|| value.to_owned()))
     }
 }
 
-/// A level `+` that is not percent-encoded arrives as a space. As a wildcard, it still matches one.
+/// Restores the `+` wildcards that arrived as spaces because they were not percent-encoded. The
+/// wildcard still matches a level that really is a space.
 fn plus_restored(filter: &str) -> String {
     let levels = filter
         .split('/')

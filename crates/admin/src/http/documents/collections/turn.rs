@@ -34,8 +34,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The right to run one query.
 pub(super) struct Turn {
     pub(super) deadline: Option<Instant>,
-    _own: OwnedSemaphorePermit,
-    _shared: SemaphorePermit<'static>,
+    _user_permit: OwnedSemaphorePermit,
+    _global_permit: SemaphorePermit<'static>,
 }
 
 /// The result of a running query. Dropping it stops the query.
@@ -55,18 +55,18 @@ impl Turn {
     ) -> Running<T> {
         let control = Control::new(&collections.change.caller.name());
         report_memory(&collections.change.node, &control);
-        let of_thread = control.clone();
-        let of_supervisor = control.clone();
+        let query_control = control.clone();
+        let supervisor_control = control.clone();
         let supervisor = tokio::spawn(async move {
             let result = blocking(move || {
                 let _turn = self;
-                of_thread.run(query)
+                query_control.run(query)
             });
             tokio::select! {
                 biased;
                 result = result => result,
-                reason = supervise(&collections, &names, &of_supervisor) => {
-                    of_supervisor.stop();
+                reason = supervise(&collections, &names, &supervisor_control) => {
+                    supervisor_control.stop();
                     Err(reason)
                 }
             }
@@ -89,22 +89,26 @@ impl Turn {
 
     async fn wait(
         kind: &str,
-        own: &Arc<Semaphore>,
-        shared: &'static Semaphore,
+        user_permits: &Arc<Semaphore>,
+        global_permits: &'static Semaphore,
     ) -> Result<Self, ApiError> {
-        let both = async {
-            let own = Arc::clone(own).acquire_owned().await.ok()?;
+        let acquire = async {
+            let user_permit = Arc::clone(user_permits).acquire_owned().await.ok()?;
             // The results of the queries that ran meanwhile may have used up the budget.
             budget::wait_for_room().await.ok()?;
             Some(Self {
                 deadline: None,
-                _own: own,
-                _shared: shared.acquire().await.ok()?,
+                _user_permit: user_permit,
+                _global_permit: global_permits.acquire().await.ok()?,
             })
         };
-        timeout(WAIT_MAX, both).await.ok().flatten().ok_or_else(|| {
-            ApiError::unavailable(format_args!("too many {kind} are running; try again later"))
-        })
+        timeout(WAIT_MAX, acquire)
+            .await
+            .ok()
+            .flatten()
+            .ok_or_else(|| {
+                ApiError::unavailable(format_args!("too many {kind} are running; try again later"))
+            })
     }
 }
 
@@ -146,14 +150,14 @@ pub(super) async fn check_access(
     names: &[CollectionName],
 ) -> Result<(), ApiError> {
     let change = &collections.change;
-    change.caller.confirm(&change.node)?;
+    change.caller.revalidate(&change.node)?;
     if change.shard.is_deleted() {
         return Err(ApiError::unavailable(
             "the virtual host was deleted, or has a new leader",
         ));
     }
     let vhost = menzil_model::text_of(change.shard.name.as_bytes());
-    change.caller.check_enters(&change.node, &vhost)?;
+    change.caller.check_vhost_access(&change.node, &vhost)?;
     for name in names {
         collections.permitted(name.as_str(), Right::Read).await?;
     }
@@ -163,6 +167,11 @@ pub(super) async fn check_access(
 fn report_memory(node: &Node, control: &Control) {
     let reading = node.alarms.reading();
     // Both are 0 if the system does not report its memory.
-    let limit = Some(reading.memory_limit).filter(|limit| *limit > 0 || reading.memory_total > 0);
-    control.set_memory(reading.memory_used, limit.unwrap_or(u64::MAX));
+    let is_known = reading.memory_limit > 0 || reading.memory_total > 0;
+    let limit = if is_known {
+        reading.memory_limit
+    } else {
+        u64::MAX
+    };
+    control.set_memory(reading.memory_used, limit);
 }

@@ -1,4 +1,5 @@
-//! What an import carries from one request to the next, because the server forgets it in a restart.
+//! The state that an import's client passes from one request to the next, so that it survives a
+//! restart of the server.
 //!
 //! `menzil migrate` compares the second number of its text to detect a restart or a new leader.
 
@@ -25,7 +26,7 @@ impl Position {
     }
 
     pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
-        let numbers: Option<Vec<u64>> = text.split('-').map(|one| one.parse().ok()).collect();
+        let numbers: Option<Vec<u64>> = text.split('-').map(|number| number.parse().ok()).collect();
         let Some(&[queue, driver, last_fact, time_ms, bytes, transient]) = numbers.as_deref()
         else {
             return Err(ApiError::bad_request(

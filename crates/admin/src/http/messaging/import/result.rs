@@ -78,7 +78,7 @@ impl MessagesImported {
         position.has_transient |= !line.is_durable;
     }
 
-    /// Only the first stop is reported.
+    /// Stops the import at a line. Only the first stop is reported.
     pub(super) fn stop(&mut self, line: u64, stop: ImportStop, reason: String) {
         if !self.has_stopped() {
             self.stopped = Some(stop);
@@ -87,7 +87,7 @@ impl MessagesImported {
         }
     }
 
-    /// Stops because the rest of the body cannot be read, or may not be.
+    /// Stops the import because the rest of the body cannot be read, or the caller has lost access.
     pub(super) fn abandon(&mut self, line: u64, error: &ApiError) {
         self.failed += 1;
         if matches!(
@@ -110,7 +110,8 @@ impl MessagesImported {
         self.failed += 1;
     }
 
-    /// A cause that can pass stops the import, so that no later message overtakes this one.
+    /// Records a failed line. A temporary failure stops the import, so that no later message
+    /// overtakes this one.
     pub(super) fn fail(&mut self, line: u64, error: ImportError, queue: &Name) {
         self.failed += 1;
         if self.has_stopped() {

@@ -7,7 +7,7 @@ use http_body_util::BodyExt as _;
 use tokio::time::{Instant, timeout_at};
 
 use crate::http::prelude::*;
-use crate::http::request::body::{BYTES_A_SECOND_MIN, TIMEOUT};
+use crate::http::request::body::{BYTES_PER_SECOND_MIN, TIMEOUT};
 use crate::http::request::body_memory::Reservation;
 use crate::http::request::change::Change;
 
@@ -15,7 +15,7 @@ use crate::http::request::change::Change;
 const BATCH_BYTES: usize = 256 << 10;
 const BATCH_LINES_MAX: usize = 512;
 
-/// What a line may have beside its payload.
+/// The maximum size of a line without its payload.
 const METADATA_BYTES_MAX: usize = 4 << 20;
 /// JSON writes a control character as `\u0000`.
 const ESCAPE_BYTES_MAX: usize = 6;
@@ -23,7 +23,7 @@ const ESCAPE_BYTES_MAX: usize = 6;
 pub(super) struct Upload<'a> {
     change: &'a Change,
     body: axum::body::Body,
-    /// What has arrived and is in no batch yet.
+    /// The received bytes that are not in a batch yet.
     rest: Bytes,
     has_ended: bool,
 }
@@ -34,7 +34,7 @@ pub(super) struct Batch {
     pub(super) lines: Vec<Result<Vec<u8>, ApiError>>,
     reservation: Reservation,
     bytes: usize,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl<'a> Upload<'a> {
@@ -47,18 +47,19 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// `None` at the end of the body. Fails if the caller has lost its login meanwhile.
+    /// Reads the next batch, or returns `None` at the end of the body. Fails if the caller has lost
+    /// its login meanwhile.
     pub(super) async fn next_batch(&mut self) -> Result<Option<Batch>, ApiError> {
         let mut batch = Batch {
             lines: Vec::new(),
             reservation: Reservation::new(&self.change.caller.quota, BATCH_BYTES),
             bytes: 0,
-            began: Instant::now(),
+            started_at: Instant::now(),
         };
         while !batch.is_full() && self.fill(&batch).await? {
             self.read_line(&mut batch).await?;
         }
-        self.change.caller.confirm(&self.change.node)?;
+        self.change.caller.revalidate(&self.change.node)?;
         Ok((!batch.lines.is_empty()).then_some(batch))
     }
 
@@ -66,7 +67,9 @@ impl<'a> Upload<'a> {
         let mut line: Result<_, ApiError> = Ok(Vec::new());
         while self.fill(batch).await? {
             let end = self.rest.iter().position(|byte| *byte == b'\n');
-            let piece = self.rest.split_to(end.map_or(self.rest.len(), |at| at + 1));
+            let piece = self
+                .rest
+                .split_to(end.map_or(self.rest.len(), |index| index + 1));
             batch.bytes += piece.len();
             line = line.and_then(|mut text| {
                 self.check_room(text.len() + piece.len())?;
@@ -82,6 +85,7 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
+    /// Fails if the line is too long, or if the node blocks publishers.
     fn check_room(&self, line_bytes: usize) -> Result<(), ApiError> {
         let Change { node, caller, .. } = self.change;
         let payload_bytes_max = node
@@ -96,9 +100,10 @@ impl<'a> Upload<'a> {
         {
             "import it on the server with --data-dir, which is exempt from http_body_bytes_max"
         } else {
-            return node
-                .blocked_reason()
-                .map_or(Ok(()), |why| Err(ApiError::unavailable(why)));
+            return match node.blocked_reason() {
+                Some(reason) => Err(ApiError::unavailable(reason)),
+                None => Ok(()),
+            };
         };
         Err(ApiError::bad_request(format_args!(
             "the line is too long; {advice}"
@@ -138,8 +143,8 @@ impl Batch {
     }
 
     fn deadline(&self) -> Instant {
-        let earned = Duration::from_secs(self.bytes as u64 / BYTES_A_SECOND_MIN);
-        (self.began + earned).min(Instant::now()) + TIMEOUT
+        let allowance = Duration::from_secs(self.bytes as u64 / BYTES_PER_SECOND_MIN);
+        (self.started_at + allowance).min(Instant::now()) + TIMEOUT
     }
 }
 

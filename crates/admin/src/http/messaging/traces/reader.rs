@@ -44,16 +44,16 @@ impl<'a> StoryReader<'a> {
         is_allowed(self.check_trace(kind, name.as_bytes()))
     }
 
-    /// Whether a queue of this name is now exclusive to a connection of another user.
+    /// Returns whether a queue of this name is now exclusive to a connection of another user.
     pub(super) fn is_exclusive_to_other(&self, queue: &[u8]) -> bool {
         let owner = self.shard.inspect(|shard| shard.view_queue(queue)?.owner);
         !self.may_use(owner)
     }
 
-    /// Whether the caller may read a queue with this owner. A user of the data directory's
+    /// Returns whether the caller may read a queue with this owner. A user of the data directory's
     /// socket may read every queue.
     fn may_use(&self, owner: Option<ConnectionId>) -> bool {
-        let is_own = |id| connection(self.node, id).is_some_and(|one| self.caller.owns(&one));
+        let is_own = |id| connection(self.node, id).is_some_and(|view| self.caller.owns(&view));
         self.caller.identity.is_owner || owner.is_none_or(is_own)
     }
 
@@ -79,7 +79,7 @@ impl<'a> StoryReader<'a> {
         Ok((may_subscribe || may_consume).then_some(hidden))
     }
 
-    /// Whether a binding or subscription of the caller could have received the message.
+    /// Returns whether a binding or subscription of the caller could have received the message.
     fn may_subscribe(&self, story: &Story) -> Result<bool, Denial> {
         let message = &story.envelope;
         let exchange = message.exchange.as_bytes();
@@ -87,8 +87,9 @@ impl<'a> StoryReader<'a> {
         let may_bind = || is_allowed(self.topics.owner.check_binds(self.vhost, exchange, key));
         match &message.topic {
             Some(topic) => Ok(self.topics.may_read(topic)? && (exchange.is_empty() || may_bind()?)),
-            // Nothing can be bound to the default exchange, so only a message that reached no queue
-            // goes by its key. Keys in `amq.` are direct replies, or names that no client can declare.
+            // Nothing can be bound to the default exchange. If the message reached no queue, its
+            // key is checked as a queue name. Keys in `amq.` are direct replies, or names that no
+            // client can declare.
             None if exchange.is_empty() => Ok(story.steps.iter().all(|step| step.place.is_none())
                 && (self.caller.identity.is_owner || !key.starts_with(b"amq."))
                 && !self.is_exclusive_to_other(key)
@@ -113,14 +114,14 @@ impl<'a> StoryReader<'a> {
         }
     }
 
-    fn readable_bindings(&self, all: &Bindings) -> Result<Bindings, Denial> {
+    fn readable_bindings(&self, bindings: &Bindings) -> Result<Bindings, Denial> {
         let mut listed = Vec::new();
-        for binding in &all.listed {
+        for binding in &bindings.listed {
             if self.may_read_destination(binding)? {
                 listed.push(binding.clone());
             }
         }
-        let omitted = all.omitted + all.listed.len() - listed.len();
+        let omitted = bindings.omitted + bindings.listed.len() - listed.len();
         Ok(Bindings { listed, omitted })
     }
 

@@ -10,6 +10,7 @@ use crate::http::prelude::*;
 
 const LIMIT_DEFAULT: u64 = 20;
 const LIMIT_MAX: u64 = 200;
+const TRACE_ID_DIGITS: usize = 32;
 /// The number of messages that are copied under the lock at a time.
 const SLICE_MESSAGES: usize = 1024;
 
@@ -45,7 +46,8 @@ impl Search {
             )));
         };
         let text = query.text("search");
-        let digits = text.and_then(|text| text.split('-').find(|part| part.len() == 32));
+        let digits =
+            text.and_then(|text| text.split('-').find(|part| part.len() == TRACE_ID_DIGITS));
         let before = query.number("before")?.unwrap_or(u64::MAX);
         Ok(Self {
             text: text.map(str::to_owned),
@@ -57,7 +59,8 @@ impl Search {
         })
     }
 
-    /// Returns a page of stories, and the cursor of the next page if there is one. It blocks.
+    /// Returns a page of stories, and the cursor of the next page if there is one. Blocks the
+    /// thread.
     pub(super) fn run(
         &self,
         shard: &ShardDriver,
@@ -85,26 +88,30 @@ impl Search {
     }
 
     fn matches(&self, message: &Envelope) -> bool {
-        let has_text = |text: &str| {
-            let properties = Properties::of_stored(&message.properties);
-            let pair = text.split_once('=');
-            let has_header = properties.header_fields().any(|(name, value)| {
-                let is_pair =
-                    |(key, text): (&str, _)| key.as_bytes() == name && equals(value, text);
-                equals(value, text) || pair.is_some_and(is_pair)
-            });
-            has_header
-                || [properties.message_id, properties.correlation_id]
-                    .contains(&Some(text.as_bytes()))
-                || message
-                    .parent
-                    .is_some_and(|(id, _)| Some(id) == self.trace_id)
-        };
-        self.ids.contains(&message.id) && self.text.as_deref().is_none_or(has_text)
+        self.ids.contains(&message.id)
+            && self
+                .text
+                .as_deref()
+                .is_none_or(|text| self.has_text(message, text))
+    }
+
+    /// Returns whether the text is a header, an identifier or the trace ID of the message.
+    fn has_text(&self, message: &Envelope, text: &str) -> bool {
+        let properties = Properties::of_stored(&message.properties);
+        let pair = text.split_once('=');
+        let has_header = properties.header_fields().any(|(name, value)| {
+            let is_pair = |(key, text): (&str, _)| key.as_bytes() == name && equals(value, text);
+            equals(value, text) || pair.is_some_and(is_pair)
+        });
+        has_header
+            || [properties.message_id, properties.correlation_id].contains(&Some(text.as_bytes()))
+            || message
+                .parent
+                .is_some_and(|(id, _)| Some(id) == self.trace_id)
     }
 }
 
-/// Whether a header's value, or an item of it, is written as `text`.
+/// Returns whether a header's value, or an item of it, is written as `text`.
 fn equals(value: Field<'_>, text: &str) -> bool {
     if let Field::LongString(bytes) | Field::Binary(bytes) = value {
         bytes == text.as_bytes()

@@ -109,6 +109,7 @@ impl TracedMessage {
     }
 }
 
+/// Describes what is missing from a story.
 fn gaps(story: &Story, hidden: usize) -> Vec<String> {
     let steps = story.omitted_steps;
     let headers = story.envelope.omitted_headers;
@@ -116,26 +117,37 @@ fn gaps(story: &Story, hidden: usize) -> Vec<String> {
         .steps
         .first()
         .is_some_and(|step| step.kind == StepKind::Published);
-    [
-        (!has_publish).then(|| "Its publish and its earlier steps were not traced.".to_owned()),
-        (steps > 0).then(|| format!("Steps or recipients that exceed a story's limits: {steps}.")),
-        (hidden > 0).then(|| format!("Steps in queues that you may not read: {hidden}.")),
-        (headers > 0).then(|| format!("Headers that were too large to record: {headers}.")),
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+
+    let mut gaps = Vec::new();
+    if !has_publish {
+        gaps.push("Its publish and its earlier steps were not traced.".to_owned());
+    }
+    if steps > 0 {
+        gaps.push(format!(
+            "Steps or recipients that exceed a story's limits: {steps}."
+        ));
+    }
+    if hidden > 0 {
+        gaps.push(format!("Steps in queues that you may not read: {hidden}."));
+    }
+    if headers > 0 {
+        gaps.push(format!("Headers that were too large to record: {headers}."));
+    }
+    gaps
 }
 
 impl TracedStep {
     fn of(message: &Envelope, step: &Step) -> Self {
         let peer = step.client.as_ref().and_then(|client| client.peer.get());
         let at = time(step);
-        let mut shown = Self {
+        let mut traced = Self {
             at: timestamp(at.unwrap_or(step.at)),
             kind: at.map_or("confirming", |_| kind_name(step.kind)),
             text: describe(message, step),
-            object_type: step.place.as_ref().map(|place| place_names(place.kind).0),
+            object_type: step.place.as_ref().map(|place| {
+                let (object_type, _) = place_names(place.kind);
+                object_type
+            }),
             object: step.place.as_ref().map(|place| text(&place.name)),
             user: step.client.as_ref().map(|client| text(&client.user)),
             connection: peer.map(|peer| peer.connection.clone()),
@@ -146,13 +158,13 @@ impl TracedStep {
         };
         match &step.detail {
             Detail::None | Detail::DueAt(_) | Detail::Commit(_) => {}
-            Detail::Reason(reason) => shown.reason = Some(reason),
-            Detail::Consumer(tag) => shown.consumer_tag = Some(text(tag)),
-            Detail::Bindings(all) => {
-                shown.bindings = Some(all.listed.iter().map(TracedBinding::of).collect());
+            Detail::Reason(reason) => traced.reason = Some(reason),
+            Detail::Consumer(tag) => traced.consumer_tag = Some(text(tag)),
+            Detail::Bindings(bindings) => {
+                traced.bindings = Some(bindings.listed.iter().map(TracedBinding::of).collect());
             }
         }
-        shown
+        traced
     }
 }
 

@@ -17,7 +17,8 @@ pub(super) struct MessageList {
 impl Serialize for MessageList {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let messages = self.messages.iter();
-        serializer.collect_seq(messages.map(|one| MqttMessage::of(one, self.payload_bytes_max)))
+        serializer
+            .collect_seq(messages.map(|message| MqttMessage::of(message, self.payload_bytes_max)))
     }
 }
 
@@ -63,5 +64,5 @@ impl MqttMessage {
     }
 }
 
-/// A packet of 1 MiB can have 200,000.
+/// Limits the user properties that are shown, because a packet of 1 MiB can have 200,000.
 const USER_PROPERTIES_MAX: usize = 1000;

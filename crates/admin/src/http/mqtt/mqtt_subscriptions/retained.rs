@@ -16,13 +16,14 @@ const BATCH_PAGES_MAX: usize = 256;
 /// A position among the retained messages that a list of filters matches.
 #[derive(Default)]
 pub(super) struct RetainedCursor {
+    /// The index of the current filter.
     filter: usize,
     /// The topic after which the search for that filter continues.
     after: Option<Vec<u8>>,
 }
 
 impl RetainedCursor {
-    /// Reads the next messages from the journal. It blocks.
+    /// Reads the next messages from the journal. Blocks the thread.
     pub(super) fn next_batch(
         &mut self,
         node: &Node,
@@ -45,7 +46,7 @@ impl RetainedCursor {
         Ok(messages)
     }
 
-    /// `None` after the last page of the last filter.
+    /// Returns the next page of entries, or `None` after the last page of the last filter.
     fn next_page(
         &mut self,
         node: &Node,
@@ -56,13 +57,15 @@ impl RetainedCursor {
         let now_ms = driver.now_ms(node);
         Some(driver.inspect(|shard| {
             let page = shard.view_retained(filter.as_bytes(), self.after.as_deref());
-            self.filter += usize::from(page.behind.is_none());
+            if page.behind.is_none() {
+                self.filter += 1;
+            }
             self.after = page.behind;
             page.found
                 .iter()
-                .filter(|one| one.expires_at.is_none_or(|at| at > now_ms))
-                .filter(|one| options.may_read(&one.topic))
-                .filter_map(|one| shard.peek_retained(&one.topic))
+                .filter(|retained| retained.expires_at.is_none_or(|at| at > now_ms))
+                .filter(|retained| options.may_read(&retained.topic))
+                .filter_map(|retained| shard.peek_retained(&retained.topic))
                 .collect()
         }))
     }
@@ -88,7 +91,8 @@ fn read(
             system_ms(),
         ))
     };
-    // One read cannot take several, because it tells entries apart by their place in a queue.
+    // Each entry is read separately, because a read identifies entries by their position in a
+    // queue.
     let peeked = entries
         .into_iter()
         .flat_map(|entry| peek::read(node, shard, vec![entry], bytes_max as u64));

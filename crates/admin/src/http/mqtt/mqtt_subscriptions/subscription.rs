@@ -16,8 +16,8 @@ use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing};
 use crate::http::transport::quota::Quota;
 
-/// By identifier.
-static ALL: Mutex<BTreeMap<String, Arc<Subscription>>> = Mutex::new(BTreeMap::new());
+/// The open subscriptions, by identifier.
+static SUBSCRIPTIONS: Mutex<BTreeMap<String, Arc<Subscription>>> = Mutex::new(BTreeMap::new());
 
 pub(super) struct Subscription {
     /// Identifies the user, who has one quota for as long as anything refers to it.
@@ -37,7 +37,8 @@ struct Retained {
 }
 
 impl Subscription {
-    /// Starts to collect messages. 503 at a limit. It blocks.
+    /// Starts to collect messages. Fails with 503 if there are too many subscriptions. Blocks the
+    /// thread.
     pub(super) fn start(change: &Change, id: &str, options: ViewerOptions) -> Result<(), ApiError> {
         let subscription = Arc::new(Self {
             owner: Arc::clone(&change.caller.quota),
@@ -54,16 +55,17 @@ impl Subscription {
         Ok(())
     }
 
-    /// 404 unless it is the caller's, in the request's virtual host.
+    /// Returns the subscription. Fails with 404 unless it belongs to the caller and to the
+    /// request's virtual host.
     pub(super) fn find(change: &Change, id: &str) -> Result<Arc<Self>, ApiError> {
-        let found = ALL.lock().get(id).cloned();
+        let found = SUBSCRIPTIONS.lock().get(id).cloned();
         found
-            .filter(|one| Arc::ptr_eq(&one.owner, &change.caller.quota))
-            .filter(|one| Arc::ptr_eq(one.viewer.shard(), &change.shard))
+            .filter(|subscription| Arc::ptr_eq(&subscription.owner, &change.caller.quota))
+            .filter(|subscription| Arc::ptr_eq(subscription.viewer.shard(), &change.shard))
             .ok_or_else(ended)
     }
 
-    /// Takes the messages that the caller's present topic rules allow. It blocks.
+    /// Takes the messages that the caller's present topic rules allow. Blocks the thread.
     pub(super) fn poll(
         &self,
         node: &Node,
@@ -86,22 +88,22 @@ impl Subscription {
 
     pub(super) fn end(id: &str) {
         // Dropping a viewer locks its shard, which must not happen while the table is locked.
-        let removed = ALL.lock().remove(id);
+        let removed = SUBSCRIPTIONS.lock().remove(id);
         drop(removed);
     }
 
     fn register(self: &Arc<Self>, id: &str) -> Result<(), ApiError> {
-        let mut all = ALL.lock();
-        let own = all
+        let mut subscriptions = SUBSCRIPTIONS.lock();
+        let same_user = subscriptions
             .values()
-            .filter(|one| Arc::ptr_eq(&one.owner, &self.owner));
-        if own.count() >= OF_A_USER_MAX || all.len() >= OF_A_NODE_MAX {
+            .filter(|subscription| Arc::ptr_eq(&subscription.owner, &self.owner));
+        if same_user.count() >= PER_USER_MAX || subscriptions.len() >= PER_NODE_MAX {
             return Err(ApiError::unavailable(format_args!(
-                "a user may have {OF_A_USER_MAX} subscriptions over HTTP, and a node \
-                 {OF_A_NODE_MAX}: delete one, or close some console tabs"
+                "a user may have {PER_USER_MAX} subscriptions over HTTP, and a node \
+                 {PER_NODE_MAX}: delete one, or close some console tabs"
             )));
         }
-        all.insert(id.to_owned(), Arc::clone(self));
+        subscriptions.insert(id.to_owned(), Arc::clone(self));
         Ok(())
     }
 
@@ -127,7 +129,12 @@ impl Subscription {
 }
 
 async fn expire(id: String) {
-    let is_active = || ALL.lock().get(&id).is_some_and(|one| one.is_active());
+    let is_active = || {
+        SUBSCRIPTIONS
+            .lock()
+            .get(&id)
+            .is_some_and(|subscription| subscription.is_active())
+    };
     while is_active() {
         tokio::time::sleep(CHECK_PERIOD).await;
     }
@@ -143,5 +150,5 @@ fn ended() -> ApiError {
 
 const IDLE_MAX: Duration = Duration::from_secs(15);
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
-const OF_A_USER_MAX: usize = 8;
-const OF_A_NODE_MAX: usize = 32;
+const PER_USER_MAX: usize = 8;
+const PER_NODE_MAX: usize = 32;

@@ -27,7 +27,7 @@ pub(crate) struct LinkEdit {
     value: Value,
 }
 
-/// The component and name of the parameter that a link's `id` stands for.
+/// Returns the component and name of the parameter that a link's `id` stands for.
 pub(super) fn parameter_of(id: &str) -> Option<(&str, &str)> {
     id.split_once(':')
         .filter(|(component, _)| is_link(component))
@@ -45,7 +45,7 @@ pub(crate) async fn edit(
     Path((vhost, id)): Path<(String, String)>,
     body: Result<Body<LinkEdit>, ApiError>,
 ) -> Reply {
-    caller.check_enters(&node, &vhost)?;
+    caller.check_vhost_access(&node, &vhost)?;
     let Body(LinkEdit { value: mut changes }) = body?;
     let (component, name) = parameter_of(&id).ok_or_else(|| {
         ApiError::bad_request(format_args!(
@@ -53,6 +53,7 @@ pub(crate) async fn edit(
              bridge or static shovel in the settings"
         ))
     })?;
+
     let key = [vhost, component.to_owned(), name.to_owned()];
     let catalog = node.catalog.read();
     let stored = catalog
@@ -61,8 +62,9 @@ pub(crate) async fn edit(
         .cloned()
         .ok_or_else(|| missing(&format!("there is no {component} {name:?}")))?;
     let creator = catalog.creator(key.each_ref()).map(str::to_owned);
+
     let mut readable = stored.clone();
-    if caller.administrator().is_ok() || creator == Some(caller.name()) {
+    if caller.require_administrator().is_ok() || creator == Some(caller.name()) {
         for (name, value) in changes.as_object_mut().into_iter().flatten() {
             restore(value, stored.get(name).unwrap_or(&Value::Null));
         }
@@ -74,6 +76,8 @@ pub(crate) async fn edit(
         super::put(node, caller, key, edited, Some(stored)).await?;
         return no_content();
     }
+
+    // The edit keeps passwords that the caller cannot read, so only tuning keys may change.
     let value = tuned(&stored, &readable, &edited)?;
     super::validate(&key, &value)?;
     change(node, caller, move |draft| {
@@ -88,7 +92,8 @@ pub(crate) async fn edit(
     no_content()
 }
 
-/// An edit is computed outside the catalog's lock, and must not undo a change or a deletion.
+/// Fails if the stored definition is no longer `expected`. An edit is computed outside the
+/// catalog's lock, and must not undo a change or a deletion.
 pub(super) fn check_unchanged(
     draft: &CatalogDraft<'_>,
     key: &[String; 3],
@@ -103,6 +108,7 @@ pub(super) fn check_unchanged(
     }
 }
 
+/// Applies changes to a definition. Null removes a key, and a list is replaced as a whole.
 fn merged(definition: Value, changes: Value) -> Result<Value, ApiError> {
     match (definition, changes) {
         (Value::Object(mut keys), Value::Object(changes)) => {
@@ -117,7 +123,8 @@ fn merged(definition: Value, changes: Value) -> Result<Value, ApiError> {
     }
 }
 
-/// The stored definition with the tuning keys of `edited`, which must otherwise equal `masked`.
+/// Returns the stored definition with the tuning keys of `edited`, which must otherwise equal
+/// `masked`.
 fn tuned(stored: &Value, masked: &Value, edited: &Value) -> Result<Value, ApiError> {
     let mut names = [masked, edited]
         .into_iter()

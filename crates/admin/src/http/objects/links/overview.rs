@@ -17,8 +17,10 @@ use crate::http::request::read_request::{ReadRequest, text};
 use crate::links::{LinkEnd, LinkState, LinkSummary, LinkType};
 
 const SAMPLES_MAX: u64 = 500;
-/// Of an upstream or set: the links and the changes that its details list.
+/// The maximum number of links, and of state changes, in the details of an upstream or set.
 const MEMBERS_MAX: usize = 100;
+const AGE_SECONDS_DEFAULT: u64 = 60;
+const STEP_SECONDS_DEFAULT: u64 = 5;
 
 /// A link, or an upstream or set with the totals of its links.
 #[derive(Serialize)]
@@ -88,31 +90,33 @@ struct LinkSample {
     lag: Option<u64>,
 }
 
+/// A link with a snapshot of its status.
 type Member = (Arc<Link>, Status);
 
 impl LinkRow {
-    fn of_link(member @ (link, status): &Member) -> Self {
+    fn of_link(member: &Member) -> Self {
+        let (link, status) = member;
         Self {
             from_settings: matches!(link.key.kind, Kind::StaticShovel | Kind::Bridge),
             ..Self::new(LinkSummary::of(link, status), &[member])
         }
     }
 
-    /// `members` has the worst link first.
+    /// Sums up the links in `members`, which must have the link in the worst state first.
     fn new(summary: LinkSummary, members: &[&Member]) -> Self {
-        let all = || members.iter().map(|(_, status)| status);
-        let (last_error, error_ms) = all()
+        let statuses = || members.iter().map(|(_, status)| status);
+        let (last_error, error_ms) = statuses()
             .filter_map(|status| status.last_error.clone())
             .max_by_key(|(_, at_ms)| *at_ms)
             .unzip();
-        let worst = all().next();
+        let worst = statuses().next();
         Self {
             from_settings: false,
             upstreams: Vec::new(),
             paused: summary.state == LinkState::Paused,
             since: worst.map(|status| timestamp(status.since_ms)),
             error: worst.and_then(|status| match summary.state {
-                LinkState::Failed => status.last_error.clone().map(|(why, _)| why),
+                LinkState::Failed => status.last_error.clone().map(|(reason, _)| reason),
                 LinkState::Blocked => status.blocked.clone(),
                 LinkState::Starting
                 | LinkState::Paused
@@ -121,17 +125,17 @@ impl LinkRow {
             }),
             last_error,
             last_error_at: error_ms.map(timestamp),
-            forwarded: all().map(|status| status.forwarded).sum(),
-            dropped: all().map(|status| status.dropped).sum(),
-            rate: all().map(|status| status.rate).sum(),
+            forwarded: statuses().map(|status| status.forwarded).sum(),
+            dropped: statuses().map(|status| status.dropped).sum(),
+            rate: statuses().map(|status| status.rate).sum(),
             summary,
         }
     }
 }
 
-/// The links of a virtual host, the worst first.
-fn members(all: &[Arc<Link>], vhost: &Name) -> Vec<Member> {
-    let mut members: Vec<_> = all
+/// Returns the links of a virtual host, the worst first.
+fn members(links: &[Arc<Link>], vhost: &Name) -> Vec<Member> {
+    let mut members: Vec<_> = links
         .iter()
         .filter(|link| link.key.vhost == *vhost)
         .map(|link| (Arc::clone(link), link.status()))
@@ -140,19 +144,23 @@ fn members(all: &[Arc<Link>], vhost: &Name) -> Vec<Member> {
     members
 }
 
-/// Each row of a virtual host, with the links that it sums up. Upstreams and sets are parameters,
-/// which only policymakers see.
+/// Returns each row of a virtual host, with the links that it sums up. Upstreams and sets are
+/// parameters, which only policymakers see.
 fn rows<'m>(
     request: &ReadRequest,
     vhost: &Name,
     members: &'m [Member],
 ) -> Vec<(LinkRow, Vec<&'m Member>)> {
-    let links = members.iter().map(|one| (LinkRow::of_link(one), vec![one]));
+    let links = members
+        .iter()
+        .map(|member| (LinkRow::of_link(member), vec![member]));
     let mut rows: Vec<_> = links.collect();
     if may_define(&request.caller, vhost) {
         let catalog = request.node.catalog.read();
         let parameters = catalog.parameters.under(vhost.as_bytes());
-        rows.extend(parameters.filter_map(|one| upstream_row(&catalog, one, members)));
+        rows.extend(
+            parameters.filter_map(|(key, value)| upstream_row(&catalog, key, value, members)),
+        );
     }
     rows.sort_by(|(a, _), (b, _)| {
         (&a.summary.name, &a.summary.id).cmp(&(&b.summary.name, &b.summary.id))
@@ -161,15 +169,17 @@ fn rows<'m>(
 }
 
 fn may_define(caller: &Caller, vhost: &Name) -> bool {
-    caller.policymaker().is_ok() && caller.enters(vhost)
+    caller.require_policymaker().is_ok() && caller.may_access(vhost)
 }
 
-/// `None` for a parameter that is neither an upstream nor a set.
+/// Returns the row of an upstream or set with its links, or `None` for any other parameter.
 fn upstream_row<'m>(
     catalog: &Catalog,
-    (key @ [vhost, component, name], value): (&[Name; 3], &Value),
+    key: &[Name; 3],
+    value: &Value,
     members: &'m [Member],
 ) -> Option<(LinkRow, Vec<&'m Member>)> {
+    let [vhost, component, name] = key;
     let component = text(component);
     let name = text(name);
     let (kind, upstreams) = match component.as_str() {
@@ -179,16 +189,17 @@ fn upstream_row<'m>(
                 .as_array()
                 .into_iter()
                 .flatten()
-                .filter_map(|one| one.get("upstream")?.as_str());
+                .filter_map(|member| member.get("upstream")?.as_str());
             (LinkType::UpstreamSet, names.map(str::to_owned).collect())
         }
         _ => return None,
     };
+
     let is_member = |link: &Link| {
         let upstream = link.key.upstream.as_bytes();
         !upstream.is_empty() && upstreams.iter().any(|name| name.as_bytes() == upstream)
     };
-    let own: Vec<_> = members.iter().filter(|(link, _)| is_member(link)).collect();
+    let row_members: Vec<_> = members.iter().filter(|(link, _)| is_member(link)).collect();
     let paused = is_paused(&component, catalog.links.get(key.each_ref()));
     let summary = LinkSummary {
         id: format!("{component}:{name}"),
@@ -196,24 +207,24 @@ fn upstream_row<'m>(
         kind,
         name,
         upstream: None,
-        state: match own.first() {
+        state: match row_members.first() {
             _ if paused => LinkState::Paused,
             Some((link, status)) => LinkSummary::of(link, status).state,
             None => LinkState::Unused,
         },
-        lag: own.iter().map(|(_, status)| status.lag()).sum(),
+        lag: row_members.iter().map(|(_, status)| status.lag()).sum(),
         source: LinkEnd {
             uri: menzil_links::upstream_uri(value).unwrap_or_default(),
             ..LinkEnd::default()
         },
         destination: LinkEnd::default(),
     };
-    let mut row = LinkRow::new(summary, &own);
+    let mut row = LinkRow::new(summary, &row_members);
     row.paused = paused;
     if kind == LinkType::UpstreamSet {
         row.upstreams = upstreams;
     }
-    Some((row, own))
+    Some((row, row_members))
 }
 
 /// Lists shovels, federation links and MQTT bridges, and for a policymaker upstreams and sets.
@@ -222,10 +233,10 @@ pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Re
     admin.links.refresh().await;
     request
         .answer(move |request, _| {
-            let all = admin.links.list();
+            let links = admin.links.list();
             let mut listed = Vec::new();
             for shard in &request.shards {
-                let members = members(&all, &shard.name);
+                let members = members(&links, &shard.name);
                 let rows = rows(request, &shard.name, &members);
                 listed.extend(rows.iter().map(|(row, _)| json!(row)));
             }
@@ -255,7 +266,7 @@ pub(crate) async fn show(
         .answer(move |request, _| {
             let vhost = &request.shard()?.name;
             let members = members(&admin.links.list(), vhost);
-            let (row, own) = rows(request, vhost, &members)
+            let (row, row_members) = rows(request, vhost, &members)
                 .into_iter()
                 .find(|(row, _)| row.summary.id == id)
                 .ok_or_else(|| {
@@ -263,7 +274,7 @@ pub(crate) async fn show(
                         "there is no link {id:?}; /api/links lists their ids"
                     ))
                 })?;
-            ok(&details(request, vhost, row, &own)?)
+            ok(&details(request, vhost, row, &row_members)?)
         })
         .await
 }
@@ -275,11 +286,16 @@ fn details(
     members: &[&Member],
 ) -> Result<LinkDetails, ApiError> {
     let catalog = request.node.catalog.read();
-    let key = parameter_of(&link.summary.id)
-        .filter(|_| may_define(&request.caller, vhost))
-        .map(|(component, name)| [vhost.as_bytes(), component.as_bytes(), name.as_bytes()]);
+    let key = match parameter_of(&link.summary.id) {
+        Some((component, name)) if may_define(&request.caller, vhost) => {
+            Some([vhost.as_bytes(), component.as_bytes(), name.as_bytes()])
+        }
+        _ => None,
+    };
     let mut definition = key.and_then(|key| catalog.parameters.get(key)).cloned();
-    definition.iter_mut().for_each(mask);
+    if let Some(definition) = &mut definition {
+        mask(definition);
+    }
     let created_by = key.and_then(|key| catalog.creator(key)).map(str::to_owned);
     let is_group = matches!(
         link.summary.kind,
@@ -289,7 +305,7 @@ fn details(
     Ok(LinkDetails {
         history: changes(members),
         samples: samples(&request.history, &request.query, members)?,
-        links: listed.map(|one| LinkRow::of_link(one)).collect(),
+        links: listed.map(|member| LinkRow::of_link(member)).collect(),
         definition,
         created_by,
         link,
@@ -297,12 +313,12 @@ fn details(
 }
 
 fn changes(members: &[&Member]) -> Vec<LinkChange> {
-    let mut all = Vec::new();
+    let mut changes = Vec::new();
     for (link, _) in members {
-        all.extend(link.changes().into_iter().map(|change| (link, change)));
+        changes.extend(link.changes().into_iter().map(|change| (link, change)));
     }
-    all.sort_by_key(|(_, change)| Reverse(change.first_ms));
-    let newest = all.into_iter().take(MEMBERS_MAX);
+    changes.sort_by_key(|(_, change)| Reverse(change.first_ms));
+    let newest = changes.into_iter().take(MEMBERS_MAX);
     let shown = newest.map(|(link, change)| LinkChange {
         name: text(&link.key.name),
         state: change.state.into(),
@@ -319,8 +335,8 @@ fn samples(
     query: &Query,
     members: &[&Member],
 ) -> Result<Vec<LinkSample>, ApiError> {
-    let age = query.number("age")?.unwrap_or(60);
-    let step = query.number("step")?.unwrap_or(5);
+    let age = query.number("age")?.unwrap_or(AGE_SECONDS_DEFAULT);
+    let step = query.number("step")?.unwrap_or(STEP_SECONDS_DEFAULT);
     if age
         .checked_div(step)
         .is_none_or(|count| count > SAMPLES_MAX)
@@ -329,20 +345,27 @@ fn samples(
             "step must be at least 1, and age at most {SAMPLES_MAX} times step"
         )));
     }
+
     let keys: Vec<_> = members
         .iter()
         .map(|(link, _)| Key::Link(link.key.number()))
         .collect();
     let [forwarded, lags, known] = [Reading::MESSAGES_IN, Reading::LAG, Reading::LAG_KNOWN]
         .map(|figure| history.samples(&keys, figure, (age, step)));
-    let samples = forwarded
-        .iter()
-        .zip(forwarded.iter().skip(1))
-        .zip(lags.iter().zip(&known));
-    let samples = samples.map(|((later, earlier), ((_, lag), (_, known)))| LinkSample {
-        timestamp: later.0 * 1000,
-        rate: slope(*earlier, *later).max(0.0),
-        lag: (*known == keys.len() as u64).then_some(*lag),
-    });
-    Ok(samples.rev().collect())
+    // The history has the newest sample first. Each rate needs a sample and its predecessor.
+    let mut samples = Vec::new();
+    for (index, pair) in forwarded.windows(2).enumerate().rev() {
+        if let &[later, earlier] = pair
+            && let Some(&(_, lag)) = lags.get(index)
+            && let Some(&(_, known_count)) = known.get(index)
+        {
+            let (second, _) = later;
+            samples.push(LinkSample {
+                timestamp: second * 1000,
+                rate: slope(earlier, later).max(0.0),
+                lag: (known_count == keys.len() as u64).then_some(lag),
+            });
+        }
+    }
+    Ok(samples)
 }

@@ -2,15 +2,16 @@
 
 use serde_json::Value;
 
-const LOGIN: &str = ":***@";
-const KEY: &str = "password=***";
+const MASKED_LOGIN: &str = ":***@";
+const MASKED_PARAMETER: &str = "password=***";
 
-/// With the password of another user's link, a policymaker could log in with that link's rights.
+/// Replaces the passwords in all URIs with `***`. With the password of another user's link, a
+/// policymaker could log in with that link's rights.
 pub(crate) fn mask(value: &mut Value) {
     match value {
         Value::String(text) => *text = masked(text),
-        Value::Array(all) => all.iter_mut().for_each(mask),
-        Value::Object(all) => all.values_mut().for_each(mask),
+        Value::Array(items) => items.iter_mut().for_each(mask),
+        Value::Object(fields) => fields.values_mut().for_each(mask),
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }
 }
@@ -23,18 +24,18 @@ fn masked(text: &str) -> String {
 
 pub(super) fn has_placeholder(value: &Value) -> bool {
     let text = value.to_string();
-    text.contains(LOGIN) || text.contains(KEY)
+    text.contains(MASKED_LOGIN) || text.contains(MASKED_PARAMETER)
 }
 
 /// Replaces the placeholders in a URI, or a list of them, with the passwords of the `stored` value.
-/// A URI continues the stored one that looks the same, or else the one at its position in a list
-/// of the same length. The caller must be allowed to read those passwords.
+/// Each URI is paired with the stored URI that is equal once masked, or else with the one at its
+/// position if both lists have the same length. The caller must be allowed to read those passwords.
 pub(super) fn restore(value: &mut Value, stored: &Value) {
     let stored = stored
         .as_array()
         .map_or_else(|| std::slice::from_ref(stored), Vec::as_slice);
     let uris = match value {
-        Value::Array(all) => all.as_mut_slice(),
+        Value::Array(items) => items.as_mut_slice(),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Object(_) => {
             std::slice::from_mut(value)
         }
@@ -42,10 +43,11 @@ pub(super) fn restore(value: &mut Value, stored: &Value) {
     let is_aligned = uris.len() == stored.len();
     for (index, uri) in uris.iter_mut().enumerate() {
         let Value::String(uri) = uri else { continue };
-        let aligned = stored
-            .get(index)
-            .and_then(Value::as_str)
-            .filter(|_| is_aligned);
+        let aligned = if is_aligned {
+            stored.get(index).and_then(Value::as_str)
+        } else {
+            None
+        };
         let mut candidates = aligned
             .into_iter()
             .chain(stored.iter().filter_map(Value::as_str));
@@ -61,12 +63,12 @@ fn with_passwords_of(uri: &str, old: &str) -> String {
     let (login, rest) = old.rsplit_once('@').unwrap_or(("", old));
     let mut uri = uri.to_owned();
     let mut parameters = rest.split(['?', '&']);
-    if let Some(key) = parameters.find(|one| one.starts_with("password=")) {
-        uri = uri.replacen(KEY, key, 1);
+    if let Some(key) = parameters.find(|parameter| parameter.starts_with("password=")) {
+        uri = uri.replacen(MASKED_PARAMETER, key, 1);
     }
     let login = login.split_once("://").map(|(_, login)| login);
     if let Some((_, password)) = login.and_then(|login| login.split_once(':')) {
-        uri = uri.replacen(LOGIN, &format!(":{password}@"), 1);
+        uri = uri.replacen(MASKED_LOGIN, &format!(":{password}@"), 1);
     }
     uri
 }

@@ -12,11 +12,11 @@ pub(super) struct StorageCounter {
 }
 
 impl StorageCounter {
-    /// `None` if the request selects none of the fields.
+    /// Returns `None` if the request selects none of the storage fields.
     pub(super) fn of(request: &ReadRequest) -> Option<Self> {
         let columns = request.query.text("columns");
-        let is_wanted =
-            columns.is_none_or(|all| all.contains("_ram") || all.contains("_persistent"));
+        let is_wanted = columns
+            .is_none_or(|columns| columns.contains("_ram") || columns.contains("_persistent"));
         is_wanted.then(|| Self {
             may_be_paged: request.node.pager.usage().used_bytes > 0,
         })
@@ -24,37 +24,46 @@ impl StorageCounter {
 
     /// Adds the fields whose values are known.
     pub(super) fn add(self, object: &mut Value, shard: &ShardDriver, queue: &QueueView) {
-        let name = queue.definition.name.as_bytes();
-        let all = (
-            queue.ready + queue.unsettled,
-            queue.ready_bytes + queue.unsettled_bytes,
-        );
-        let mut persistent = Some((0, 0));
-        let mut in_memory = Some((0, 0, 0));
-        if all.0 > 0 {
+        let count = queue.ready + queue.unsettled;
+        if count == 0 {
+            add_persistent(object, 0, 0);
+            add_in_memory(object, 0, 0, 0);
+        } else {
+            let name = queue.definition.name.as_bytes();
             let storage = shard
                 .inspect(|shard| shard.view_queue_storage(name, self.may_be_paged))
                 .unwrap_or_default();
-            persistent = storage.persistent.map(|one| (one.count, one.bytes));
-            in_memory = storage
-                .in_memory
-                .map(|(ready, others)| (ready.count, others.count, ready.bytes + others.bytes));
+            if let Some(persistent) = storage.persistent {
+                add_persistent(object, persistent.count, persistent.bytes);
+            }
+            if let Some((ready, unacknowledged)) = storage.in_memory {
+                add_in_memory(
+                    object,
+                    ready.count,
+                    unacknowledged.count,
+                    ready.bytes + unacknowledged.bytes,
+                );
+            }
         }
+
+        // Every message of a quorum queue or a stream is persistent.
         if queue.kind != "classic" {
-            persistent = Some(all);
-        }
-        if let Some((count, bytes)) = persistent {
-            let fields = json!({ "messages_persistent": count, "message_bytes_persistent": bytes });
-            extend(object, fields);
-        }
-        if let Some((ready, unacknowledged, bytes)) = in_memory {
-            let fields = json!({
-                "messages_ram": ready + unacknowledged,
-                "messages_ready_ram": ready,
-                "messages_unacknowledged_ram": unacknowledged,
-                "message_bytes_ram": bytes,
-            });
-            extend(object, fields);
+            add_persistent(object, count, queue.ready_bytes + queue.unsettled_bytes);
         }
     }
+}
+
+fn add_persistent(object: &mut Value, count: u64, bytes: u64) {
+    let fields = json!({ "messages_persistent": count, "message_bytes_persistent": bytes });
+    extend(object, fields);
+}
+
+fn add_in_memory(object: &mut Value, ready: u64, unacknowledged: u64, bytes: u64) {
+    let fields = json!({
+        "messages_ram": ready + unacknowledged,
+        "messages_ready_ram": ready,
+        "messages_unacknowledged_ram": unacknowledged,
+        "message_bytes_ram": bytes,
+    });
+    extend(object, fields);
 }

@@ -82,7 +82,9 @@ struct StreamName {
     responses((status = 200, body = Listing<schemas::Connection>))))]
 pub(crate) async fn list_connections(request: ReadRequest) -> Reply {
     request
-        .answer(|request, rates| connections::listed(request, rates, seen(request).into_iter()))
+        .answer(|request, rates| {
+            connections::listed(request, rates, stream_connections(request).into_iter())
+        })
         .await
 }
 
@@ -187,22 +189,25 @@ pub(crate) async fn list_consumers_in(request: ReadRequest) -> Reply {
 
 async fn list_all(
     request: ReadRequest,
-    of: impl Fn(&ConnectionView) -> Vec<Value> + Send + 'static,
+    items_of: impl Fn(&ConnectionView) -> Vec<Value> + Send + 'static,
 ) -> Reply {
     request
         .answer(move |request, _| {
-            request
-                .query
-                .list(seen(request).iter().flat_map(of).collect())
+            request.query.list(
+                stream_connections(request)
+                    .iter()
+                    .flat_map(items_of)
+                    .collect(),
+            )
         })
         .await
 }
 
-/// By name.
-fn seen(request: &ReadRequest) -> Vec<ConnectionView> {
-    let mut all: Vec<_> = connections::seen(request).filter(is_stream).collect();
-    all.sort_by_cached_key(ConnectionView::name);
-    all
+/// Returns the visible connections of the stream protocol, ordered by name.
+fn stream_connections(request: &ReadRequest) -> Vec<ConnectionView> {
+    let mut visible: Vec<_> = connections::seen(request).filter(is_stream).collect();
+    visible.sort_by_cached_key(ConnectionView::name);
+    visible
 }
 
 fn find(request: &ReadRequest, name: &str) -> Result<ConnectionView, ApiError> {
@@ -221,42 +226,43 @@ fn view(connection: &ConnectionView) -> (Vec<PublisherView>, Vec<ReaderView>) {
 }
 
 fn publishers(connection: &ConnectionView, stream: Option<&Name>) -> Vec<Value> {
-    let all = view(connection)
-        .0
+    let (publishers, _) = view(connection);
+    let selected = publishers
         .into_iter()
-        .filter(|one| stream.is_none_or(|name| *name == one.stream));
-    let publisher = |one: PublisherView| StreamPublisher {
-        owner: client(connection, &one.stream),
-        publisher_id: one.number,
-        reference: text(&one.name),
-        published: one.confirmed + one.errored,
-        confirmed: one.confirmed,
-        errored: one.errored,
+        .filter(|view| stream.is_none_or(|name| *name == view.stream));
+    let publisher = |view: PublisherView| StreamPublisher {
+        owner: client(connection, &view.stream),
+        publisher_id: view.number,
+        reference: text(&view.name),
+        published: view.confirmed + view.errored,
+        confirmed: view.confirmed,
+        errored: view.errored,
     };
-    all.map(|one| json!(publisher(one))).collect()
+    selected.map(|view| json!(publisher(view))).collect()
 }
 
 fn consumers(connection: &ConnectionView) -> Vec<Value> {
-    let all = view(connection).1.into_iter().filter_map(|one| {
+    let (_, readers) = view(connection);
+    let consumers = readers.into_iter().filter_map(|reader| {
         let ReaderKind::Subscription {
             number,
             credit,
             is_grouped,
             properties,
             ..
-        } = &one.kind
+        } = &reader.kind
         else {
             return None;
         };
         Some(json!(StreamConsumer {
-            owner: client(connection, &one.stream),
+            owner: client(connection, &reader.stream),
             subscription_id: *number,
             credits: *credit,
-            consumed: one.delivered,
-            offset: one.next_offset.saturating_sub(1),
-            offset_lag: one.lag,
-            active: one.is_active,
-            activity_status: match (is_grouped, one.is_active) {
+            consumed: reader.delivered,
+            offset: reader.next_offset.saturating_sub(1),
+            offset_lag: reader.lag,
+            active: reader.is_active,
+            activity_status: match (is_grouped, reader.is_active) {
                 (false, _) => "up",
                 (true, true) => "single_active",
                 (true, false) => "waiting",
@@ -264,7 +270,7 @@ fn consumers(connection: &ConnectionView) -> Vec<Value> {
             properties: json_of(properties),
         }))
     });
-    all.collect()
+    consumers.collect()
 }
 
 fn client(connection: &ConnectionView, stream: &Name) -> StreamClient {
@@ -283,8 +289,8 @@ fn client(connection: &ConnectionView, stream: &Name) -> StreamClient {
     }
 }
 
-/// The subscriptions of a virtual host, or of one stream, for the lists that RabbitMQ shows them in.
-/// Their channel means nothing.
+/// Returns the subscriptions of a virtual host, or of one stream, as consumers, because RabbitMQ
+/// lists them with the consumers. Their channel number is a placeholder.
 pub(crate) fn as_consumers(
     node: &Node,
     shard: &ShardDriver,
@@ -295,20 +301,23 @@ pub(crate) fn as_consumers(
         found.map(|stream| stream.readers).unwrap_or_default()
     } else {
         views::connections(node)
-            .filter(|one| is_stream(one) && one.shard.name == shard.name)
-            .flat_map(|connection| view(&connection).1)
+            .filter(|connection| is_stream(connection) && connection.shard.name == shard.name)
+            .flat_map(|connection| {
+                let (_, readers) = view(&connection);
+                readers
+            })
             .collect()
     };
     let mut progress = ConsumerProgress::default();
     progress.no_ack = true;
-    let consumers = readers.into_iter().filter_map(|one| {
+    let consumers = readers.into_iter().filter_map(|reader| {
         let ReaderKind::Subscription {
             connection,
             number,
             is_grouped,
             properties,
             ..
-        } = one.kind
+        } = reader.kind
         else {
             return None;
         };
@@ -318,10 +327,10 @@ pub(crate) fn as_consumers(
                 channel: ChannelId(NonZeroU16::MAX),
             },
             tag: Name::cut(subscription_tag(number).as_bytes()),
-            queue: one.stream,
+            queue: reader.stream,
             no_ack: true,
             exclusive: false,
-            single_active: is_grouped.then_some(one.is_active),
+            single_active: is_grouped.then_some(reader.is_active),
             prefetch: 0,
             is_blocked: false,
             timeout_ms: None,

@@ -74,7 +74,10 @@ pub(crate) async fn list(
     let marks = change.shard.marks.clone();
     scan::in_turn(&node, &marks, move || {
         let page = page(&change, &name, &search)?;
-        ok_with_payloads(&page, page.messages.iter().map(|one| &one.message.payload))
+        ok_with_payloads(
+            &page,
+            page.messages.iter().map(|entry| &entry.message.payload),
+        )
     })
     .await
 }
@@ -106,23 +109,26 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
     let stream_id = identity(change, name)?;
     let is_search = search.count > 0 && !filter.is_empty();
     let scanned_max = if is_search { SCANNED_MAX } else { search.count };
-    let (mut next_offset, all) =
+    let (mut next_offset, entries) =
         stream_messages(&change.node, shard, name.name(), search.start, scanned_max)
             .ok_or_else(|| no_stream(shard, name))?;
+
     let mut messages = Vec::new();
     let mut scanned = 0;
     let mut found_bytes = 0;
     let mut scanned_bytes = 0;
-    for one in all.take(usize::try_from(scanned_max).unwrap_or_default()) {
-        next_offset = one.offset + 1;
+    for entry in entries.take(usize::try_from(scanned_max).unwrap_or_default()) {
+        next_offset = entry.offset + 1;
         scanned += 1;
-        let Some(message) = one.message else { continue };
+        let Some(message) = entry.message else {
+            continue;
+        };
         scanned_bytes += message.total_bytes();
         if filter.matches(&message, None, message.body_bytes()) {
             found_bytes += message.total_bytes();
             messages.push(StreamMessage {
-                offset: one.offset,
-                time: timestamp(one.time_ms),
+                offset: entry.offset,
+                time: timestamp(entry.time_ms),
                 message: QueueMessage::of(&message, None, search.format),
             });
         }
@@ -132,6 +138,8 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
             break;
         }
     }
+
+    // The stream may have been replaced by another of the same name during the scan.
     let stream = shard.inspect(|shard| shard.view_queue(name.as_bytes())?.stream);
     if identity(change, name)? != stream_id {
         return Err(no_stream(shard, name));

@@ -56,7 +56,7 @@ impl Listed for StreamOffset {
     responses((status = 200, body = Listing<StreamOffset>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request
-        .answer(|request, _| request.query.list(all(request)))
+        .answer(|request, _| request.query.list(stored_offsets(request)))
         .await
 }
 
@@ -68,7 +68,7 @@ pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
 }
 
-fn all(request: &ReadRequest) -> Vec<StreamOffset> {
+fn stored_offsets(request: &ReadRequest) -> Vec<StreamOffset> {
     let mut items = Vec::new();
     let wanted = request.query.text("stream");
     for shard in &request.shards {
@@ -120,7 +120,7 @@ impl ResumePosition {
     }
 }
 
-/// The position that a word of `x-stream-offset` stands for.
+/// Returns the position that a word of `x-stream-offset` stands for.
 pub(super) fn named_start(word: &str) -> Option<StartOffset> {
     match word {
         "first" => Some(StartOffset::First),
@@ -162,7 +162,7 @@ pub(crate) async fn reset(
     check_offset_rights(&change, &name, &consumer).await?;
     let start = body.start()?;
     let is_dry_run = query.condition("dry_run")?;
-    let done = commit(&change, |batch, touched| {
+    let reset = commit(&change, |batch, touched| {
         let id = batch
             .shard()
             .stream_id(name.as_bytes())
@@ -184,8 +184,8 @@ pub(crate) async fn reset(
             return Err(ApiError::unavailable("the disk is full"));
         }
         Ok(reset)
-    });
-    let reset = done.await??;
+}).await??;
+
     if !is_dry_run {
         log::info(
             "stream offset reset",
@@ -201,7 +201,7 @@ pub(crate) async fn reset(
     ok(&reset)
 }
 
-/// `next` follows the consumer's stored offset.
+/// Computes the effect of a reset. `next` is the offset after the consumer's stored one.
 fn plan(
     shard: &Shard,
     stream: &Short,
@@ -210,9 +210,12 @@ fn plan(
     next: u64,
     start: StartOffset,
 ) -> Result<OffsetReset, ApiError> {
-    let view = shard.view_stream(stream.as_bytes());
-    let run = shard.browse_stream(stream.as_bytes(), start, 1);
-    let (view, run) = view.zip(run).ok_or_else(ApiError::not_found)?;
+    let view = shard
+        .view_stream(stream.as_bytes())
+        .ok_or_else(ApiError::not_found)?;
+    let run = shard
+        .browse_stream(stream.as_bytes(), start, 1)
+        .ok_or_else(ApiError::not_found)?;
     let resume_offset = run.from;
     let end = view.summary.next_offset;
     if resume_offset > end {
@@ -224,19 +227,25 @@ fn plan(
     let before = ConsumerLag::new(consumer.clone(), next, &view.summary, &readers);
     let repeated = before.resume_offset.saturating_sub(resume_offset);
     let is_link = is_link_name(consumer.as_bytes());
-    let warnings = [
-        (before.is_connected == Some(true), CONNECTED),
-        (before.is_connected.is_none(), MAYBE_CONNECTED),
-        (is_link && repeated > 0, LINK_REPEATS),
-        (!is_link && resume_offset == 0, NO_OFFSET),
-    ];
-    let warnings = warnings.into_iter().filter(|(applies, _)| *applies);
+
+    let mut warnings = Vec::new();
+    match before.is_connected {
+        Some(true) => warnings.push(CONNECTED),
+        None => warnings.push(MAYBE_CONNECTED),
+        Some(false) => {}
+    }
+    if is_link && repeated > 0 {
+        warnings.push(LINK_REPEATS);
+    }
+    if !is_link && resume_offset == 0 {
+        warnings.push(NO_OFFSET);
+    }
     Ok(OffsetReset {
         stream_id,
         resume_offset,
         skipped: resume_offset.saturating_sub(before.resume_offset),
         repeated,
-        warnings: warnings.map(|(_, warning)| warning).collect(),
+        warnings,
     })
 }
 

@@ -33,7 +33,7 @@ pub(crate) async fn create(
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewSuperStream>,
 ) -> Reply {
-    // One more than the core allows, so that it gives its error.
+    // Allow one partition too many, so that the core reports the exceeded limit.
     let count_max = u64::from(change.node.settings.stream_partitions_max) + 1;
     let keys: Vec<String> = match (body.partitions, &body.binding_keys) {
         (Some(count @ 1..), None) => (0..count.min(count_max))
@@ -49,6 +49,7 @@ pub(crate) async fn create(
     if keys.iter().any(String::is_empty) {
         return Err(ApiError::bad_request("binding-keys: a key is empty"));
     }
+
     let partitions: Vec<_> = keys
         .iter()
         .map(|key| [name.as_bytes(), b"-", key.as_bytes()].concat())
@@ -72,7 +73,7 @@ pub(crate) async fn create(
         binding_keys: keys.iter().map(String::as_bytes).collect(),
         arguments: names.zip(texts.iter().map(String::as_bytes)).collect(),
     };
-    carry_out(&change, &action).await
+    execute(&change, &action).await
 }
 
 /// Deletes a super stream with its partitions and their messages.
@@ -85,7 +86,7 @@ pub(crate) async fn create(
     )
 )]
 pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)>) -> Reply {
-    carry_out(
+    execute(
         &change,
         &StreamAction::DeleteSuper {
             name: name.as_bytes(),
@@ -95,10 +96,10 @@ pub(crate) async fn delete(change: Change, Path((_, name)): Path<(String, Short)
 }
 
 /// Makes the request with the caller's permissions, as a connection that gets no reply.
-async fn carry_out(change: &Change, action: &StreamAction<'_>) -> Reply {
+async fn execute(change: &Change, action: &StreamAction<'_>) -> Reply {
     let vhost = &change.shard.name;
     let now_ms = change.node.clock.now_ms();
-    let mut guard = PermissionCache::of(
+    let mut permissions = PermissionCache::of(
         &change.node.users,
         &change.caller.identity,
         vhost,
@@ -108,12 +109,14 @@ async fn carry_out(change: &Change, action: &StreamAction<'_>) -> Reply {
     loop {
         let outcome = commit(change, |batch, touched| {
             let may = &mut |subject: Subject<'_>| {
-                guard.as_mut().map_or(Some(true), |one| one.may(subject))
+                permissions
+                    .as_mut()
+                    .map_or(Some(true), |cache| cache.may(subject))
             };
             batch.stream_request((ConnectionId(0), 0, action), may, touched)
         });
-        match (outcome.await?, &mut guard) {
-            (StreamOutcome::Deferred, Some(guard)) => guard.look_up().await?,
+        match (outcome.await?, &mut permissions) {
+            (StreamOutcome::Deferred, Some(permissions)) => permissions.look_up().await?,
             (StreamOutcome::Failed(error), _) => return Err(api_error(error, vhost.as_bytes())),
             (StreamOutcome::Done | StreamOutcome::Deferred, _) => return no_content(),
         }
@@ -129,7 +132,7 @@ fn api_error(error: StreamError, vhost: &[u8]) -> ApiError {
             ApiError::bad_request("an exchange or queue of one of these names exists already")
         }
         StreamError::NoRoom => ApiError::unavailable("the disk is full"),
-        StreamError::Invalid(why) => ApiError::bad_request(why),
+        StreamError::Invalid(reason) => ApiError::bad_request(reason),
         StreamError::Refused(refusal) => ApiError::bad_request(text_of(
             &menzil_amqp::refusal::violation(&refusal, vhost).detail,
         )),

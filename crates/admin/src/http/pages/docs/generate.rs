@@ -35,13 +35,13 @@ fn generate() -> Value {
         let Some(describe) = route.describe else {
             continue;
         };
-        let one = describe();
+        let description = describe();
         assert_eq!(
-            operations(&one),
+            operations(&description),
             [(route.method, route.path)],
             "a handler's `utoipa::path` differs from its row in the route table"
         );
-        api.merge(one);
+        api.merge(description);
     }
     let documented = ROUTES.iter().filter(|route| route.describe.is_some());
     assert_eq!(
@@ -55,7 +55,7 @@ fn generate() -> Value {
 }
 
 fn operations(api: &OpenApi) -> Vec<(MethodFilter, &str)> {
-    let mut all = Vec::new();
+    let mut operations = Vec::new();
     for (path, item) in &api.paths.paths {
         for (method, operation) in [
             (MethodFilter::GET, &item.get),
@@ -65,17 +65,18 @@ fn operations(api: &OpenApi) -> Vec<(MethodFilter, &str)> {
             (MethodFilter::DELETE, &item.delete),
         ] {
             if operation.is_some() {
-                all.push((method, path.as_str()));
+                operations.push((method, path.as_str()));
             }
         }
     }
-    all
+    operations
 }
 
 /// Breaks lines in the outer `levels` of objects, so that each operation and schema has one line.
 fn format(value: &Value, levels: usize) -> String {
-    let Some(fields) = value.as_object().filter(|_| levels > 0) else {
-        return value.to_string();
+    let fields = match value.as_object() {
+        Some(fields) if levels > 0 => fields,
+        _ => return value.to_string(),
     };
     let lines = fields
         .iter()
@@ -98,7 +99,7 @@ fn open_tables(value: &mut Value) {
     }
 }
 
-/// Adds what is the same for all handlers, so that none has to say it.
+/// Adds the security schemes, responses and parameters that all operations share.
 fn completed(mut api: OpenApi) -> OpenApi {
     api.info = Info::new("Menzil HTTP API", VERSION_PLACEHOLDER);
     for (name, scheme) in [
@@ -113,7 +114,7 @@ fn completed(mut api: OpenApi) -> OpenApi {
     let schemas = &mut api.components.get_or_insert_default().schemas;
     schemas.insert(ErrorBody::name().into(), ErrorBody::schema());
     for (path, item) in &mut api.paths.paths {
-        for (operation, usual) in [
+        for (operation, default_responses) in [
             (&mut item.get, &[("200", "OK")][..]),
             (
                 &mut item.put,
@@ -124,19 +125,23 @@ fn completed(mut api: OpenApi) -> OpenApi {
             (&mut item.delete, &[("204", "Deleted")]),
         ] {
             if let Some(operation) = operation {
-                complete(operation, path, usual);
+                complete(operation, path, default_responses);
             }
         }
     }
     api
 }
 
-fn complete(operation: &mut Operation, path: &str, usual: &[(&str, &str)]) {
-    // They are the handlers' names, which repeat.
+fn complete(operation: &mut Operation, path: &str, default_responses: &[(&str, &str)]) {
+    // The generated IDs are the handlers' names, which are not unique.
     operation.operation_id = None;
     let responses = &mut operation.responses.responses;
-    let usual = if responses.is_empty() { usual } else { &[] };
-    for (status, text) in usual {
+    let default_responses = if responses.is_empty() {
+        default_responses
+    } else {
+        &[]
+    };
+    for (status, text) in default_responses {
         responses.insert((*status).to_owned(), Response::new(*text).into());
     }
     for (status, response) in responses.iter_mut() {

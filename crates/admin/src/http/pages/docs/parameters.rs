@@ -16,7 +16,9 @@ pub(super) fn add_common(operation: &mut Operation) {
         return;
     };
     let item = schema.strip_prefix("Listing_");
-    let history = HISTORY.iter().find(|(of, _)| *of == item.unwrap_or(schema));
+    let history = HISTORY
+        .iter()
+        .find(|(name, _)| *name == item.unwrap_or(schema));
     if item.is_some() {
         for (name, schema, description) in LIST {
             add(operation, name, schema(), description);
@@ -27,12 +29,12 @@ pub(super) fn add_common(operation: &mut Operation) {
         add(operation, "columns", String::schema(), description);
     }
     if let Some((_, series)) = history {
-        for (name, what) in *series {
+        for (name, subject) in *series {
             let age = format!("{name}_age");
             let step = format!("{name}_incr");
-            let description = format!("Seconds of {what} history to return; needs `{step}`");
+            let description = format!("Seconds of {subject} history to return; needs `{step}`");
             add(operation, &age, u64::schema(), &description);
-            let description = format!("Seconds between {what} samples");
+            let description = format!("Seconds between {subject} samples");
             add(operation, &step, u64::schema(), &description);
         }
         add(
@@ -45,10 +47,10 @@ pub(super) fn add_common(operation: &mut Operation) {
 }
 
 fn add(operation: &mut Operation, name: &str, schema: RefOr<Schema>, description: &str) {
-    let all = operation.parameters.get_or_insert_default();
-    if !all
+    let parameters = operation.parameters.get_or_insert_default();
+    if !parameters
         .iter()
-        .any(|one| matches!(one, RefOr::T(one) if one.name == name))
+        .any(|existing| matches!(existing, RefOr::T(existing) if existing.name == name))
     {
         let parameter = ParameterBuilder::new()
             .name(name)
@@ -56,13 +58,14 @@ fn add(operation: &mut Operation, name: &str, schema: RefOr<Schema>, description
             .required(Required::False)
             .description(Some(description))
             .schema(Some(schema));
-        all.push(parameter.build().into());
+        parameters.push(parameter.build().into());
     }
 }
 
-type Described = (&'static str, fn() -> RefOr<Schema>, &'static str);
+/// The name, schema and description of a parameter.
+type ListParameter = (&'static str, fn() -> RefOr<Schema>, &'static str);
 
-const LIST: [Described; 7] = [
+const LIST: [ListParameter; 7] = [
     (
         "page",
         u64::schema,

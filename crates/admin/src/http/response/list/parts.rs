@@ -16,8 +16,8 @@ use super::{ApiError, Query, Reply, compare, ok};
 /// Marks a request for one node's part of a list.
 #[derive(Clone, Debug)]
 pub(crate) struct Part {
-    /// The fields of the list's default order, as far as they order items of different nodes. `-`
-    /// precedes a descending one.
+    /// The fields of the default order that are needed to merge items of different nodes. The
+    /// prefix `-` means descending.
     pub(crate) order: &'static [&'static str],
     /// Virtual hosts for which no leader answered. The list of virtual hosts still has them.
     pub(crate) missing: Vec<Name>,
@@ -27,11 +27,13 @@ pub(crate) struct Part {
 struct Rows {
     total_count: usize,
     filtered_count: usize,
+    /// The sort keys and the JSON of each item.
     rows: Vec<(Vec<Value>, Box<RawValue>)>,
 }
 
 impl Part {
-    /// The key of the `sort` option, then those of the default order.
+    /// Returns an item's sort keys: the key for the `sort` option, then the keys of the default
+    /// order.
     pub(super) fn keys(&self, query: &Query, key: &dyn Fn(&str) -> Value) -> Vec<Value> {
         let order = self
             .order
@@ -43,7 +45,8 @@ impl Part {
 }
 
 pub(super) fn reply(
-    (total_count, filtered_count): (usize, usize),
+    total_count: usize,
+    filtered_count: usize,
     rows: &mut dyn Iterator<Item = (Vec<Value>, Value)>,
 ) -> Reply {
     let rows = rows
@@ -58,47 +61,52 @@ pub(super) fn reply(
 }
 
 impl Query {
-    /// What [`Query::list`] would return for the items of all parts.
+    /// Merges the parts into the response that [`Query::list`] would give on a single node.
     pub(crate) fn merge_lists(&self, order: &[&str], parts: &[Bytes]) -> Reply {
-        let mut all = Rows::default();
+        let mut merged = Rows::default();
         for part in parts {
             let part: Rows = serde_json::from_slice(part).map_err(ApiError::internal)?;
-            all.total_count += part.total_count;
-            all.filtered_count += part.filtered_count;
-            all.rows.extend(part.rows);
+            merged.total_count += part.total_count;
+            merged.filtered_count += part.filtered_count;
+            merged.rows.extend(part.rows);
         }
         // The sort is stable, so rows with equal keys keep the order that their node gave them.
         if self.flag("sort_reverse") {
-            all.rows.sort_by(|(a, _), (b, _)| by_keys(order, b, a));
+            merged
+                .rows
+                .sort_by(|(a, _), (b, _)| compare_keys(order, b, a));
         } else {
-            all.rows.sort_by(|(a, _), (b, _)| by_keys(order, a, b));
+            merged
+                .rows
+                .sort_by(|(a, _), (b, _)| compare_keys(order, a, b));
         }
-        let wanted = self.wanted()?;
-        let shown: Vec<&RawValue> = all
+
+        let wanted = self.page_range()?;
+        let page: Vec<&RawValue> = merged
             .rows
             .iter()
             .take(wanted.end)
             .skip(wanted.start)
             .map(|(_, item)| &**item)
             .collect();
-        self.reply((all.total_count, all.filtered_count), shown.len(), &shown)
+        self.reply(merged.total_count, merged.filtered_count, page.len(), &page)
     }
 }
 
-fn by_keys(order: &[&str], a: &[Value], b: &[Value]) -> Ordering {
+fn compare_keys(order: &[&str], a: &[Value], b: &[Value]) -> Ordering {
+    // The first key belongs to the `sort` option, and is always ascending here.
     let descending = [false]
         .into_iter()
         .chain(order.iter().map(|path| path.starts_with('-')));
-    let mut each = a
-        .iter()
-        .zip(b)
-        .zip(descending)
-        .map(|((a, b), is_descending)| {
-            if is_descending {
-                compare(b, a)
-            } else {
-                compare(a, b)
-            }
-        });
-    each.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+    for ((a, b), is_descending) in a.iter().zip(b).zip(descending) {
+        let ordering = if is_descending {
+            compare(b, a)
+        } else {
+            compare(a, b)
+        };
+        if ordering.is_ne() {
+            return ordering;
+        }
+    }
+    Ordering::Equal
 }
