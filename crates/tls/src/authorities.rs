@@ -12,9 +12,9 @@ use rustls::{CertificateError, Error, RootCertStore};
 use x509_cert::der::Decode as _;
 use x509_cert::{Certificate, TbsCertificate};
 
-use crate::certificate::{explained, may_issue, names_other_key};
-use crate::outline::Outline;
+use crate::certificate::{custom_error, may_issue, names_other_key};
 use crate::signature::check_issuer;
+use crate::summary::Summary;
 
 /// The most intermediate CAs of a peer's chain whose issuers are looked up.
 pub(crate) const INTERMEDIATES_MAX: usize = 16;
@@ -25,14 +25,18 @@ const PARTIAL_CHAINS_MAX: usize = 128;
 #[derive(Debug, Default)]
 pub struct Authorities(Vec<Authority>);
 
+/// A trusted certificate.
 #[derive(Debug)]
 pub(crate) struct Authority {
     pub(crate) der: CertificateDer<'static>,
-    pub(crate) outline: Outline,
-    /// It holds only this certificate, or nothing if that may not issue others.
+    pub(crate) summary: Summary,
+    /// A root store with only this certificate. It is empty if the certificate may not issue
+    /// others.
     pub(crate) roots: RootCertStore,
+    /// Whether the operator has listed the certificate. If not, it is one of the system's.
     pub(crate) is_listed: bool,
-    /// It may not issue others, but has signed a certificate of a refused peer.
+    /// Whether a peer was refused because this certificate, which may not issue others, signed its
+    /// chain.
     has_refused_peer: AtomicBool,
     /// The positions of its issuers. They are found on first use, when a verifier owns the list.
     issuers: OnceLock<Vec<usize>>,
@@ -43,10 +47,11 @@ pub(crate) struct Candidate<'a> {
     /// Its position in [`Authorities::iter`].
     pub(crate) index: usize,
     pub(crate) authority: &'a Authority,
-    /// It begins with `authority`. Dates and restrictions are both checked on this chain.
+    /// The trusted CAs from `authority` upward. Dates and restrictions are both checked on this
+    /// chain.
     pub(crate) chain: Vec<&'a Authority>,
     /// The certificate that limits its validity: its own, or that of a trusted CA above it.
-    pub(crate) limit: &'a Outline,
+    pub(crate) limit: &'a Summary,
     /// The number of intermediate CAs from it up to its root, itself included.
     pub(crate) depth: usize,
 }
@@ -54,9 +59,9 @@ pub(crate) struct Candidate<'a> {
 impl Authorities {
     /// The system's CAs.
     pub fn system() -> Self {
-        let mut all = Self::default();
-        all.add_system();
-        all
+        let mut authorities = Self::default();
+        authorities.add_system();
+        authorities
     }
 
     /// The certificates of a file. An unusable one is skipped, so that it cannot disable the others.
@@ -96,21 +101,17 @@ impl Authorities {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Vec<Candidate<'_>> {
-        let chain = std::iter::once(&**der).chain(intermediates.iter().map(|one| &**one));
-        let chain: Vec<_> = chain
-            .take(1 + INTERMEDIATES_MAX)
-            .filter_map(Outline::read)
-            .collect();
-        let mut found = Vec::new();
+        let chain: Vec<_> = read_chain(der, intermediates).collect();
+        let mut candidates = Vec::new();
         for (index, authority) in self.0.iter().enumerate() {
-            if chain.iter().any(|one| authority.may_have_issued(one)) {
+            if chain.iter().any(|issued| authority.may_have_issued(issued)) {
                 for above in self.chains_from(authority) {
-                    found.push(Candidate::new(index, authority, above, now));
+                    candidates.push(Candidate::new(index, authority, above, now));
                 }
             }
         }
-        found.sort_by_key(|one| Reverse(rank(one.limit, now)));
-        found
+        candidates.sort_by_key(|candidate| Reverse(rank(candidate.limit, now)));
+        candidates
     }
 
     /// Replaces `UnknownIssuer` if the chain names a listed certificate that may not issue others.
@@ -120,50 +121,55 @@ impl Authorities {
         der: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> Error {
-        const WHY: &str = "its issuer is listed, but may not issue certificates: issue the CA \
+        const REASON: &str = "its issuer is listed, but may not issue certificates: issue the CA \
                            again with CA:TRUE and the key usage keyCertSign";
-        let chain = std::iter::once(&**der).chain(intermediates.iter().map(|one| &**one));
-        let mut chain = chain.take(1 + INTERMEDIATES_MAX).filter_map(Outline::read);
-        let has_unusable_issuer = |issued: Outline| {
-            self.iter()
-                .any(|one| one.roots.is_empty() && one.outline.subject == issued.issuer)
-        };
-        if matches!(
+        if !matches!(
             error,
             Error::InvalidCertificate(CertificateError::UnknownIssuer)
-        ) && chain.any(has_unusable_issuer)
-        {
-            self.note_refused(der);
-            for one in intermediates.iter().take(INTERMEDIATES_MAX) {
-                self.note_refused(one);
-            }
-            return explained(WHY).into();
+        ) {
+            return error;
         }
-        error
+        let has_unusable_issuer = read_chain(der, intermediates).any(|issued| {
+            self.iter()
+                .any(|ca| !ca.may_issue() && ca.summary.subject == issued.issuer)
+        });
+        if !has_unusable_issuer {
+            return error;
+        }
+
+        self.note_refused(der);
+        for intermediate in intermediates.iter().take(INTERMEDIATES_MAX) {
+            self.note_refused(intermediate);
+        }
+        custom_error(REASON).into()
     }
 
-    /// The signature is checked, because any peer can name a listed certificate as its issuer.
+    /// Marks the unusable CAs that have signed a refused certificate. The signature is checked,
+    /// because any peer can name a listed certificate as its issuer.
     fn note_refused(&self, der: &[u8]) {
-        let Some((whole, issued)) = Certificate::from_der(der).ok().zip(Outline::read(der)) else {
+        let Ok(certificate) = Certificate::from_der(der) else {
             return;
         };
-        for one in self.iter().filter(|one| one.roots.is_empty()) {
-            if one.outline.subject == issued.issuer
-                && *one.der != *der
-                && one
+        let Some(issued) = Summary::read(der) else {
+            return;
+        };
+        for ca in self.iter().filter(|ca| !ca.may_issue()) {
+            if ca.summary.subject == issued.issuer
+                && *ca.der != *der
+                && ca
                     .parse()
-                    .is_some_and(|own| check_issuer(&own, &whole, der).is_ok())
+                    .is_some_and(|issuer| check_issuer(&issuer, &certificate, der).is_ok())
             {
-                one.has_refused_peer.store(true, Ordering::Relaxed);
+                ca.has_refused_peer.store(true, Ordering::Relaxed);
             }
         }
     }
 
     pub(crate) fn refused_issuers(&self) -> Vec<String> {
         self.iter()
-            .filter(|one| one.has_refused_peer.load(Ordering::Relaxed))
+            .filter(|ca| ca.has_refused_peer.load(Ordering::Relaxed))
             .filter_map(Authority::parse)
-            .map(|one| one.subject().to_string())
+            .map(|ca| ca.subject().to_string())
             .collect()
     }
 
@@ -172,6 +178,7 @@ impl Authorities {
     /// CAs that have signed each other form a cycle. A chain that ends in a cycle avoids the root,
     /// so it counts only if there is no root.
     pub(crate) fn chains_from<'a>(&'a self, ca: &'a Authority) -> Vec<Vec<&'a Authority>> {
+        // This is a breadth-first search, with `partial` as its queue.
         let mut partial = vec![vec![ca]];
         let mut complete = Vec::new();
         let mut cyclic = Vec::new();
@@ -181,7 +188,7 @@ impl Authorities {
             };
             let last = chain.last().copied().unwrap_or(ca);
             for issuer in self.issuers_of(last) {
-                if chain.iter().any(|one| one.der == issuer.der) {
+                if chain.iter().any(|ca| ca.der == issuer.der) {
                     cyclic.push(chain.clone());
                 } else {
                     partial.push([chain.as_slice(), &[issuer]].concat());
@@ -204,14 +211,16 @@ impl Authorities {
         positions.iter().filter_map(|index| self.0.get(*index))
     }
 
-    /// Names and key identifiers decide only if no signature can be verified, because the key or
-    /// the algorithm of an old root may be unsupported.
+    /// Finds the positions of the trusted certificates that have signed `issued`. A root has none.
+    ///
+    /// If no signature can be verified, names and key identifiers decide, because the key or the
+    /// algorithm of an old root may be unsupported.
     fn find_issuers(&self, issued: &Authority) -> Vec<usize> {
         let find = |is_issuer: fn(&Authority, &Authority) -> bool| -> Vec<usize> {
             self.iter()
                 .enumerate()
-                .filter(|(_, one)| {
-                    one.outline.subject == issued.outline.issuer && is_issuer(one, issued)
+                .filter(|(_, ca)| {
+                    ca.summary.subject == issued.summary.issuer && is_issuer(ca, issued)
                 })
                 .map(|(index, _)| index)
                 .collect()
@@ -223,7 +232,7 @@ impl Authorities {
         let is_root = found
             .iter()
             .filter_map(|index| self.0.get(*index))
-            .any(|one| one.der == issued.der);
+            .any(|ca| ca.der == issued.der);
         if is_root { Vec::new() } else { found }
     }
 }
@@ -235,14 +244,14 @@ impl<'a> Candidate<'a> {
         chain: Vec<&'a Authority>,
         now: UnixTime,
     ) -> Self {
-        let outlines = || chain.iter().copied().map(|one| &one.outline);
+        let summaries = || chain.iter().copied().map(|ca| &ca.summary);
         Self {
             index,
             authority,
-            limit: outlines()
-                .min_by_key(|one| rank(one, now))
-                .unwrap_or(&authority.outline),
-            depth: outlines().filter(|one| !one.is_self_issued()).count(),
+            limit: summaries()
+                .min_by_key(|ca| rank(ca, now))
+                .unwrap_or(&authority.summary),
+            depth: summaries().filter(|ca| !ca.is_self_issued()).count(),
             chain,
         }
     }
@@ -251,7 +260,7 @@ impl<'a> Candidate<'a> {
 impl Authority {
     fn new(der: CertificateDer<'static>, is_listed: bool) -> Result<Self, Error> {
         let mut authority = Self {
-            outline: Outline::read(&der).ok_or(CertificateError::BadEncoding)?,
+            summary: Summary::read(&der).ok_or(CertificateError::BadEncoding)?,
             der,
             roots: RootCertStore::empty(),
             is_listed,
@@ -264,10 +273,15 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Returns `None` for an old CA that only rustls can parse.
+    /// Parses the certificate. Returns `None` for an old CA that only rustls can parse.
     pub(crate) fn parse(&self) -> Option<TbsCertificate> {
-        let whole: Certificate = Certificate::from_der(&self.der).ok()?;
-        Some(whole.tbs_certificate().clone())
+        let certificate: Certificate = Certificate::from_der(&self.der).ok()?;
+        Some(certificate.tbs_certificate().clone())
+    }
+
+    /// Whether this certificate may issue others.
+    pub(crate) fn may_issue(&self) -> bool {
+        !self.roots.is_empty()
     }
 
     pub(crate) fn has_name_constraints(&self) -> bool {
@@ -278,26 +292,38 @@ impl Authority {
     }
 
     fn has_signed(&self, issued: &Self) -> bool {
-        let whole: Option<Certificate> = Certificate::from_der(&issued.der).ok();
-        whole
-            .zip(self.parse())
-            .is_some_and(|(whole, own)| check_issuer(&own, &whole, &issued.der).is_ok())
+        match (Certificate::from_der(&issued.der), self.parse()) {
+            (Ok(certificate), Some(issuer)) => {
+                check_issuer(&issuer, &certificate, &issued.der).is_ok()
+            }
+            _ => false,
+        }
     }
 
-    /// A certificate without a key identifier may name any key.
+    /// Whether the authority key identifier of `issued` fits this CA. A missing identifier fits any
+    /// CA.
     fn has_key_named_by(&self, issued: &Self) -> bool {
-        issued
-            .parse()
-            .zip(self.parse())
-            .is_none_or(|(issued, own)| !names_other_key(&issued, &own))
+        match (issued.parse(), self.parse()) {
+            (Some(issued), Some(issuer)) => !names_other_key(&issued, &issuer),
+            _ => true,
+        }
     }
 
-    fn may_have_issued(&self, issued: &Outline) -> bool {
-        !self.roots.is_empty() && self.outline.subject == issued.issuer
+    fn may_have_issued(&self, issued: &Summary) -> bool {
+        self.may_issue() && self.summary.subject == issued.issuer
     }
 }
 
-/// Returns the first candidate that passes `check`, or else the most telling error.
+/// Reads a peer's certificate and its first intermediate CAs. Malformed ones are skipped.
+fn read_chain(der: &[u8], intermediates: &[CertificateDer<'_>]) -> impl Iterator<Item = Summary> {
+    let intermediates = intermediates
+        .iter()
+        .take(INTERMEDIATES_MAX)
+        .filter_map(|der| Summary::read(der));
+    Summary::read(der).into_iter().chain(intermediates)
+}
+
+/// Returns the first candidate that passes `check`, or else the most specific error.
 pub(crate) fn select<T>(
     candidates: Vec<T>,
     check: impl Fn(&T) -> Result<(), Error>,
@@ -319,6 +345,7 @@ pub(crate) fn select<T>(
     Err(failure)
 }
 
-fn rank(certificate: &Outline, now: UnixTime) -> (bool, u64) {
+/// A sort key by which valid certificates rank highest, and then those that expire last.
+fn rank(certificate: &Summary, now: UnixTime) -> (bool, u64) {
     (certificate.is_valid_at(now), certificate.not_after)
 }

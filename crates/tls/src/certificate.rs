@@ -16,30 +16,34 @@ use x509_cert::{Certificate, TbsCertificate, Version};
 /// Whether a listed certificate is a CA. Listing another one must not let its owner issue others.
 ///
 /// Old CAs lack `basicConstraints`. They have `keyCertSign`, or are roots without any key usage.
-pub fn may_issue(one: &TbsCertificate) -> bool {
-    let constraints = one.get_extension::<BasicConstraints>().ok().flatten();
+pub fn may_issue(certificate: &TbsCertificate) -> bool {
+    let constraints = certificate
+        .get_extension::<BasicConstraints>()
+        .ok()
+        .flatten();
     let is_ca = constraints.map(|(_, constraints)| constraints.ca);
-    if let Ok(Some((_, usage))) = one.get_extension::<KeyUsage>() {
+    if let Ok(Some((_, usage))) = certificate.get_extension::<KeyUsage>() {
         return usage.key_cert_sign() && is_ca != Some(false);
     }
     is_ca.unwrap_or_else(|| {
-        one.subject() == one.issuer() && matches!(one.get_extension::<ExtendedKeyUsage>(), Ok(None))
+        certificate.subject() == certificate.issuer()
+            && matches!(certificate.get_extension::<ExtendedKeyUsage>(), Ok(None))
     })
 }
 
 /// Whether a listed certificate may not issue others, although it appears to be meant as a CA.
-pub fn is_unusable_ca(one: &TbsCertificate) -> bool {
-    let is_meant_as_ca = match one.get_extension::<BasicConstraints>() {
+pub fn is_unusable_ca(certificate: &TbsCertificate) -> bool {
+    let is_meant_as_ca = match certificate.get_extension::<BasicConstraints>() {
         Ok(Some((_, constraints))) => constraints.ca,
-        // A self-signed certificate may be listed for its own sake.
-        Ok(None) | Err(_) => one.subject() != one.issuer(),
+        // A self-signed certificate may be listed only to trust the peer that presents it.
+        Ok(None) | Err(_) => certificate.subject() != certificate.issuer(),
     };
-    is_meant_as_ca && !may_issue(one)
+    is_meant_as_ca && !may_issue(certificate)
 }
 
-/// Whether the certificate identifies another key than that of `ca` as its issuer's.
-pub(crate) fn names_other_key(one: &TbsCertificate, ca: &TbsCertificate) -> bool {
-    let Ok(Some((_, named))) = one.get_extension::<AuthorityKeyIdentifier>() else {
+/// Whether the certificate's authority key identifier differs from the key identifier of `ca`.
+pub(crate) fn names_other_key(certificate: &TbsCertificate, ca: &TbsCertificate) -> bool {
+    let Ok(Some((_, named))) = certificate.get_extension::<AuthorityKeyIdentifier>() else {
         return false;
     };
     let Ok(Some((_, actual))) = ca.get_extension::<SubjectKeyIdentifier>() else {
@@ -48,15 +52,19 @@ pub(crate) fn names_other_key(one: &TbsCertificate, ca: &TbsCertificate) -> bool
     named.key_identifier.is_some_and(|key| key != actual.0)
 }
 
-pub(crate) fn version_1(der: &[u8]) -> Option<Certificate> {
-    Certificate::from_der(der).ok().filter(|whole| {
-        let signed = whole.tbs_certificate();
-        signed.version() == Version::V1 && signed.extensions().is_none()
+/// Parses a certificate if it is of X.509 version 1, and returns `None` otherwise.
+pub(crate) fn parse_version_1(der: &[u8]) -> Option<Certificate> {
+    Certificate::from_der(der).ok().filter(|certificate| {
+        let content = certificate.tbs_certificate();
+        content.version() == Version::V1 && content.extensions().is_none()
     })
 }
 
-pub(crate) fn check_validity(one: &TbsCertificate, now: UnixTime) -> Result<(), CertificateError> {
-    let validity = one.validity();
+pub(crate) fn check_validity(
+    certificate: &TbsCertificate,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    let validity = certificate.validity();
     if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
         Err(CertificateError::NotValidYet)
     } else if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
@@ -66,11 +74,12 @@ pub(crate) fn check_validity(one: &TbsCertificate, now: UnixTime) -> Result<(), 
     }
 }
 
+/// Checks that the extended key usage, if there is one, includes `purpose`.
 pub(crate) fn check_purpose(
-    one: &TbsCertificate,
+    certificate: &TbsCertificate,
     purpose: ObjectIdentifier,
 ) -> Result<(), CertificateError> {
-    match one.get_extension::<ExtendedKeyUsage>() {
+    match certificate.get_extension::<ExtendedKeyUsage>() {
         Ok(None) => Ok(()),
         Ok(Some((_, purposes))) if purposes.0.contains(&purpose) => Ok(()),
         Ok(Some(_)) | Err(_) => Err(CertificateError::InvalidPurpose),
@@ -81,10 +90,10 @@ pub(crate) fn has_extension(extensions: Option<&Extensions>, oid: ObjectIdentifi
     extensions
         .into_iter()
         .flatten()
-        .any(|one| one.extn_id == oid)
+        .any(|extension| extension.extn_id == oid)
 }
 
 /// A refusal for which rustls has no variant.
-pub(crate) fn explained(why: &'static str) -> CertificateError {
-    CertificateError::Other(OtherError(Arc::new(io::Error::other(why))))
+pub(crate) fn custom_error(reason: &'static str) -> CertificateError {
+    CertificateError::Other(OtherError(Arc::new(io::Error::other(reason))))
 }

@@ -22,20 +22,22 @@ use x509_cert::der::Decode as _;
 use x509_cert::der::oid::db::rfc5280::ID_KP_CLIENT_AUTH;
 
 use crate::authorities::{Authorities, Candidate, INTERMEDIATES_MAX, select};
-use crate::certificate::{check_purpose, check_validity, explained, version_1};
+use crate::certificate::{check_purpose, check_validity, custom_error, parse_version_1};
 use crate::expiry::check_ca_validity;
-use crate::outline::Outline;
 use crate::restrictions::{CLIENT, Peer, cas_without_clients};
 use crate::revocation::RevocationLists;
 use crate::signature::{ALGORITHMS, check_issuer, check_tls12_signature, check_tls13_signature};
+use crate::summary::Summary;
 
-/// The handshake has 16 bits for the length of the hints. Without hints, a client may send any.
+/// The maximum total size of the issuer hints, whose length field has 16 bits. Beyond it no hints
+/// are sent, and a client may present any certificate.
 const HINT_BYTES_MAX: usize = 32 * 1024;
 
 /// Verifies the clients of one listener.
 #[derive(Debug)]
 pub struct ClientVerifier {
     policy: ClientPolicy,
+    /// The verifier of rustls, with all CAs.
     standard: Arc<dyn ClientCertVerifier>,
     /// A verifier for each CA alone. It copies the revocation lists, so it is built when needed.
     by_authority: Vec<OnceLock<Option<Arc<dyn ClientCertVerifier>>>>,
@@ -50,7 +52,7 @@ pub struct ClientPolicy {
     pub authorities: Authorities,
     /// Certificates that are trusted regardless of issuer.
     pub clients: Option<Vec<CertificateDer<'static>>>,
-    /// If there are any, every issuer in a chain needs one.
+    /// The revocation lists. If there are any, every issuer in a chain needs one.
     pub revocations: RevocationLists,
     /// The most intermediate CAs in a client's chain, whether they are sent or listed.
     pub depth_max: usize,
@@ -61,6 +63,7 @@ pub struct ClientPolicy {
 }
 
 impl ClientPolicy {
+    /// Builds the verifier of rustls for `roots`, with the revocation lists.
     fn standard_verifier(
         &self,
         mut roots: RootCertStore,
@@ -79,7 +82,7 @@ impl ClientPolicy {
     }
 
     fn hints(&self) -> Vec<DistinguishedName> {
-        let subjects = || self.authorities.iter().map(|one| &one.outline.subject);
+        let subjects = || self.authorities.iter().map(|ca| &ca.summary.subject);
         if self.clients.is_some() || subjects().map(Vec::len).sum::<usize>() > HINT_BYTES_MAX {
             return Vec::new();
         }
@@ -91,35 +94,42 @@ impl ClientPolicy {
         let self_signed = self
             .authorities
             .iter()
-            .filter(|one| one.outline.is_self_issued());
-        let mut all = self
+            .filter(|ca| ca.summary.is_self_issued());
+        let mut pinned = self
             .clients
             .iter()
             .flatten()
-            .chain(self_signed.map(|one| &one.der));
-        let whole: Certificate = Certificate::from_der(all.find(|one| ***one == *der)?).ok()?;
-        (!self.revocations.revokes(whole.tbs_certificate())).then_some(whole)
+            .chain(self_signed.map(|ca| &ca.der));
+        if !pinned.any(|trusted| trusted.as_ref() == der) {
+            return None;
+        }
+
+        let certificate: Certificate = Certificate::from_der(der).ok()?;
+        if self.revocations.revokes(certificate.tbs_certificate()) {
+            return None;
+        }
+        Some(certificate)
     }
 
     fn check_version_1(
         &self,
         ca: &Candidate<'_>,
-        whole: &Certificate,
+        certificate: &Certificate,
         der: &[u8],
     ) -> Result<(), Error> {
         let issuer = ca.authority.parse().ok_or(CertificateError::BadEncoding)?;
-        check_issuer(&issuer, whole, der)?;
+        check_issuer(&issuer, certificate, der)?;
         if ca.authority.has_name_constraints() {
-            let why = "it is X.509 version 1 and its CA has name constraints: issue it again as \
+            let reason = "it is X.509 version 1 and its CA has name constraints: issue it again as \
                        version 3";
-            return Err(explained(why).into());
+            return Err(custom_error(reason).into());
         }
         if ca.depth > self.depth_max {
             return Err(too_deep());
         }
         Ok(self
             .revocations
-            .check_version_1(whole.tbs_certificate(), &issuer)?)
+            .check_version_1(certificate.tbs_certificate(), &issuer)?)
     }
 
     /// Finds a trusted CA and a path to it that pass `verify`, and checks the CA's dates.
@@ -145,12 +155,12 @@ impl ClientPolicy {
 }
 
 impl ClientVerifier {
-    /// Fails if rustls cannot use a revocation list.
+    /// Creates a verifier. Fails if rustls cannot use a revocation list.
     pub fn new(policy: ClientPolicy) -> Result<Self, VerifierBuilderError> {
         let roots = policy
             .authorities
             .iter()
-            .flat_map(|one| one.roots.roots.clone())
+            .flat_map(|ca| ca.roots.roots.clone())
             .collect();
         Ok(Self {
             standard: policy.standard_verifier(RootCertStore { roots })?,
@@ -164,9 +174,9 @@ impl ClientVerifier {
     /// certificate of a refused client, and of the CAs whose restrictions allow no client.
     pub fn refused_issuers(&self) -> Vec<String> {
         let authorities = &self.policy.authorities;
-        let mut all = authorities.refused_issuers();
-        all.extend(cas_without_clients(authorities));
-        all
+        let mut subjects = authorities.refused_issuers();
+        subjects.extend(cas_without_clients(authorities));
+        subjects
     }
 
     fn check_chain(
@@ -183,7 +193,8 @@ impl ClientVerifier {
             self.check_path(ca, der, path, now)
         });
         if verified.is_err() {
-            // With all CAs, rustls knows best which of its own errors to report.
+            // Prefer the error that rustls reports when it knows all CAs, if it refuses the chain
+            // too.
             self.standard.verify_client_cert(der, intermediates, now)?;
         }
         verified
@@ -208,10 +219,11 @@ impl ClientVerifier {
             .and_then(|verifier| verifier.get_or_init(build).as_ref())
             .ok_or(CertificateError::UnknownIssuer)?
             .verify_client_cert(der, path, now)?;
+
         let counted = path
             .iter()
-            .filter_map(|one| Outline::read(one))
-            .filter(|one| !one.is_self_issued());
+            .filter_map(|intermediate| Summary::read(intermediate))
+            .filter(|intermediate| !intermediate.is_self_issued());
         if ca.depth + counted.count() > self.policy.depth_max {
             return Err(too_deep());
         }
@@ -236,14 +248,14 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, Error> {
         let policy = &self.policy;
         let explain = |error| policy.authorities.explain(error, der, intermediates);
-        if let Some(whole) = policy.pinned(der) {
-            check_validity(whole.tbs_certificate(), now)?;
-            check_purpose(whole.tbs_certificate(), ID_KP_CLIENT_AUTH)?;
-        } else if let Some(whole) = version_1(der) {
-            check_validity(whole.tbs_certificate(), now)?;
+        if let Some(certificate) = policy.pinned(der) {
+            check_validity(certificate.tbs_certificate(), now)?;
+            check_purpose(certificate.tbs_certificate(), ID_KP_CLIENT_AUTH)?;
+        } else if let Some(certificate) = parse_version_1(der) {
+            check_validity(certificate.tbs_certificate(), now)?;
             policy
                 .check_paths(der, &[], now, |ca, _| {
-                    policy.check_version_1(ca, &whole, der)
+                    policy.check_version_1(ca, &certificate, der)
                 })
                 .map_err(explain)?;
         } else {
@@ -276,5 +288,5 @@ impl ClientCertVerifier for ClientVerifier {
 }
 
 fn too_deep() -> Error {
-    explained("its chain has more intermediate CAs than tls_client_depth allows").into()
+    custom_error("its chain has more intermediate CAs than tls_client_depth allows").into()
 }

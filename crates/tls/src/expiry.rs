@@ -9,7 +9,7 @@ use rustls::pki_types::UnixTime;
 use rustls::{CertificateError, Error, OtherError};
 use x509_cert::der::DateTime;
 
-use crate::outline::Outline;
+use crate::summary::Summary;
 
 /// The variable of the setting `tls_allow_expired_ca`, which programs without settings read too.
 const VARIABLE: &str = "MENZIL_TLS_ALLOW_EXPIRED_CA";
@@ -26,7 +26,7 @@ pub struct CaValidityError {
 }
 
 impl CaValidityError {
-    /// Finds this error in that of a handshake.
+    /// Extracts this error from a certificate error, if it is the cause.
     pub fn of(error: &CertificateError) -> Option<&Self> {
         let CertificateError::Other(OtherError(cause)) = error else {
             return None;
@@ -34,7 +34,7 @@ impl CaValidityError {
         cause.downcast_ref()
     }
 
-    /// Finds this error in that of a socket.
+    /// Extracts this error from an I/O error, if it is the cause.
     pub fn of_io(error: &std::io::Error) -> Option<&Self> {
         let Error::InvalidCertificate(cause) = error.get_ref()?.downcast_ref::<Error>()? else {
             return None;
@@ -89,7 +89,7 @@ pub fn is_expired_ca_allowed() -> bool {
     })
 }
 
-pub(crate) fn check_ca_validity(ca: &Outline, now: UnixTime) -> Result<(), Error> {
+pub(crate) fn check_ca_validity(ca: &Summary, now: UnixTime) -> Result<(), Error> {
     if ca.is_valid_at(now) {
         return Ok(());
     }

@@ -13,12 +13,12 @@ mod expiry;
 mod https;
 mod name;
 mod name_constraints;
-mod outline;
 mod path;
 mod restrictions;
 mod revocation;
 mod server;
 mod signature;
+mod summary;
 mod watch;
 
 use rustls::crypto::CryptoProvider;

@@ -32,29 +32,34 @@ pub(crate) fn check_name(
     if other_names.iter().any(|name| matches_host(name, host)) {
         return Ok(());
     }
-    let standard = ParsedCertificate::try_from(der).map(|one| verify_server_name(&one, host));
-    match standard {
-        Ok(outcome) if outcome.is_ok() || other_names.is_empty() => outcome,
-        Ok(_) | Err(_) => Err(CertificateError::NotValidForNameContext {
-            expected: host.to_owned(),
-            presented: other_names,
+    if let Ok(parsed) = ParsedCertificate::try_from(der) {
+        let result = verify_server_name(&parsed, host);
+        if result.is_ok() || other_names.is_empty() {
+            return result;
         }
-        .into()),
     }
+    Err(CertificateError::NotValidForNameContext {
+        expected: host.to_owned(),
+        presented: other_names,
+    }
+    .into())
 }
 
 /// The last common name of a certificate that has no alternative names.
-pub(crate) fn common_name(one: &TbsCertificate) -> Option<String> {
-    if has_extension(one.extensions(), ID_CE_SUBJECT_ALT_NAME) {
+pub(crate) fn common_name(certificate: &TbsCertificate) -> Option<String> {
+    if has_extension(certificate.extensions(), ID_CE_SUBJECT_ALT_NAME) {
         return None;
     }
-    let names = one.subject().iter().filter(|one| one.oid == COMMON_NAME);
+    let names = certificate
+        .subject()
+        .iter()
+        .filter(|attribute| attribute.oid == COMMON_NAME);
     attribute_text(&names.last()?.value)
 }
 
-/// The DNS names of a certificate, or without any its first common name.
-pub(crate) fn mosquitto_names(one: &TbsCertificate) -> Vec<String> {
-    let Ok(extension) = one.get_extension::<SubjectAltName>() else {
+/// The names that mosquitto accepts: the DNS names, or the first common name if there are none.
+pub(crate) fn mosquitto_names(certificate: &TbsCertificate) -> Vec<String> {
+    let Ok(extension) = certificate.get_extension::<SubjectAltName>() else {
         return Vec::new();
     };
     let mut names = Vec::new();
@@ -64,8 +69,11 @@ pub(crate) fn mosquitto_names(one: &TbsCertificate) -> Vec<String> {
         }
     }
     if names.is_empty() {
-        let common = one.subject().iter().find(|one| one.oid == COMMON_NAME);
-        names.extend(common.and_then(|one| attribute_text(&one.value)));
+        let common = certificate
+            .subject()
+            .iter()
+            .find(|attribute| attribute.oid == COMMON_NAME);
+        names.extend(common.and_then(|attribute| attribute_text(&attribute.value)));
     }
     names
 }

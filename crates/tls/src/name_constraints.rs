@@ -7,7 +7,7 @@ use x509_cert::der::oid::db::rfc3280::EMAIL_ADDRESS;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
 use x509_cert::der::oid::db::rfc5280::ID_CE_SUBJECT_ALT_NAME;
 
-use crate::outline::{Element, Outline, elements, sequence};
+use crate::summary::{Element, Summary, elements, sequence};
 
 const PERMITTED_TAG: u8 = 0xa0;
 const BMP_STRING_TAG: u8 = 0x1e;
@@ -27,9 +27,11 @@ const COMPARISONS_MAX: usize = 1 << 20;
 type Attribute<'a> = (&'a [u8], String);
 
 /// Whether the constraints allow all names of the certificate. `None` if that cannot be decided.
-pub(crate) fn allow(constraints: &[u8], issued: &Outline, is_peer: bool) -> Option<bool> {
+pub(crate) fn allow(constraints: &[u8], issued: &Summary, is_peer: bool) -> Option<bool> {
     let subject = relative_names(&issued.subject)?.concat();
     let names = names(issued, &subject, is_peer)?;
+
+    // The extension has a list of permitted subtrees, a list of excluded ones, or both.
     for list in sequence(constraints)? {
         let bases: Vec<_> = elements(list.content)?
             .iter()
@@ -44,7 +46,17 @@ pub(crate) fn allow(constraints: &[u8], issued: &Outline, is_peer: bool) -> Opti
                 .filter(|base| have_same_type(*name, **base))
                 .map(|base| is_within(*name, base.content))
                 .collect::<Option<_>>()?;
-            if !results.is_empty() && results.contains(&true) != (list.tag == PERMITTED_TAG) {
+            // A list restricts only the types of names that it mentions.
+            if results.is_empty() {
+                continue;
+            }
+            let is_listed = results.contains(&true);
+            let is_allowed = if list.tag == PERMITTED_TAG {
+                is_listed
+            } else {
+                !is_listed
+            };
+            if !is_allowed {
                 return Some(false);
             }
         }
@@ -52,8 +64,10 @@ pub(crate) fn allow(constraints: &[u8], issued: &Outline, is_peer: bool) -> Opti
     Some(true)
 }
 
+/// The names to which constraints apply: the alternative names, the subject and its email
+/// addresses. A peer's common name counts as a DNS name if the certificate has no other.
 fn names<'a>(
-    issued: &'a Outline,
+    issued: &'a Summary,
     subject: &'a [Attribute<'a>],
     is_peer: bool,
 ) -> Option<Vec<Element<'a>>> {
@@ -87,11 +101,13 @@ fn is_domain(text: &str) -> bool {
     text.contains('.') && text.split('.').all(is_label)
 }
 
+/// Whether a name and a subtree have the same type. For `otherName`, that includes the OID.
 fn have_same_type<'a>(name: Element<'a>, base: Element<'a>) -> bool {
     let id = |other: Element<'a>| Some(elements(other.content)?.first()?.content);
     name.tag == base.tag && (name.tag != OTHER || id(name) == id(base))
 }
 
+/// Whether a name is in the subtree `base`. Returns `None` for a malformed or unsupported name.
 fn is_within(name: Element<'_>, base: &[u8]) -> Option<bool> {
     match name.tag {
         DIRECTORY => Some(relative_names(name.content)?.starts_with(&relative_names(base)?)),
@@ -119,9 +135,13 @@ fn is_text_within(tag: u8, name: &str, base: &str) -> Option<bool> {
         DNS => name.as_str(),
         EMAIL if base.starts_with('@') => return Some(name.ends_with(&base)),
         EMAIL if base.contains('@') => return Some(name == base),
-        EMAIL => name.rsplit_once('@')?.1,
+        EMAIL => {
+            let (_, domain) = name.rsplit_once('@')?;
+            domain
+        }
         URI => {
-            let authority = name.split_once("://")?.1.split(['/', '?', '#']).next()?;
+            let (_, after_scheme) = name.split_once("://")?;
+            let authority = after_scheme.split(['/', '?', '#']).next()?;
             authority.rsplit('@').next()?.split(':').next()?
         }
         _ => return None,
@@ -129,8 +149,9 @@ fn is_text_within(tag: u8, name: &str, base: &str) -> Option<bool> {
     Some(host == base || base.starts_with('.') && host.ends_with(&base))
 }
 
+/// Splits a distinguished name into its parts, each with its sorted attributes.
 fn relative_names(der: &[u8]) -> Option<Vec<Vec<Attribute<'_>>>> {
-    let mut all = Vec::new();
+    let mut parts = Vec::new();
     for set in sequence(der)? {
         let mut attributes = Vec::new();
         for attribute in elements(set.content)? {
@@ -138,20 +159,16 @@ fn relative_names(der: &[u8]) -> Option<Vec<Vec<Attribute<'_>>>> {
             attributes.push((fields.first()?.content, normalized(*fields.get(1)?)));
         }
         attributes.sort_unstable();
-        all.push(attributes);
+        parts.push(attributes);
     }
-    Some(all)
+    Some(parts)
 }
 
+/// Decodes a string for comparison: in lower case, and without insignificant spaces.
 fn normalized(value: Element<'_>) -> String {
     let text = if value.tag == BMP_STRING_TAG {
-        let units: Vec<_> = value
-            .content
-            .as_chunks::<2>()
-            .0
-            .iter()
-            .map(|pair| u16::from_be_bytes(*pair))
-            .collect();
+        let (pairs, _) = value.content.as_chunks::<2>();
+        let units: Vec<_> = pairs.iter().map(|pair| u16::from_be_bytes(*pair)).collect();
         String::from_utf16_lossy(&units)
     } else {
         // A `TeletexString` is read as Latin-1.

@@ -32,7 +32,7 @@ const KNOWN_EXTENSIONS: [ObjectIdentifier; 5] = [
 /// Whether valid CAs without name constraints lead from the certificate to the trusted CA.
 pub(crate) fn has_unconstrained_path(
     authority: &Authority,
-    whole: &Certificate,
+    certificate: &Certificate,
     der: &[u8],
     intermediates: &[CertificateDer<'_>],
     now: UnixTime,
@@ -43,12 +43,14 @@ pub(crate) fn has_unconstrained_path(
     if authority.has_name_constraints() || !may_issue(&root) {
         return false;
     }
+
     let candidates: Vec<(Certificate, &[u8])> = intermediates
         .iter()
         .take(INTERMEDIATES_MAX)
         .filter_map(|der| Some((Certificate::from_der(der).ok()?, &**der)))
         .collect();
-    let mut current = whole;
+
+    let mut current = certificate;
     let mut current_der = der;
     for depth in 0..=INTERMEDIATES_MAX {
         if has_unknown_critical_extension(current.tbs_certificate()) {
@@ -57,9 +59,9 @@ pub(crate) fn has_unconstrained_path(
         if check_issuer(&root, current, current_der).is_ok() {
             return true;
         }
-        let issuer = candidates.iter().find(|(one, _)| {
-            let one = one.tbs_certificate();
-            is_usable_ca(one, depth, now) && check_issuer(one, current, current_der).is_ok()
+        let issuer = candidates.iter().find(|(ca, _)| {
+            let ca = ca.tbs_certificate();
+            is_usable_ca(ca, depth, now) && check_issuer(ca, current, current_der).is_ok()
         });
         let Some((issuer, issuer_der)) = issuer else {
             return false;
@@ -72,30 +74,34 @@ pub(crate) fn has_unconstrained_path(
 
 /// Whether the certificate is known to have no name constraints.
 pub(crate) fn is_unconstrained(der: &CertificateDer<'_>) -> bool {
-    Certificate::from_der(der).is_ok_and(|one: Certificate| {
-        !has_extension(one.tbs_certificate().extensions(), ID_CE_NAME_CONSTRAINTS)
+    Certificate::from_der(der).is_ok_and(|certificate: Certificate| {
+        !has_extension(
+            certificate.tbs_certificate().extensions(),
+            ID_CE_NAME_CONSTRAINTS,
+        )
     })
 }
 
-/// Whether it may issue a server's certificate through `depth` further CAs (RFC 5280 §6.1.4).
-fn is_usable_ca(one: &TbsCertificate, depth: usize, now: UnixTime) -> bool {
-    let Ok(Some((_, constraints))) = one.get_extension::<BasicConstraints>() else {
+/// Whether `ca` may issue a server's certificate through `depth` further CAs (RFC 5280 §6.1.4).
+fn is_usable_ca(ca: &TbsCertificate, depth: usize, now: UnixTime) -> bool {
+    let Ok(Some((_, constraints))) = ca.get_extension::<BasicConstraints>() else {
         return false;
     };
-    let usage = one.get_extension::<KeyUsage>();
+    let usage = ca.get_extension::<KeyUsage>();
     constraints.ca
         && constraints
             .path_len_constraint
             .is_none_or(|max| depth <= usize::from(max))
         && usage.is_ok_and(|usage| usage.is_none_or(|(_, usage)| usage.key_cert_sign()))
-        && !has_extension(one.extensions(), ID_CE_NAME_CONSTRAINTS)
-        && check_validity(one, now).is_ok()
-        && check_purpose(one, ID_KP_SERVER_AUTH).is_ok()
+        && !has_extension(ca.extensions(), ID_CE_NAME_CONSTRAINTS)
+        && check_validity(ca, now).is_ok()
+        && check_purpose(ca, ID_KP_SERVER_AUTH).is_ok()
 }
 
-fn has_unknown_critical_extension(one: &TbsCertificate) -> bool {
-    one.extensions()
+fn has_unknown_critical_extension(certificate: &TbsCertificate) -> bool {
+    certificate
+        .extensions()
         .into_iter()
         .flatten()
-        .any(|one| one.critical && !KNOWN_EXTENSIONS.contains(&one.extn_id))
+        .any(|extension| extension.critical && !KNOWN_EXTENSIONS.contains(&extension.extn_id))
 }

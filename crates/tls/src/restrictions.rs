@@ -11,9 +11,9 @@ use x509_cert::ext::pkix::BasicConstraints;
 use x509_cert::spki::ObjectIdentifier;
 
 use crate::authorities::{Authorities, Authority, Candidate, INTERMEDIATES_MAX, select};
-use crate::certificate::explained;
+use crate::certificate::custom_error;
 use crate::name_constraints;
-use crate::outline::{Outline, elements, sequence};
+use crate::summary::{Summary, elements, sequence};
 
 /// The most partial paths that are built from a peer's certificates.
 const PARTIAL_PATHS_MAX: usize = 64;
@@ -47,7 +47,8 @@ const KEY_ENCIPHERMENT: u8 = 0x20;
 const KEY_AGREEMENT: u8 = 0x08;
 const KEY_CERT_SIGN: u8 = 0x04;
 
-/// A certificate that has one of these extensions needs one of the given values in it.
+/// The usages that allow a certificate to serve a client or a server. If the certificate has one of
+/// these extensions, that must include one of the given values.
 pub(crate) struct Purpose {
     extended_usages: &'static [ObjectIdentifier],
     key_usages: u8,
@@ -85,7 +86,7 @@ impl Peer<'_> {
         ca: &Candidate<'_>,
         verify: impl Fn(&[CertificateDer<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let own = Outline::read(self.der).ok_or(CertificateError::BadEncoding)?;
+        let leaf = Summary::read(self.der).ok_or(CertificateError::BadEncoding)?;
         let sent: Vec<_> = self
             .intermediates
             .iter()
@@ -94,18 +95,22 @@ impl Peer<'_> {
             .filter_map(|der| {
                 Some(Intermediate {
                     der,
-                    outline: Outline::read(der)?,
+                    summary: Summary::read(der)?,
                 })
             })
             .collect();
-        select(paths(&own, &sent, &ca.authority.outline), |path| {
-            let encoded: Vec<_> = path.iter().map(|one| one.der.into()).collect();
+
+        select(paths(&leaf, &sent, &ca.authority.summary), |path| {
+            let encoded: Vec<_> = path
+                .iter()
+                .map(|intermediate| intermediate.der.into())
+                .collect();
             verify(&encoded)?;
-            self.check_own(&own)?;
-            let mut below = vec![&own];
-            for one in path {
-                self.check_ca(&one.outline, &below)?;
-                below.push(&one.outline);
+            self.check_leaf(&leaf)?;
+            let mut below = vec![&leaf];
+            for intermediate in path {
+                self.check_ca(&intermediate.summary, &below)?;
+                below.push(&intermediate.summary);
             }
             self.check_trusted(&ca.chain, below)
         })
@@ -116,50 +121,54 @@ impl Peer<'_> {
     fn check_trusted<'c>(
         &self,
         chain: &[&'c Authority],
-        mut below: Vec<&'c Outline>,
+        mut below: Vec<&'c Summary>,
     ) -> Result<(), Error> {
         for ca in chain {
-            self.check_ca(&ca.outline, &below)?;
+            self.check_ca(&ca.summary, &below)?;
             require(
-                !ca.roots.is_empty(),
+                ca.may_issue(),
                 "a CA in its chain lacks CA:TRUE: issue that CA again",
             )?;
-            below.push(&ca.outline);
+            below.push(&ca.summary);
         }
         Ok(())
     }
 
-    fn check_own(&self, own: &Outline) -> Result<(), Error> {
+    fn check_leaf(&self, leaf: &Summary) -> Result<(), Error> {
         require(
-            allows_any(own, id::ID_CE_KEY_USAGE, self.purpose.key_usages),
+            allows_any(leaf, id::ID_CE_KEY_USAGE, self.purpose.key_usages),
             "its keyUsage does not allow TLS: issue it again with digitalSignature",
         )?;
         require(
-            allows_any(own, NETSCAPE_TYPE, self.purpose.netscape_type),
+            allows_any(leaf, NETSCAPE_TYPE, self.purpose.netscape_type),
             "its nsCertType is for another purpose: issue it again without that extension",
         )
     }
 
-    /// `below` begins with the peer's own certificate.
-    fn check_ca(&self, ca: &Outline, below: &[&Outline]) -> Result<(), Error> {
+    /// Checks the restrictions of one CA. `below` is the path under it, beginning with the peer's
+    /// certificate.
+    fn check_ca(&self, ca: &Summary, below: &[&Summary]) -> Result<(), Error> {
         require(
             allows_any(ca, id::ID_CE_KEY_USAGE, KEY_CERT_SIGN),
             "a CA in its chain lacks the key usage keyCertSign: issue that CA again",
         )?;
+
+        let allows_purpose = match ca.extension(id::ID_CE_EXT_KEY_USAGE) {
+            Some(der) => sequence(der)
+                .unwrap_or_default()
+                .iter()
+                .any(|usage| contains(self.purpose.extended_usages, usage.content)),
+            None => true,
+        };
         require(
-            ca.extension(id::ID_CE_EXT_KEY_USAGE).is_none_or(|der| {
-                sequence(der)
-                    .into_iter()
-                    .flatten()
-                    .any(|one| contains(self.purpose.extended_usages, one.content))
-            }),
+            allows_purpose,
             "the extendedKeyUsage of a CA in its chain is for another purpose: issue that CA \
              again with clientAuth for clients, or serverAuth for servers",
         )?;
         require(
-            ca.extensions
-                .iter()
-                .all(|one| !one.is_critical || contains(&KNOWN_EXTENSIONS, &one.id)),
+            ca.extensions.iter().all(|extension| {
+                !extension.is_critical || contains(&KNOWN_EXTENSIONS, &extension.id)
+            }),
             "a CA in its chain has an unknown critical extension: issue that CA again without it",
         )?;
         check_constraints(ca, below)
@@ -173,47 +182,58 @@ pub(crate) fn cas_without_clients(authorities: &Authorities) -> Vec<String> {
         intermediates: &[],
         purpose: CLIENT,
     };
-    let nameless = Outline::default();
+    let placeholder_client = Summary::default();
     let (usable, unusable): (Vec<_>, Vec<_>) = authorities
         .iter()
-        .filter(|ca| !ca.roots.is_empty())
+        .filter(|ca| ca.may_issue())
         .partition(|ca| {
             authorities
                 .chains_from(ca)
                 .iter()
-                .any(|chain| peer.check_trusted(chain, vec![&nameless]).is_ok())
+                .any(|chain| peer.check_trusted(chain, vec![&placeholder_client]).is_ok())
         });
+
+    // A CA is not reported if a usable one with the same subject replaces it.
     unusable
         .iter()
         .filter(|ca| {
             usable
                 .iter()
-                .all(|renewed| renewed.outline.subject != ca.outline.subject)
+                .all(|renewed| renewed.summary.subject != ca.summary.subject)
         })
-        .map(|ca| ca.outline.subject_text())
+        .map(|ca| ca.summary.subject_text())
         .collect()
 }
 
 struct Intermediate<'a> {
     der: &'a [u8],
-    outline: Outline,
+    summary: Summary,
 }
 
-/// The sequences of intermediate CAs whose names lead from `own` to `ca`, shortest first.
+/// The sequences of intermediate CAs whose names lead from `leaf` to `ca`, shortest first.
 fn paths<'a>(
-    own: &Outline,
+    leaf: &Summary,
     sent: &'a [Intermediate<'a>],
-    ca: &Outline,
+    ca: &Summary,
 ) -> Vec<Vec<&'a Intermediate<'a>>> {
+    // This is a breadth-first search, with `partial` as its queue.
     let mut partial: Vec<Vec<&Intermediate<'_>>> = vec![Vec::new()];
     let mut complete = Vec::new();
     for index in 0..PARTIAL_PATHS_MAX {
         let Some(path) = partial.get(index).cloned() else {
             break;
         };
-        let issuer = &path.last().map_or(own, |one| &one.outline).issuer;
-        for next in sent.iter().filter(|one| one.outline.subject == *issuer) {
-            if partial.len() < PARTIAL_PATHS_MAX && path.iter().all(|one| one.der != next.der) {
+        let issuer = &path
+            .last()
+            .map_or(leaf, |intermediate| &intermediate.summary)
+            .issuer;
+        for next in sent
+            .iter()
+            .filter(|intermediate| intermediate.summary.subject == *issuer)
+        {
+            if partial.len() < PARTIAL_PATHS_MAX
+                && path.iter().all(|intermediate| intermediate.der != next.der)
+            {
                 partial.push([path.as_slice(), &[next]].concat());
             }
         }
@@ -224,10 +244,13 @@ fn paths<'a>(
     complete
 }
 
-/// Self-issued intermediate CAs are exempt from both constraints (RFC 5280 §6.1).
-fn check_constraints(ca: &Outline, below: &[&Outline]) -> Result<(), Error> {
-    let (own, intermediates) = below.split_first().ok_or(CertificateError::BadEncoding)?;
-    let mut intermediates = intermediates.iter().filter(|one| !one.is_self_issued());
+/// Checks a CA's path length and name constraints. Self-issued intermediate CAs are exempt from
+/// both (RFC 5280 §6.1).
+fn check_constraints(ca: &Summary, below: &[&Summary]) -> Result<(), Error> {
+    let (leaf, intermediates) = below.split_first().ok_or(CertificateError::BadEncoding)?;
+    let mut intermediates = intermediates
+        .iter()
+        .filter(|intermediate| !intermediate.is_self_issued());
     let length_max = ca
         .extension(id::ID_CE_BASIC_CONSTRAINTS)
         .and_then(|der| BasicConstraints::from_der(der).ok()?.path_len_constraint);
@@ -235,32 +258,40 @@ fn check_constraints(ca: &Outline, below: &[&Outline]) -> Result<(), Error> {
         length_max.is_none_or(|max| intermediates.clone().count() <= usize::from(max)),
         "its chain is longer than the pathlen of a CA allows: issue that CA again with a higher one",
     )?;
+
+    let Some(constraints) = ca.extension(id::ID_CE_NAME_CONSTRAINTS) else {
+        return Ok(());
+    };
+    // Only the placeholder client of `cas_without_clients` has no encoded subject.
+    let allows_leaf =
+        leaf.subject.is_empty() || name_constraints::allow(constraints, leaf, true) == Some(true);
+    let allows_path = allows_leaf
+        && intermediates.all(|intermediate| {
+            name_constraints::allow(constraints, intermediate, false) == Some(true)
+        });
     require(
-        ca.extension(id::ID_CE_NAME_CONSTRAINTS).is_none_or(|der| {
-            // Only the stand-in of `cas_without_clients` has no encoded subject.
-            (own.subject.is_empty() || name_constraints::allow(der, own, true) == Some(true))
-                && intermediates.all(|one| name_constraints::allow(der, one, false) == Some(true))
-        }),
+        allows_path,
         "the nameConstraints of a CA forbid a name in its chain: issue it with permitted names",
     )
 }
 
 /// Whether an extension that is a bit string is absent, or has one of `bits` in its first byte.
-fn allows_any(one: &Outline, extension: ObjectIdentifier, bits: u8) -> bool {
-    one.extension(extension).is_none_or(|der| {
-        let first = elements(der).and_then(|all| all.first()?.content.get(1).copied());
+fn allows_any(certificate: &Summary, extension: ObjectIdentifier, bits: u8) -> bool {
+    certificate.extension(extension).is_none_or(|der| {
+        // The content of a bit string begins with its number of unused bits.
+        let first = elements(der).and_then(|values| values.first()?.content.get(1).copied());
         first.is_some_and(|first| first & bits != 0)
     })
 }
 
-fn contains(all: &[ObjectIdentifier], id: &[u8]) -> bool {
-    all.iter().any(|one| one.as_bytes() == id)
+fn contains(oids: &[ObjectIdentifier], id: &[u8]) -> bool {
+    oids.iter().any(|oid| oid.as_bytes() == id)
 }
 
-fn require(is_met: bool, why: &'static str) -> Result<(), Error> {
+fn require(is_met: bool, reason: &'static str) -> Result<(), Error> {
     if is_met {
         Ok(())
     } else {
-        Err(explained(why).into())
+        Err(custom_error(reason).into())
     }
 }

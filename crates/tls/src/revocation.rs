@@ -8,10 +8,11 @@ use x509_cert::TbsCertificate;
 use x509_cert::crl::{CertificateList, TbsCertList};
 use x509_cert::der::oid::db::rfc5280::{ID_CE_CRL_NUMBER, ID_CE_ISSUING_DISTRIBUTION_POINT};
 
-use crate::certificate::{explained, has_extension};
+use crate::certificate::{custom_error, has_extension};
 use crate::signature::check_signature;
 
-/// The lists are kept newest first, because rustls reads only the first one of each issuer.
+/// Revocation lists with their encodings. They are kept newest first, because rustls reads only the
+/// first one of each issuer.
 #[derive(Debug, Default)]
 pub struct RevocationLists(Vec<(CertificateList, CertificateRevocationListDer<'static>)>);
 
@@ -27,13 +28,13 @@ impl RevocationLists {
     }
 
     /// Whether a list names the certificate. No signature is checked, since this only removes trust.
-    pub fn revokes(&self, one: &TbsCertificate) -> bool {
+    pub fn revokes(&self, certificate: &TbsCertificate) -> bool {
         self.0
             .iter()
             .map(|(list, _)| &list.tbs_cert_list)
-            .filter(|list| list.issuer == *one.issuer())
+            .filter(|list| list.issuer == *certificate.issuer())
             .flat_map(|list| list.revoked_certificates.iter().flatten())
-            .any(|entry| entry.serial_number == *one.serial_number())
+            .any(|entry| entry.serial_number == *certificate.serial_number())
     }
 
     pub(crate) fn encoded(&self) -> impl Iterator<Item = CertificateRevocationListDer<'static>> {
@@ -43,7 +44,7 @@ impl RevocationLists {
     /// Checks a version 1 certificate as rustls checks the others.
     pub(crate) fn check_version_1(
         &self,
-        one: &TbsCertificate,
+        certificate: &TbsCertificate,
         issuer: &TbsCertificate,
     ) -> Result<(), CertificateError> {
         if self.0.is_empty() {
@@ -52,34 +53,35 @@ impl RevocationLists {
         let (list, der) = self
             .0
             .iter()
-            .find(|(list, _)| list.tbs_cert_list.issuer == *one.issuer())
+            .find(|(list, _)| list.tbs_cert_list.issuer == *certificate.issuer())
             .ok_or(CertificateError::UnknownRevocationStatus)?;
         let content = &list.tbs_cert_list;
         if has_extension(
             content.crl_extensions.as_ref(),
             ID_CE_ISSUING_DISTRIBUTION_POINT,
         ) {
-            return Err(explained(
+            return Err(custom_error(
                 "it is X.509 version 1, and its CA's revocation list covers only one distribution \
                  point: issue it again as version 3",
             ));
         }
+
         check_signature(issuer, der, &content.signature, &list.signature)
-            .map_err(|_| explained("the signature of its CA's revocation list is not valid"))?;
+            .map_err(|_| custom_error("the signature of its CA's revocation list is not valid"))?;
         let mut revoked = content.revoked_certificates.iter().flatten();
-        if revoked.any(|entry| entry.serial_number == *one.serial_number()) {
+        if revoked.any(|entry| entry.serial_number == *certificate.serial_number()) {
             return Err(CertificateError::Revoked);
         }
         Ok(())
     }
 }
 
-/// In DER, which has the length first and so sorts as the numbers do.
+/// The CRL number in DER. That encoding begins with the length, so it sorts in numeric order.
 fn number(list: &TbsCertList) -> Option<Vec<u8>> {
     let number = list
         .crl_extensions
         .iter()
         .flatten()
-        .find(|one| one.extn_id == ID_CE_CRL_NUMBER)?;
+        .find(|extension| extension.extn_id == ID_CE_CRL_NUMBER)?;
     Some(number.extn_value.as_bytes().to_vec())
 }

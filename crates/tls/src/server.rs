@@ -33,7 +33,8 @@ pub struct ServerVerifier {
     pub depth_max: usize,
     /// Which certificates are accepted besides those that rustls accepts.
     pub profile: Profile,
-    /// A caller that builds a verifier for each connection passes a watch that it keeps.
+    /// Records the CAs in use. A caller that builds a verifier for each connection keeps one watch
+    /// for all of them.
     pub watch: Watch,
 }
 
@@ -82,12 +83,13 @@ impl ServerVerifier {
         Ok(config)
     }
 
-    /// Before the first handshake it is known only that none succeeds after the last CA has expired.
+    /// Records the CA that expires last. Until a handshake shows which CA is in use, only that
+    /// bound is known: no handshake succeeds after it.
     fn watch_listed(&self) {
         if let Trust::Authorities(authorities) = &self.trust
-            && let Some(last) = authorities.iter().max_by_key(|one| one.outline.not_after)
+            && let Some(last) = authorities.iter().max_by_key(|ca| ca.summary.not_after)
         {
-            self.watch.record(None, &last.outline, self.source_of(last));
+            self.watch.record(None, &last.summary, self.source_of(last));
         }
     }
 
@@ -99,6 +101,7 @@ impl ServerVerifier {
         }
     }
 
+    /// Accepts a certificate that is trusted itself, or whose chain leads to one of `authorities`.
     fn check(
         &self,
         authorities: &Authorities,
@@ -106,15 +109,16 @@ impl ServerVerifier {
         host: &ServerName<'_>,
     ) -> Result<(), Error> {
         let host = Some(host.to_str().into_owned());
-        if let Some(listed) = authorities.iter().find(|one| chain.begins_with(one)) {
+        if let Some(listed) = authorities.iter().find(|ca| chain.begins_with(ca)) {
             self.watch
-                .record(host, &listed.outline, self.source_of(listed));
+                .record(host, &listed.summary, self.source_of(listed));
             // A self-signed certificate is its own CA.
-            if !(listed.outline.is_self_issued() && is_expired_ca_allowed()) {
+            if !(listed.summary.is_self_issued() && is_expired_ca_allowed()) {
                 chain.check_dates()?;
             }
             return chain.check_purpose_and_name();
         }
+
         let candidates = authorities.candidates(chain.der, chain.intermediates, chain.now);
         let peer = Peer {
             der: chain.der,
@@ -164,8 +168,8 @@ impl ServerCertVerifier for ServerVerifier {
             Trust::Fingerprint(fingerprint) => {
                 let pinned = intermediates
                     .iter()
-                    .find(|one| digest(&SHA256, one).as_ref() == fingerprint.as_slice())
-                    .map(|one| one.clone().into_owned());
+                    .find(|ca| digest(&SHA256, ca).as_ref() == fingerprint.as_slice())
+                    .map(|ca| ca.clone().into_owned());
                 self.check(&Authorities::listed(pinned), &chain, host)?;
             }
         }

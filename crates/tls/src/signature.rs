@@ -12,7 +12,7 @@ use x509_cert::der::{Decode as _, Encode as _, Reader as _, SliceReader};
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 use x509_cert::{Certificate, TbsCertificate};
 
-use crate::certificate::version_1;
+use crate::certificate::parse_version_1;
 
 pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
     LazyLock::new(|| crate::provider().signature_verification_algorithms);
@@ -20,17 +20,17 @@ pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
 /// Checks that `issuer` has issued the certificate, of which `der` is the encoding.
 pub(crate) fn check_issuer(
     issuer: &TbsCertificate,
-    whole: &Certificate,
+    certificate: &Certificate,
     der: &[u8],
 ) -> Result<(), CertificateError> {
-    let signed = whole.tbs_certificate();
+    let signed = certificate.tbs_certificate();
     if issuer.subject() != signed.issuer() {
         return Err(CertificateError::UnknownIssuer);
     }
-    if signed.signature() != whole.signature_algorithm() {
+    if signed.signature() != certificate.signature_algorithm() {
         return Err(CertificateError::BadEncoding);
     }
-    check_signature(issuer, der, signed.signature(), whole.signature())
+    check_signature(issuer, der, signed.signature(), certificate.signature())
 }
 
 /// Checks that `issuer` signed the certificate or revocation list in `der`.
@@ -42,16 +42,17 @@ pub(crate) fn check_signature(
 ) -> Result<(), CertificateError> {
     let signature_algorithm_id = content(algorithm)?;
     let mut candidates = ALGORITHMS.all.to_vec();
-    candidates.retain(|one| *one.signature_alg_id() == *signature_algorithm_id);
+    candidates.retain(|candidate| *candidate.signature_alg_id() == *signature_algorithm_id);
     if candidates.is_empty() {
         return Err(CertificateError::UnsupportedSignatureAlgorithmContext {
             signature_algorithm_id,
             supported_algorithms: Vec::new(),
         });
     }
-    // The signed bytes as they were received, not as they would be encoded again.
+
+    // Verify the signed bytes as they were received, because encoding them again could change them.
     let message = AnyRef::from_der(der)
-        .and_then(|all| SliceReader::new(all.value())?.tlv_bytes())
+        .and_then(|outer| SliceReader::new(outer.value())?.tlv_bytes())
         .map_err(|_| CertificateError::BadEncoding)?;
     let signature = signature.as_bytes().ok_or(CertificateError::BadEncoding)?;
     verify(
@@ -67,7 +68,7 @@ pub(crate) fn check_tls12_signature(
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let Some(whole) = version_1(der) else {
+    let Some(certificate) = parse_version_1(der) else {
         return rustls::crypto::verify_tls12_signature(message, der, signed, &ALGORITHMS);
     };
     let (_, candidates) = ALGORITHMS
@@ -75,7 +76,7 @@ pub(crate) fn check_tls12_signature(
         .iter()
         .find(|(scheme, _)| *scheme == signed.scheme)
         .ok_or(CertificateError::BadSignature)?;
-    let key = whole.tbs_certificate().subject_public_key_info();
+    let key = certificate.tbs_certificate().subject_public_key_info();
     verify(key, candidates, message, signed.signature())?;
     Ok(HandshakeSignatureValid::assertion())
 }
@@ -85,10 +86,10 @@ pub(crate) fn check_tls13_signature(
     der: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let Some(whole) = version_1(der) else {
+    let Some(certificate) = parse_version_1(der) else {
         return rustls::crypto::verify_tls13_signature(message, der, signed, &ALGORITHMS);
     };
-    let key = whole
+    let key = certificate
         .tbs_certificate()
         .subject_public_key_info()
         .to_der()
@@ -107,16 +108,21 @@ fn verify(
     let key_type = content(&key.algorithm)?;
     let algorithm = candidates
         .iter()
-        .find(|one| *one.public_key_alg_id() == *key_type);
+        .find(|candidate| *candidate.public_key_alg_id() == *key_type)
+        .ok_or(CertificateError::BadSignature)?;
+    let key_bytes = key
+        .subject_public_key
+        .as_bytes()
+        .ok_or(CertificateError::BadSignature)?;
     algorithm
-        .zip(key.subject_public_key.as_bytes())
-        .and_then(|(algorithm, key)| algorithm.verify_signature(key, message, signature).ok())
-        .ok_or(CertificateError::BadSignature)
+        .verify_signature(key_bytes, message, signature)
+        .map_err(|_| CertificateError::BadSignature)
 }
 
 /// An `AlgorithmIdentifier` without its tag and length, which is how rustls compares them.
 fn content(algorithm: &AlgorithmIdentifierOwned) -> Result<Vec<u8>, CertificateError> {
-    let der = algorithm.to_der();
-    der.and_then(|der| Ok(AnyRef::from_der(&der)?.value().to_vec()))
+    algorithm
+        .to_der()
+        .and_then(|der| Ok(AnyRef::from_der(&der)?.value().to_vec()))
         .map_err(|_| CertificateError::BadEncoding)
 }

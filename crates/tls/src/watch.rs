@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use crate::outline::Outline;
+use crate::summary::Summary;
 
 /// The most hosts that one watch records.
 const HOSTS_MAX: usize = 16;
@@ -31,7 +31,9 @@ pub struct CaInUse {
 }
 
 impl Watch {
-    pub(crate) fn record(&self, host: Option<String>, ca: &Outline, source: &str) {
+    /// Records the CA that `host` depends on. A record without a host is provisional, and is kept
+    /// only until a host has one.
+    pub(crate) fn record(&self, host: Option<String>, ca: &Summary, source: &str) {
         let mut records = self.0.lock();
         let is_new = records.is_empty();
         records.remove(&None);
@@ -47,6 +49,7 @@ impl Watch {
             records.insert(host, used);
         }
         drop(records);
+
         if is_new {
             let mut watches = WATCHES.lock();
             watches.retain(|watch| watch.strong_count() > 0);
@@ -55,7 +58,8 @@ impl Watch {
     }
 }
 
-/// What a watch has recorded does not distinguish the definitions that hold it.
+/// All watches are equal, so that their records do not affect the comparison of the definitions
+/// that hold them.
 impl PartialEq for Watch {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -66,11 +70,11 @@ impl Eq for Watch {}
 
 /// The CAs of all outgoing connections of this process, in the order in which they expire.
 pub fn cas_in_use() -> Vec<CaInUse> {
-    let mut all = Vec::new();
+    let mut cas = Vec::new();
     for records in WATCHES.lock().iter().filter_map(Weak::upgrade) {
-        all.extend(records.lock().values().cloned());
+        cas.extend(records.lock().values().cloned());
     }
-    all.sort();
-    all.dedup();
-    all
+    cas.sort();
+    cas.dedup();
+    cas
 }

@@ -9,7 +9,7 @@ use x509_cert::der::Decode as _;
 use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
 
 use crate::authorities::Authority;
-use crate::certificate::{check_purpose, check_validity, version_1};
+use crate::certificate::{check_purpose, check_validity, parse_version_1};
 use crate::name::{check_name, common_name, mosquitto_names};
 use crate::path::{has_unconstrained_path, is_unconstrained};
 use crate::signature::ALGORITHMS;
@@ -38,20 +38,21 @@ pub(super) struct Chain<'a> {
 impl Chain<'_> {
     /// Whether the server's own certificate is this trusted one.
     pub(super) fn begins_with(&self, authority: &Authority) -> bool {
-        self.has_profile_for(authority) && *authority.der == **self.der && self.parse().is_ok()
+        self.profile_applies_to(authority) && *authority.der == **self.der && self.parse().is_ok()
     }
 
     /// Checks everything except the dates of the trusted CA.
     pub(super) fn check(&self, authority: &Authority) -> Result<(), Error> {
         let standard = self.check_standard_path(authority);
-        if self.has_profile_for(authority) {
-            // rustls does not apply name constraints to a common name, so they rule its use out.
+        if self.profile_applies_to(authority) {
+            // rustls does not apply name constraints to a common name, so that name counts only if
+            // there are no constraints.
             let has_constraints = authority.has_name_constraints()
                 || !self.intermediates.iter().all(is_unconstrained);
             if standard.is_ok() && !has_constraints {
                 return self.check_host(self.other_names());
             }
-            if self.has_other_path(authority) {
+            if self.has_nonstandard_path(authority) {
                 self.check_dates()?;
                 return self.check_purpose_and_name();
             }
@@ -69,7 +70,7 @@ impl Chain<'_> {
         self.check_host(self.other_names())
     }
 
-    fn has_profile_for(&self, authority: &Authority) -> bool {
+    fn profile_applies_to(&self, authority: &Authority) -> bool {
         authority.is_listed || self.profile == Profile::Mosquitto
     }
 
@@ -84,29 +85,35 @@ impl Chain<'_> {
         )
     }
 
-    fn has_other_path(&self, authority: &Authority) -> bool {
-        let (whole, intermediates) = match self.profile {
-            Profile::Standard => (version_1(self.der), [].as_slice()),
+    /// Whether the profile accepts a path to `authority`, even if rustls does not.
+    fn has_nonstandard_path(&self, authority: &Authority) -> bool {
+        let (certificate, intermediates) = match self.profile {
+            Profile::Standard => (parse_version_1(self.der), [].as_slice()),
             Profile::Mosquitto => (self.parse().ok(), self.intermediates),
         };
-        whole.is_some_and(|whole| {
-            has_unconstrained_path(authority, &whole, self.der, intermediates, self.now)
+        certificate.is_some_and(|certificate| {
+            has_unconstrained_path(authority, &certificate, self.der, intermediates, self.now)
         })
     }
 
+    /// The names that the profile accepts in addition to those that rustls checks.
     fn other_names(&self) -> Vec<String> {
-        let Ok(whole) = self.parse() else {
+        let Ok(certificate) = self.parse() else {
             return Vec::new();
         };
         match self.profile {
-            Profile::Standard => common_name(whole.tbs_certificate()).into_iter().collect(),
-            Profile::Mosquitto => mosquitto_names(whole.tbs_certificate()),
+            Profile::Standard => common_name(certificate.tbs_certificate())
+                .into_iter()
+                .collect(),
+            Profile::Mosquitto => mosquitto_names(certificate.tbs_certificate()),
         }
     }
 
     fn check_host(&self, other_names: Vec<String>) -> Result<(), Error> {
-        self.host
-            .map_or(Ok(()), |host| check_name(self.der, other_names, host))
+        match self.host {
+            Some(host) => check_name(self.der, other_names, host),
+            None => Ok(()),
+        }
     }
 
     fn parse(&self) -> Result<Certificate, CertificateError> {

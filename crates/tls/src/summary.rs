@@ -11,9 +11,10 @@ use x509_cert::time::Time;
 
 const EXTENSIONS_TAG: u8 = 0xa3;
 
-/// The names are in DER, and the dates in seconds since 1970.
+/// The fields of a certificate that path building needs. The names are in DER, and the dates in
+/// seconds since 1970.
 #[derive(Debug, Default)]
-pub(crate) struct Outline {
+pub(crate) struct Summary {
     pub(crate) issuer: Vec<u8>,
     pub(crate) subject: Vec<u8>,
     pub(crate) not_before: u64,
@@ -35,11 +36,12 @@ pub(crate) struct Element<'a> {
     pub(crate) content: &'a [u8],
 }
 
-impl Outline {
+impl Summary {
     pub(crate) fn read(der: &[u8]) -> Option<Self> {
-        let whole: Vec<AnyRef<'_>> = Vec::from_der(der).ok()?;
-        let signed: Vec<AnyRef<'_>> = whole.first()?.decode_as().ok()?;
-        // The signature algorithm is the first sequence (RFC 5280 §4.1).
+        let certificate: Vec<AnyRef<'_>> = Vec::from_der(der).ok()?;
+        let signed: Vec<AnyRef<'_>> = certificate.first()?.decode_as().ok()?;
+        // The sequences are the signature algorithm, issuer, validity and subject, in that order
+        // (RFC 5280 §4.1).
         let mut fields = signed.iter().filter(|field| field.tag() == Tag::Sequence);
         let issuer = fields.nth(1)?.to_der().ok()?;
         let validity: Vec<AnyRef<'_>> = fields.next()?.decode_as().ok()?;
@@ -48,12 +50,15 @@ impl Outline {
             subject: fields.next()?.to_der().ok()?,
             not_before: seconds(*validity.first()?),
             not_after: seconds(*validity.get(1)?),
-            extensions: extensions(whole.first()?.value())?,
+            extensions: extensions(certificate.first()?.value())?,
         })
     }
 
     pub(crate) fn extension(&self, id: ObjectIdentifier) -> Option<&[u8]> {
-        let found = self.extensions.iter().find(|one| one.id == id.as_bytes())?;
+        let found = self
+            .extensions
+            .iter()
+            .find(|extension| extension.id == id.as_bytes())?;
         Some(&found.der)
     }
 
@@ -70,29 +75,31 @@ impl Outline {
     }
 }
 
-/// A date before 1970 cannot be decoded, and counts as 1970.
+/// Converts a date to seconds since 1970. An earlier date cannot be decoded, and counts as 1970.
 fn seconds(time: AnyRef<'_>) -> u64 {
     let der = time.to_der().unwrap_or_default();
     Time::from_der(&der).map_or(0, |time| time.to_unix_duration().as_secs())
 }
 
+/// Reads the extensions, which are the optional last field of a certificate's signed part.
 fn extensions(signed: &[u8]) -> Option<Vec<Extension>> {
     let Some(list) = elements(signed)?
         .pop()
-        .filter(|one| one.tag == EXTENSIONS_TAG)
+        .filter(|field| field.tag == EXTENSIONS_TAG)
     else {
         return Some(Vec::new());
     };
-    let mut all = Vec::new();
+    let mut extensions = Vec::new();
     for extension in sequence(list.content)? {
+        // An extension is an OID, an optional `critical` flag, and a value.
         let fields = elements(extension.content)?;
-        all.push(Extension {
+        extensions.push(Extension {
             id: fields.first()?.content.to_vec(),
             is_critical: matches!(fields.as_slice(), [_, flag, _] if flag.content != [0]),
             der: fields.last()?.content.to_vec(),
         });
     }
-    Some(all)
+    Some(extensions)
 }
 
 /// The elements of an encoded sequence.
@@ -103,13 +110,13 @@ pub(crate) fn sequence(der: &[u8]) -> Option<Vec<Element<'_>>> {
 /// Splits consecutive DER values.
 pub(crate) fn elements(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut reader = SliceReader::new(bytes).ok()?;
-    let mut all = Vec::new();
+    let mut elements = Vec::new();
     while !reader.is_finished() {
         let der = reader.tlv_bytes().ok()?;
-        all.push(Element {
+        elements.push(Element {
             tag: *der.first()?,
             content: AnyRef::from_der(der).ok()?.value(),
         });
     }
-    Some(all)
+    Some(elements)
 }
