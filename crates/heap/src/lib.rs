@@ -1,15 +1,16 @@
-//! Calls of the C library that no dependency wraps, apart so that every other crate can forbid
-//! `unsafe`.
+//! Wrappers for the C library calls that no dependency provides. They have their own crate so that
+//! every other crate can forbid `unsafe`.
 
 use std::os::fd::BorrowedFd;
 use std::sync::LazyLock;
 
-/// Gives free pages of the heap back to the system. glibc keeps those that lie between pages in
-/// use, so that a drained broker would look as large as it ever was.
+/// Returns free heap pages to the operating system. glibc otherwise keeps those that lie between
+/// used pages, so resident memory would stay at its peak after the queues have drained.
 pub fn trim() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     {
-        // SAFETY: the signature of malloc_trim(3), which takes any number from any thread.
+        // SAFETY: this is the signature of malloc_trim(3), which is thread-safe and accepts any
+        // value.
         unsafe extern "C" {
             safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
         }
@@ -17,25 +18,41 @@ pub fn trim() {
     }
 }
 
-/// Sets `SO_RCVLOWAT`: the socket counts as readable only with that many bytes. Returns whether it
-/// did. Only Linux (since 4.18) wakes a reader when the mark is lowered, so other systems refuse.
+/// Sets `SO_RCVLOWAT`, so that the socket becomes readable only when `bytes` have arrived. Returns
+/// whether the option was set.
+///
+/// Only Linux 4.18 and later wake a reader when the mark is lowered, so this does nothing on other
+/// systems.
 pub fn set_receive_low_water(socket: BorrowedFd<'_>, bytes: u16) -> bool {
     use std::os::fd::AsRawFd as _;
+
+    if !*WAKES_ON_LOWERING {
+        return false;
+    }
 
     let bytes = libc::c_int::from(bytes);
     let value = (&raw const bytes).cast();
     let length = size_of_val(&bytes) as libc::socklen_t;
-    let level = libc::SOL_SOCKET;
-    let name = libc::SO_RCVLOWAT;
     // SAFETY: the descriptor is open, and `value` points to `length` bytes that outlive the call.
-    *WAKES_ON_LOWERING
-        && unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value, length) } == 0
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::SOL_SOCKET,
+            libc::SO_RCVLOWAT,
+            value,
+            length,
+        )
+    };
+    result == 0
 }
 
+/// Whether the kernel is Linux 4.18 or later.
 static WAKES_ON_LOWERING: LazyLock<bool> = LazyLock::new(|| {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
-        .map(|n| n.parse::<u32>().ok());
-    (numbers.next().flatten(), numbers.next().flatten()) >= (Some(4), Some(18))
+        .map(|number| number.parse::<u32>().unwrap_or(0));
+    let major = numbers.next().unwrap_or(0);
+    let minor = numbers.next().unwrap_or(0);
+    (major, minor) >= (4, 18)
 });
